@@ -44,7 +44,7 @@ pub struct ConsensusConfig {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timings {
-    /// Also the deadline of each append: above the slowest sync plus a round trip.
+    /// Also the deadline of each heartbeat: above a round trip.
     pub heartbeat_ms: u64,
     pub election_min_ms: u64,
     /// Followers trust a silent leader this long.
@@ -60,7 +60,7 @@ impl Default for Timings {
 }
 
 impl Timings {
-    /// For voters between which a round trip takes so long. An append that is not answered within a heartbeat is given up and sent again, so
+    /// For voters between which a round trip takes so long. A heartbeat that is not answered before the next one is given up, so
     /// shorter timings would never have anything decided.
     pub fn across(self, round_trip_ms: u64) -> Timings {
         Timings {

@@ -34,6 +34,8 @@ pub struct Simulation {
     pub timings: Timings,
     pub cluster_timings: Timings,
     pub compaction: Compaction,
+    /// Of nodes that start from now on.
+    pub disk_latency: Duration,
     started: Instant,
     door: Door,
     nodes: BTreeMap<NodeId, SimNode>,
@@ -66,6 +68,7 @@ impl Simulation {
             timings: Timings::default(),
             cluster_timings: Timings::default(),
             compaction: Compaction::default(),
+            disk_latency: DISK_LATENCY,
             started: Instant::now(),
             door: Arc::new(|_, consensus| Arc::new(Serve(consensus))),
             nodes: BTreeMap::new(),
@@ -133,7 +136,7 @@ impl Simulation {
             compaction: self.compaction,
             runtime: tokio::runtime::Handle::current(),
         };
-        let work = DiskWork::Simulated { latency: DISK_LATENCY };
+        let work = DiskWork::Simulated { latency: self.disk_latency };
         let opened = Consensus::open_on(config, self.network.link(node), Arc::new(disk), work).await;
         let consensus = opened.expect("a node starts on what it has synced");
         consensus.host(GroupName::Region(Simulation::region())).await.expect("a node can host its region");

@@ -399,3 +399,26 @@ async fn the_first_of_two_nodes_can_leave() {
 
     simulation.decide(N2, put(1)).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn followers_whose_disks_are_slower_than_a_heartbeat_keep_up_with_steady_writes() {
+    let mut simulation = Simulation::cluster(SEED, 3).await;
+    let leader = cluster_leader(&simulation).await;
+    simulation.disk_latency = Duration::from_millis(250);
+    for follower in [N1, N2, N3].into_iter().filter(|node| *node != leader) {
+        simulation.crash(follower).await;
+        simulation.start(follower).await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
+    }
+
+    let cluster = &simulation.node(leader).cluster();
+    let proposals = (0..200u32).map(|number| async move {
+        tokio::time::sleep(Duration::from_millis(50) * number).await;
+        let asked = Instant::now();
+        assert_eq!(cluster.propose(put(number.into())).await, Ok(ClusterOutcome::Applied));
+        asked.elapsed()
+    });
+    let slowest = futures_util::future::join_all(proposals).await.into_iter().max().unwrap();
+
+    assert!(slowest < Duration::from_millis(2_000), "{slowest:?}");
+}

@@ -2,14 +2,15 @@
 
 use std::future::Future;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::{GroupName, StreamError, StreamHeader, answer, read_message, write_message};
+use futures_util::future::BoxFuture;
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
 };
@@ -22,11 +23,13 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::candidacy::Candidacy;
-use super::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
+use super::types::{LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::calls::{Caller, MESSAGE_BYTES_MAX, answer_all};
 use crate::disk::{Disk, DiskWork, SnapshotFile, SnapshotSink};
 
 const CHUNK_BYTES: usize = 256 * 1024;
+/// After so many heartbeats an append is given up.
+const APPEND_HEARTBEATS_MAX: u32 = 20;
 const OPEN_SNAPSHOT_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Serialize, Deserialize)]
@@ -101,26 +104,48 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, _node: &openraft::EmptyNode) -> Peer {
-        Peer { shared: Arc::clone(&self.shared), target: NodeId(target) }
+        Peer { shared: Arc::clone(&self.shared), target: NodeId(target), late: None, arrived: None }
     }
 }
 
 pub struct Peer {
     shared: Arc<Shared>,
     target: NodeId,
+    late: Option<Append>,
+    /// The last entry of a late append that the peer has taken, until openraft has heard of it.
+    arrived: Option<LogId>,
+}
+
+/// Entries on their way. openraft waits one heartbeat for them, and then sends them again with all that have come since. A peer whose disk or link
+/// takes longer would never catch up, so they stay on their way, and the next call goes on waiting for them.
+struct Append {
+    last: LogId,
+    /// Never locked: openraft wants a peer to be `Sync`.
+    answer: Mutex<BoxFuture<'static, Result<Answer, LinkError>>>,
 }
 
 type PeerError<E = std::convert::Infallible> = RPCError<u64, openraft::EmptyNode, E>;
 
 impl Peer {
     async fn ask<E: std::error::Error>(&self, question: Question) -> Result<Answer, PeerError<E>> {
-        self.shared.caller.ask(self.target, &question).await.map_err(|error| match error {
-            // Only these make openraft wait before it tries again.
-            LinkError::UnknownPeer(_) | LinkError::Unreachable { .. } | LinkError::Refused { .. } => {
-                RPCError::Unreachable(Unreachable::new(&error))
-            }
-            LinkError::TimedOut(_) | LinkError::Broken { .. } => RPCError::Network(NetworkError::new(&error)),
-        })
+        self.shared.caller.ask(self.target, &question).await.map_err(peer_error)
+    }
+
+    fn begin_append(&mut self, last: LogId, rpc: AppendEntriesRequest<TypeConfig>) {
+        let (shared, target) = (Arc::clone(&self.shared), self.target);
+        let answer = async move {
+            let within = shared.retry_after * APPEND_HEARTBEATS_MAX;
+            let answer =
+                tokio::time::timeout(within, shared.caller.ask(target, &Question::Append(rpc))).await;
+            answer.unwrap_or(Err(LinkError::TimedOut(target)))
+        };
+        self.late = Some(Append { last, answer: Mutex::new(Box::pin(answer)) });
+    }
+
+    /// Can be dropped without losing anything.
+    async fn finish_append(&mut self) -> Option<(LogId, Result<Answer, LinkError>)> {
+        let answer = self.late.as_mut()?.answer.get_mut().unwrap_or_else(PoisonError::into_inner).await;
+        Some((self.late.take()?.last, answer))
     }
 
     async fn send_snapshot(&self, vote: Vote, snapshot: &Snapshot) -> Result<Taken, StreamError> {
@@ -150,10 +175,30 @@ impl RaftNetwork<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, PeerError<RaftError<u64>>> {
         self.shared.may_speak(&rpc.vote)?;
-        match self.ask(Question::Append(rpc)).await? {
-            Answer::Append(answer) => Ok(answer),
-            other => Err(other.unexpected()),
+        if let Some((last, Ok(Answer::Append(AppendEntriesResponse::Success)))) = self.finish_append().await {
+            self.arrived = Some(last);
         }
+        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
+            return self.ask(Question::Append(rpc)).await?.of_append();
+        };
+        // The late answer itself must not count for this call, from whose beginning leases are counted. So the peer is asked whether it has
+        // those entries, which it answers without its disk.
+        if let Some(arrived) = self.arrived.filter(|id| rpc.entries.iter().any(|entry| entry.log_id == *id)) {
+            let probe = AppendEntriesRequest {
+                vote: rpc.vote,
+                prev_log_id: Some(arrived),
+                leader_commit: rpc.leader_commit.min(Some(arrived)),
+                entries: Vec::new(),
+            };
+            let answer = self.ask(Question::Append(probe)).await?;
+            self.arrived = None;
+            if matches!(answer, Answer::Append(AppendEntriesResponse::Success)) {
+                return Ok(AppendEntriesResponse::PartialSuccess(Some(arrived)));
+            }
+        }
+        self.begin_append(last, rpc);
+        let (_, answer) = self.finish_append().await.expect("one has begun");
+        answer.map_err(peer_error)?.of_append()
     }
 
     async fn vote(
@@ -194,7 +239,25 @@ impl RaftNetwork<TypeConfig> for Peer {
     }
 }
 
+fn peer_error<E: std::error::Error>(error: LinkError) -> PeerError<E> {
+    match error {
+        // Only these make openraft wait before it tries again.
+        LinkError::UnknownPeer(_) | LinkError::Unreachable { .. } | LinkError::Refused { .. } => {
+            RPCError::Unreachable(Unreachable::new(&error))
+        }
+        LinkError::TimedOut(_) | LinkError::Broken { .. } => RPCError::Network(NetworkError::new(&error)),
+    }
+}
+
 impl Answer {
+    #[allow(clippy::result_large_err, reason = "openraft asks for this type")]
+    fn of_append<E: std::error::Error>(self) -> Result<AppendEntriesResponse<u64>, PeerError<E>> {
+        match self {
+            Answer::Append(answer) => Ok(answer),
+            other => Err(other.unexpected()),
+        }
+    }
+
     fn unexpected<E: std::error::Error>(self) -> PeerError<E> {
         let cause = match self {
             Answer::Stopped(cause) => format!("the peer's replica has stopped: {cause}"),
