@@ -7,6 +7,7 @@ mod network;
 mod offline;
 mod replica;
 mod runtime;
+mod tail;
 mod types;
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_api::wire;
 use openraft::storage::{LogFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -11,6 +11,7 @@ use openraft::{OptionalSend, RaftLogId, StorageIOError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::tail::Tail;
 use super::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 use crate::disk::{Change, Disk, DiskWork};
 
@@ -29,11 +30,16 @@ pub struct LogStore {
     disk: Arc<dyn Disk>,
     work: DiskWork,
     space: Arc<str>,
+    tail: Arc<Mutex<Tail>>,
 }
 
 impl LogStore {
     pub fn new(disk: Arc<dyn Disk>, work: DiskWork, space: &str) -> LogStore {
-        LogStore { disk, work, space: space.into() }
+        LogStore { disk, work, space: space.into(), tail: Arc::default() }
+    }
+
+    fn tail(&self) -> MutexGuard<'_, Tail> {
+        self.tail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn read<T: DeserializeOwned + Send + 'static>(&self, key: &'static [u8]) -> io::Result<Option<T>> {
@@ -54,6 +60,9 @@ impl LogStore {
     async fn entries(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
         if range.is_empty() {
             return Ok(Vec::new());
+        }
+        if let Some(entries) = self.tail().entries(&range) {
+            return Ok(entries);
         }
         let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
         self.work
@@ -134,9 +143,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        let entries: Vec<Entry> = entries.into_iter().collect();
         let changes: io::Result<Vec<Change>> = entries
-            .into_iter()
-            .map(|entry| Ok(Change::Put { key: entry_key(entry.get_log_id().index), value: encode(&entry)? }))
+            .iter()
+            .map(|entry| Ok(Change::Put { key: entry_key(entry.get_log_id().index), value: encode(entry)? }))
             .collect();
         let written = match changes {
             Ok(changes) => self.write_synced(changes).await,
@@ -144,6 +154,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         };
         match written {
             Ok(()) => {
+                self.tail().extend(entries);
                 callback.log_io_completed(Ok(()));
                 Ok(())
             }
@@ -156,11 +167,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
+        self.tail().clear();
         let removed = Change::RemoveRange(entry_key(since.index)..AFTER_ENTRIES.to_vec());
         self.write_synced(vec![removed]).await.map_err(|error| StorageIOError::write_logs(&error).into())
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
+        self.tail().clear();
         let removed = Change::RemoveRange(ENTRY.to_vec()..end_key(upto.index + 1));
         let purged = match put(PURGED, &upto) {
             Ok(mark) => self.write_synced(vec![mark, removed]).await,

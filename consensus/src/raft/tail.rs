@@ -1,0 +1,83 @@
+//! The newest entries of a log, in memory. Each is read right after it is written, once for every peer and once to be applied; from the disk,
+//! each of those reads would wait for another thread.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use openraft::EntryPayload;
+
+use super::types::Entry;
+
+const ENTRIES_MAX: usize = 64;
+/// Less than a follower is sent at once.
+const BYTES_MAX: usize = 512 * 1024;
+
+/// Has no gaps.
+#[derive(Default)]
+pub struct Tail {
+    entries: VecDeque<Entry>,
+    bytes: usize,
+}
+
+impl Tail {
+    /// `None` unless all are here.
+    pub fn entries(&self, range: &Range<u64>) -> Option<Vec<Entry>> {
+        let first = self.entries.front()?.log_id.index;
+        let position = |index: u64| usize::try_from(index.checked_sub(first)?).ok();
+        let (start, end) = (position(range.start)?, position(range.end)?);
+        (start <= end && end <= self.entries.len()).then(|| self.entries.range(start..end).cloned().collect())
+    }
+
+    pub fn extend(&mut self, entries: Vec<Entry>) {
+        for entry in entries {
+            if self.entries.back().is_some_and(|last| last.log_id.index + 1 != entry.log_id.index) {
+                self.clear();
+            }
+            self.bytes += bytes_of(&entry);
+            self.entries.push_back(entry);
+        }
+        while (self.entries.len() > ENTRIES_MAX || self.bytes > BYTES_MAX)
+            && let Some(oldest) = self.entries.pop_front()
+        {
+            self.bytes -= bytes_of(&oldest);
+        }
+    }
+
+    pub fn clear(&mut self) {
+        *self = Tail::default();
+    }
+}
+
+fn bytes_of(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(batch) => batch.proposals.iter().map(|proposal| proposal.command.0.len()).sum(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::CommittedLeaderId;
+
+    use super::*;
+    use crate::raft::types::LogId;
+
+    fn blank(indexes: Range<u64>) -> Vec<Entry> {
+        let log_id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
+        indexes.map(|index| Entry { log_id: log_id(index), payload: EntryPayload::Blank }).collect()
+    }
+
+    #[test]
+    fn a_range_is_answered_whole_or_not_at_all() {
+        let mut tail = Tail::default();
+        tail.extend(blank(0..100));
+
+        assert_eq!(tail.entries(&(98..100)), Some(blank(98..100)));
+        assert_eq!(tail.entries(&(98..101)), None);
+        assert_eq!(tail.entries(&(0..100)), None);
+
+        tail.extend(blank(200..201));
+        assert_eq!(tail.entries(&(99..100)), None);
+        assert_eq!(tail.entries(&(200..201)), Some(blank(200..201)));
+    }
+}
