@@ -13,6 +13,8 @@ use std::path::Path;
 const MAGIC: u32 = 0xA701_10C6;
 const HEAD_BYTES: usize = 20;
 const ALIGNMENT: usize = 8;
+/// A file grows by so many zeros at a time. A sync of bytes that it has already need not wait for the file system's own journal.
+const GROWTH_BYTES: u64 = 32 * 1024;
 const NAMES: [&str; 2] = ["journal-0", "journal-1"];
 
 pub type Key = [u8; 16];
@@ -20,6 +22,7 @@ pub type Key = [u8; 16];
 pub struct Journal {
     key: Key,
     files: [File; 2],
+    lengths: [u64; 2],
     run: u64,
     offset: u64,
     /// A run ends after so many.
@@ -37,7 +40,7 @@ impl Journal {
             Ok(file)
         };
         let files = [create(NAMES[0])?, create(NAMES[1])?];
-        Ok(Journal { key, files, run: 1, offset: 0, run_bytes, failed: false })
+        Ok(Journal { key, files, lengths: [0; 2], run: 1, offset: 0, run_bytes, failed: false })
     }
 
     /// The bodies of all records of the last two runs, in order.
@@ -91,10 +94,14 @@ impl Journal {
         record.extend_from_slice(&sum(&self.key, self.run, body).to_be_bytes());
         record.extend_from_slice(body);
         record.resize(record.len().next_multiple_of(ALIGNMENT), 0);
-        let file = &self.files[(self.run % 2) as usize];
-        file.write_all_at(&record, self.offset)?;
-        file.sync_data()?;
-        self.offset += record.len() as u64;
+        let (turn, end) = ((self.run % 2) as usize, self.offset + record.len() as u64);
+        if end > self.lengths[turn] {
+            self.lengths[turn] = end.next_multiple_of(GROWTH_BYTES);
+            record.resize((self.lengths[turn] - self.offset) as usize, 0);
+        }
+        self.files[turn].write_all_at(&record, self.offset)?;
+        self.files[turn].sync_data()?;
+        self.offset = end;
         Ok(())
     }
 
@@ -192,7 +199,7 @@ mod tests {
         journal.append(b"first").unwrap();
         journal.append(b"second").unwrap();
         let path = dir.path().join(NAMES[1]);
-        let whole = fs::read(&path).unwrap();
+        let whole = fs::read(&path).unwrap()[..journal.offset as usize].to_vec();
         for length in 0..whole.len() {
             fs::write(&path, &whole[..length]).unwrap();
             let read = read(dir.path());
@@ -213,7 +220,7 @@ mod tests {
             journal.append(&[number; 30]).unwrap();
         }
         let path = dir.path().join(NAMES[1]);
-        let whole = fs::read(&path).unwrap();
+        let whole = fs::read(&path).unwrap()[..journal.offset as usize].to_vec();
         let record = whole.len() / 4;
         for at in 0..whole.len() {
             let mut damaged = whole.clone();
