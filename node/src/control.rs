@@ -24,6 +24,7 @@ mod links;
 mod lookup;
 mod matching;
 pub mod members;
+mod names;
 pub mod orders;
 mod organizations;
 mod pages;

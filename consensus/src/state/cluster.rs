@@ -17,6 +17,7 @@ mod buckets;
 mod invitations;
 mod keys;
 mod members;
+mod names;
 mod organizations;
 mod public_certificate;
 mod query;
@@ -36,6 +37,7 @@ pub use buckets::{BUCKETS_PER_ORGANIZATION_MAX, BucketRecord};
 pub use invitations::{InvitationRecord, Joining};
 pub use keys::KEYS_PER_ORGANIZATION_MAX;
 pub use members::{BUILT_IN_ROLES, BuiltInRole, MemberRecord, RoleRecord, UserRecord, built_in_role};
+pub use names::NameReservation;
 pub use organizations::{ORGANIZATIONS_MAX, OrganizationChange, Suspension};
 pub use public_certificate::{AcmeAccountRecord, AcmeCommand, PublicCertificateRecord};
 pub use registries::{REGISTRIES_PER_ORGANIZATION_MAX, RegistryRecord};
@@ -115,6 +117,9 @@ pub struct ClusterState {
     pub acme_account: Option<AcmeAccountRecord>,
     #[serde(default)]
     pub public_certificate: Option<PublicCertificateRecord>,
+    /// Of sandboxes that are being created.
+    #[serde(default)]
+    pub reserved_names: BTreeMap<uuid::Uuid, NameReservation>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -481,6 +486,16 @@ pub enum ClusterCommand {
     Webhook(WebhookCommand),
     /// Proposed only if every node supports it.
     Acme(Box<AcmeCommand>),
+    /// Rejected while the name is reserved for another region. Proposed only if every node supports it.
+    ReserveName {
+        id: uuid::Uuid,
+        reservation: NameReservation,
+        now_ms: u64,
+    },
+    /// Applied also when there is none.
+    ReleaseName {
+        id: uuid::Uuid,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -574,4 +589,6 @@ pub enum ClusterRejection {
     TooManyUsers(u64),
     #[error("the organization has {0} webhook endpoints already: delete some first")]
     TooManyWebhooks(u64),
+    #[error("a sandbox of this name is being created in region {0}")]
+    NameReserved(RegionName),
 }

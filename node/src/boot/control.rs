@@ -193,6 +193,7 @@ impl Control {
                 audit: audit.clone(),
             },
             forwarder,
+            tasks: process.tasks.clone(),
         });
         let build_logs = BuildLogs {
             cluster: cluster.clone(),

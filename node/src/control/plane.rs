@@ -10,6 +10,7 @@ use atoll_api::tokens::SshToken;
 use atoll_api::trace::SPANS;
 use atoll_consensus::group::ClusterGroup;
 use futures_util::future::join_all;
+use tokio_util::task::TaskTracker;
 use tracing::{Instrument, info_span};
 
 use super::buckets::BucketVerbs;
@@ -35,6 +36,7 @@ pub struct ControlPlane {
     pub bucket_verbs: BucketVerbs,
     pub region_verbs: RegionVerbs,
     pub forwarder: Arc<Forwarder>,
+    pub tasks: TaskTracker,
 }
 
 #[async_trait]
@@ -102,7 +104,20 @@ impl ControlPlane {
                 isolation_of(&self.cluster, create)?;
                 let create = Box::pin(self.with_buckets(caller, create.clone())).await?;
                 let region = self.region_of(caller, request_id, &create).await?;
-                return self.perform_in(&region, caller, request_id, ask::Create(create).into()).await;
+                let create = ask::Create(create).into();
+                return Box::pin(self.perform_naming(&region, caller, request_id, create)).await;
+            }
+            SandboxVerb::Fork(ask::Fork { sandbox, name: Some(_), .. }) => {
+                let region = match sandbox {
+                    SandboxReference::Id(id) => {
+                        self.region_by_ordinal(id.region()).ok_or_else(|| not_found(id))?
+                    }
+                    SandboxReference::Name(_) => {
+                        let get = ask::Get { sandbox: sandbox.clone() }.into();
+                        ask::Get::read(Box::pin(self.perform_by_name(caller, request_id, get)).await?)?.region
+                    }
+                };
+                return Box::pin(self.perform_naming(&region, caller, request_id, verb)).await;
             }
             SandboxVerb::List(ask::List(list)) => {
                 return self.list(caller, request_id, list.clone()).await.map(ask::List::reply);

@@ -27,7 +27,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(200);
 const JUDGE_EVERY: Duration = Duration::from_millis(500);
 /// The newest command version that this build understands. A leader proposes by itself only commands that the first release can read, whatever all
 /// nodes know: its nodes may join later, and read the log from its beginning.
-pub const COMMAND_VERSION: u32 = 14;
+pub const COMMAND_VERSION: u32 = 15;
 /// First version with warm pools.
 pub const WARM_POOLS_SINCE: u32 = 2;
 /// First version with registries, and with snapshots that belong to an organization.
@@ -94,6 +94,8 @@ pub const ORDERS_SINCE: u32 = 5;
 pub const ACTIVITY_SINCE: u32 = 5;
 /// First version that takes word of which traced request a sandbox is made for.
 pub const TRACES_SINCE: u32 = 8;
+/// First version that reserves names of sandboxes over all regions.
+pub const NAMES_SINCE: u32 = 15;
 
 pub struct Duties {
     pub me: NodeId,

@@ -21,6 +21,7 @@ mod manual;
 mod membership;
 mod monitoring;
 mod moves;
+mod names;
 mod organizations;
 mod processes;
 mod queue;
@@ -76,6 +77,7 @@ fn rules(runtime: Runtime) -> Vec<Rule> {
             links::RULES,
             manual::RULES,
             monitoring::RULES,
+            names::RULES,
             volumes::RULES,
             sdk::VOLUMES,
             sdk::SECRETS,

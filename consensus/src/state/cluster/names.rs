@@ -1,0 +1,64 @@
+//! Keeps two regions from giving the same name to a sandbox at the same time. Which names are taken, only the regions know.
+
+use atoll_api::ids::{OrganizationId, RegionName};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{ClusterRejection, ClusterState, Judged};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NameReservation {
+    pub organization_id: OrganizationId,
+    pub name: String,
+    /// Its own log decides between several creates there.
+    pub region: RegionName,
+    /// In case that nobody releases it.
+    pub until_ms: u64,
+}
+
+impl ClusterState {
+    pub(super) fn reserve_name(&mut self, id: Uuid, new: NameReservation, now_ms: u64) -> Judged {
+        let is_rival = |other: &&NameReservation| {
+            (other.organization_id, &other.name) == (new.organization_id, &new.name)
+                && other.region != new.region
+                && now_ms < other.until_ms
+        };
+        if let Some(rival) = self.reserved_names.values().find(is_rival) {
+            return Err(ClusterRejection::NameReserved(rival.region.clone()));
+        }
+        self.reserved_names.retain(|_, other| now_ms < other.until_ms);
+        self.reserved_names.insert(id, new);
+        Ok(())
+    }
+
+    pub(super) fn release_name(&mut self, id: Uuid) -> Judged {
+        self.reserved_names.remove(&id);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_one_regions_until_all_there_have_released_it_or_their_time_is_over() {
+        let mut state = ClusterState::default();
+        let reserve = |state: &mut ClusterState, id, organization, region: &str, now_ms| {
+            let reservation = NameReservation {
+                organization_id: OrganizationId(Uuid::from_u128(organization)),
+                name: "web".into(),
+                region: region.parse().unwrap(),
+                until_ms: now_ms + 100,
+            };
+            state.reserve_name(Uuid::from_u128(id), reservation, now_ms).is_ok()
+        };
+
+        assert!(reserve(&mut state, 1, 1, "eu", 0) && reserve(&mut state, 2, 1, "eu", 0));
+        assert!(reserve(&mut state, 3, 2, "us", 0), "that of another organization");
+        state.release_name(Uuid::from_u128(1)).unwrap();
+        assert!(!reserve(&mut state, 4, 1, "us", 99));
+        assert!(reserve(&mut state, 4, 1, "us", 100));
+        assert_eq!(state.reserved_names.len(), 1);
+    }
+}

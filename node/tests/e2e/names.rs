@@ -1,0 +1,46 @@
+//! Names of sandboxes in a cluster of several regions.
+
+use reqwest::Method;
+use serde_json::json;
+
+use crate::Rule;
+use crate::world::{EU, US, World};
+
+pub const RULES: &[Rule] = &[
+    ("a_name_of_one_region_is_taken_in_all_until_its_sandbox_is_deleted", taken),
+    ("of_two_regions_that_give_a_name_at_once_one_does", at_once),
+];
+
+fn taken(world: &World) {
+    let named = || json!({ "name": "everywhere" });
+    let first = world.create_with(EU[0], named());
+    let parent = world.create(US);
+
+    for path in ["/sandbox".to_owned(), format!("/sandbox/{}/fork", parent.id)] {
+        let refused = world.api(US, Method::POST, &path, Some(named())).expect(409);
+        assert!(refused.body.contains("region eu"), "{}", refused.body);
+    }
+
+    drop(first);
+    assert_eq!(world.create_with(US, named()).owner, US);
+}
+
+fn at_once(world: &World) {
+    for round in 0..3 {
+        let named = || Some(json!({ "name": format!("race-{round}") }));
+        // While the other create is under way, the answer says to ask again.
+        let create = |node| {
+            (0..20)
+                .map(|_| world.api(node, Method::POST, "/sandbox", named()))
+                .find(|answer| answer.status != 503)
+                .unwrap()
+        };
+        let mut answers = std::thread::scope(|scope| {
+            [EU[0], US].map(|node| scope.spawn(move || create(node))).map(|asked| asked.join().unwrap())
+        });
+
+        answers.sort_by_key(|answer| answer.status);
+        assert_eq!([answers[0].status, answers[1].status], [200, 409], "{}", answers[1].body);
+        drop(world.made(&answers[0].json()));
+    }
+}
