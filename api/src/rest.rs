@@ -19,8 +19,8 @@ mod warm_pool;
 mod webhook;
 
 pub use account::{
-    ApiKeyList, ApiKeyResponse, CreateApiKey, CreateOrganization, Organization, OtelConfig, User,
-    UserPublicKey,
+    ApiKeyList, ApiKeyResponse, CreateApiKey, CreateOrganization, CreateUser, NewUser, Organization,
+    OtelConfig, User, UserPublicKey,
 };
 pub use catalogue::{
     BuildInfo, BuildLogsUrl, CreateDockerRegistry, CreateSnapshot, DockerRegistry, PaginatedSnapshots,

@@ -49,6 +49,9 @@ pub enum Command {
     /// Organizations: each has sandboxes, keys, images and everything else of its own, and sees nothing of another's.
     #[command(subcommand)]
     Organization(OrganizationCommand),
+    /// People, in a cluster without a provider of logins.
+    #[command(subcommand)]
+    User(UserCommand),
     /// What running sandboxes use of their CPUs, memory and disk: live on a terminal, else once.
     Top(TopArgs),
     /// Keep the address and key for commands that name none. With `--profile NAME`, beside those of other clusters.
@@ -463,6 +466,19 @@ pub enum KeyCommand {
     /// Delete a key. It stops working at once.
     Delete {
         name: String,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum UserCommand {
+    /// Make a user with an organization of their own, and print their first API key, once. The calling key must be an administrator's.
+    Create {
+        email: String,
+        /// Also that of their organization. Default: the address.
+        #[arg(long)]
+        name: Option<String>,
         #[command(flatten)]
         api: ApiArgs,
     },

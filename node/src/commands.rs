@@ -23,3 +23,4 @@ pub mod rotate;
 pub mod sandboxes;
 mod ssh;
 pub mod top;
+pub mod users;

@@ -38,6 +38,7 @@ pub mod requirements;
 mod resources;
 mod secrets;
 mod trust;
+mod users;
 pub mod verb;
 pub mod volumes;
 mod warm_pools;

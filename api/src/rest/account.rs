@@ -140,3 +140,23 @@ pub struct Organization {
 pub struct OtelConfig {
     pub endpoint: String,
 }
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct CreateUser {
+    pub name: String,
+    /// Invitations to it are theirs.
+    pub email: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct NewUser {
+    #[schema(value_type = String)]
+    pub id: UserId,
+    /// Their own.
+    #[schema(value_type = String)]
+    pub organization_id: OrganizationId,
+    /// Shown only now.
+    pub api_key: String,
+}

@@ -120,6 +120,9 @@ impl ClusterVerbs {
             ClusterVerb::CreateOrganization(create) => {
                 ask::CreateOrganization::reply(self.create_organization(caller, create).await?)
             }
+            ClusterVerb::CreateUser(create) => {
+                ask::CreateUser::reply(self.create_user(caller, create).await?)
+            }
             ClusterVerb::DeleteOrganization(ask::DeleteOrganization { organization_id }) => {
                 ask::DeleteOrganization::reply(self.delete_organization(caller, organization_id).await?)
             }

@@ -3,24 +3,20 @@
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::tokens::{ApiKey, TokenHash};
-use atoll_consensus::state::cluster::{
-    ApiKeyRecord, ClusterCommand, ClusterState, InvitationRecord, Joining, UserRecord,
-};
+use atoll_consensus::state::cluster::{ClusterCommand, ClusterState, InvitationRecord, Joining, UserRecord};
 use tracing::info;
 use uuid::Uuid;
 
 use super::members::{MemberVerbs, roles_by};
+use super::users::first_key;
 use super::verb::members as ask;
 use super::verb::*;
 use crate::clock::now_ms;
 use crate::mail::address;
-use crate::membership::founding::hint;
 use crate::routing::logins;
 
 const VALID_FOR_MS: u64 = 7 * 24 * 3_600 * 1_000;
 const VALID_FOR_MS_MAX: u64 = 90 * 24 * 3_600 * 1_000;
-/// Of the first key that somebody gets.
-const FIRST_KEY: &str = "first";
 
 impl MemberVerbs {
     pub(super) fn invitations_to(&self, organization_id: OrganizationId) -> Vec<InvitationView> {
@@ -169,17 +165,7 @@ impl MemberVerbs {
             (caller.user_id, None)
         };
         let key = (!logins::is_login(caller)).then(|| ApiKey::from_random(rand::random()));
-        let record = |key: &ApiKey| ApiKeyRecord {
-            name: FIRST_KEY.to_owned(),
-            organization_id,
-            user_id,
-            hint: hint(key),
-            may_administer: false,
-            created_at_ms: now_ms,
-            expires_at_ms: None,
-            permissions: None,
-            last_used_at_ms: None,
-        };
+        let record = |key: &ApiKey| first_key(key, organization_id, user_id);
         let joining = Joining { user_id, user, key: key.as_ref().map(|key| (key.hash(), record(key))) };
         self.join(invitation.invitation_id, joining).await?;
         Ok(Joined {

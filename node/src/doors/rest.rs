@@ -289,6 +289,7 @@ fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi) {
         .routes(routes!(api_keys::read, api_keys::delete))
         .routes(routes!(api_keys::delete_of_user))
         .routes(routes!(account::current_user))
+        .routes(routes!(account::create_user))
         .routes(routes!(organizations::create, organizations::list))
         .routes(routes!(organizations::read, organizations::delete))
         .routes(routes!(organizations::set_default_region))

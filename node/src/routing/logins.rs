@@ -165,7 +165,7 @@ fn caller(state: &ClusterState, user_id: UserId, asked: Option<OrganizationId>) 
 }
 
 /// The same on every node, so that two first requests make one user.
-fn derived(parts: &[&str]) -> Uuid {
+pub fn derived(parts: &[&str]) -> Uuid {
     let mut digest = Sha256::new();
     for part in parts {
         digest.update((part.len() as u64).to_be_bytes());

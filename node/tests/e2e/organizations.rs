@@ -12,6 +12,7 @@ use crate::world::{Answer, EU, US, World};
 
 pub const RULES: &[Rule] = &[
     ("an_organization_sees_and_reaches_nothing_of_another", apart),
+    ("an_administrator_makes_users_where_nobody_logs_in", made_user),
     ("only_administrators_reach_other_organizations", administrators_only),
     ("a_deleted_organization_takes_its_keys_and_sandboxes_along", deleted),
     ("a_member_does_what_their_role_says_until_they_are_removed", members),
@@ -28,7 +29,7 @@ const NOTED_WITHIN: Duration = Duration::from_secs(60);
 /// Made and deleted with the command that operators use.
 pub struct Tenant<'w> {
     world: &'w World,
-    name: String,
+    pub name: String,
     pub key: String,
 }
 
@@ -39,7 +40,12 @@ impl Tenant<'_> {
         Tenant { world, name, key: key.trim().to_owned() }
     }
 
-    fn ask(&self, node: usize, method: Method, path: &str, body: Option<Value>) -> Answer {
+    pub fn id(&self) -> String {
+        let key = self.ask(0, Method::GET, "/api-keys/current", None).expect(200).json();
+        key["organizationId"].as_str().unwrap().to_owned()
+    }
+
+    pub fn ask(&self, node: usize, method: Method, path: &str, body: Option<Value>) -> Answer {
         self.send(method, format!("{}{path}", self.world.cluster.api(node)), body)
     }
 
@@ -60,16 +66,22 @@ impl Drop for Tenant<'_> {
 }
 
 fn organization(world: &World, arguments: &[&str]) -> Result<String, String> {
-    let output = Command::new(env!("CARGO_BIN_EXE_atoll"))
-        .arg("organization")
-        .args(arguments)
-        .args(["--api-url", &world.cluster.api(EU[1]), "--api-key", &world.cluster.ready.api_key])
-        .output()
-        .expect("atoll runs");
-    match output.status.success() {
-        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-        false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
-    }
+    world.atoll(&[&["organization"], arguments].concat())
+}
+
+fn made_user(world: &World) {
+    let create = || world.atoll(&["user", "create", "Made@example.org", "--name", "made"]);
+    let user = Tenant { world, name: "made".into(), key: create().unwrap().trim().to_owned() };
+
+    let me = user.ask(US, Method::GET, "/users/me", None).expect(200).json();
+    assert_eq!((&me["name"], &me["email"]), (&json!("made"), &json!("made@example.org")));
+    let theirs = user.ask(US, Method::GET, "/organizations", None).expect(200).json();
+    assert_eq!((theirs.as_array().unwrap().len(), &theirs[0]["personal"]), (1, &json!(true)));
+    user.ask(US, Method::POST, "/users", Some(json!({ "name": "b", "email": "b@example.org" }))).expect(403);
+    assert!(create().unwrap_err().contains("is a user already"));
+
+    organization(world, &["delete", "made"]).unwrap();
+    create().expect("the address is free again");
 }
 
 fn apart(world: &World) {

@@ -1,5 +1,6 @@
 //! The cluster under test and the few ways to talk to it. Every method says which node's door it uses.
 
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use atoll_chaos_tests::dev::DevCluster;
@@ -73,6 +74,19 @@ impl World {
             request = request.json(&body);
         }
         self.send(request)
+    }
+
+    /// A command of the administrator. Returns what it prints, or why it fails.
+    pub fn atoll(&self, arguments: &[&str]) -> Result<String, String> {
+        let output = Command::new(env!("CARGO_BIN_EXE_atoll"))
+            .args(arguments)
+            .args(["--api-url", &self.cluster.api(EU[1]), "--api-key", &self.cluster.ready.api_key])
+            .output()
+            .expect("atoll runs");
+        match output.status.success() {
+            true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+            false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+        }
     }
 
     /// Asks again while the node has no leader to read from, as its answer says to.

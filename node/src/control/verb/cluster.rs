@@ -35,6 +35,8 @@ verbs! {
         ListApiKeys {} -> Vec<ApiKeyRecord>,
         /// For administrators.
         CreateOrganization { name: String, default_region: Option<RegionName> } -> (OrganizationId, OrganizationRecord),
+        /// For administrators. With an organization of their own, as after a first login, and a key to it.
+        CreateUser { name: String, email: String } -> NewApiKey,
         /// For administrators. With everything that it has.
         DeleteOrganization { organization_id: OrganizationId } -> (),
         /// For owners. The region that its sandboxes are made in if they name none.

@@ -1,13 +1,34 @@
-//! The caller's own user.
+//! The caller's own user, and new ones.
 
-use atoll_api::rest::{ErrorBody, Timestamp, User};
+use atoll_api::rest::{CreateUser, ErrorBody, NewUser, Timestamp, User};
 use atoll_consensus::state::cluster::ApiKeyRecord;
 use axum::Json;
 use axum::extract::State;
+use http::StatusCode;
 
 use super::RestState;
+use super::api_keys::name_of;
 use super::errors::ApiError;
+use super::input::Body;
 use super::visitor::Visitor;
+use crate::control::verb::NewApiKey;
+use crate::control::verb::cluster as ask;
+
+/// Creates a user with an organization of their own and a key to it, for administrators.
+#[utoipa::path(
+    post, path = "/users", operation_id = "createUser", tag = "users", security(("bearer" = [])),
+    request_body = CreateUser,
+    responses((status = 201, body = NewUser), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn create_user(
+    visitor: Visitor,
+    Body(asked): Body<CreateUser>,
+) -> Result<(StatusCode, Json<NewUser>), ApiError> {
+    let verb = ask::CreateUser { name: name_of(&asked.name)?, email: asked.email };
+    let NewApiKey { secret, record } = visitor.ask(verb).await?;
+    let user = NewUser { id: record.user_id, organization_id: record.organization_id, api_key: secret.0 };
+    Ok((StatusCode::CREATED, Json(user)))
+}
 
 #[utoipa::path(
     get, path = "/users/me", operation_id = "getAuthenticatedUser", tag = "users", security(("bearer" = [])),

@@ -48,7 +48,7 @@ const INSTEAD: &[(&str, &str)] = &[
     ("v2/sandboxes/gpu", "sandboxes have no GPUs"),
     ("v2/sandboxes/macos", "nodes run Linux"),
     ("v2/usage/*", "see /api/organizations/ID/usage/days"),
-    ("users/*", "a user is whoever has an API key: see /api/api-keys"),
+    ("users/*", "accounts and second factors are the matter of the cluster's provider of logins"),
 ];
 
 const TRACES: &str = "programs send their traces to a collector of yours";

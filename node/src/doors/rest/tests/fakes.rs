@@ -222,6 +222,10 @@ pub fn healthy_cluster(verb: &ClusterVerb) -> VerbAnswer {
             let record = ApiKeyRecord { name: name.clone(), permissions: permissions.clone(), ..record };
             VerbAnswer::ApiKey(Box::new(NewApiKey { secret: Password(key().reveal().to_owned()), record }))
         }
+        ClusterVerb::CreateUser(_) => {
+            let record = cluster_state().api_keys.into_values().next().unwrap();
+            VerbAnswer::ApiKey(Box::new(NewApiKey { secret: Password(key().reveal().to_owned()), record }))
+        }
         ClusterVerb::ListWarmPools(_) => VerbAnswer::WarmPools(WarmPools {
             pools: vec![warm_pool_view(2)],
             unreachable_regions: vec!["us".parse().unwrap()],

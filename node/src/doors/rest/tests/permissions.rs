@@ -81,6 +81,7 @@ fn needed(operation: &str) -> &'static [Permission] {
         | "getToolboxProxyUrl"
         | "listAvailableRegions"
         | "createOrganization"
+        | "createUser"
         | "listOrganizations"
         | "listRegistries"
         | "listSandboxes"
