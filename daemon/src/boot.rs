@@ -181,6 +181,8 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
         options.listen.port(),
         options.state_dir,
     )?);
+    // It ends with the process.
+    tokio::spawn(crate::metrics::record(daemon.clone()));
 
     let listener =
         TcpListener::bind(options.listen).await.with_context(|| format!("listen on {}", options.listen))?;

@@ -1,12 +1,13 @@
 //! `GET /system/metrics`: cpu, memory and disk of the sandbox. Whoever started us says what it may have, and its processes what it has;
-//! where nobody says so, its cgroup does. Sampled when asked: an idle sandbox does nothing for it.
+//! where nobody says so, its cgroup does. Sampled when asked, and twice a minute for the history.
 
+use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{RawQuery, State};
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -17,6 +18,9 @@ use crate::routes::Daemon;
 
 /// Asked again sooner, the last figure stands.
 const WINDOW_MIN: Duration = Duration::from_millis(200);
+const RECORDED_EVERY: Duration = Duration::from_secs(30);
+/// Two hours.
+const RECORDED_MAX: usize = 240;
 /// What the kernel writes for "no limit" in cgroup v1, about.
 const NO_LIMIT: u64 = 1 << 60;
 
@@ -25,7 +29,7 @@ const CPUS_VARIABLE: &str = "ATOLL_CPUS";
 const MEMORY_VARIABLE: &str = "ATOLL_MEMORY_BYTES";
 pub const LIMIT_VARIABLES: [&str; 2] = [CPUS_VARIABLE, MEMORY_VARIABLE];
 
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Metrics {
     cpu_count: u64,
@@ -60,6 +64,7 @@ impl Metrics {
 #[derive(Default)]
 pub struct Sampler {
     last: Mutex<Option<Sample>>,
+    history: Mutex<VecDeque<Metrics>>,
 }
 
 #[derive(Clone, Copy)]
@@ -87,7 +92,46 @@ impl Sampler {
     }
 }
 
-pub async fn show(State(daemon): State<Arc<Daemon>>) -> Result<Json<Metrics>, ApiError> {
+/// With `?history`, for the node. Daemons of earlier releases answer that with the present alone.
+#[derive(Serialize)]
+pub struct Report {
+    #[serde(flatten)]
+    now: Metrics,
+    /// The oldest first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    history: Option<VecDeque<Metrics>>,
+}
+
+pub async fn show(
+    State(daemon): State<Arc<Daemon>>,
+    RawQuery(query): RawQuery,
+) -> Result<Json<Report>, ApiError> {
+    let history = || daemon.metrics.history.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let history = (query.as_deref() == Some("history")).then(history);
+    Ok(Json(Report { now: now(&daemon).await?, history }))
+}
+
+pub async fn now(daemon: &Daemon) -> Result<Metrics, ApiError> {
+    measure(daemon, &daemon.metrics).await
+}
+
+/// Never returns.
+pub async fn record(daemon: Arc<Daemon>) {
+    // Its own, so that each figure of the processor is of the whole time since the one before.
+    let own = Sampler::default();
+    own.used_pct(Instant::now(), Duration::ZERO, 1.0);
+    loop {
+        tokio::time::sleep(RECORDED_EVERY).await;
+        let Ok(metrics) = measure(&daemon, &own).await else { continue };
+        let mut history = daemon.metrics.history.lock().unwrap_or_else(PoisonError::into_inner);
+        if history.len() == RECORDED_MAX {
+            history.pop_front();
+        }
+        history.push_back(metrics);
+    }
+}
+
+async fn measure(daemon: &Daemon, sampler: &Sampler) -> Result<Metrics, ApiError> {
     let disk = daemon.workers.run(|| rustix::fs::statvfs("/")).await;
     let disk = disk.map_err(|error| ApiError::internal(format!("statvfs: {error}")))?;
     let (limit, cpu_used) = match cpus() {
@@ -99,9 +143,9 @@ pub async fn show(State(daemon): State<Arc<Daemon>>) -> Result<Json<Metrics>, Ap
     };
     let (mem_total, mem_used, mem_cache) = memory();
     let now = OffsetDateTime::now_utc();
-    Ok(Json(Metrics {
+    Ok(Metrics {
         cpu_count: limit.ceil() as u64,
-        cpu_used_pct: daemon.metrics.used_pct(Instant::now(), cpu_used, limit),
+        cpu_used_pct: sampler.used_pct(Instant::now(), cpu_used, limit),
         mem_total,
         mem_used,
         mem_cache,
@@ -110,7 +154,7 @@ pub async fn show(State(daemon): State<Arc<Daemon>>) -> Result<Json<Metrics>, Ap
         disk_free: disk.f_bavail * disk.f_frsize,
         timestamp: now.format(&Rfc3339).unwrap_or_default(),
         timestamp_unix: now.unix_timestamp(),
-    }))
+    })
 }
 
 /// Processors that the runtime has promised to the sandbox.

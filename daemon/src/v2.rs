@@ -78,7 +78,7 @@ async fn update_env(
 }
 
 async fn show_metrics(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, ApiError> {
-    let Json(now) = metrics::show(State(daemon)).await?;
+    let now = metrics::now(&daemon).await?;
     Ok(Json(now.for_v2()))
 }
 

@@ -21,7 +21,7 @@ use crate::leader::duties::RESIZING_SINCE;
 /// A disk may need a file system check before it grows. If that takes longer, the state returned is `resizing`.
 const RESIZED_DEADLINE: Duration = Duration::from_secs(30);
 const METRICS_DEADLINE: Duration = Duration::from_secs(5);
-const METRICS_BYTES_MAX: u64 = 64 * 1024;
+const METRICS_BYTES_MAX: u64 = 128 * 1024;
 const LOG_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const LOG_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -104,11 +104,17 @@ impl RegionVerbs {
         sandbox: &SandboxReference,
     ) -> Result<Metrics, VerbError> {
         let view = self.found(caller, sandbox).await?;
-        self.metrics_of(caller, &view.record.facts_of(view.sandbox_id)).await
+        self.metrics_at("/system/metrics?history", caller, &view.record.facts_of(view.sandbox_id)).await
     }
 
-    pub(super) async fn metrics_of(
+    /// Of the present only.
+    pub async fn metrics_of(&self, caller: &Caller, facts: &SandboxFacts) -> Result<Metrics, VerbError> {
+        self.metrics_at("/system/metrics", caller, facts).await
+    }
+
+    async fn metrics_at(
         &self,
+        path: &str,
         caller: &Caller,
         facts: &SandboxFacts,
     ) -> Result<Metrics, VerbError> {
@@ -116,7 +122,7 @@ impl RegionVerbs {
             return Ok(Metrics(None));
         };
         let unavailable = |message: String| VerbError::Unavailable { message, retry_after_s: 1 };
-        let asked = ask_daemon(stream, "/system/metrics", METRICS_BYTES_MAX);
+        let asked = ask_daemon(stream, path, METRICS_BYTES_MAX);
         match tokio::time::timeout(METRICS_DEADLINE, asked).await {
             Ok(Ok(said)) => Ok(Metrics(Some(said))),
             Ok(Err(error)) => {

@@ -13,20 +13,23 @@ interface Metrics {
   memUsed: number
   diskTotal: number
   diskUsed: number
+  timestampUnix: number
 }
 
 const EVERY_MS = 2_000
-const KEPT = 150
+const KEPT = 600
 
-/** Measured while somebody looks: nodes keep no history. */
+/** The sandbox's own history, and more often while somebody looks. */
 export function Usage({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const queries = useQueryClient()
   const queryKey = ['usage', sandbox.id]
   const { data: seen = [], error } = useQuery({
     queryKey,
     queryFn: async () => {
-      const now = (await (await toolbox(sandbox.id, '/system/metrics')).json()) as Metrics
-      return [...(queries.getQueryData<Metrics[]>(queryKey) ?? []).slice(1 - KEPT), now]
+      const before = queries.getQueryData<Metrics[]>(queryKey)
+      const answer = await toolbox(sandbox.id, before ? '/system/metrics' : '/system/metrics?history')
+      const { history = [], ...now } = (await answer.json()) as Metrics & { history?: Metrics[] }
+      return [...(before ?? history).slice(1 - KEPT), now]
     },
     refetchInterval: EVERY_MS,
   })
@@ -47,7 +50,7 @@ export function Usage({ sandbox }: { sandbox: Sandbox }): ReactNode {
               <Text size="sm" c="dimmed">
                 {words(last)}
               </Text>
-              <Curve label={`${name} over the last minutes`} shares={seen.map(of)} />
+              <Curve name={name} seen={seen} of={of} />
             </Card>
           ))}
         </SimpleGrid>
@@ -56,17 +59,18 @@ export function Usage({ sandbox }: { sandbox: Sandbox }): ReactNode {
   )
 }
 
-function Curve({ shares, label }: { shares: number[]; label: string }): ReactNode {
-  const points = shares.map((share, index) => `${KEPT - shares.length + index},${100 - 100 * Math.min(1, Math.max(0, share))}`)
+function Curve({ name, seen, of }: { name: string; seen: Metrics[]; of: (one: Metrics) => number }): ReactNode {
+  const end = seen.at(-1)?.timestampUnix ?? 0
+  const minutes = Math.max(2, Math.ceil((end - (seen[0]?.timestampUnix ?? end)) / 60))
+  const points = seen.map((one) => `${minutes - (end - one.timestampUnix) / 60},${100 - 100 * Math.min(1, Math.max(0, of(one)))}`)
   return (
-    <svg viewBox={`0 0 ${KEPT - 1} 100`} preserveAspectRatio="none" height={90} width="100%" role="img" aria-label={label}>
-      <polyline
-        points={points.join(' ')}
-        fill="none"
-        stroke="var(--mantine-primary-color-filled)"
-        strokeWidth={2}
-        vectorEffect="non-scaling-stroke"
-      />
-    </svg>
+    <>
+      <svg viewBox={`0 0 ${minutes} 100`} preserveAspectRatio="none" height={90} width="100%" role="img" aria-label={`${name} over time`}>
+        <polyline points={points.join(' ')} fill="none" stroke="var(--mantine-primary-color-filled)" strokeWidth={2} vectorEffect="non-scaling-stroke" />
+      </svg>
+      <Text size="xs" c="dimmed">
+        The last {minutes} minutes
+      </Text>
+    </>
   )
 }

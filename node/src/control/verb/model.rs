@@ -223,6 +223,19 @@ pub struct SshValidity {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metrics(pub Option<String>);
 
+impl Metrics {
+    /// The names of metrics in the API, and the daemon's names for them.
+    pub const NAMES: [(&str, &str); 7] = [
+        ("daytona.sandbox.cpu.utilization", "cpuUsedPct"),
+        ("daytona.sandbox.cpu.limit", "cpuCount"),
+        ("daytona.sandbox.memory.usage", "memUsed"),
+        ("daytona.sandbox.memory.limit", "memTotal"),
+        ("daytona.sandbox.memory.cache", "memCache"),
+        ("daytona.sandbox.filesystem.usage", "diskUsed"),
+        ("daytona.sandbox.filesystem.total", "diskTotal"),
+    ];
+}
+
 /// A join token for new nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {

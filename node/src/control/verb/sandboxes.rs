@@ -97,7 +97,7 @@ verbs! {
         } -> SandboxView,
         /// Starts a failed sandbox again with its own disk. With `skip_start` it is left stopped.
         Recover { sandbox: SandboxReference, skip_start: bool } -> SandboxView,
-        /// The sandbox's current resource usage.
+        /// The sandbox's resource usage, now and lately.
         Metrics { sandbox: SandboxReference } -> MetricsReport,
         /// What the image's own program has printed; `None`: the sandbox does not run.
         EntrypointLogs { sandbox: SandboxReference } -> MetricsReport,

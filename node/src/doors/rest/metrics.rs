@@ -1,4 +1,4 @@
-//! The resource usage of a sandbox. No history is kept, so there is no data for a period in the past.
+//! The resource usage of a sandbox. Its daemon has that of the last two hours, while it runs.
 
 use atoll_api::rest::{ErrorBody, MetricDataPoint, MetricSeries, MetricsResponse, Timestamp};
 use axum::Json;
@@ -11,20 +11,10 @@ use crate::clock::now_ms;
 use crate::control::verb::Metrics;
 use crate::control::verb::sandboxes as ask;
 
-/// The names of metrics in the API, and the daemon's names for them.
-const METRICS: [(&str, &str); 7] = [
-    ("daytona.sandbox.cpu.utilization", "cpuUsedPct"),
-    ("daytona.sandbox.cpu.limit", "cpuCount"),
-    ("daytona.sandbox.memory.usage", "memUsed"),
-    ("daytona.sandbox.memory.limit", "memTotal"),
-    ("daytona.sandbox.memory.cache", "memCache"),
-    ("daytona.sandbox.filesystem.usage", "diskUsed"),
-    ("daytona.sandbox.filesystem.total", "diskTotal"),
-];
 /// A period that ends or begins this close to now includes it, as clients' clocks differ.
 const NOW_MS: u64 = 60_000;
 
-/// Returns the current resource usage of a running sandbox, if the requested period includes the present.
+/// Returns the resource usage of a running sandbox: now, and every 30 seconds of the last two hours.
 #[utoipa::path(
     get, path = "/sandbox/{sandboxId}/telemetry/metrics", operation_id = "getSandboxMetrics", tag = "sandbox", security(("bearer" = [])),
     params(
@@ -44,17 +34,29 @@ pub(super) async fn show(
     let Metrics(said) = visitor.ask(ask::Metrics { sandbox: path.sandbox()? }).await?;
     let now_ms = now_ms();
     let is_now = from.is_none_or(|from| from <= now_ms + NOW_MS) && to.is_none_or(|to| to + NOW_MS >= now_ms);
-    let metrics: Value = match said.filter(|_| is_now) {
+    let metrics: Value = match said {
         Some(said) => serde_json::from_str(&said)
             .map_err(|error| ApiError::Bug(format!("the daemon's metrics: {error}")))?,
         None => Value::Null,
     };
-    let names = METRICS.iter().filter(|(name, _)| wanted.is_empty() || wanted.iter().any(|w| w == name));
+    let samples: Vec<(u64, &Value)> = (metrics["history"].as_array().into_iter().flatten())
+        .filter_map(|sample| Some((sample["timestampUnix"].as_u64()?.checked_mul(1_000)?, sample)))
+        .filter(|(at_ms, _)| (from.unwrap_or(0)..=to.unwrap_or(now_ms).min(now_ms)).contains(at_ms))
+        .chain(is_now.then_some((now_ms, &metrics)))
+        .collect();
+    let names =
+        Metrics::NAMES.iter().filter(|(name, _)| wanted.is_empty() || wanted.iter().any(|w| w == name));
     let series = names
-        .filter_map(|(name, field)| {
-            let point = MetricDataPoint { timestamp: Timestamp(now_ms), value: metrics[field].as_f64()? };
-            Some(MetricSeries { metric_name: (*name).to_owned(), data_points: vec![point] })
+        .map(|(name, field)| {
+            let point = |(at_ms, sample): &(u64, &Value)| {
+                Some(MetricDataPoint { timestamp: Timestamp(*at_ms), value: sample[field].as_f64()? })
+            };
+            MetricSeries {
+                metric_name: (*name).to_owned(),
+                data_points: samples.iter().filter_map(point).collect(),
+            }
         })
+        .filter(|series| !series.data_points.is_empty())
         .collect();
     Ok(Json(MetricsResponse { series }))
 }
