@@ -31,6 +31,7 @@ fn put(number: u128) -> ClusterCommand {
         default_region: None,
         suspension: None,
         default_queue_minutes: None,
+        settings: Default::default(),
     };
     ClusterCommand::PutOrganization { organization_id: organization_id(number), organization }
 }
@@ -283,6 +284,7 @@ async fn a_command_too_big_for_the_log_is_refused() {
         default_region: None,
         suspension: None,
         default_queue_minutes: None,
+        settings: Default::default(),
     };
     let command = ClusterCommand::PutOrganization { organization_id: organization_id(1), organization };
 
@@ -402,16 +404,12 @@ async fn the_first_of_two_nodes_can_leave() {
 
 #[tokio::test(start_paused = true)]
 async fn followers_whose_disks_are_slower_than_a_heartbeat_keep_up_with_steady_writes() {
-    let mut simulation = Simulation::cluster(SEED, 3).await;
-    let leader = cluster_leader(&simulation).await;
+    let mut simulation = Simulation::cluster(SEED, 1).await;
     simulation.disk_latency = Duration::from_millis(250);
-    for follower in [N1, N2, N3].into_iter().filter(|node| *node != leader) {
-        simulation.crash(follower).await;
-        simulation.start(follower).await;
-        tokio::time::sleep(Duration::from_secs(5)).await;
-    }
+    simulation.join(vec![N2, N3]).await;
+    simulation.until_voters(3, Duration::from_secs(20)).await;
 
-    let cluster = &simulation.node(leader).cluster();
+    let cluster = &simulation.node(N1).cluster();
     let proposals = (0..200u32).map(|number| async move {
         tokio::time::sleep(Duration::from_millis(50) * number).await;
         let asked = Instant::now();

@@ -37,6 +37,7 @@ pub mod region;
 pub mod requirements;
 mod resources;
 mod secrets;
+mod settings;
 mod trust;
 mod users;
 pub mod verb;

@@ -9,6 +9,7 @@ pub mod lease;
 pub mod moves;
 pub mod saving;
 pub mod secrets;
+pub mod telemetry;
 pub mod unbuilt;
 pub mod uploads;
 

@@ -138,7 +138,11 @@ pub struct Organization {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OtelConfig {
+    /// Of OTLP over HTTP, such as `https://collector.example.org:4318`.
     pub endpoint: String,
+    /// Sent with each request, and never shown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub headers: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

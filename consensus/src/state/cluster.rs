@@ -38,7 +38,7 @@ pub use invitations::{InvitationRecord, Joining};
 pub use keys::KEYS_PER_ORGANIZATION_MAX;
 pub use members::{BUILT_IN_ROLES, BuiltInRole, MemberRecord, RoleRecord, UserRecord, built_in_role};
 pub use names::NameReservation;
-pub use organizations::{ORGANIZATIONS_MAX, OrganizationChange, Suspension};
+pub use organizations::{Collector, ORGANIZATIONS_MAX, OrganizationChange, OrganizationSettings, Suspension};
 pub use public_certificate::{AcmeAccountRecord, AcmeCommand, PublicCertificateRecord};
 pub use registries::{REGISTRIES_PER_ORGANIZATION_MAX, RegistryRecord};
 pub use secrets::{SECRETS_PER_ORGANIZATION_MAX, SecretRecord};
@@ -196,6 +196,8 @@ pub struct OrganizationRecord {
     /// For how long its creates wait for room that do not say. `None`: not at all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_queue_minutes: Option<u32>,
+    #[serde(default, skip_serializing_if = "OrganizationSettings::is_default")]
+    pub settings: OrganizationSettings,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -53,6 +53,7 @@ use crate::owner::lease::Leasing;
 use crate::owner::moves::Moves;
 use crate::owner::saving::Saving;
 use crate::owner::secrets::SandboxSecrets;
+use crate::owner::telemetry::Telemetry;
 use crate::owner::unbuilt::Unbuilt;
 use crate::owner::uploads::Uploads;
 use crate::routing::dialer::Dialer;
@@ -108,6 +109,8 @@ impl Control {
         control.own(process, replicas, sandboxes, reports);
         control.lead(process, replicas, sandboxes, duties);
         send_webhooks(process, replicas)?;
+        let telemetry = Telemetry::new(replicas.me, control.plane.clone(), webhooks_reach(config)?)?;
+        tasks.spawn(telemetry.run(cancel.clone()));
         control.make_snapshots(process, replicas, sandboxes);
         tasks.spawn(watch_members(replicas.mesh.clone(), replicas.cluster.clone(), cancel.clone()));
         let (storing, stop) = (replicas.consensus.clone(), cancel.clone());
@@ -158,6 +161,7 @@ impl Control {
                 forwarder: forwarder.clone(),
                 link: link.clone(),
                 moves: replicas.streams.moves.clone(),
+                reach: webhooks_reach(config)?,
             },
             catalogue_verbs: CatalogueVerbs {
                 home: config.region.clone(),

@@ -27,6 +27,7 @@ use super::verb::cluster::{self as ask, ClusterVerb};
 use super::verb::*;
 use crate::clock::now_ms;
 use crate::leader::duties::{CHECKPOINTS_SINCE, CORDONS_SINCE};
+use crate::leader::webhooks::reach::Reach;
 use crate::membership::founding::hint;
 use crate::membership::secrets::Secrets;
 use crate::owner::moves::{MovesHere, move_next};
@@ -64,6 +65,8 @@ pub struct ClusterVerbs {
     pub secrets: Arc<Secrets>,
     pub link: Arc<dyn Link>,
     pub moves: MovesHere,
+    /// Where collectors may be.
+    pub reach: Arc<Reach>,
 }
 
 /// The status of a region, sent to nodes of other regions on a `Status` stream.
@@ -131,6 +134,9 @@ impl ClusterVerbs {
             }
             ClusterVerb::SetDefaultQueue(ask::SetDefaultQueue { organization_id, minutes }) => {
                 ask::SetDefaultQueue::reply(self.set_default_queue(caller, organization_id, minutes).await?)
+            }
+            ClusterVerb::SetCollector(set) => {
+                ask::SetCollector::reply(self.set_collector(caller, set).await?)
             }
             ClusterVerb::Suspend(ask::Suspend { organization_id, suspension }) => {
                 self.administrator(caller)?;

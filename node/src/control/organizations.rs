@@ -45,6 +45,7 @@ impl ClusterVerbs {
             default_region,
             suspension: None,
             default_queue_minutes: None,
+            settings: Default::default(),
         };
         let create =
             ClusterCommand::CreateOrganization { organization_id, organization: organization.clone() };
@@ -92,7 +93,7 @@ impl ClusterVerbs {
         self.revise(organization_id, OrganizationChange::DefaultQueueMinutes(minutes)).await
     }
 
-    fn owner(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), VerbError> {
+    pub(super) fn owner(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), VerbError> {
         let is_owner = caller.organization_id == organization_id && caller.permissions.is_none();
         if is_owner { Ok(()) } else { self.administrator(caller) }
     }
@@ -106,7 +107,7 @@ impl ClusterVerbs {
         self.revise(organization_id, OrganizationChange::Suspension(suspension)).await
     }
 
-    async fn revise(
+    pub(super) async fn revise(
         &self,
         organization_id: OrganizationId,
         change: OrganizationChange,

@@ -20,8 +20,8 @@ use crate::leader::webhooks::signature;
 use crate::membership::public_certificate::{ACME_ACCOUNT, PUBLIC_KEY};
 use crate::membership::secrets::NEXT_SECRET;
 use crate::membership::trust::SEALED_CA_KEY;
-use crate::owner::buckets;
 use crate::owner::secrets::{AUTHORITY_SEED, key_of};
+use crate::owner::{buckets, telemetry};
 
 /// Somebody else may change what is sealed at the same time.
 const TRIES_MAX: usize = 10;
@@ -99,6 +99,7 @@ fn purpose_of(what: &Sealed) -> String {
         Sealed::AuthoritySeed => AUTHORITY_SEED.to_owned(),
         Sealed::AcmeAccount => ACME_ACCOUNT.to_owned(),
         Sealed::PublicKey => PUBLIC_KEY.to_owned(),
+        Sealed::Collector(organization_id) => telemetry::purpose(*organization_id),
         Sealed::BucketKey(bucket_id) => buckets::key_of(*bucket_id),
         Sealed::Webhook(webhook_id) | Sealed::ReplacedWebhook(webhook_id) => signature::purpose(*webhook_id),
     }

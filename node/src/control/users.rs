@@ -44,6 +44,7 @@ impl ClusterVerbs {
             default_region: None,
             suspension: None,
             default_queue_minutes: None,
+            settings: Default::default(),
         });
         // The administrator vouches for the address.
         let user =

@@ -38,6 +38,7 @@ mod sandbox;
 mod secrets;
 mod serve;
 mod service;
+mod settings;
 mod snapshots;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -296,6 +297,7 @@ fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi) {
         .routes(routes!(organizations::set_default_queue_timeout))
         .routes(routes!(organizations::suspend))
         .routes(routes!(organizations::unsuspend))
+        .routes(routes!(settings::set_collector, settings::remove_collector))
         .routes(routes!(members::list))
         .routes(routes!(members::set_access))
         .routes(routes!(members::remove))

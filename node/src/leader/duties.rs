@@ -96,6 +96,8 @@ pub const ACTIVITY_SINCE: u32 = 5;
 pub const TRACES_SINCE: u32 = 8;
 /// First version that reserves names of sandboxes over all regions.
 pub const NAMES_SINCE: u32 = 15;
+/// First version with `OrganizationSettings`.
+pub const SETTINGS_SINCE: u32 = 15;
 
 pub struct Duties {
     pub me: NodeId,

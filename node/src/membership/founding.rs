@@ -90,6 +90,7 @@ pub fn found(config: &Config) -> Result<Founded> {
                 default_region: None,
                 suspension: None,
                 default_queue_minutes: None,
+                settings: Default::default(),
             },
         },
         ClusterCommand::PutApiKey {

@@ -95,6 +95,7 @@ impl Logins {
             default_region: None,
             suspension: None,
             default_queue_minutes: None,
+            settings: Default::default(),
         };
         let command =
             ClusterCommand::LogIn { user_id, user: Box::new(user), organization: Box::new(organization) };

@@ -29,6 +29,7 @@ mod registry;
 mod resources;
 mod sdk;
 mod secrets;
+mod telemetry;
 mod toolbox;
 mod traces;
 mod upgrade;
@@ -78,6 +79,7 @@ fn rules(runtime: Runtime) -> Vec<Rule> {
             manual::RULES,
             monitoring::RULES,
             names::RULES,
+            telemetry::RULES,
             volumes::RULES,
             sdk::VOLUMES,
             sdk::SECRETS,

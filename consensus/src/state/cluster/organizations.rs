@@ -21,12 +21,36 @@ pub struct Suspension {
     pub grace_hours: u32,
 }
 
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OrganizationSettings {
+    /// Where the metrics of its sandboxes are sent.
+    pub collector: Option<Collector>,
+}
+
+impl OrganizationSettings {
+    pub fn is_default(&self) -> bool {
+        *self == OrganizationSettings::default()
+    }
+}
+
+/// Of OpenTelemetry.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Collector {
+    pub endpoint: String,
+    /// Sealed with the cluster's secret. It is short however long the headers are, as one command replaces all such keys.
+    pub sealed_key: Vec<u8>,
+    /// Sealed with that key.
+    pub sealed_headers: Vec<u8>,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OrganizationChange {
     DefaultRegion(Option<RegionName>),
     Suspension(Option<Suspension>),
-    /// Proposed only if every node supports it.
+    /// This and the following are proposed only if every node supports them.
     DefaultQueueMinutes(Option<u32>),
+    Collector(Option<Collector>),
 }
 
 impl OrganizationRecord {
@@ -84,6 +108,7 @@ impl ClusterState {
         let organization = self.organizations.get_mut(&organization_id).ok_or(ClusterRejection::NotFound)?;
         match change {
             OrganizationChange::DefaultRegion(region) => organization.default_region = region,
+            OrganizationChange::Collector(collector) => organization.settings.collector = collector,
             OrganizationChange::Suspension(suspension) => organization.suspension = suspension,
             OrganizationChange::DefaultQueueMinutes(minutes) => organization.default_queue_minutes = minutes,
         }

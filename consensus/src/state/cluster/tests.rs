@@ -102,6 +102,7 @@ fn put_organization(n: u128) -> ClusterCommand {
         default_region: None,
         suspension: None,
         default_queue_minutes: None,
+        settings: Default::default(),
     };
     ClusterCommand::PutOrganization { organization_id: self::organization(n), organization }
 }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::ids::{NodeId, OrganizationId, SandboxId};
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterRejection, ClusterState, Judged};
@@ -60,6 +60,8 @@ pub enum Sealed {
     PublicKey,
     /// That a bucket is mounted with.
     BucketKey(SandboxId),
+    /// The key of the headers that an organization's collector is sent.
+    Collector(OrganizationId),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,6 +95,10 @@ impl ClusterState {
         all.extend(
             self.buckets.iter().map(|(id, bucket)| (Sealed::BucketKey(*id), bucket.sealed_key.clone())),
         );
+        for (id, organization) in &self.organizations {
+            let collector = organization.settings.collector.iter();
+            all.extend(collector.map(|collector| (Sealed::Collector(*id), collector.sealed_key.clone())));
+        }
         for (id, webhook) in &self.webhooks {
             all.insert(Sealed::Webhook(*id), webhook.sealed_secret.clone());
             let replaced = webhook.replaced.iter();
@@ -115,6 +121,9 @@ impl ClusterState {
             Sealed::AcmeAccount => Some(&mut self.acme_account.as_mut()?.sealed_credentials),
             Sealed::PublicKey => Some(&mut self.public_certificate.as_mut()?.sealed_key),
             Sealed::BucketKey(id) => Some(&mut self.buckets.get_mut(&id)?.sealed_key),
+            Sealed::Collector(id) => {
+                Some(&mut self.organizations.get_mut(&id)?.settings.collector.as_mut()?.sealed_key)
+            }
             Sealed::Webhook(id) => Some(&mut self.webhooks.get_mut(&id)?.sealed_secret),
             Sealed::ReplacedWebhook(id) => Some(&mut self.webhooks.get_mut(&id)?.replaced.as_mut()?.sealed),
         }

@@ -1,13 +1,15 @@
 //! Verbs on the cluster itself: nodes, join tokens, push access, warm pools. Any node can carry them out.
 
+use std::collections::BTreeMap;
+
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, UserId, WarmPoolId};
 use atoll_api::permissions::Permissions;
 use atoll_consensus::state::cluster::{ApiKeyRecord, OrganizationRecord, Suspension};
 use atoll_consensus::state::region::Quota;
 
 use super::{
-    Backup, ClusterView, DrainStep, Invitation, NewApiKey, PushGrant, QuotaChange, Rotated, WarmPoolView,
-    WarmPools,
+    Backup, ClusterView, DrainStep, Invitation, NewApiKey, Password, PushGrant, QuotaChange, Rotated,
+    WarmPoolView, WarmPools,
 };
 
 verbs! {
@@ -43,6 +45,8 @@ verbs! {
         SetDefaultRegion { organization_id: OrganizationId, region: RegionName } -> (),
         /// For owners. How long its creates wait for room that do not say; `None`: not at all.
         SetDefaultQueue { organization_id: OrganizationId, minutes: Option<u32> } -> (),
+        /// For owners. `None`: metrics are sent nowhere.
+        SetCollector { organization_id: OrganizationId, endpoint: Option<String>, headers: BTreeMap<String, Password> } -> (),
         /// For administrators. `None` ends it.
         Suspend { organization_id: OrganizationId, suspension: Option<Suspension> } -> (),
         /// The new key may do no more than the caller. One for an organization that the caller is no member of is a new user's, and for administrators to make.

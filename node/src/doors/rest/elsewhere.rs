@@ -22,10 +22,16 @@ const INSTEAD: &[(&str, &str)] = &[
     ("sandbox/*/nodes", "a sandbox is one machine: create another"),
     ("sandbox/*/nodes/*", "a sandbox is one machine: create another, and delete this one"),
     ("sandbox/*/membership-operations/*", "a sandbox is one machine"),
-    ("organizations/otel-config/*", "nodes send their own traces: see [traces] in a node's configuration"),
+    (
+        "organizations/otel-config/*",
+        "nodes send the metrics themselves: /api/organizations/ID shows where to",
+    ),
     ("organizations/sandbox-identity/*", "nodes know the sandboxes that they serve"),
     ("organizations/*/gpu-capacity", "sandboxes have no GPUs"),
-    ("organizations/*/otel-config", "nodes send their own traces: see [traces] in a node's configuration"),
+    (
+        "organizations/*/otel-config",
+        "nodes send the metrics themselves: /api/organizations/ID shows where to",
+    ),
     ("organizations/*/identity-providers", ONE_PROVIDER),
     ("organizations/*/identity-providers/*", ONE_PROVIDER),
     ("organizations/*/sso-enabled", ONE_PROVIDER),

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
 use atoll_api::rest::{
-    CreateOrganization, ErrorBody, Organization, OrganizationSuspension, Timestamp,
+    CreateOrganization, ErrorBody, Organization, OrganizationSuspension, OtelConfig, Timestamp,
     UpdateOrganizationDefaultQueueTimeout, UpdateOrganizationDefaultRegion,
 };
 use atoll_consensus::state::cluster::{OrganizationRecord, SECRETS_PER_ORGANIZATION_MAX, Suspension};
@@ -210,7 +210,7 @@ fn shown(
         sandbox_create_rate_limit: limits.sandbox_create.map(NonZeroU32::get),
         sandbox_lifecycle_rate_limit: limits.sandbox_lifecycle.map(NonZeroU32::get),
         experimental_config: Default::default(),
-        otel_config: None,
+        otel_config: record.settings.collector.map(|it| OtelConfig { endpoint: it.endpoint, headers: None }),
         authenticated_rate_limit_ttl_seconds: seconds(limits.authenticated),
         sandbox_create_rate_limit_ttl_seconds: seconds(limits.sandbox_create),
         sandbox_lifecycle_rate_limit_ttl_seconds: seconds(limits.sandbox_lifecycle),

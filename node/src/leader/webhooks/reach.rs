@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use atoll_api::public_address::is_public;
 use ipnet::IpNet;
-use reqwest::Url;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::redirect::Policy;
+use reqwest::{Client, ClientBuilder, Url};
 
 const URL_CHARS_MAX: usize = 2_000;
 
@@ -47,6 +48,11 @@ impl Reach {
             true => Ok(url),
             false => Err(self.refusal(host)),
         }
+    }
+
+    /// For addresses that [`Reach::url`] has returned. It follows no redirect, as what that leads to was not judged.
+    pub fn client(self: &Arc<Reach>) -> ClientBuilder {
+        Client::builder().redirect(Policy::none()).no_proxy().dns_resolver(Arc::new(Resolver(self.clone())))
     }
 
     pub fn refusal(&self, host: &str) -> String {

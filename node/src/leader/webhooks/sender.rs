@@ -7,13 +7,12 @@ use anyhow::{Context, Result};
 use atoll_api::webhooks::MessageId;
 use atoll_consensus::state::outbox::Attempt;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER, USER_AGENT};
-use reqwest::redirect::Policy;
 use reqwest::{Client, Response, StatusCode};
 use serde_json::Value;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 
-use super::reach::{Reach, Resolver};
+use super::reach::Reach;
 use super::signature::{SigningKey, signature};
 use crate::clock::now_ms;
 
@@ -43,11 +42,8 @@ pub enum Verdict {
 
 impl Sender {
     pub fn new(reach: Arc<Reach>) -> Result<Sender> {
-        let http = Client::builder()
-            // What leads elsewhere was not judged.
-            .redirect(Policy::none())
-            .no_proxy()
-            .dns_resolver(Arc::new(Resolver(reach.clone())))
+        let http = reach
+            .client()
             .connect_timeout(CONNECTED_WITHIN)
             .timeout(ANSWERED_WITHIN)
             .build()

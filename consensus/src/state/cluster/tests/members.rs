@@ -33,6 +33,7 @@ fn log_in(n: u128) -> ClusterCommand {
         default_region: None,
         suspension: None,
         default_queue_minutes: None,
+        settings: Default::default(),
     };
     let user = Box::new(user(&format!("u{n}"), Some(10 + n)));
     ClusterCommand::LogIn { user_id: user_id(n), user, organization: Box::new(record) }

@@ -10,6 +10,7 @@ fn create(n: u128, name: &str) -> ClusterCommand {
         default_region: None,
         suspension: None,
         default_queue_minutes: None,
+        settings: Default::default(),
     };
     ClusterCommand::CreateOrganization { organization_id: self::organization(n), organization }
 }

@@ -255,6 +255,7 @@ pub fn healthy_cluster(verb: &ClusterVerb) -> VerbAnswer {
         | ClusterVerb::DeleteOrganization(_)
         | ClusterVerb::SetDefaultRegion(_)
         | ClusterVerb::SetDefaultQueue(_)
+        | ClusterVerb::SetCollector(_)
         | ClusterVerb::Suspend(_)
         | ClusterVerb::DeleteWarmPool(_) => VerbAnswer::Done,
     }

@@ -236,6 +236,7 @@ pub fn cluster_state() -> ClusterState {
         default_region: None,
         suspension: None,
         default_queue_minutes: None,
+        settings: Default::default(),
     };
     state.organizations.insert(organization_id(), organization);
     let record = ApiKeyRecord {

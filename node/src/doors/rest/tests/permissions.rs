@@ -82,6 +82,8 @@ fn needed(operation: &str) -> &'static [Permission] {
         | "listAvailableRegions"
         | "createOrganization"
         | "createUser"
+        | "updateOrganizationOtelConfig"
+        | "deleteOrganizationOtelConfig"
         | "listOrganizations"
         | "listRegistries"
         | "listSandboxes"

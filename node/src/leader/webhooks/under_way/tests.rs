@@ -41,6 +41,7 @@ impl World {
                 default_region: None,
                 suspension: None,
                 default_queue_minutes: None,
+                settings: Default::default(),
             };
             world.apply(ClusterCommand::PutOrganization {
                 organization_id: self::organization(*of),

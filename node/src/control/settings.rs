@@ -1,0 +1,46 @@
+//! Verbs on the settings of an organization.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::OrganizationId;
+use atoll_consensus::state::cluster::OrganizationChange;
+
+use super::cluster::ClusterVerbs;
+use super::requirements::all_nodes_know;
+use super::verb::VerbError;
+use super::verb::cluster as ask;
+use crate::leader::duties::SETTINGS_SINCE;
+use crate::owner::telemetry;
+
+impl ClusterVerbs {
+    pub(super) async fn set_collector(
+        &self,
+        caller: &Caller,
+        set: ask::SetCollector,
+    ) -> Result<(), VerbError> {
+        let ask::SetCollector { organization_id, endpoint, headers } = set;
+        self.owner(caller, organization_id)?;
+        let Some(endpoint) = endpoint else {
+            return self.set(organization_id, OrganizationChange::Collector(None)).await;
+        };
+        let endpoint =
+            self.reach.url(&endpoint).map_err(|why| VerbError::BadRequest(format!("endpoint: {why}")))?;
+        let secret = self.secrets.now();
+        let collector = telemetry::collector(&secret, organization_id, &endpoint, &headers)
+            .map_err(VerbError::BadRequest)?;
+        self.set(organization_id, OrganizationChange::Collector(Some(collector))).await?;
+        if self.secrets.now().reveal() != secret.reveal() {
+            let message = "the cluster's secret was replaced meanwhile: say it again".into();
+            return Err(VerbError::Unavailable { message, retry_after_s: 1 });
+        }
+        Ok(())
+    }
+
+    async fn set(
+        &self,
+        organization_id: OrganizationId,
+        change: OrganizationChange,
+    ) -> Result<(), VerbError> {
+        all_nodes_know(&self.cluster, SETTINGS_SINCE, "does not know this setting")?;
+        self.revise(organization_id, change).await
+    }
+}
