@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 pub const ISOLATION: &str = "atoll/isolation";
 
 /// Ordered: the later ones keep more apart.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
+)]
 #[serde(rename_all = "kebab-case")]
 pub enum Isolation {
     /// Namespaces, control groups and filters of system calls on the host's kernel.

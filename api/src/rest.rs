@@ -20,7 +20,7 @@ mod webhook;
 
 pub use account::{
     ApiKeyList, ApiKeyResponse, CreateApiKey, CreateOrganization, CreateUser, NewUser, Organization,
-    OtelConfig, User, UserPublicKey,
+    OtelConfig, RequiredIsolation, User, UserPublicKey,
 };
 pub use catalogue::{
     BuildInfo, BuildLogsUrl, CreateDockerRegistry, CreateSnapshot, DockerRegistry, PaginatedSnapshots,

@@ -497,6 +497,15 @@ pub enum OrganizationCommand {
     },
     /// The key's own organization, or for an administrator's key all.
     List(ShowArgs),
+    /// Set the least isolation of an organization's new sandboxes and its builds. For administrators.
+    Isolation {
+        /// Its name or id.
+        organization: String,
+        #[arg(value_parser = ["shared-kernel", "gvisor"])]
+        level: String,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
     /// What an organization uses in each region, and its quotas.
     Usage {
         /// Its name or id. Default: the key's own.

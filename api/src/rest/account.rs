@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 
 use super::Timestamp;
 use crate::ids::{OrganizationId, UserId};
+use crate::isolation::Isolation;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
@@ -128,6 +129,9 @@ pub struct Organization {
     pub experimental_config: BTreeMap<String, serde_json::Value>,
     #[schema(required = true)]
     pub otel_config: Option<OtelConfig>,
+    /// Atoll's own: the least that its new sandboxes and its builds get.
+    #[serde(default)]
+    pub isolation: Isolation,
     #[schema(required = true)]
     pub authenticated_rate_limit_ttl_seconds: Option<u32>,
     #[schema(required = true)]
@@ -163,4 +167,10 @@ pub struct NewUser {
     pub organization_id: OrganizationId,
     /// Shown only now.
     pub api_key: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RequiredIsolation {
+    pub isolation: Isolation,
 }

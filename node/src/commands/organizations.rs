@@ -5,7 +5,7 @@ use atoll_api::rest::{
     Organization, OrganizationUsageOverview, OrganizationUser, UpdateOrganizationRegionQuota,
 };
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::client::{Client, text};
 use super::output::{Table, say, show};
@@ -57,6 +57,9 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
             let table = Table::new(["NAME", "E-MAIL", "MEMBERSHIP", "ROLES"], rows);
             show(output.unwrap_or(Output::Table), &members, || table)?;
         }
+        OrganizationCommand::Isolation { organization, level, api } => {
+            set(&Client::new(&api)?, &organization, "isolation", json!({ "isolation": level })).await?;
+        }
         OrganizationCommand::Delete { organization, api } => {
             let client = Client::new(&api)?;
             let path = format!("/organizations/{}", found(&client, &organization).await?.id);
@@ -64,6 +67,11 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
         }
     }
     Ok(())
+}
+
+async fn set(client: &Client, organization: &str, setting: &str, body: Value) -> Result<()> {
+    let path = format!("/organizations/{}/{setting}", found(client, organization).await?.id);
+    client.send(Method::PUT, &path, Some(body)).await.map(drop)
 }
 
 fn usage_table(usage: &OrganizationUsageOverview) -> Table {

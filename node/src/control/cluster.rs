@@ -138,6 +138,9 @@ impl ClusterVerbs {
             ClusterVerb::SetCollector(set) => {
                 ask::SetCollector::reply(self.set_collector(caller, set).await?)
             }
+            ClusterVerb::RequireIsolation(set) => {
+                ask::RequireIsolation::reply(self.require_isolation(caller, set).await?)
+            }
             ClusterVerb::Suspend(ask::Suspend { organization_id, suspension }) => {
                 self.administrator(caller)?;
                 ask::Suspend::reply(self.suspend(organization_id, suspension).await?)

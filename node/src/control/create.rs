@@ -115,7 +115,7 @@ impl RegionVerbs {
         let memory = self.memory_of(&create, &snapshot);
         let isolation = match memory {
             Some(_) => Isolation::Gvisor,
-            None => isolation_of(&self.cluster, &create)?,
+            None => isolation_of(&self.cluster, caller, &create)?,
         };
         let patience = self.patience(caller, &create);
         let unbuilt = (snapshot.state != SnapshotState::Active).then_some(snapshot.id);
@@ -367,8 +367,18 @@ impl RegionVerbs {
 }
 
 /// Fails if a node of an earlier release might ignore what is asked for.
-pub(super) fn isolation_of(cluster: &ClusterGroup, create: &CreateSandbox) -> Result<Isolation, VerbError> {
-    let isolation = Isolation::of_labels(&create.labels).map_err(VerbError::BadRequest)?.unwrap_or_default();
+pub(super) fn isolation_of(
+    cluster: &ClusterGroup,
+    caller: &Caller,
+    create: &CreateSandbox,
+) -> Result<Isolation, VerbError> {
+    let required = cluster.read(|state| state.required_isolation(caller.organization_id));
+    let isolation = Isolation::of_labels(&create.labels).map_err(VerbError::BadRequest)?.unwrap_or(required);
+    if isolation < required {
+        return Err(VerbError::Forbidden(format!(
+            "your organization's sandboxes run on gVisor: leave {ISOLATION} out"
+        )));
+    }
     if !isolation.is_default() {
         all_nodes_know(cluster, ISOLATION_SINCE, "gives all sandboxes the same isolation")?;
     }
@@ -414,7 +424,8 @@ impl Where {
             }
         };
         if !why_not.nodes.is_empty() && why_not.nodes.iter().all(|node| node.reason == Reason::NoGvisor) {
-            let message = format!("no node here has gVisor, which the label {ISOLATION} asks for");
+            let message =
+                format!("no node here has gVisor, which the label {ISOLATION} or the organization asks for");
             return VerbError::BadRequest(message).into();
         }
         let Some((PassedOver { name, reason, .. }, what)) = node else {

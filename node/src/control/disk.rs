@@ -82,6 +82,12 @@ impl RegionVerbs {
             }
         }
         let view = self.reachable(caller, &sandbox).await?;
+        if view.record.spec.isolation
+            < self.cluster.read(|state| state.required_isolation(caller.organization_id))
+        {
+            let why = "your organization's new sandboxes run on gVisor, unlike this one: make a snapshot of it, and a sandbox of that";
+            return Err(VerbError::Forbidden(why.into()));
+        }
         let memory = self.memory_wish(&view.record, memory)?;
         let near = self.beside_volumes(&view, view.record.placement.node_id);
         let (parent, record) = (view.sandbox_id, view.record);

@@ -101,7 +101,7 @@ impl ControlPlane {
         let sandbox = match &verb {
             SandboxVerb::Create(ask::Create(create)) => {
                 // Before a node elsewhere is asked, which may be of an earlier release.
-                isolation_of(&self.cluster, create)?;
+                isolation_of(&self.cluster, caller, create)?;
                 let create = Box::pin(self.with_buckets(caller, create.clone())).await?;
                 let region = self.region_of(caller, request_id, &create).await?;
                 let create = ask::Create(create).into();

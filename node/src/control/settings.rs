@@ -35,6 +35,16 @@ impl ClusterVerbs {
         Ok(())
     }
 
+    /// Not for owners: it protects the others from them.
+    pub(super) async fn require_isolation(
+        &self,
+        caller: &Caller,
+        set: ask::RequireIsolation,
+    ) -> Result<(), VerbError> {
+        self.administrator(caller)?;
+        self.set(set.organization_id, OrganizationChange::Isolation(set.isolation)).await
+    }
+
     async fn set(
         &self,
         organization_id: OrganizationId,

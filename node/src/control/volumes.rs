@@ -7,6 +7,7 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RegionName, RequestId, SandboxId};
 use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec, VolumeMount, Volumes};
 use atoll_api::tokens::PreviewToken;
+use atoll_consensus::place::Needs;
 use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, SandboxRecord, Tie};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -192,7 +193,9 @@ impl RegionVerbs {
             request: None,
             memory: None,
         };
-        let placed = self.place(resources.into(), Where::Near(self.peers.me()), |node_id| {
+        // Whoever mounts it has to run on the same node.
+        let isolation = self.cluster.read(|state| state.required_isolation(caller.organization_id));
+        let placed = self.place(Needs { resources, isolation }, Where::Near(self.peers.me()), |node_id| {
             RegionCommand::CreateSandbox {
                 sandbox_id,
                 sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),

@@ -298,6 +298,7 @@ fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi) {
         .routes(routes!(organizations::suspend))
         .routes(routes!(organizations::unsuspend))
         .routes(routes!(settings::set_collector, settings::remove_collector))
+        .routes(routes!(settings::require_isolation))
         .routes(routes!(members::list))
         .routes(routes!(members::set_access))
         .routes(routes!(members::remove))

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName, SandboxId, WarmPoolId};
+use atoll_api::sandbox::SandboxSpec;
 use atoll_api::tokens::PreviewToken;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::place::SILENT_AFTER_MS;
@@ -260,7 +261,10 @@ fn wanted(
         let member = match (snapshot, why_not) {
             _ if is_suspended => Err("the organization is suspended".to_owned()),
             (Some(_), Some(why_not)) => Err(why_not),
-            (Some(snapshot), None) => Ok(spec_of_default(record.snapshot.clone(), snapshot.clone())),
+            (Some(snapshot), None) => Ok(SandboxSpec {
+                isolation: state.required_isolation(record.organization_id),
+                ..spec_of_default(record.snapshot.clone(), snapshot.clone())
+            }),
             (None, _) => Err(format!("the snapshot {} is gone; delete the pool", record.snapshot)),
         };
         let pool = WantedPool {

@@ -7,6 +7,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::Rule;
+use crate::organizations::Tenant;
 use crate::world::{Answer, Made, World};
 
 pub const RULES: &[Rule] = &[
@@ -23,6 +24,7 @@ pub const RULES: &[Rule] = &[
 /// Where both kinds of sandboxes are.
 pub const KERNELS: &[Rule] = &[
     ("who_asks_for_a_kernel_of_their_own_gets_one_for_good", own_kernel),
+    ("an_organization_that_must_have_kernels_of_its_own_gets_no_others", required),
     ("what_runs_on_its_own_kernel_goes_on_after_a_pause_that_frees_its_memory", pause_to_disk),
     ("a_fork_goes_on_from_its_parents_memory_where_that_can_be_copied", fork_with_memory),
     ("what_ran_when_a_snapshot_was_made_runs_in_what_is_made_of_it", snapshot_with_memory),
@@ -53,6 +55,46 @@ fn own_kernel(world: &World) {
     assert_eq!(world.exec(2, &fork, "cat note"), (0, "kept\n".into()));
     let unknown = json!({ "labels": { "atoll/isolation": "kata" } });
     world.api(0, Method::POST, "/sandbox", Some(unknown)).expect(400);
+}
+
+fn required(world: &World) {
+    let tenant = Tenant::new(world, "walled");
+    let post = |path: &str, body: Value| tenant.ask(1, Method::POST, path, Some(body));
+    let get = |path: &str| tenant.ask(1, Method::GET, path, None).expect(200).json();
+    let create = |body: Value| post("/sandbox", body).expect(200).json()["id"].as_str().unwrap().to_owned();
+    let says_gvisor = |id: &str, command: &str| {
+        let url = format!("{}/toolbox/{id}/process/execute", world.cluster.node(1).http);
+        let said = tenant.send(Method::POST, url, Some(json!({ "command": command }))).expect(200).body;
+        assert!(said.contains("gVisor"), "{command}: {said}");
+    };
+    let until = |path: &str, holds: fn(&Value) -> bool| {
+        world.eventually(Duration::from_secs(120), || {
+            let shown = get(path);
+            (holds(&shown), shown)
+        })
+    };
+    let earlier = create(json!({}));
+
+    world.atoll(&["organization", "isolation", &tenant.name, "gvisor"]).unwrap();
+
+    says_gvisor(&create(json!({})), "sudo dmesg");
+    post("/sandbox", json!({ "labels": { "atoll/isolation": "shared-kernel" } })).expect(403);
+    post(&format!("/sandbox/{earlier}/fork"), json!({})).expect(403);
+    let less = Some(json!({ "isolation": "shared-kernel" }));
+    tenant.ask(1, Method::PUT, &format!("/organizations/{}/isolation", tenant.id()), less).expect(403);
+
+    let snapshot = &world.cluster.ready.default_snapshot;
+    let dockerfile = format!("FROM {snapshot}\nUSER root\nRUN dmesg > /built-on");
+    let built = create(json!({ "buildInfo": { "dockerfileContent": dockerfile } }));
+    until(&format!("/sandbox/{built}"), |shown| shown["state"] == "started");
+    says_gvisor(&built, "cat /built-on");
+
+    post("/warm-pools", json!({ "snapshot": snapshot, "pool": 1 })).expect(201);
+    until("/warm-pools", |pools| pools[0]["currentSize"] == 1);
+    let members = get("/sandbox?includeWarm=true").to_string();
+    let claimed = create(json!({}));
+    assert!(members.contains(&claimed), "it is none of the pool");
+    says_gvisor(&claimed, "sudo dmesg");
 }
 
 fn pause_to_disk(world: &World) {

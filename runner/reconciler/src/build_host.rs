@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use atoll_images::ImageSource;
 use atoll_images::build::{
@@ -178,13 +179,20 @@ impl BuildHost for SandboxBuildHost {
         &self.0.folders
     }
 
-    async fn run(&self, image: &Image, run: &RunStep, log: &BuildLog) -> Result<Ran, BuildError> {
+    async fn run(
+        &self,
+        image: &Image,
+        run: &RunStep,
+        isolation: Isolation,
+        log: &BuildLog,
+    ) -> Result<Ran, BuildError> {
         let cancel = self.0.closing.child_token();
         let (output, mut heard) = mpsc::channel(OUTPUT_WAITING_MAX);
         let step = Step {
             steps: self.0.steps.clone(),
             image: image.clone(),
             run: run.clone(),
+            isolation,
             output,
             cancel: cancel.clone(),
         };

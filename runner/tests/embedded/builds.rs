@@ -181,6 +181,7 @@ fn request(dockerfile: &str, context: &[(&str, &str)]) -> BuildRequest {
         build_args: BTreeMap::from([("GIVEN".to_owned(), "from outside".to_owned())]),
         contexts: vec![context],
         owner: String::new(),
+        isolation: Default::default(),
         access: Arc::new(AnonymousAccess),
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use atoll_api::ids::{OrganizationId, RegionName};
+use atoll_api::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 
 use super::{ApiKeyRecord, ClusterRejection, ClusterState, Judged, OrganizationRecord};
@@ -26,6 +27,8 @@ pub struct Suspension {
 pub struct OrganizationSettings {
     /// Where the metrics of its sandboxes are sent.
     pub collector: Option<Collector>,
+    /// The least that its new sandboxes and its builds get.
+    pub isolation: Isolation,
 }
 
 impl OrganizationSettings {
@@ -51,6 +54,7 @@ pub enum OrganizationChange {
     /// This and the following are proposed only if every node supports them.
     DefaultQueueMinutes(Option<u32>),
     Collector(Option<Collector>),
+    Isolation(Isolation),
 }
 
 impl OrganizationRecord {
@@ -62,6 +66,10 @@ impl OrganizationRecord {
 }
 
 impl ClusterState {
+    pub fn required_isolation(&self, organization_id: OrganizationId) -> Isolation {
+        self.organizations.get(&organization_id).map(|it| it.settings.isolation).unwrap_or_default()
+    }
+
     pub(super) fn put_organization(
         &mut self,
         organization_id: OrganizationId,
@@ -109,6 +117,7 @@ impl ClusterState {
         match change {
             OrganizationChange::DefaultRegion(region) => organization.default_region = region,
             OrganizationChange::Collector(collector) => organization.settings.collector = collector,
+            OrganizationChange::Isolation(isolation) => organization.settings.isolation = isolation,
             OrganizationChange::Suspension(suspension) => organization.suspension = suspension,
             OrganizationChange::DefaultQueueMinutes(minutes) => organization.default_queue_minutes = minutes,
         }

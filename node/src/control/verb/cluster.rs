@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, UserId, WarmPoolId};
+use atoll_api::isolation::Isolation;
 use atoll_api::permissions::Permissions;
 use atoll_consensus::state::cluster::{ApiKeyRecord, OrganizationRecord, Suspension};
 use atoll_consensus::state::region::Quota;
@@ -47,6 +48,8 @@ verbs! {
         SetDefaultQueue { organization_id: OrganizationId, minutes: Option<u32> } -> (),
         /// For owners. `None`: metrics are sent nowhere.
         SetCollector { organization_id: OrganizationId, endpoint: Option<String>, headers: BTreeMap<String, Password> } -> (),
+        /// For administrators.
+        RequireIsolation { organization_id: OrganizationId, isolation: Isolation } -> (),
         /// For administrators. `None` ends it.
         Suspend { organization_id: OrganizationId, suspension: Option<Suspension> } -> (),
         /// The new key may do no more than the caller. One for an organization that the caller is no member of is a new user's, and for administrators to make.

@@ -1,6 +1,6 @@
 //! Changes the settings of an organization. They are shown with it.
 
-use atoll_api::rest::{ErrorBody, OtelConfig};
+use atoll_api::rest::{ErrorBody, OtelConfig, RequiredIsolation};
 use http::StatusCode;
 
 use super::errors::ApiError;
@@ -42,5 +42,20 @@ pub(super) async fn remove_collector(visitor: Visitor, path: Segments) -> Result
             headers: Default::default(),
         })
         .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Sets the least isolation of the organization's new sandboxes and its builds, for administrators.
+#[utoipa::path(
+    put, path = "/organizations/{organizationId}/isolation", operation_id = "requireIsolation", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = RequiredIsolation,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn require_isolation(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<RequiredIsolation>,
+) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::RequireIsolation { organization_id: named(&path)?, isolation: asked.isolation }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -32,10 +32,17 @@ pub fn tasks(
     working: &Working,
 ) -> Vec<Task> {
     let workers = workers(region);
+    let has_gvisor =
+        |node_id: &NodeId| region.nodes.get(node_id).is_some_and(|node| !node.isolation.is_default());
+    let with_gvisor: Vec<NodeId> = workers.iter().copied().filter(has_gvisor).collect();
     let mine = |(name, snapshot): (&String, &SnapshotRecord)| {
         let is_home = snapshot.made_in.as_ref() == Some(home);
+        // Where no node has it, any of them takes the build, which fails and says so.
+        let needs_gvisor =
+            snapshot.organization_id.is_some_and(|id| !cluster.required_isolation(id).is_default());
+        let workers = if needs_gvisor && !with_gvisor.is_empty() { &with_gvisor } else { &workers };
         let begins =
-            is_home && !working.contains_key(&snapshot.id) && is_begun_by(me, snapshot, &workers, region);
+            is_home && !working.contains_key(&snapshot.id) && is_begun_by(me, snapshot, workers, region);
         begins.then(|| Task {
             key: snapshot.key(name),
             attempt: snapshot.attempt.saturating_add(1),

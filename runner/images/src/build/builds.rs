@@ -293,7 +293,13 @@ mod tests {
             &self.folders
         }
 
-        async fn run(&self, _: &Image, run: &RunStep, log: &BuildLog) -> Result<Ran, BuildError> {
+        async fn run(
+            &self,
+            _: &Image,
+            run: &RunStep,
+            _: atoll_api::isolation::Isolation,
+            log: &BuildLog,
+        ) -> Result<Ran, BuildError> {
             let running = self.running.fetch_add(1, Ordering::SeqCst) + 1;
             let _leaving = Leaving(self);
             self.most.fetch_max(running, Ordering::SeqCst);
@@ -328,6 +334,7 @@ mod tests {
             build_args: BTreeMap::new(),
             contexts: Vec::new(),
             owner: String::new(),
+            isolation: Default::default(),
             access: Arc::new(AnonymousAccess),
         }
     }

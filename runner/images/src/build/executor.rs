@@ -7,6 +7,7 @@ use std::io::{Read, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use atoll_api::isolation::Isolation;
 use atoll_runtime::{Compression, Digest, Image, ImageConfig, Layer};
 
 use super::BuildError;
@@ -33,6 +34,8 @@ pub struct BuildRequest {
     pub contexts: Vec<File>,
     /// Whose build it is. The caches of its RUNs are not shared with other owners.
     pub owner: String,
+    /// Of the sandboxes that run its commands.
+    pub isolation: Isolation,
     pub access: Arc<dyn BaseAccess>,
 }
 
@@ -55,6 +58,7 @@ pub async fn build(
         contexts: request.contexts,
         access: request.access,
         owner: request.owner,
+        isolation: request.isolation,
         context: None,
         stages: HashMap::new(),
         images: HashMap::new(),
@@ -110,6 +114,7 @@ struct Executor<'a> {
     contexts: Vec<File>,
     access: Arc<dyn BaseAccess>,
     owner: String,
+    isolation: Isolation,
     /// Read when a step first needs it.
     context: Option<Arc<Tree>>,
     stages: HashMap<usize, Built>,
@@ -253,7 +258,7 @@ impl Executor<'_> {
             layers: layers.to_vec(),
             config: ImageConfig::default(),
         };
-        let ran = self.host.run(&image, run, self.log).await?;
+        let ran = self.host.run(&image, run, self.isolation, self.log).await?;
         match ran.exit_code {
             0 => Ok(ran.layer),
             exit_code => Err(BuildError::Command { line: step.line, step: step.text.clone(), exit_code }),

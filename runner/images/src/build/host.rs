@@ -4,6 +4,7 @@ use std::fmt;
 use std::fs::File;
 
 use async_trait::async_trait;
+use atoll_api::isolation::Isolation;
 use atoll_runtime::{Digest, Image, Layer};
 
 use super::BuildError;
@@ -77,7 +78,13 @@ pub trait BuildHost: Send + Sync + 'static {
     fn folders(&self) -> &Folders;
     /// Runs a command on `image` until it exits, and writes its output to `log`. Nothing that it started outlives the
     /// step, even if the future is dropped.
-    async fn run(&self, image: &Image, run: &RunStep, log: &BuildLog) -> Result<Ran, BuildError>;
+    async fn run(
+        &self,
+        image: &Image,
+        run: &RunStep,
+        isolation: Isolation,
+        log: &BuildLog,
+    ) -> Result<Ran, BuildError>;
     /// The remembered result of the step with this key, if its layer still exists.
     async fn cached(&self, key: &Digest) -> Option<Made>;
     async fn remember(&self, key: &Digest, made: &Made);

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use atoll_api::access::Target;
 use atoll_api::channel::RunProgram;
+use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
 use atoll_images::build::{BuildError, Network, Ran, RunStep};
 use atoll_images::store::Store;
@@ -59,6 +60,7 @@ pub(super) struct Step {
     pub(super) steps: Arc<Steps>,
     pub(super) image: Image,
     pub(super) run: RunStep,
+    pub(super) isolation: Isolation,
     /// Closed when the program has ended.
     pub(super) output: mpsc::Sender<Bytes>,
     pub(super) cancel: CancellationToken,
@@ -175,7 +177,7 @@ impl Step {
     }
 
     async fn run_in(self, incarnation: Incarnation) -> Result<Ran, BuildError> {
-        let Step { steps, image, run, output, cancel } = self;
+        let Step { steps, image, run, isolation, output, cancel } = self;
         let runtime = &*steps.runtime;
         unless(&cancel, async {
             if !steps.takes_layers().await? {
@@ -188,7 +190,7 @@ impl Step {
         })
         .await?;
 
-        let spec = Arc::new(spec(&image, &run, steps.resources));
+        let spec = Arc::new(spec(&image, &run, isolation, steps.resources));
         let mounts = steps.mounts.clone();
         let mount_dir = blocking(move || MountDir::open(&mounts.prepare(incarnation)?)).await?;
         runtime.create(incarnation, &spec, &image, &mount_dir).await?;
@@ -290,7 +292,7 @@ async fn unless<T>(
     }
 }
 
-fn spec(image: &Image, run: &RunStep, resources: Resources) -> SandboxSpec {
+fn spec(image: &Image, run: &RunStep, isolation: Isolation, resources: Resources) -> SandboxSpec {
     SandboxSpec {
         snapshot: "build".to_owned(),
         image: image.reference.clone(),
@@ -305,6 +307,6 @@ fn spec(image: &Image, run: &RunStep, resources: Resources) -> SandboxSpec {
         volumes: Default::default(),
         secrets: Default::default(),
         buckets: Default::default(),
-        isolation: Default::default(),
+        isolation,
     }
 }

@@ -256,6 +256,7 @@ pub fn healthy_cluster(verb: &ClusterVerb) -> VerbAnswer {
         | ClusterVerb::SetDefaultRegion(_)
         | ClusterVerb::SetDefaultQueue(_)
         | ClusterVerb::SetCollector(_)
+        | ClusterVerb::RequireIsolation(_)
         | ClusterVerb::Suspend(_)
         | ClusterVerb::DeleteWarmPool(_) => VerbAnswer::Done,
     }

@@ -57,7 +57,13 @@ impl BuildHost for World {
         &self.folders
     }
 
-    async fn run(&self, image: &Image, run: &RunStep, log: &BuildLog) -> Result<Ran, BuildError> {
+    async fn run(
+        &self,
+        image: &Image,
+        run: &RunStep,
+        _: atoll_api::isolation::Isolation,
+        log: &BuildLog,
+    ) -> Result<Ran, BuildError> {
         self.runs.fetch_add(1, Ordering::Relaxed);
         let words: Vec<&str> = run.argv.last().unwrap().splitn(3, ' ').collect();
         let layer = match words.as_slice() {
@@ -120,6 +126,7 @@ impl World {
             build_args: BTreeMap::new(),
             contexts: vec![file(&tar(context))],
             owner: self.owner.clone(),
+            isolation: Default::default(),
             access: Arc::new(AnonymousAccess),
         };
         let built = build(self, request, scratch.path(), &log).await;
