@@ -135,6 +135,8 @@ pub enum Credential {
     /// With the part of the toolbox that is asked for.
     Token(TokenGrant, Part),
     Ssh(SshGrant),
+    /// For this sandbox, by an authority of its organization.
+    SshCertificate(SandboxId),
     Nothing,
 }
 
@@ -210,6 +212,7 @@ pub fn authorize(
         Credential::Ssh(grant) if grant.sandbox_id == sandbox.sandbox_id => {
             unexpired(grant.expires_at_ms, now_ms)?;
         }
+        Credential::SshCertificate(sandbox_id) if *sandbox_id == sandbox.sandbox_id => {}
         Credential::Nothing if sandbox.is_open(target) => {}
         // A wrong or foreign token on a public port opens no less than showing nothing.
         Credential::PreviewToken(_) | Credential::SignedPreview(_) if sandbox.is_open(target) => {}
@@ -218,6 +221,7 @@ pub fn authorize(
         | Credential::FileLink(_)
         | Credential::Token(..)
         | Credential::Ssh(_)
+        | Credential::SshCertificate(_)
         | Credential::Nothing => return Err(Denied::Unauthorized),
     }
     Ok(AuthorizedSandbox { sandbox_id: sandbox.sandbox_id, generation: sandbox.placement.generation, target })

@@ -20,7 +20,7 @@ mod webhook;
 
 pub use account::{
     ApiKeyList, ApiKeyResponse, CreateApiKey, CreateOrganization, CreateUser, NewUser, Organization,
-    OtelConfig, RequiredIsolation, User, UserPublicKey,
+    OtelConfig, RequiredIsolation, SshAuthorities, User, UserPublicKey,
 };
 pub use catalogue::{
     BuildInfo, BuildLogsUrl, CreateDockerRegistry, CreateSnapshot, DockerRegistry, PaginatedSnapshots,

@@ -40,6 +40,7 @@ pub(crate) fn by(credential: Credential, sandbox: &SandboxFacts) -> Caller {
         Credential::FileLink(_) => "a link to a file",
         Credential::Token(..) => "a sandbox's token",
         Credential::Ssh(_) => "an SSH token",
+        Credential::SshCertificate(_) => "an SSH certificate",
         Credential::Nothing => "nothing",
     };
     let nobody = Caller::nobody();

@@ -91,6 +91,10 @@ pub trait Directory: Send + Sync + 'static {
     fn has_left(&self, _: OrganizationId, _: UserId) -> bool {
         false
     }
+    /// Whether certificates that this public key has signed open the organization's sandboxes.
+    fn is_ssh_authority(&self, _: OrganizationId, _key: &str) -> bool {
+        false
+    }
     /// Resolves when the SSH token has been revoked, has expired, or its sandbox is gone: cut its sessions.
     async fn ssh_token_ended(&self, grant: &SshGrant);
 }

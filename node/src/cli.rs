@@ -506,6 +506,15 @@ pub enum OrganizationCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// Replace the authorities whose certificates open an organization's sandboxes by SSH. For its owners.
+    SshAuthorities {
+        /// Its name or id.
+        organization: String,
+        /// Their public keys. Without any, no certificate opens anything.
+        files: Vec<PathBuf>,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
     /// What an organization uses in each region, and its quotas.
     Usage {
         /// Its name or id. Default: the key's own.

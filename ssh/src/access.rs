@@ -1,14 +1,16 @@
-//! What a login's token opens: one sandbox, judged anew for every channel, so that a move, a stop or an expiry counts at once.
+//! What a login opens: one sandbox, judged anew for every channel, so that a move, a stop or an expiry counts at once.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use atoll_api::access::{Credential, SshGrant, Target, authorize};
-use atoll_api::ids::{RequestId, SandboxId};
+use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
 use atoll_api::tokens::SshToken;
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, Directory, DirectoryError, IdleTimer};
-use tokio::time::timeout;
+use russh::keys::Certificate;
+use tokio::time::{sleep, timeout};
 
+use crate::certificate;
 use crate::refusal::Refusal;
 
 /// The two seams that this door stands on.
@@ -18,14 +20,25 @@ pub(crate) struct Seams {
     pub(crate) dial: Arc<dyn Dial>,
 }
 
+const AUTHORITY_CHECKED_EVERY: Duration = Duration::from_secs(1);
 const DIRECTORY_DEADLINE_MS: u64 = 10_000;
 /// The dialer promises [`DIAL_DEADLINE_MS`]; this is for the case that it breaks its promise.
 const DIAL_PATIENCE_MS: u64 = DIAL_DEADLINE_MS + 2_000;
 
-/// Proof that a token was valid when the client logged in.
+/// Proof that a token or certificate was valid when the client logged in.
 pub(crate) struct Access {
     seams: Seams,
-    grant: SshGrant,
+    grant: Grant,
+}
+
+enum Grant {
+    Token(SshGrant),
+    /// As with OpenSSH, a session outlives its certificate, which often has minutes only. It ends with the trust in the authority.
+    Certificate {
+        sandbox_id: SandboxId,
+        organization_id: OrganizationId,
+        authority: String,
+    },
 }
 
 impl Access {
@@ -40,18 +53,41 @@ impl Access {
         if sandbox_id.is_some_and(|id| id != grant.sandbox_id) {
             return Err(Refusal::WrongToken);
         }
-        let access = Access { seams, grant };
+        let access = Access { seams, grant: Grant::Token(grant) };
         access.authorize(Target::Daemon).await?;
         Ok(access)
     }
 
-    pub(crate) fn sandbox_id(&self) -> SandboxId {
-        self.grant.sandbox_id
+    pub(crate) async fn certified(
+        seams: Seams,
+        sandbox_id: SandboxId,
+        shown: &Certificate,
+    ) -> Result<Access, Refusal> {
+        let sandbox = match ask(seams.directory.sandbox(sandbox_id)).await {
+            Err(Refusal::WrongToken) => return Err(Refusal::WrongCertificate),
+            other => other?,
+        };
+        let organization_id = sandbox.organization_id;
+        let is_trusted = |key: &str| seams.directory.is_ssh_authority(organization_id, key);
+        let authority = certificate::judge(shown, &sandbox, is_trusted, now_ms() / 1_000)?;
+        Ok(Access { seams, grant: Grant::Certificate { sandbox_id, organization_id, authority } })
     }
 
-    /// Resolves when the token no longer opens anything.
+    pub(crate) fn sandbox_id(&self) -> SandboxId {
+        let (Grant::Token(SshGrant { sandbox_id, .. }) | Grant::Certificate { sandbox_id, .. }) = &self.grant;
+        *sandbox_id
+    }
+
+    /// Resolves when it no longer opens anything.
     pub(crate) async fn ended(&self) {
-        self.seams.directory.ssh_token_ended(&self.grant).await;
+        match &self.grant {
+            Grant::Token(grant) => self.seams.directory.ssh_token_ended(grant).await,
+            Grant::Certificate { organization_id, authority, .. } => {
+                while self.seams.directory.is_ssh_authority(*organization_id, authority) {
+                    sleep(AUTHORITY_CHECKED_EVERY).await;
+                }
+            }
+        }
     }
 
     pub(crate) async fn dial(&self, target: Target, request_id: &RequestId) -> Result<ByteStream, Refusal> {
@@ -64,11 +100,15 @@ impl Access {
     }
 
     async fn authorize(&self, target: Target) -> Result<atoll_api::access::AuthorizedSandbox, Refusal> {
-        let sandbox = match ask(self.seams.directory.sandbox(self.grant.sandbox_id)).await {
+        let sandbox = match ask(self.seams.directory.sandbox(self.sandbox_id())).await {
             Err(Refusal::WrongToken) => return Err(Refusal::SandboxGone),
             other => other?,
         };
-        Ok(authorize(&Credential::Ssh(self.grant.clone()), &sandbox, target, now_ms())?)
+        let credential = match &self.grant {
+            Grant::Token(grant) => Credential::Ssh(grant.clone()),
+            Grant::Certificate { sandbox_id, .. } => Credential::SshCertificate(*sandbox_id),
+        };
+        Ok(authorize(&credential, &sandbox, target, now_ms())?)
     }
 }
 

@@ -66,8 +66,8 @@ impl Default for SshLimits {
 }
 
 const KEEPALIVES_UNANSWERED_MAX: usize = 3;
-/// A wrong token ends the connection at once; this bounds attempts that never name one (bad signatures).
-const AUTH_ATTEMPTS_MAX: usize = 3;
+/// A wrong token ends the connection at once; this bounds bad signatures, and the keys that a client tries before its certificate.
+const AUTH_ATTEMPTS_MAX: usize = 8;
 const SERVER_ID: &str = concat!("SSH-2.0-Atoll_", env!("CARGO_PKG_VERSION"));
 
 const KEX: &[kex::Name] = &[

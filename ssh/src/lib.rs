@@ -16,6 +16,7 @@
 
 mod access;
 mod admission;
+mod certificate;
 mod config;
 mod cut;
 mod daemon_channel;
@@ -31,6 +32,7 @@ mod reverse;
 mod server;
 mod session;
 
+pub use certificate::authority;
 pub use config::{SshConfig, SshLimits};
 pub use host_key::HostKey;
 pub use server::{SshHandle, SshServer};

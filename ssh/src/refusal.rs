@@ -10,6 +10,16 @@ pub(crate) enum Refusal {
         "Wrong, expired or revoked SSH token. The user name must be the token that POST /api/sandbox/{{id}}/ssh-access returned; ask for a new one there."
     )]
     WrongToken,
+    #[error(
+        "With a sandbox's id as the user name, show a valid certificate of an SSH authority of its organization."
+    )]
+    WrongCertificate,
+    #[error(
+        "The certificate must be a user's, with the id of the sandbox or of its organization among its principals."
+    )]
+    WrongPrincipal,
+    #[error("The certificate has restrictions, which cannot be enforced here. Have it signed without -O.")]
+    RestrictedCertificate,
     #[error("The sandbox of this SSH token no longer exists.")]
     SandboxGone,
     #[error("Cannot check the SSH token now: {0}. Try again in a moment.")]
@@ -39,8 +49,7 @@ pub(crate) enum Refusal {
     OlderDaemon,
 }
 
-pub(crate) const REVOKED: &str =
-    "This SSH token was revoked or has expired, or its sandbox was deleted. Ask for a new token.";
+pub(crate) const REVOKED: &str = "This SSH token or certificate was revoked or has expired, or its sandbox was deleted. Ask for a new token.";
 pub(crate) const FORWARD_BROKEN: &str = "The sandbox no longer listens for your forwarded port or socket: it has stopped or moved. Connect again.";
 pub(crate) const SHUTTING_DOWN: &str =
     "This node is shutting down. Connect again: any other node serves the same token.";

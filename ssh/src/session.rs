@@ -8,8 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::channel::{ChannelOpen, ChannelProgram, PtyRequest, PtySize};
+use atoll_api::ids::SandboxId;
 use russh::server::{Auth, ChannelOpenHandle, Handle, Msg, PublicKeyOffer, Response, VerifiedPublicKey};
-use russh::{Channel, ChannelId, ChannelOpenFailure, ChannelWriteHalf, Error, Pty, Sig};
+use russh::{
+    Channel, ChannelId, ChannelOpenFailure, ChannelWriteHalf, Error, MethodKind, MethodSet, Pty, Sig,
+};
 use russh::{keys::Certificate, server};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, timeout};
@@ -28,6 +31,7 @@ use crate::reverse::{Agent, Connection, Forwarded, Forwards};
 
 const ENV_NAMES_MAX: usize = 64;
 const ENV_BYTES_MAX: usize = 16 * 1024;
+const KEY_ID_CHARS_LOGGED: usize = 100;
 const TERM_BYTES_MAX: usize = 64;
 /// The last bytes of a connection that its client has closed.
 const DELIVERED_WITHIN: Duration = Duration::from_secs(30);
@@ -49,7 +53,7 @@ pub(crate) struct Session {
 
 enum Login {
     Nobody,
-    /// This user name was found to be a valid token.
+    /// This user name opens a sandbox.
     Known {
         user: String,
         access: Arc<Access>,
@@ -113,16 +117,26 @@ impl Session {
         }
     }
 
-    /// Every method of authentication comes here: the user name is the whole credential.
-    async fn judge(&mut self, name: &str) -> Auth {
-        if matches!(&self.login, Login::Known { user, .. } if user == name) {
-            return Auth::Accept;
-        }
+    /// Every method of authentication comes here. A token as the user name is the whole credential; a sandbox's id needs a certificate.
+    async fn judge(&mut self, name: &str, certificate: Option<&Certificate>) -> Auth {
         let asked_at = Instant::now();
-        match Access::judge(self.seams.clone(), name).await {
+        let judged = match (name.parse::<SandboxId>(), certificate) {
+            (Ok(sandbox_id), Some(shown)) => Access::certified(self.seams.clone(), sandbox_id, shown).await,
+            (Ok(_), None) => Err(Refusal::WrongCertificate),
+            (Err(_), _) if matches!(&self.login, Login::Known { user, .. } if user == name) => {
+                return Auth::Accept;
+            }
+            (Err(_), _) => Access::judge(self.seams.clone(), name).await,
+        };
+        match judged {
             Ok(access) => {
                 self.login = Login::Known { user: name.to_owned(), access: Arc::new(access) };
                 Auth::Accept
+            }
+            // The client goes on to its next key.
+            Err(Refusal::WrongCertificate) => {
+                let keys_only = MethodSet::from(&[MethodKind::PublicKey][..]);
+                Auth::Reject { proceed_with_methods: Some(keys_only), partial_success: false }
             }
             Err(refusal) => {
                 info!(%refusal, "login refused");
@@ -242,11 +256,11 @@ impl server::Handler for Session {
     type Error = Error;
 
     async fn auth_none(&mut self, user: &str) -> Result<Auth, Error> {
-        Ok(self.judge(user).await)
+        Ok(self.judge(user, None).await)
     }
 
     async fn auth_password(&mut self, user: &str, _password: &str) -> Result<Auth, Error> {
-        Ok(self.judge(user).await)
+        Ok(self.judge(user, None).await)
     }
 
     async fn auth_publickey_offered(
@@ -254,19 +268,25 @@ impl server::Handler for Session {
         user: &str,
         _offer: PublicKeyOffer<'_>,
     ) -> Result<Auth, Error> {
-        Ok(self.judge(user).await)
+        // This only asks the client to sign. What it shows is judged then.
+        if user.parse::<SandboxId>().is_ok() {
+            return Ok(Auth::Accept);
+        }
+        Ok(self.judge(user, None).await)
     }
 
     async fn auth_publickey(&mut self, user: &str, _key: VerifiedPublicKey<'_>) -> Result<Auth, Error> {
-        Ok(self.judge(user).await)
+        Ok(self.judge(user, None).await)
     }
 
     async fn auth_openssh_certificate(
         &mut self,
         user: &str,
-        _certificate: &Certificate,
+        certificate: &Certificate,
     ) -> Result<Auth, Error> {
-        Ok(self.judge(user).await)
+        let key_id: String = certificate.key_id().chars().take(KEY_ID_CHARS_LOGGED).collect();
+        info!(?key_id, serial = certificate.serial(), "a certificate is shown");
+        Ok(self.judge(user, Some(certificate)).await)
     }
 
     async fn auth_keyboard_interactive<'a>(
@@ -275,7 +295,7 @@ impl server::Handler for Session {
         _submethods: &str,
         _response: Option<Response<'a>>,
     ) -> Result<Auth, Error> {
-        Ok(self.judge(user).await)
+        Ok(self.judge(user, None).await)
     }
 
     fn take_refusal(&mut self) -> Option<String> {

@@ -129,6 +129,9 @@ pub struct Organization {
     pub experimental_config: BTreeMap<String, serde_json::Value>,
     #[schema(required = true)]
     pub otel_config: Option<OtelConfig>,
+    /// Atoll's own: public keys whose certificates open its sandboxes by SSH.
+    #[serde(default)]
+    pub ssh_authorities: Vec<String>,
     /// Atoll's own: the least that its new sandboxes and its builds get.
     #[serde(default)]
     pub isolation: Isolation,
@@ -173,4 +176,11 @@ pub struct NewUser {
 #[serde(rename_all = "camelCase")]
 pub struct RequiredIsolation {
     pub isolation: Isolation,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct SshAuthorities {
+    /// Public keys, each as in a `.pub` file.
+    pub keys: Vec<String>,
 }

@@ -60,6 +60,20 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
         OrganizationCommand::Isolation { organization, level, api } => {
             set(&Client::new(&api)?, &organization, "isolation", json!({ "isolation": level })).await?;
         }
+        OrganizationCommand::SshAuthorities { organization, files, api } => {
+            let mut keys = Vec::new();
+            for file in files {
+                let key =
+                    std::fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
+                // Here, so that a private key is sent nowhere.
+                keys.push(
+                    atoll_ssh::authority(&key).with_context(|| {
+                        format!("{} is no public key: give the .pub file", file.display())
+                    })?,
+                );
+            }
+            set(&Client::new(&api)?, &organization, "ssh-authorities", json!({ "keys": keys })).await?;
+        }
         OrganizationCommand::Delete { organization, api } => {
             let client = Client::new(&api)?;
             let path = format!("/organizations/{}", found(&client, &organization).await?.id);

@@ -141,6 +141,9 @@ impl ClusterVerbs {
             ClusterVerb::RequireIsolation(set) => {
                 ask::RequireIsolation::reply(self.require_isolation(caller, set).await?)
             }
+            ClusterVerb::SetSshAuthorities(set) => {
+                ask::SetSshAuthorities::reply(self.set_ssh_authorities(caller, set).await?)
+            }
             ClusterVerb::Suspend(ask::Suspend { organization_id, suspension }) => {
                 self.administrator(caller)?;
                 ask::Suspend::reply(self.suspend(organization_id, suspension).await?)

@@ -45,6 +45,15 @@ impl ClusterVerbs {
         self.set(set.organization_id, OrganizationChange::Isolation(set.isolation)).await
     }
 
+    pub(super) async fn set_ssh_authorities(
+        &self,
+        caller: &Caller,
+        set: ask::SetSshAuthorities,
+    ) -> Result<(), VerbError> {
+        self.owner(caller, set.organization_id)?;
+        self.set(set.organization_id, OrganizationChange::SshAuthorities(set.keys)).await
+    }
+
     async fn set(
         &self,
         organization_id: OrganizationId,

@@ -299,6 +299,7 @@ fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi) {
         .routes(routes!(organizations::unsuspend))
         .routes(routes!(settings::set_collector, settings::remove_collector))
         .routes(routes!(settings::require_isolation))
+        .routes(routes!(settings::set_ssh_authorities))
         .routes(routes!(members::list))
         .routes(routes!(members::set_access))
         .routes(routes!(members::remove))

@@ -129,6 +129,15 @@ impl Directory for MeshDirectory {
         self.cluster.read(|state| state.has_left(organization_id, user_id))
     }
 
+    fn is_ssh_authority(&self, organization_id: OrganizationId, key: &str) -> bool {
+        self.cluster.read(|state| {
+            state
+                .organizations
+                .get(&organization_id)
+                .is_some_and(|it| it.settings.ssh_authorities.contains(key))
+        })
+    }
+
     async fn ssh_token_ended(&self, grant: &SshGrant) {
         let left = Duration::from_millis(grant.expires_at_ms.saturating_sub(now_ms()));
         // Whichever comes first: the token expires or is revoked.

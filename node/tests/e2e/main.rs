@@ -29,6 +29,7 @@ mod registry;
 mod resources;
 mod sdk;
 mod secrets;
+mod ssh_certificates;
 mod telemetry;
 mod toolbox;
 mod traces;
@@ -79,6 +80,7 @@ fn rules(runtime: Runtime) -> Vec<Rule> {
             manual::RULES,
             monitoring::RULES,
             names::RULES,
+            ssh_certificates::RULES,
             telemetry::RULES,
             volumes::RULES,
             sdk::VOLUMES,

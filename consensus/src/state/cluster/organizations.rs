@@ -29,6 +29,8 @@ pub struct OrganizationSettings {
     pub collector: Option<Collector>,
     /// The least that its new sandboxes and its builds get.
     pub isolation: Isolation,
+    /// Public keys, as OpenSSH writes them. Certificates of users that they have signed open its sandboxes.
+    pub ssh_authorities: BTreeSet<String>,
 }
 
 impl OrganizationSettings {
@@ -55,6 +57,7 @@ pub enum OrganizationChange {
     DefaultQueueMinutes(Option<u32>),
     Collector(Option<Collector>),
     Isolation(Isolation),
+    SshAuthorities(BTreeSet<String>),
 }
 
 impl OrganizationRecord {
@@ -118,6 +121,9 @@ impl ClusterState {
             OrganizationChange::DefaultRegion(region) => organization.default_region = region,
             OrganizationChange::Collector(collector) => organization.settings.collector = collector,
             OrganizationChange::Isolation(isolation) => organization.settings.isolation = isolation,
+            OrganizationChange::SshAuthorities(ssh_authorities) => {
+                organization.settings.ssh_authorities = ssh_authorities
+            }
             OrganizationChange::Suspension(suspension) => organization.suspension = suspension,
             OrganizationChange::DefaultQueueMinutes(minutes) => organization.default_queue_minutes = minutes,
         }

@@ -1,6 +1,6 @@
 //! Verbs on the cluster itself: nodes, join tokens, push access, warm pools. Any node can carry them out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, UserId, WarmPoolId};
 use atoll_api::isolation::Isolation;
@@ -50,6 +50,8 @@ verbs! {
         SetCollector { organization_id: OrganizationId, endpoint: Option<String>, headers: BTreeMap<String, Password> } -> (),
         /// For administrators.
         RequireIsolation { organization_id: OrganizationId, isolation: Isolation } -> (),
+        /// For owners. Replaces all.
+        SetSshAuthorities { organization_id: OrganizationId, keys: BTreeSet<String> } -> (),
         /// For administrators. `None` ends it.
         Suspend { organization_id: OrganizationId, suspension: Option<Suspension> } -> (),
         /// The new key may do no more than the caller. One for an organization that the caller is no member of is a new user's, and for administrators to make.

@@ -1,6 +1,6 @@
 //! Changes the settings of an organization. They are shown with it.
 
-use atoll_api::rest::{ErrorBody, OtelConfig, RequiredIsolation};
+use atoll_api::rest::{ErrorBody, OtelConfig, RequiredIsolation, SshAuthorities};
 use http::StatusCode;
 
 use super::errors::ApiError;
@@ -9,6 +9,8 @@ use super::organizations::named;
 use super::visitor::Visitor;
 use crate::control::verb::Password;
 use crate::control::verb::cluster as ask;
+
+const SSH_AUTHORITIES_MAX: usize = 8;
 
 /// Has the metrics of the organization's sandboxes sent to an OpenTelemetry collector, for owners.
 #[utoipa::path(
@@ -57,5 +59,27 @@ pub(super) async fn require_isolation(
     Body(asked): Body<RequiredIsolation>,
 ) -> Result<StatusCode, ApiError> {
     visitor.ask(ask::RequireIsolation { organization_id: named(&path)?, isolation: asked.isolation }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Replaces the authorities whose certificates open the organization's sandboxes by SSH, for owners.
+#[utoipa::path(
+    put, path = "/organizations/{organizationId}/ssh-authorities", operation_id = "setSshAuthorities", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = SshAuthorities,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn set_ssh_authorities(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<SshAuthorities>,
+) -> Result<StatusCode, ApiError> {
+    if asked.keys.len() > SSH_AUTHORITIES_MAX {
+        return Err(ApiError::Invalid(format!("keys must be at most {SSH_AUTHORITIES_MAX}")));
+    }
+    let keys = asked.keys.iter().map(|key| atoll_ssh::authority(key)).collect::<Option<_>>();
+    let keys = keys.ok_or_else(|| {
+        ApiError::Invalid("keys must be public keys, each as in a .pub file of ssh-keygen".into())
+    })?;
+    visitor.ask(ask::SetSshAuthorities { organization_id: named(&path)?, keys }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

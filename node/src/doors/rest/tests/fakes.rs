@@ -257,6 +257,7 @@ pub fn healthy_cluster(verb: &ClusterVerb) -> VerbAnswer {
         | ClusterVerb::SetDefaultQueue(_)
         | ClusterVerb::SetCollector(_)
         | ClusterVerb::RequireIsolation(_)
+        | ClusterVerb::SetSshAuthorities(_)
         | ClusterVerb::Suspend(_)
         | ClusterVerb::DeleteWarmPool(_) => VerbAnswer::Done,
     }

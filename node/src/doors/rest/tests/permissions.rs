@@ -82,6 +82,7 @@ fn needed(operation: &str) -> &'static [Permission] {
         | "listAvailableRegions"
         | "createOrganization"
         | "createUser"
+        | "setSshAuthorities"
         | "requireIsolation"
         | "updateOrganizationOtelConfig"
         | "deleteOrganizationOtelConfig"
