@@ -245,6 +245,14 @@ pub(crate) fn request_server(names: &[PublicName]) -> Result<(Vec<u8>, Vec<u8>),
     Ok((key.serialize_der(), request.der().to_vec()))
 }
 
+/// The certificate of RFC 8737, which proves a name to an ACME authority, and its key.
+pub(crate) fn proof(name: &str, digest: &[u8; 32]) -> Result<(CertificateDer<'static>, Vec<u8>), SignError> {
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+    let mut params = CertificateParams::new([name.to_owned()]).map_err(failed)?;
+    params.custom_extensions = vec![rcgen::CustomExtension::new_acme_identifier(digest)];
+    Ok((params.self_signed(&key).map_err(failed)?.der().clone(), key.serialize_der()))
+}
+
 impl fmt::Debug for ClusterCa {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ClusterCa({})", self.fingerprint())

@@ -1,6 +1,7 @@
 //! TLS of the public door: a certificate that the cluster signs, and for the names that it has, one that browsers trust: from the
 //! operator's files or from a public authority. Both are replaceable while it serves.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
 use std::io;
@@ -20,6 +21,9 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Server
 use crate::ca::{self, NODE_SERVER_NAME};
 use crate::pem;
 use crate::tls::{TlsError, provider};
+
+/// What an ACME authority offers instead of HTTP when it comes for a proof.
+const ACME_PROTOCOL: &[u8] = b"acme-tls/1";
 
 /// A name the public door answers to: a host name, `*.` and a host name, or an address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -188,7 +192,10 @@ impl fmt::Debug for RequestKey {
 pub struct PublicCertificates {
     own: RwLock<Arc<CertifiedKey>>,
     trusted: RwLock<Option<Trusted>>,
+    proofs: RwLock<ByName>,
 }
+
+type ByName = BTreeMap<String, Arc<CertifiedKey>>;
 
 struct Trusted {
     certificate: PublicCertificate,
@@ -198,7 +205,11 @@ struct Trusted {
 impl PublicCertificates {
     /// `own` is signed by the cluster.
     pub fn new(own: PublicCertificate) -> Result<Arc<PublicCertificates>, TlsError> {
-        Ok(Arc::new(PublicCertificates { own: RwLock::new(own.certified()?), trusted: RwLock::new(None) }))
+        Ok(Arc::new(PublicCertificates {
+            own: RwLock::new(own.certified()?),
+            trusted: RwLock::new(None),
+            proofs: RwLock::default(),
+        }))
     }
 
     /// A certificate that can't be used leaves the current one in place.
@@ -212,6 +223,21 @@ impl PublicCertificates {
     pub fn show(&self, certificate: PublicCertificate) -> Result<(), TlsError> {
         let trusted = Trusted { certified: certificate.certified()?, certificate };
         *self.trusted.write().unwrap_or_else(PoisonError::into_inner) = Some(trusted);
+        Ok(())
+    }
+
+    /// Replaces what ACME authorities are shown: for each name, the digest of its key authorization.
+    pub fn prove(&self, digests: &BTreeMap<String, [u8; 32]>) -> Result<(), TlsError> {
+        let mut proofs = ByName::new();
+        for (name, digest) in digests {
+            let (certificate, pkcs8) =
+                ca::proof(name, digest).map_err(|e| TlsError::Certificate(e.to_string()))?;
+            let key = provider().key_provider.load_private_key(PrivatePkcs8KeyDer::from(pkcs8).into());
+            let key = key.map_err(|e| TlsError::Certificate(e.to_string()))?;
+            // Unchecked: rustls refuses to read a certificate with that extension.
+            proofs.insert(name.clone(), Arc::new(CertifiedKey::new(vec![certificate], key)));
+        }
+        *self.proofs.write().unwrap_or_else(PoisonError::into_inner) = proofs;
         Ok(())
     }
 
@@ -230,6 +256,10 @@ impl PublicCertificates {
 
 impl ResolvesServerCert for PublicCertificates {
     fn resolve(&self, client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if client_hello.alpn().is_some_and(|offered| offered.eq([ACME_PROTOCOL])) {
+            let proofs = self.proofs.read().unwrap_or_else(PoisonError::into_inner);
+            return proofs.get(client_hello.server_name()?).cloned();
+        }
         let trusted = client_hello.server_name().and_then(|host| self.trusted_for(host));
         Some(trusted.unwrap_or_else(|| self.own.read().unwrap_or_else(PoisonError::into_inner).clone()))
     }
@@ -248,7 +278,7 @@ pub fn edge_server_config(certificates: Arc<PublicCertificates>) -> ServerConfig
         .expect("ring knows both versions")
         .with_no_client_auth()
         .with_cert_resolver(certificates);
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), ACME_PROTOCOL.to_vec()];
     config
 }
 

@@ -117,6 +117,9 @@ pub struct ClusterState {
     pub acme_account: Option<AcmeAccountRecord>,
     #[serde(default)]
     pub public_certificate: Option<PublicCertificateRecord>,
+    /// What nodes show the authority for each name of the last order (TLS-ALPN-01): the digest of its key authorization.
+    #[serde(default)]
+    pub acme_proofs: BTreeMap<String, [u8; 32]>,
     /// Of sandboxes that are being created.
     #[serde(default)]
     pub reserved_names: BTreeMap<uuid::Uuid, NameReservation>,

@@ -22,6 +22,8 @@ pub struct CertificateConfig {
     pub names: Vec<String>,
     /// With `acme`: a program that puts TXT records into the DNS. Names with `*` need it. Default: names are proved over HTTP, on port 80.
     pub dns_hook: Option<PathBuf>,
+    /// With `acme`: names are proved by TLS on port 443 (TLS-ALPN-01) instead of over HTTP, for clusters without port 80.
+    pub tls_alpn: bool,
     /// With `acme`: where the authority may write to, such as `admin@example.org`.
     pub email: Option<String>,
     /// With `acme`: PEM file of the CA that the authority's own address is certified by, if that is none of the world's.
@@ -41,14 +43,9 @@ pub struct AcmeConfig {
     /// Sorted, and never empty.
     pub names: Vec<String>,
     pub dns_hook: Option<PathBuf>,
+    pub tls_alpn: bool,
     pub email: Option<String>,
     pub ca_file: Option<PathBuf>,
-}
-
-impl AcmeConfig {
-    pub fn public_names(&self) -> Vec<PublicName> {
-        self.names.iter().map(|name| PublicName::Dns(name.clone())).collect()
-    }
 }
 
 impl CertificateConfig {
@@ -57,10 +54,11 @@ impl CertificateConfig {
             (Some(chain), Some(key), None) => {
                 let of_acme = !self.names.is_empty()
                     || [&self.dns_hook, &self.acme_ca_file].iter().any(|path| path.is_some())
+                    || self.tls_alpn
                     || self.email.is_some();
                 ensure!(
                     !of_acme,
-                    "names, dns_hook, email and acme_ca_file are for acme, and there are files"
+                    "names, dns_hook, tls_alpn, email and acme_ca_file are for acme, and there are files"
                 );
                 ensure!(
                     chain.is_absolute() && key.is_absolute(),
@@ -106,6 +104,7 @@ impl CertificateConfig {
             directory: directory.to_owned(),
             names,
             dns_hook: self.dns_hook.clone(),
+            tls_alpn: self.tls_alpn,
             email: self.email.clone(),
             ca_file: self.acme_ca_file.clone(),
         })

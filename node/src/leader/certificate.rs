@@ -3,18 +3,19 @@
 //!
 //! ```text
 //!  due? ──▶ account ──▶ order ──▶ each name proved ──▶ certificate ──▶ the cluster's state
-//!   ▲                              │ by HTTP: any node answers (see `doors::acme`)
+//!   ▲                              │ by HTTP or TLS: any node answers (see `doors::acme`)
 //!   └────── pause, longer ◀─failed─┤ by DNS: the operator's program (see `dns_hook`)
 //! ```
 
 mod authority;
 mod dns_hook;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
-use atoll_certs::public_tls::{PublicCertificate, RequestKey};
+use atoll_certs::public_tls::{PublicCertificate, PublicName, RequestKey};
 use atoll_consensus::ClusterGroup;
 use atoll_consensus::state::cluster::{
     AcmeAccountRecord, AcmeCommand, ClusterCommand, ClusterOutcome, ClusterState, PublicCertificateRecord,
@@ -23,16 +24,19 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::duties::ACME_SINCE;
+use super::duties::{ACME_SINCE, TLS_PROOFS_SINCE};
 use crate::config::AcmeConfig;
+use crate::control::requirements::all_nodes_know;
 use crate::membership::public_certificate::{ACME_ACCOUNT, PUBLIC_KEY, issued};
 use crate::membership::secrets::Secrets;
-use authority::{Authority, Credentials};
+use authority::{Authority, Credentials, Proof};
 
 /// Whether this node leads is no change of the state.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// For one certificate. Each step has a deadline of its own, and the DNS may take minutes for each name.
 const ISSUED_WITHIN: Duration = Duration::from_secs(12 * 3600);
+/// For what was decided to reach the nodes that did not vote on it.
+const REPLICATED_WITHIN: Duration = Duration::from_secs(2);
 /// The first time. The node that the authority has come to may have been starting.
 const AGAIN_SOON: Duration = Duration::from_secs(30);
 /// Authorities count failures: Let's Encrypt allows five an hour for a name.
@@ -88,28 +92,37 @@ impl Renewal {
     }
 
     async fn renew(&self) -> Result<()> {
-        info!(names = self.config.names.join(" "), "asking for a public certificate");
-        let mut authority = self.known_authority().await?;
-        let (key, request) = RequestKey::generate(&self.config.public_names())?;
-        let hook = self.config.dns_hook.as_deref();
-        let mut chain = authority.certify(&self.config.names, &request, hook).await;
-        if chain.as_ref().is_err_and(authority::has_forgotten_us) {
-            info!("the authority does not know the cluster's account any more, making another");
-            authority = self.new_authority().await?;
-            chain = authority.certify(&self.config.names, &request, hook).await;
-        }
-        let chain_pem = chain?;
-        PublicCertificate::from_pem(&chain_pem, &key).context("read what the authority has issued")?;
-        let record = PublicCertificateRecord {
-            chain_pem,
-            sealed_key: self.secrets.now().seal(PUBLIC_KEY, key.reveal()),
-            names: self.config.names.clone(),
-            directory: self.config.directory.clone(),
-        };
-        self.put(AcmeCommand::PutCertificate(record)).await?;
+        let proof = self.config.dns_hook.as_deref().map_or_else(|| self.proof_by_nodes(), Proof::Dns);
+        let record = self.obtain(&self.config.names, proof).await?;
+        put(&self.cluster, AcmeCommand::PutCertificate(record)).await?;
         // A failure, too, or the authority would be asked for one after the other.
         ensure!(!self.is_due(SystemTime::now()), "the new certificate is to be renewed already");
         Ok(())
+    }
+
+    fn proof_by_nodes(&self) -> Proof<'_> {
+        if self.config.tls_alpn { Proof::Tls(&self.cluster) } else { Proof::Http }
+    }
+
+    async fn obtain(&self, names: &[String], proof: Proof<'_>) -> Result<PublicCertificateRecord> {
+        info!(names = names.join(" "), "asking for a public certificate");
+        let mut authority = self.known_authority().await?;
+        let public_names: Vec<PublicName> = names.iter().cloned().map(PublicName::Dns).collect();
+        let (key, request) = RequestKey::generate(&public_names)?;
+        let mut chain = authority.certify(names, &request, proof).await;
+        if chain.as_ref().is_err_and(authority::has_forgotten_us) {
+            info!("the authority does not know the cluster's account any more, making another");
+            authority = self.new_authority().await?;
+            chain = authority.certify(names, &request, proof).await;
+        }
+        let chain_pem = chain?;
+        PublicCertificate::from_pem(&chain_pem, &key).context("read what the authority has issued")?;
+        Ok(PublicCertificateRecord {
+            chain_pem,
+            sealed_key: self.secrets.now().seal(PUBLIC_KEY, key.reveal()),
+            names: names.to_vec(),
+            directory: self.config.directory.clone(),
+        })
     }
 
     /// By the cluster's account, or by a new one if there is none that this node can use.
@@ -131,15 +144,22 @@ impl Renewal {
             sealed_credentials: self.secrets.now().seal(ACME_ACCOUNT, credentials.reveal()),
         };
         // Every node has to know it before a name can be proved over HTTP. One that is late costs an attempt.
-        self.put(AcmeCommand::PutAccount(account)).await?;
+        put(&self.cluster, AcmeCommand::PutAccount(account)).await?;
         Ok(authority)
     }
+}
 
-    async fn put(&self, command: AcmeCommand) -> Result<()> {
-        match self.cluster.propose(ClusterCommand::Acme(Box::new(command))).await? {
-            ClusterOutcome::Applied => Ok(()),
-            ClusterOutcome::Rejected(rejection) => bail!("the cluster does not take it: {rejection}"),
-        }
+async fn publish_proofs(cluster: &ClusterGroup, digests: BTreeMap<String, [u8; 32]>) -> Result<()> {
+    all_nodes_know(cluster, TLS_PROOFS_SINCE, "proves no names by TLS")?;
+    put(cluster, AcmeCommand::PutProofs(digests)).await?;
+    tokio::time::sleep(REPLICATED_WITHIN).await;
+    Ok(())
+}
+
+async fn put(cluster: &ClusterGroup, command: AcmeCommand) -> Result<()> {
+    match cluster.propose(ClusterCommand::Acme(Box::new(command))).await? {
+        ClusterOutcome::Applied => Ok(()),
+        ClusterOutcome::Rejected(rejection) => bail!("the cluster does not take it: {rejection}"),
     }
 }
 

@@ -66,6 +66,8 @@ pub const MEMBERS_SINCE: u32 = 11;
 pub const ISOLATION_SINCE: u32 = 12;
 /// First version with a certificate from a public authority.
 pub const ACME_SINCE: u32 = 13;
+/// First version that proves names to that authority by TLS.
+pub const TLS_PROOFS_SINCE: u32 = 15;
 /// First version with webhooks.
 pub const WEBHOOKS_SINCE: u32 = 12;
 /// First version whose Raft log has a journal.

@@ -1,6 +1,7 @@
 //! The certificate that browsers trust, as this node shows it: read from the operator's files, or from the cluster's state, where the
 //! leader puts what an authority has issued. A change of either counts at once, for connections that begin from then on.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,9 +85,17 @@ async fn read_files(chain: &Path, key: &Path) -> Result<PublicCertificate> {
 
 async fn follow_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &PublicCertificates) {
     let mut changes = cluster.changes();
-    let mut seen = None;
+    let (mut seen, mut proofs) = (None, BTreeMap::new());
     loop {
         changes.borrow_and_update();
+        if let Some(new) =
+            cluster.read(|state| (state.acme_proofs != proofs).then(|| state.acme_proofs.clone()))
+        {
+            proofs = new;
+            if let Err(error) = public.prove(&proofs) {
+                error!(%error, "names cannot be proved to the authority");
+            }
+        }
         // The key is sealed anew with each new secret of the cluster, so only the chain says whether there is news.
         let news = cluster.read(|state| {
             let record = state.public_certificate.as_ref()?;

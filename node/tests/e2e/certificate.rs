@@ -38,8 +38,8 @@ fn play(programs: &Path) {
     let cluster = DevCluster::start(atoll, Runtime::Embedded, NODES, "eu").expect("the cluster starts");
     let world = World::new(cluster);
     // Whichever node leads, the last one is asked for the proof.
-    let asked = port_of(&world.cluster.node(NODES - 1).http);
-    let authority = Authority::start(programs, asked);
+    let asked = world.cluster.node(NODES - 1);
+    let authority = Authority::start(programs, port_of(&asked.http), port_of(&asked.https));
     let configs: Vec<(PathBuf, String)> = (0..NODES)
         .map(|node| {
             let path = PathBuf::from(world.cluster.node(node).restart_command.last().expect("its file"));
@@ -80,6 +80,9 @@ fn play(programs: &Path) {
 
     ask_for(&format!("names = ['atoll.test', '*.p.atoll.test']\ndns_hook = '{}'", authority.hook.display()));
     (0..NODES).for_each(|node| is_served(node, "3000-x.p.atoll.test"));
+
+    ask_for("names = ['by-tls.test']\ntls_alpn = true");
+    (0..NODES).for_each(|node| is_served(node, "by-tls.test"));
 }
 
 fn port_of(url: &str) -> u16 {
@@ -116,7 +119,7 @@ impl Drop for Authority {
 }
 
 impl Authority {
-    fn start(programs: &Path, http_port: u16) -> Authority {
+    fn start(programs: &Path, http_port: u16, tls_port: u16) -> Authority {
         let dir = tempfile::tempdir().unwrap();
         // The nodes' user reads from it.
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -133,7 +136,7 @@ impl Authority {
             .expect("openssl runs");
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
 
-        let [acme, management, dns, records, unused] = free_ports();
+        let [acme, management, dns, records] = free_ports();
         let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port)).to_string();
         let config = json!({ "pebble": {
             "listenAddress": local(acme),
@@ -141,7 +144,7 @@ impl Authority {
             "certificate": ca,
             "privateKey": key,
             "httpPort": http_port,
-            "tlsPort": unused,
+            "tlsPort": tls_port,
             "retryAfter": { "authz": 1, "order": 1 },
             "keyAlgorithm": "ecdsa",
             "profiles": { "default": { "description": "short", "validityPeriod": VALID_FOR_S } },
@@ -200,9 +203,9 @@ esac
 }
 
 /// For TCP and UDP.
-fn free_ports() -> [u16; 5] {
+fn free_ports() -> [u16; 4] {
     // Held until all are found, so that no two are the same.
-    let held = [(); 5].map(|()| {
+    let held = [(); 4].map(|()| {
         loop {
             let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
             let port = tcp.local_addr().unwrap().port();

@@ -1,5 +1,6 @@
 //! The certificate by which browsers know the cluster, where a public authority gives it by ACME. Every node shows it; the leader renews it.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -43,12 +44,15 @@ impl fmt::Debug for PublicCertificateRecord {
 pub enum AcmeCommand {
     PutAccount(AcmeAccountRecord),
     PutCertificate(PublicCertificateRecord),
+    /// Proposed only if every node supports it.
+    PutProofs(BTreeMap<String, [u8; 32]>),
 }
 
 impl ClusterState {
     pub(super) fn apply_to_acme(&mut self, command: AcmeCommand) -> Judged {
         match command {
             AcmeCommand::PutAccount(account) => self.acme_account = Some(account),
+            AcmeCommand::PutProofs(proofs) => self.acme_proofs = proofs,
             AcmeCommand::PutCertificate(certificate) => self.public_certificate = Some(certificate),
         }
         Ok(())

@@ -1,19 +1,23 @@
 //! The conversation with an ACME authority. The only file that knows the library for it.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::Pin;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use atoll_consensus::ClusterGroup;
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
 use instant_acme::{
     Account, AccountBuilder, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse,
-    ChallengeType, Error, HttpClient, Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    ChallengeType, Error, HttpClient, Identifier, KeyAuthorization, NewAccount, NewOrder, Order, OrderStatus,
+    RetryPolicy,
 };
 use reqwest::redirect::Policy;
 
 use super::dns_hook::DnsHook;
+use super::publish_proofs;
 use crate::config::AcmeConfig;
 
 const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
@@ -25,6 +29,16 @@ const ACCOUNT_UNKNOWN: &str = "urn:ietf:params:acme:error:accountDoesNotExist";
 
 pub struct Authority {
     account: Account,
+}
+
+/// How names are proved.
+#[derive(Clone, Copy)]
+pub enum Proof<'a> {
+    Http,
+    /// By all nodes, which are told through the cluster's state.
+    Tls(&'a ClusterGroup),
+    /// By the operator's program.
+    Dns(&'a Path),
 }
 
 /// What proves that an account is ours.
@@ -64,17 +78,28 @@ impl Authority {
     }
 
     /// Proves each name that the authority does not know yet, and has it sign `request`. Returns the chain in PEM.
-    pub async fn certify(&self, names: &[String], request: &[u8], hook: Option<&Path>) -> Result<String> {
+    pub async fn certify(&self, names: &[String], request: &[u8], proof: Proof<'_>) -> Result<String> {
         let ordered: Vec<_> = names.iter().map(|name| Identifier::Dns(name.clone())).collect();
         let mut order =
             self.account.new_order(&NewOrder::new(&ordered)).await.context("order a certificate")?;
-        let mut records = hook.map(DnsHook::new);
-        let proved = prove(&mut order, names, records.as_mut()).await;
-        // Also after a failure, which is the more important news.
-        if let Some(records) = records {
-            records.remove_all().await;
+        match proof {
+            Proof::Http => validate(&mut order, ChallengeType::Http01).await?,
+            Proof::Tls(cluster) => {
+                let mut digests = BTreeMap::new();
+                for (name, answer) in answers(&mut order, names, ChallengeType::TlsAlpn01).await? {
+                    digests.insert(name, answer.digest().as_ref().try_into().context("no SHA-256")?);
+                }
+                publish_proofs(cluster, digests).await?;
+                validate(&mut order, ChallengeType::TlsAlpn01).await?;
+            }
+            Proof::Dns(hook) => {
+                let mut records = DnsHook::new(hook);
+                let proved = prove_by_dns(&mut order, names, &mut records).await;
+                // Also after a failure, which is the more important news.
+                records.remove_all().await;
+                proved?;
+            }
         }
-        proved?;
         order.finalize_csr(request).await.context("ask for the certificate")?;
         order.poll_certificate(&WAITING).await.context("fetch the certificate")
     }
@@ -85,33 +110,46 @@ pub fn has_forgotten_us(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| cause.downcast_ref::<Error>().is_some_and(problem))
 }
 
-async fn prove(order: &mut Order, names: &[String], mut records: Option<&mut DnsHook>) -> Result<()> {
-    let kind = if records.is_some() { ChallengeType::Dns01 } else { ChallengeType::Http01 };
-    // The DNS may answer from memory for a while, so all records are there before the authority asks for the first.
-    if let Some(records) = records.as_mut() {
-        let mut authorizations = order.authorizations();
-        while let Some(authorization) = authorizations.next().await {
-            let mut authorization = authorization.context("ask what is to be proved")?;
-            if authorization.status == AuthorizationStatus::Pending {
-                let challenge = authorization
-                    .challenge(kind.clone())
-                    .ok_or_else(|| anyhow!("the authority takes no proof by DNS"))?;
-                let name = challenge.identifier().to_string();
-                ensure!(
-                    is_ordered(&name, names),
-                    "the authority wants a proof for {name:?}, which was not ordered"
-                );
-                records.add(&name, &challenge.key_authorization().dns_value()).await?;
-            }
+/// The DNS may answer from memory for a while, so all records are there before the authority asks for the first.
+async fn prove_by_dns(order: &mut Order, names: &[String], records: &mut DnsHook) -> Result<()> {
+    for (name, answer) in answers(order, names, ChallengeType::Dns01).await? {
+        records.add(&name, &answer.dns_value()).await?;
+    }
+    validate(order, ChallengeType::Dns01).await
+}
+
+/// For each name that is still to be proved.
+async fn answers(
+    order: &mut Order,
+    names: &[String],
+    kind: ChallengeType,
+) -> Result<Vec<(String, KeyAuthorization)>> {
+    let (mut answers, mut authorizations) = (Vec::new(), order.authorizations());
+    while let Some(authorization) = authorizations.next().await {
+        let mut authorization = authorization.context("ask what is to be proved")?;
+        if authorization.status == AuthorizationStatus::Pending {
+            let challenge = authorization.challenge(kind.clone());
+            let challenge = challenge.ok_or_else(|| anyhow!("the authority takes no proof by {kind:?}"))?;
+            let name = challenge.identifier().to_string();
+            ensure!(
+                is_ordered(&name, names),
+                "the authority wants a proof for {name:?}, which was not ordered"
+            );
+            answers.push((name, challenge.key_authorization()));
         }
     }
+    Ok(answers)
+}
+
+/// Has the authority look at the proofs.
+async fn validate(order: &mut Order, kind: ChallengeType) -> Result<()> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
         let mut authorization = authorization.context("ask what is to be proved")?;
         if authorization.status == AuthorizationStatus::Pending {
             let challenge = authorization.challenge(kind.clone());
             let mut challenge =
-                challenge.ok_or_else(|| anyhow!("the authority takes no proof over HTTP for this name"))?;
+                challenge.ok_or_else(|| anyhow!("the authority takes no proof by {kind:?}"))?;
             challenge.set_ready().await.context("have the authority look at a proof")?;
         }
     }
