@@ -231,7 +231,8 @@ fn unexpired(expires_at_ms: u64, now_ms: u64) -> Result<(), Denied> {
     if now_ms < expires_at_ms { Ok(()) } else { Err(Denied::Expired) }
 }
 
-pub(crate) fn is_ours(port: u16) -> bool {
+/// Whether what listens there is part of Atoll.
+pub fn is_ours(port: u16) -> bool {
     matches!(port, DAEMON_PORT | WEB_TERMINAL_PORT | RECORDING_PORT | VNC_PORT | NOVNC_PORT)
 }
 

@@ -8,6 +8,7 @@ use utoipa::ToSchema;
 
 mod account;
 mod catalogue;
+mod domain;
 mod member;
 mod object_storage;
 mod sandbox;
@@ -19,14 +20,15 @@ mod warm_pool;
 mod webhook;
 
 pub use account::{
-    ApiKeyList, ApiKeyResponse, CreateApiKey, CreateOrganization, CreateUser, NewUser, Organization,
-    OtelConfig, RequiredIsolation, SshAuthorities, User, UserPublicKey,
+    ApiKeyList, ApiKeyResponse, CreateApiKey, CreateOrganization, CreateUser, GivenDomains, NewUser,
+    Organization, OtelConfig, RequiredIsolation, SshAuthorities, User, UserPublicKey,
 };
 pub use catalogue::{
     BuildInfo, BuildLogsUrl, CreateDockerRegistry, CreateSnapshot, DockerRegistry, PaginatedSnapshots,
     Region, RegionType, RegistryPushAccessDto, RegistryType, SnapshotDto, SnapshotState,
     UpdateDockerRegistry,
 };
+pub use domain::{Domain, PointDomain};
 pub use member::{
     AuditLog, AuditScenarios, AuditTargetScenario, AvailableSandboxClass, CreateOrganizationInvitation,
     DayOfUse, InvitationToken, NewOrganizationInvitation, OrganizationInvitation, OrganizationRole,

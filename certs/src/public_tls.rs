@@ -193,6 +193,7 @@ pub struct PublicCertificates {
     own: RwLock<Arc<CertifiedKey>>,
     trusted: RwLock<Option<Trusted>>,
     proofs: RwLock<ByName>,
+    of_domains: RwLock<ByName>,
 }
 
 type ByName = BTreeMap<String, Arc<CertifiedKey>>;
@@ -209,6 +210,7 @@ impl PublicCertificates {
             own: RwLock::new(own.certified()?),
             trusted: RwLock::new(None),
             proofs: RwLock::default(),
+            of_domains: RwLock::default(),
         }))
     }
 
@@ -224,6 +226,15 @@ impl PublicCertificates {
         let trusted = Trusted { certified: certificate.certified()?, certificate };
         *self.trusted.write().unwrap_or_else(PoisonError::into_inner) = Some(trusted);
         Ok(())
+    }
+
+    /// For one custom domain. `None`: it has none any more.
+    pub fn show_for(&self, name: &str, certificate: Option<Arc<CertifiedKey>>) {
+        let mut of_domains = self.of_domains.write().unwrap_or_else(PoisonError::into_inner);
+        match certificate {
+            Some(certificate) => of_domains.insert(name.to_owned(), certificate),
+            None => of_domains.remove(name),
+        };
     }
 
     /// Replaces what ACME authorities are shown: for each name, the digest of its key authorization.
@@ -248,6 +259,9 @@ impl PublicCertificates {
     }
 
     fn trusted_for(&self, host: &str) -> Option<Arc<CertifiedKey>> {
+        if let Some(its_own) = self.of_domains.read().unwrap_or_else(PoisonError::into_inner).get(host) {
+            return Some(its_own.clone());
+        }
         let trusted = self.trusted.read().unwrap_or_else(PoisonError::into_inner);
         let trusted = trusted.as_ref().filter(|trusted| trusted.certificate.is_for(host))?;
         Some(trusted.certified.clone())

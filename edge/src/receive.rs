@@ -68,7 +68,10 @@ impl Doors {
         let origin_form = target::origin_form(raw_target)
             .ok_or(Refusal::BadRequest("the request target must be a path"))?;
 
-        let route = route::route(host, &origin_form, &self.preview_domain)?;
+        let route = match self.directory.domain(&host.name) {
+            Some((sandbox_id, port)) => route::of_custom_domain(sandbox_id, port, &origin_form),
+            None => route::route(host, &origin_form, &self.preview_domain)?,
+        };
         visit.door = match &route {
             Route::Preview(_) | Route::PreviewPath { .. } => Door::PREVIEW,
             Route::Toolbox { .. } => Door::TOOLBOX,

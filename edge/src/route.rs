@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use atoll_api::ids::SandboxId;
-use atoll_api::preview_host::{PreviewHost, PreviewHostError};
+use atoll_api::preview_host::{PreviewHost, PreviewHostError, PreviewSubject};
 
 use crate::head::Host;
 use crate::refusal::Refusal;
@@ -20,6 +20,15 @@ pub enum Route<'a> {
     Toolbox { sandbox_id: SandboxId, path: ToolboxPath, target: Cow<'a, [u8]> },
     /// This node's API, dashboard and manual.
     Api,
+}
+
+/// Everything there is the program's, but for the proofs by which the cluster gets the domain's certificate.
+pub fn of_custom_domain(sandbox_id: SandboxId, port: u16, target: &[u8]) -> Route<'static> {
+    let is_token = |rest: &[u8]| rest.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
+    match target.strip_prefix(b"/.well-known/acme-challenge/").is_some_and(is_token) {
+        true => Route::Api,
+        false => Route::Preview(PreviewHost { port, subject: PreviewSubject::Sandbox(sandbox_id) }),
+    }
 }
 
 /// `target` is in origin form.

@@ -91,6 +91,10 @@ pub trait Directory: Send + Sync + 'static {
     fn has_left(&self, _: OrganizationId, _: UserId) -> bool {
         false
     }
+    /// The sandbox and port that a custom domain leads to.
+    fn domain(&self, _name: &str) -> Option<(SandboxId, u16)> {
+        None
+    }
     /// Whether certificates that this public key has signed open the organization's sandboxes.
     fn is_ssh_authority(&self, _: OrganizationId, _key: &str) -> bool {
         false

@@ -43,6 +43,9 @@ pub enum Command {
     /// Bring images into the cluster from files, list and remove them.
     #[command(subcommand)]
     Image(ImageCommand),
+    /// Names of your own for ports of sandboxes.
+    #[command(subcommand)]
+    Domain(DomainCommand),
     /// API keys of the organization.
     #[command(subcommand)]
     Key(KeyCommand),
@@ -472,6 +475,28 @@ pub enum KeyCommand {
 }
 
 #[derive(Debug, Subcommand)]
+pub enum DomainCommand {
+    /// Have a name lead to a port of a sandbox.
+    Set {
+        /// Such as app.example.org. In the DNS it must lead to the nodes.
+        name: String,
+        /// Its name or id.
+        sandbox: String,
+        port: u16,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+    /// Where each name leads, and whether it has a certificate.
+    List(ShowArgs),
+    /// Have a name lead nowhere.
+    Delete {
+        name: String,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+}
+
+#[derive(Debug, Subcommand)]
 pub enum UserCommand {
     /// Make a user with an organization of their own, and print their first API key, once. The calling key must be an administrator's.
     Create {
@@ -512,6 +537,15 @@ pub enum OrganizationCommand {
         organization: String,
         /// Their public keys. Without any, no certificate opens anything.
         files: Vec<PathBuf>,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+    /// Replace the domains within which an organization may use `atoll domain`. For administrators.
+    Domains {
+        /// Its name or id.
+        organization: String,
+        /// Each with all names below it. Names outside of them lead nowhere any more.
+        domains: Vec<String>,
         #[command(flatten)]
         api: ApiArgs,
     },

@@ -6,6 +6,7 @@ mod build_context;
 pub mod client;
 pub mod dev;
 pub mod doctor;
+pub mod domains;
 mod host_ranges;
 pub mod images;
 pub mod keys;

@@ -15,6 +15,7 @@ pub mod cluster;
 pub mod create;
 mod cursor;
 mod disk;
+mod domains;
 pub mod forward;
 mod invitations;
 mod itemized;

@@ -247,6 +247,7 @@ async fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Key(command) => commands::keys::run(command).await?,
         Command::Organization(command) => commands::organizations::run(command).await?,
+        Command::Domain(command) => commands::domains::run(command).await?,
         Command::User(command) => commands::users::run(command).await?,
         Command::Image(command) => commands::images::run(command).await?,
         Command::Node(NodeCommand::Start(_) | NodeCommand::Join(_))

@@ -129,6 +129,9 @@ pub struct Organization {
     pub experimental_config: BTreeMap<String, serde_json::Value>,
     #[schema(required = true)]
     pub otel_config: Option<OtelConfig>,
+    /// Atoll's own: these names, and those below them, may lead to its sandboxes.
+    #[serde(default)]
+    pub domains: Vec<String>,
     /// Atoll's own: public keys whose certificates open its sandboxes by SSH.
     #[serde(default)]
     pub ssh_authorities: Vec<String>,
@@ -183,4 +186,10 @@ pub struct RequiredIsolation {
 pub struct SshAuthorities {
     /// Public keys, each as in a `.pub` file.
     pub keys: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct GivenDomains {
+    pub domains: Vec<String>,
 }

@@ -14,6 +14,7 @@ use super::region::{DefaultQuota, QuotaChange};
 mod anew;
 mod apply;
 mod buckets;
+mod domains;
 mod invitations;
 mod keys;
 mod members;
@@ -34,6 +35,7 @@ mod tests;
 pub use apply::JOIN_TOKEN_REMEMBERED_MS;
 use apply::Judged;
 pub use buckets::{BUCKETS_PER_ORGANIZATION_MAX, BucketRecord};
+pub use domains::{DomainCommand, DomainRecord, is_within};
 pub use invitations::{InvitationRecord, Joining};
 pub use keys::KEYS_PER_ORGANIZATION_MAX;
 pub use members::{BUILT_IN_ROLES, BuiltInRole, MemberRecord, RoleRecord, UserRecord, built_in_role};
@@ -120,6 +122,9 @@ pub struct ClusterState {
     /// What nodes show the authority for each name of the last order (TLS-ALPN-01): the digest of its key authorization.
     #[serde(default)]
     pub acme_proofs: BTreeMap<String, [u8; 32]>,
+    /// By their host names.
+    #[serde(default)]
+    pub domains: BTreeMap<String, DomainRecord>,
     /// Of sandboxes that are being created.
     #[serde(default)]
     pub reserved_names: BTreeMap<uuid::Uuid, NameReservation>,
@@ -491,6 +496,8 @@ pub enum ClusterCommand {
     Webhook(WebhookCommand),
     /// Proposed only if every node supports it.
     Acme(Box<AcmeCommand>),
+    /// Proposed only if every node supports it.
+    Domain(Box<DomainCommand>),
     /// Rejected while the name is reserved for another region. Proposed only if every node supports it.
     ReserveName {
         id: uuid::Uuid,
@@ -596,4 +603,12 @@ pub enum ClusterRejection {
     TooManyWebhooks(u64),
     #[error("a sandbox of this name is being created in region {0}")]
     NameReserved(RegionName),
+    #[error(
+        "{0} is no domain of the organization: an administrator gives it by `atoll organization domains`"
+    )]
+    DomainNotGiven(String),
+    #[error("another organization uses {0}")]
+    DomainTaken(String),
+    #[error("the organization has {0} domains already: delete some first")]
+    TooManyDomains(u64),
 }

@@ -74,6 +74,9 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
             }
             set(&Client::new(&api)?, &organization, "ssh-authorities", json!({ "keys": keys })).await?;
         }
+        OrganizationCommand::Domains { organization, domains, api } => {
+            set(&Client::new(&api)?, &organization, "domains", json!({ "domains": domains })).await?;
+        }
         OrganizationCommand::Delete { organization, api } => {
             let client = Client::new(&api)?;
             let path = format!("/organizations/{}", found(&client, &organization).await?.id);

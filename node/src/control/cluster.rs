@@ -144,6 +144,11 @@ impl ClusterVerbs {
             ClusterVerb::SetSshAuthorities(set) => {
                 ask::SetSshAuthorities::reply(self.set_ssh_authorities(caller, set).await?)
             }
+            ClusterVerb::GiveDomains(set) => ask::GiveDomains::reply(self.give_domains(caller, set).await?),
+            ClusterVerb::PointDomain(set) => ask::PointDomain::reply(self.point_domain(caller, set).await?),
+            ClusterVerb::DeleteDomain(set) => {
+                ask::DeleteDomain::reply(self.delete_domain(caller, set).await?)
+            }
             ClusterVerb::Suspend(ask::Suspend { organization_id, suspension }) => {
                 self.administrator(caller)?;
                 ask::Suspend::reply(self.suspend(organization_id, suspension).await?)

@@ -54,6 +54,12 @@ impl ClusterVerbs {
         self.set(set.organization_id, OrganizationChange::SshAuthorities(set.keys)).await
     }
 
+    /// Not for owners: whoever has a name gets the requests for it, also those with keys for the API.
+    pub(super) async fn give_domains(&self, caller: &Caller, set: ask::GiveDomains) -> Result<(), VerbError> {
+        self.administrator(caller)?;
+        self.set(set.organization_id, OrganizationChange::Domains(set.domains)).await
+    }
+
     async fn set(
         &self,
         organization_id: OrganizationId,

@@ -12,6 +12,7 @@ mod build_logs;
 mod cluster;
 mod create;
 mod disk;
+mod domains;
 mod door;
 mod elsewhere;
 mod errors;
@@ -300,6 +301,9 @@ fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi) {
         .routes(routes!(settings::set_collector, settings::remove_collector))
         .routes(routes!(settings::require_isolation))
         .routes(routes!(settings::set_ssh_authorities))
+        .routes(routes!(settings::give_domains))
+        .routes(routes!(domains::list))
+        .routes(routes!(domains::point, domains::delete))
         .routes(routes!(members::list))
         .routes(routes!(members::set_access))
         .routes(routes!(members::remove))

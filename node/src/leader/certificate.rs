@@ -9,6 +9,7 @@
 
 mod authority;
 mod dns_hook;
+mod domains;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,6 +53,7 @@ pub struct Renewal {
 impl Renewal {
     pub async fn run(self, cancel: CancellationToken) {
         let (mut failures, mut next) = (0, Instant::now());
+        let mut orders = domains::Orders::default();
         let renewing = async {
             loop {
                 if Instant::now() >= next && self.is_mine() && self.is_due(SystemTime::now()) {
@@ -71,6 +73,9 @@ impl Renewal {
                         }
                     }
                 }
+                if self.is_mine() {
+                    self.certify_next_domain(&mut orders).await;
+                }
                 tokio::time::sleep(LOOK_EVERY).await;
             }
         };
@@ -87,7 +92,11 @@ impl Renewal {
     fn is_due(&self, now: SystemTime) -> bool {
         let record = self.cluster.read(|state| state.public_certificate.clone());
         let Some(record) = record.filter(|record| is_as_asked(record, &self.config)) else { return true };
-        let certificate = issued(&record, &self.secrets.now());
+        self.is_worn(&record, now)
+    }
+
+    fn is_worn(&self, record: &PublicCertificateRecord, now: SystemTime) -> bool {
+        let certificate = issued(record, &self.secrets.now());
         certificate.ok().and_then(|certificate| certificate.renew_after()).is_none_or(|due| now >= due)
     }
 

@@ -100,6 +100,8 @@ pub const TRACES_SINCE: u32 = 8;
 pub const NAMES_SINCE: u32 = 15;
 /// First version with `OrganizationSettings`.
 pub const SETTINGS_SINCE: u32 = 15;
+/// First version with custom domains.
+pub const DOMAINS_SINCE: u32 = 15;
 
 pub struct Duties {
     pub me: NodeId,

@@ -85,7 +85,7 @@ async fn read_files(chain: &Path, key: &Path) -> Result<PublicCertificate> {
 
 async fn follow_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &PublicCertificates) {
     let mut changes = cluster.changes();
-    let (mut seen, mut proofs) = (None, BTreeMap::new());
+    let (mut seen, mut proofs, mut domains) = (None, BTreeMap::new(), BTreeMap::new());
     loop {
         changes.borrow_and_update();
         if let Some(new) =
@@ -96,6 +96,7 @@ async fn follow_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &Publ
                 error!(%error, "names cannot be proved to the authority");
             }
         }
+        follow_domains(cluster, secrets, public, &mut domains);
         // The key is sealed anew with each new secret of the cluster, so only the chain says whether there is news.
         let news = cluster.read(|state| {
             let record = state.public_certificate.as_ref()?;
@@ -117,6 +118,34 @@ async fn follow_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &Publ
         if changes.changed().await.is_err() {
             return;
         }
+    }
+}
+
+/// `seen` has the sealed key of each domain's certificate, which is another for each new one.
+fn follow_domains(
+    cluster: &ClusterGroup,
+    secrets: &Secrets,
+    public: &PublicCertificates,
+    seen: &mut BTreeMap<String, Vec<u8>>,
+) {
+    let news: Vec<(String, PublicCertificateRecord)> = cluster.read(|state| {
+        for name in seen.keys().filter(|name| !state.domains.contains_key(*name)) {
+            public.show_for(name, None);
+        }
+        seen.retain(|name, _| state.domains.contains_key(name));
+        let certified =
+            state.domains.iter().filter_map(|(name, domain)| Some((name, domain.certificate.as_ref()?)));
+        let news = certified.filter(|(name, record)| seen.get(*name) != Some(&record.sealed_key));
+        news.map(|(name, record)| (name.clone(), record.clone())).collect()
+    });
+    for (name, record) in news {
+        match issued(&record, &secrets.now()).and_then(|certificate| Ok(certificate.certified()?)) {
+            Ok(certificate) => public.show_for(&name, Some(certificate)),
+            Err(error) => {
+                info!(name, %error, "the domain's certificate cannot be used, the leader will get another")
+            }
+        }
+        seen.insert(name, record.sealed_key);
     }
 }
 

@@ -129,6 +129,10 @@ impl Directory for MeshDirectory {
         self.cluster.read(|state| state.has_left(organization_id, user_id))
     }
 
+    fn domain(&self, name: &str) -> Option<(SandboxId, u16)> {
+        self.cluster.read(|state| state.domains.get(name).map(|domain| (domain.sandbox_id, domain.port)))
+    }
+
     fn is_ssh_authority(&self, organization_id: OrganizationId, key: &str) -> bool {
         self.cluster.read(|state| {
             state

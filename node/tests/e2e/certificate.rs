@@ -72,6 +72,23 @@ fn play(programs: &Path) {
     let metrics = world.send(metrics.bearer_auth(&world.cluster.ready.api_key)).expect(200).body;
     assert!(metrics.contains(EXPIRY), "{metrics}");
 
+    // The sandbox has the path that is asked for.
+    let sandbox = world.create_with(0, json!({ "public": true }));
+    world.serve(&sandbox, 8000, "mkdir api; touch api/health; python3 -m http.server 8000");
+    world
+        .atoll(&["organization", "domains", &world.cluster.ready.organization_id, "shop.test", "atoll.test"])
+        .unwrap();
+    assert!(
+        world
+            .atoll(&["domain", "set", "atoll.test", &sandbox.id, "8000"])
+            .unwrap_err()
+            .contains("cluster itself")
+    );
+    world.atoll(&["domain", "set", "www.shop.test", &sandbox.id, "8000"]).unwrap();
+    (0..NODES).for_each(|node| is_served(node, "www.shop.test"));
+    assert!(world.atoll(&["domain", "list"]).unwrap().contains("issued"));
+    world.atoll(&["domain", "delete", "www.shop.test"]).unwrap();
+
     let first = serial(&world, 0);
     world.eventually(ISSUED_WITHIN, || {
         let now = serial(&world, 0);

@@ -11,6 +11,7 @@ mod catalogue;
 mod certificate;
 mod cli;
 mod disks;
+mod domains;
 mod doors;
 mod events;
 mod isolation;
@@ -74,6 +75,7 @@ fn rules(runtime: Runtime) -> Vec<Rule> {
             buckets::RULES,
             builds::RULES,
             cli::RULES,
+            domains::RULES,
             isolation::KERNELS,
             catalogue::BUILT,
             links::RULES,

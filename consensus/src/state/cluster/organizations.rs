@@ -31,6 +31,8 @@ pub struct OrganizationSettings {
     pub isolation: Isolation,
     /// Public keys, as OpenSSH writes them. Certificates of users that they have signed open its sandboxes.
     pub ssh_authorities: BTreeSet<String>,
+    /// Its members may have these names, and those below them, lead to sandboxes.
+    pub domains: BTreeSet<String>,
 }
 
 impl OrganizationSettings {
@@ -58,6 +60,7 @@ pub enum OrganizationChange {
     Collector(Option<Collector>),
     Isolation(Isolation),
     SshAuthorities(BTreeSet<String>),
+    Domains(BTreeSet<String>),
 }
 
 impl OrganizationRecord {
@@ -124,6 +127,10 @@ impl ClusterState {
             OrganizationChange::SshAuthorities(ssh_authorities) => {
                 organization.settings.ssh_authorities = ssh_authorities
             }
+            OrganizationChange::Domains(domains) => {
+                organization.settings.domains = domains;
+                self.forget_foreign_domains();
+            }
             OrganizationChange::Suspension(suspension) => organization.suspension = suspension,
             OrganizationChange::DefaultQueueMinutes(minutes) => organization.default_queue_minutes = minutes,
         }
@@ -152,6 +159,7 @@ impl ClusterState {
         self.buckets.retain(|_, bucket| bucket.organization_id != organization_id);
         self.forget_members(organization_id);
         self.forget_webhooks(organization_id);
+        self.forget_foreign_domains();
         Ok(())
     }
 }

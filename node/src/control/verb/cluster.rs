@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use atoll_api::ids::{NodeId, OrganizationId, RegionName, UserId, WarmPoolId};
+use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::Permissions;
 use atoll_consensus::state::cluster::{ApiKeyRecord, OrganizationRecord, Suspension};
@@ -52,6 +52,12 @@ verbs! {
         RequireIsolation { organization_id: OrganizationId, isolation: Isolation } -> (),
         /// For owners. Replaces all.
         SetSshAuthorities { organization_id: OrganizationId, keys: BTreeSet<String> } -> (),
+        /// For administrators. Replaces all.
+        GiveDomains { organization_id: OrganizationId, domains: BTreeSet<String> } -> (),
+        /// The sandbox must be of the caller's organization.
+        PointDomain { name: String, sandbox_id: SandboxId, port: u16 } -> (),
+        /// With its certificate.
+        DeleteDomain { name: String } -> (),
         /// For administrators. `None` ends it.
         Suspend { organization_id: OrganizationId, suspension: Option<Suspension> } -> (),
         /// The new key may do no more than the caller. One for an organization that the caller is no member of is a new user's, and for administrators to make.

@@ -160,6 +160,7 @@ fn subject(method: &Method, route: &str) -> (String, String) {
         ("organizations", Some("users")) => ("organization_user", 2),
         ("organizations", _) => ("organization", 1),
         ("users", _) => ("user", 1),
+        ("domains", _) => ("domain", 1),
         ("api-keys", _) => ("api_key", 1),
         ("sandbox" | "sandboxes", _) => ("sandbox", 1),
         ("snapshots" | "images", _) => ("snapshot", 1),

@@ -5,7 +5,7 @@ use atoll_api::ids::{OrganizationId, RegionName, UserId};
 use atoll_api::tokens::TokenHash;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{
-    ApiKeyRecord, ClusterState, NodeRecord, OrganizationRecord, RegionRecord, UserRecord,
+    ApiKeyRecord, ClusterState, DomainRecord, NodeRecord, OrganizationRecord, RegionRecord, UserRecord,
 };
 
 use crate::control::cluster::may_administer;
@@ -21,6 +21,7 @@ pub trait ClusterFacts: Send + Sync + 'static {
     fn api_key(&self, key_hash: TokenHash) -> Option<ApiKeyRecord>;
     fn regions(&self) -> Vec<(RegionName, RegionRecord)>;
     fn nodes(&self) -> Vec<NodeRecord>;
+    fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)>;
     fn may_administer(&self, caller: &Caller) -> bool;
 }
 
@@ -47,6 +48,10 @@ impl ClusterFacts for ClusterGroup {
 
     fn nodes(&self) -> Vec<NodeRecord> {
         self.read(ClusterFacts::nodes)
+    }
+
+    fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)> {
+        self.read(|state| ClusterFacts::domains(state, organization_id))
     }
 
     fn may_administer(&self, caller: &Caller) -> bool {
@@ -83,6 +88,11 @@ impl ClusterFacts for ClusterState {
 
     fn nodes(&self) -> Vec<NodeRecord> {
         self.nodes.values().cloned().collect()
+    }
+
+    fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)> {
+        let own = self.domains.iter().filter(|(_, domain)| domain.organization_id == organization_id);
+        own.map(|(name, domain)| (name.clone(), domain.clone())).collect()
     }
 
     fn may_administer(&self, caller: &Caller) -> bool {

@@ -210,6 +210,7 @@ fn shown(
         sandbox_create_rate_limit: limits.sandbox_create.map(NonZeroU32::get),
         sandbox_lifecycle_rate_limit: limits.sandbox_lifecycle.map(NonZeroU32::get),
         experimental_config: Default::default(),
+        domains: record.settings.domains.into_iter().collect(),
         ssh_authorities: record.settings.ssh_authorities.into_iter().collect(),
         isolation: record.settings.isolation,
         otel_config: record.settings.collector.map(|it| OtelConfig { endpoint: it.endpoint, headers: None }),

@@ -38,7 +38,7 @@ fn needed(method: &Method, path: &str) -> &'static [Permission] {
         "secret" => &[ManageSecrets],
         _ if is_read => &[],
         "sandbox" if *method == Method::DELETE && !rest.contains('/') => &[DeleteSandboxes],
-        "sandbox" | "warm-pools" => &[WriteSandboxes],
+        "sandbox" | "warm-pools" | "domains" => &[WriteSandboxes],
         "snapshots" if *method == Method::DELETE => &[DeleteSnapshots],
         "snapshots" => &[WriteSnapshots],
         "docker-registry" if *method == Method::DELETE => &[DeleteRegistries],

@@ -1,8 +1,9 @@
 //! Changes the settings of an organization. They are shown with it.
 
-use atoll_api::rest::{ErrorBody, OtelConfig, RequiredIsolation, SshAuthorities};
+use atoll_api::rest::{ErrorBody, GivenDomains, OtelConfig, RequiredIsolation, SshAuthorities};
 use http::StatusCode;
 
+use super::domains::host_name;
 use super::errors::ApiError;
 use super::input::{Body, Segments};
 use super::organizations::named;
@@ -11,6 +12,7 @@ use crate::control::verb::Password;
 use crate::control::verb::cluster as ask;
 
 const SSH_AUTHORITIES_MAX: usize = 8;
+const DOMAINS_MAX: usize = 100;
 
 /// Has the metrics of the organization's sandboxes sent to an OpenTelemetry collector, for owners.
 #[utoipa::path(
@@ -81,5 +83,24 @@ pub(super) async fn set_ssh_authorities(
         ApiError::Invalid("keys must be public keys, each as in a .pub file of ssh-keygen".into())
     })?;
     visitor.ask(ask::SetSshAuthorities { organization_id: named(&path)?, keys }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Replaces the domains within which the organization may have names lead to sandboxes, for administrators.
+#[utoipa::path(
+    put, path = "/organizations/{organizationId}/domains", operation_id = "giveDomains", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = GivenDomains,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn give_domains(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<GivenDomains>,
+) -> Result<StatusCode, ApiError> {
+    if asked.domains.len() > DOMAINS_MAX {
+        return Err(ApiError::Invalid(format!("domains must be at most {DOMAINS_MAX}")));
+    }
+    let domains = asked.domains.iter().map(|domain| host_name(domain)).collect::<Result<_, _>>()?;
+    visitor.ask(ask::GiveDomains { organization_id: named(&path)?, domains }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -258,6 +258,9 @@ pub fn healthy_cluster(verb: &ClusterVerb) -> VerbAnswer {
         | ClusterVerb::SetCollector(_)
         | ClusterVerb::RequireIsolation(_)
         | ClusterVerb::SetSshAuthorities(_)
+        | ClusterVerb::GiveDomains(_)
+        | ClusterVerb::PointDomain(_)
+        | ClusterVerb::DeleteDomain(_)
         | ClusterVerb::Suspend(_)
         | ClusterVerb::DeleteWarmPool(_) => VerbAnswer::Done,
     }

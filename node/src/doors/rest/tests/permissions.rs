@@ -34,6 +34,8 @@ fn needed(operation: &str) -> &'static [Permission] {
         | "expireSignedPortPreviewUrl"
         | "getSandboxSigningKey"
         | "rotateSigningKey"
+        | "pointDomain"
+        | "deleteDomain"
         | "createWarmPool"
         | "updateWarmPool"
         | "deleteWarmPool" => &[WriteSandboxes],
@@ -82,6 +84,8 @@ fn needed(operation: &str) -> &'static [Permission] {
         | "listAvailableRegions"
         | "createOrganization"
         | "createUser"
+        | "listDomains"
+        | "giveDomains"
         | "setSshAuthorities"
         | "requireIsolation"
         | "updateOrganizationOtelConfig"

@@ -401,10 +401,10 @@ async fn the_document_lists_every_route_under_its_reference_name() {
         assert!(ours["responses"].get(operation["success"].to_string()).is_some(), "{method} {path}");
         documented += 1;
     }
-    // Our own: the cluster with its quota, the links of invitations, days of use, and what webhooks are about. What sandboxes have used is in another
+    // Our own: the cluster with its quota, the links of invitations, days of use, users, settings, domains, and what webhooks are about. What sandboxes have used is in another
     // document, which has no names.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 32);
+    assert_eq!(all, documented + 36);
 
     for (model, required) in Reference::ours().required {
         let schema = &document["components"]["schemas"][&model]["required"];

@@ -1,0 +1,94 @@
+//! Custom domains: host names of an organization's own, each of which leads to one port of a sandbox.
+
+use atoll_api::ids::{OrganizationId, SandboxId};
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterRejection, ClusterState, Judged, OrganizationRecord, PublicCertificateRecord};
+
+const DOMAINS_PER_ORGANIZATION_MAX: usize = 100;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DomainRecord {
+    pub organization_id: OrganizationId,
+    pub sandbox_id: SandboxId,
+    pub port: u16,
+    /// Its key is not sealed anew when the cluster's secret is replaced: the leader gets another certificate then.
+    pub certificate: Option<PublicCertificateRecord>,
+    /// Why the last attempt to get one has failed.
+    pub failure: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DomainCommand {
+    /// One that is there keeps its certificate.
+    Point {
+        name: String,
+        organization_id: OrganizationId,
+        sandbox_id: SandboxId,
+        port: u16,
+    },
+    Delete {
+        name: String,
+        organization_id: OrganizationId,
+    },
+    Certify {
+        name: String,
+        outcome: Result<PublicCertificateRecord, String>,
+    },
+}
+
+/// Whether the name is the domain, or below it.
+pub fn is_within(name: &str, domain: &str) -> bool {
+    name.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+}
+
+fn is_given(organization: Option<&OrganizationRecord>, name: &str) -> bool {
+    organization.is_some_and(|it| it.settings.domains.iter().any(|domain| is_within(name, domain)))
+}
+
+impl ClusterState {
+    pub(super) fn apply_to_domains(&mut self, command: DomainCommand) -> Judged {
+        match command {
+            DomainCommand::Point { name, organization_id, sandbox_id, port } => {
+                self.judge_domain(&name, organization_id)?;
+                let certificate = self.domains.remove(&name).and_then(|before| before.certificate);
+                self.domains.insert(
+                    name,
+                    DomainRecord { organization_id, sandbox_id, port, certificate, failure: None },
+                );
+            }
+            DomainCommand::Delete { name, organization_id } => {
+                let own = self.domains.get(&name).filter(|domain| domain.organization_id == organization_id);
+                own.ok_or(ClusterRejection::NotFound)?;
+                self.domains.remove(&name);
+            }
+            DomainCommand::Certify { name, outcome } => {
+                let domain = self.domains.get_mut(&name).ok_or(ClusterRejection::NotFound)?;
+                match outcome {
+                    Ok(certificate) => (domain.certificate, domain.failure) = (Some(certificate), None),
+                    Err(failure) => domain.failure = Some(failure),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn judge_domain(&self, name: &str, organization_id: OrganizationId) -> Judged {
+        if !is_given(self.organizations.get(&organization_id), name) {
+            return Err(ClusterRejection::DomainNotGiven(name.to_owned()));
+        }
+        let is_own = |domain: &&DomainRecord| domain.organization_id == organization_id;
+        match self.domains.get(name) {
+            Some(there) if !is_own(&there) => Err(ClusterRejection::DomainTaken(name.to_owned())),
+            None if self.domains.values().filter(is_own).count() >= DOMAINS_PER_ORGANIZATION_MAX => {
+                Err(ClusterRejection::TooManyDomains(DOMAINS_PER_ORGANIZATION_MAX as u64))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Those that their organization may no longer have.
+    pub(super) fn forget_foreign_domains(&mut self) {
+        self.domains.retain(|name, domain| is_given(self.organizations.get(&domain.organization_id), name));
+    }
+}
