@@ -15,6 +15,7 @@ use crate::credentials::Shown;
 use crate::ledger;
 use crate::proxy::Doors;
 use crate::refusal::Refusal;
+use crate::shares::Seat;
 
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -111,7 +112,9 @@ impl Doors {
                     };
                     let is_running = facts.phase == Phase::Running;
                     let caller = (target == Target::Daemon).then(|| ledger::by(credential, &facts));
-                    return Ok(Admitted { sandbox, is_running, is_proven, set_cookie, caller });
+                    let seat =
+                        self.shares.take(facts.organization_id, sandbox_id).ok_or(Refusal::Overloaded)?;
+                    return Ok(Admitted { sandbox, seat, is_running, is_proven, set_cookie, caller });
                 }
                 // Keep the first specific reason: the last attempt, without a credential, says less.
                 Err(reason) if denial == Refusal::Unauthorized => denial = reason.into(),
@@ -162,6 +165,7 @@ impl Doors {
 
 pub struct Admitted {
     pub sandbox: AuthorizedSandbox,
+    pub seat: Seat,
     pub is_running: bool,
     /// Whether the client itself has put something into the request that opens what is closed to others.
     pub is_proven: bool,

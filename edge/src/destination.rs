@@ -8,6 +8,7 @@ use pingora::http::{RequestHeader, ResponseHeader};
 use crate::cors::Cors;
 use crate::headers::{self, Audience, Forwarded};
 use crate::redirect;
+use crate::shares::Seat;
 use crate::visit::Visit;
 
 /// What a sandbox says below a path has the origin of the dashboard and its keys. As a page it gets an origin of its own.
@@ -32,6 +33,7 @@ const X_FORWARDED_PREFIX: &str = "x-forwarded-prefix";
 
 pub struct Destination {
     pub sandbox: AuthorizedSandbox,
+    pub _seat: Seat,
     /// As the directory said when the request was admitted.
     pub is_running: bool,
     pub audience: Audience,

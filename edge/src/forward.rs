@@ -92,6 +92,7 @@ impl Forwarder {
         let (goes_on, error) = match exchanged {
             Ok(()) => (!closes, None),
             Err(Failure::Refused(refusal)) => {
+                let closes = closes || refusal.closes();
                 let answer = self.doors.refusal(&request, &visit, &refusal);
                 let told = self.answer(client, &request, answer, closes, &visit, &mut sent).await;
                 (told.is_ok() && !closes, Some("refused"))

@@ -21,6 +21,7 @@ mod cookie;
 mod credentials;
 mod file_link;
 mod keys;
+mod shares;
 
 mod cors;
 mod destination;

@@ -32,6 +32,7 @@ use crate::keys::EdgeKeys;
 use crate::ledger::Ledger;
 use crate::receive::Received;
 use crate::refusal::Refusal;
+use crate::shares::Shares;
 use crate::span::{self, Traces};
 use crate::target::{self, ToolboxPath};
 use crate::traffic::Traffic;
@@ -54,6 +55,7 @@ pub struct Doors {
     pub keys: EdgeKeys,
     pub directory: Arc<dyn Directory>,
     pub dial: Arc<dyn Dial>,
+    pub shares: Arc<Shares>,
     pub traffic: Traffic,
     pub traces: Arc<dyn Traces>,
     pub ledger: Arc<dyn Ledger>,
@@ -103,6 +105,9 @@ pub enum Journey {
 
 impl EdgeProxy {
     async fn refuse(&self, session: &mut Session, ctx: &Exchanged, refusal: &Refusal) -> pingora::Result<()> {
+        if refusal.closes() {
+            session.set_keepalive(None);
+        }
         let answer = self.doors.refusal(session.req_header(), &ctx.visit, refusal);
         self.send(session, ctx, answer).await
     }

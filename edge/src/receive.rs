@@ -225,6 +225,7 @@ impl Doors {
         }
         Ok(Destination {
             sandbox: admitted.sandbox,
+            _seat: admitted.seat,
             is_running: admitted.is_running,
             audience,
             target: target.into_owned(),
@@ -270,6 +271,7 @@ impl Doors {
         let is_left = cors::is_left_to_program(&request.headers);
         Ok(Destination {
             sandbox: admitted.sandbox,
+            _seat: admitted.seat,
             is_running: admitted.is_running,
             audience: Audience::Daemon,
             target: target.into_owned(),

@@ -65,6 +65,11 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// Whether the client must give its connection up, as others need the place.
+    pub fn closes(&self) -> bool {
+        *self == Refusal::Overloaded
+    }
+
     /// What it is for a client of the v2 interface.
     pub fn for_v2(&self) -> Refusal {
         match self {

@@ -35,6 +35,7 @@ use crate::keys::EdgeKeys;
 use crate::ledger::Ledger;
 use crate::listen;
 use crate::proxy::{Doors, EdgeProxy};
+use crate::shares::Shares;
 use crate::span::Traces;
 use crate::traffic::Traffic;
 
@@ -80,7 +81,8 @@ pub struct EdgeConfig {
 
 #[derive(Debug, Clone)]
 pub struct EdgeLimits {
-    /// Maximum open client connections, over all threads. More wait in the kernel's queue until one closes.
+    /// Maximum open client connections, over all threads. More wait in the kernel's queue until one closes. Also the
+    /// most requests to sandboxes in progress, of which nobody gets all.
     pub connections_max: usize,
     /// A TLS handshake that takes longer is cut.
     pub handshake_timeout: Duration,
@@ -196,6 +198,7 @@ impl Edge {
             keys: keys.clone(),
             directory,
             dial,
+            shares: Shares::new(limits.connections_max),
             traffic,
             traces,
             ledger,

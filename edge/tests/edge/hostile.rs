@@ -239,3 +239,25 @@ async fn a_request_may_take_longer_than_a_head() {
 
     assert_eq!(answered.await.unwrap(), 200);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sandbox_whose_answers_never_end_leaves_room_for_others() {
+    let world = World::with(None, EdgeLimits { connections_max: 12, ..EdgeLimits::default() }).await;
+    let mut held = Vec::new();
+
+    for number in 0..30 {
+        let mut client = world.client().await;
+        let method = if number < 20 { "GET" } else { "POST" };
+        let answer =
+            client.open(get_from(&preview(3000, PUBLIC), "/sse").method(method), Default::default()).await;
+        let expected = if number < 8 { (200, false) } else { (503, true) };
+        assert_eq!(
+            (answer.status().as_u16(), answer.headers().contains_key("retry-after")),
+            expected,
+            "{number}"
+        );
+        held.push((client, answer));
+    }
+
+    assert_eq!(world.send(get_from(&preview(3000, 3), "/")).await.status, 200);
+}

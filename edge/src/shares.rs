@@ -1,0 +1,104 @@
+//! Keeps one sandbox, or one organization, from taking all requests that a node can have in progress. Each may have a multiple of what is
+//! still free, like the ports of a switch with a shared buffer (dynamic thresholds): much while it is alone, and never the last of it.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use atoll_api::ids::{OrganizationId, SandboxId};
+
+/// An organization that is alone gets some four fifths.
+const TIMES_FREE: usize = 4;
+/// For each organization, whatever the others have.
+const GUARANTEED: usize = 8;
+/// While less than this part is in use, nobody asks whose requests they are, which spares the threads a lock.
+const CALM_BELOW_ONE_IN: usize = 32;
+
+pub struct Shares {
+    capacity: usize,
+    in_progress: AtomicUsize,
+    counts: Mutex<Counts>,
+}
+
+#[derive(Default)]
+struct Counts {
+    organizations: HashMap<OrganizationId, usize>,
+    sandboxes: HashMap<SandboxId, usize>,
+}
+
+/// Of one request, until it is dropped.
+pub struct Seat {
+    shares: Arc<Shares>,
+    counted_for: Option<(OrganizationId, SandboxId)>,
+}
+
+impl Shares {
+    pub fn new(capacity: usize) -> Arc<Shares> {
+        Arc::new(Shares { capacity, in_progress: AtomicUsize::new(0), counts: Mutex::default() })
+    }
+
+    /// `None`: they have their share.
+    pub fn take(self: &Arc<Shares>, organization_id: OrganizationId, sandbox_id: SandboxId) -> Option<Seat> {
+        let others = self.in_progress.fetch_add(1, Ordering::Relaxed);
+        let mut seat = Seat { shares: self.clone(), counted_for: None };
+        if others < self.capacity / CALM_BELOW_ONE_IN {
+            return Some(seat);
+        }
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let of_organization = counts.organizations.get(&organization_id).copied().unwrap_or(0);
+        let of_sandbox = counts.sandboxes.get(&sandbox_id).copied().unwrap_or(0);
+        // A sandbox's requests count twice, so that it leaves room for the others of its organization.
+        let share = self.capacity.saturating_sub(others).saturating_mul(TIMES_FREE);
+        if of_organization >= GUARANTEED && of_organization + of_sandbox >= share {
+            return None;
+        }
+        counts.organizations.insert(organization_id, of_organization + 1);
+        counts.sandboxes.insert(sandbox_id, of_sandbox + 1);
+        seat.counted_for = Some((organization_id, sandbox_id));
+        Some(seat)
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        if let Some((organization_id, sandbox_id)) = self.counted_for {
+            let mut counts = self.shares.counts.lock().unwrap_or_else(PoisonError::into_inner);
+            count_down(&mut counts.organizations, organization_id);
+            count_down(&mut counts.sandboxes, sandbox_id);
+        }
+        self.shares.in_progress.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+fn count_down<K: Hash + Eq>(counts: &mut HashMap<K, usize>, key: K) {
+    if let Some(count @ 2..) = counts.remove(&key) {
+        counts.insert(key, count - 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::ids::RegionOrdinal;
+
+    use super::*;
+
+    fn all_for(shares: &Arc<Shares>, organization: u128, sandbox: u8) -> Vec<Seat> {
+        let organization_id = OrganizationId(uuid::Uuid::from_u128(organization));
+        let sandbox_id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [sandbox; 14]);
+        std::iter::from_fn(|| shares.take(organization_id, sandbox_id)).collect()
+    }
+
+    #[test]
+    fn an_organization_leaves_room_for_others_however_many_sandboxes_it_has() {
+        let shares = Shares::new(1_000);
+
+        let greedy: Vec<_> = (0..200).map(|sandbox| all_for(&shares, 1, sandbox)).collect();
+
+        assert_eq!([greedy[0].len(), greedy[1].len(), greedy[199].len()], [677, 108, 0]);
+        assert_eq!(all_for(&shares, 2, 200).len(), 129);
+        drop(greedy);
+        assert_eq!(all_for(&shares, 1, 0).len(), 677);
+        assert!(shares.counts.lock().unwrap().sandboxes.is_empty());
+    }
+}
