@@ -11,6 +11,7 @@ import { Limits } from './pages/Limits'
 import { LogIn } from './pages/LogIn'
 import { Members } from './pages/members/Members'
 import { Mesh } from './pages/Mesh'
+import { Preview } from './pages/Preview'
 import { Registries } from './pages/Registries'
 import { SandboxPage } from './pages/sandbox/SandboxPage'
 import { Sandboxes } from './pages/Sandboxes'
@@ -83,6 +84,7 @@ function Inside(): ReactNode {
             <Route key={path} path={path} element={page} />
           ))}
           <Route path="/sandboxes/:id/:view?" element={<OneSandbox />} />
+          <Route path="/preview/:id/:port" element={<Preview />} />
           <Route path="/" element={<Navigate to="/sandboxes" replace />} />
           <Route path="*" element={<Text>There is no such page.</Text>} />
         </Routes>

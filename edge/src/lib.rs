@@ -21,6 +21,7 @@ mod cookie;
 mod credentials;
 mod file_link;
 mod keys;
+mod login;
 mod shares;
 
 mod cors;

@@ -55,7 +55,7 @@ impl Page {
 }
 
 /// Browsers say so, but older ones, and all of them on plain HTTP, only as far as they ask for a document.
-fn is_opened_by_a_person(headers: &HeaderMap) -> bool {
+pub fn is_opened_by_a_person(headers: &HeaderMap) -> bool {
     match headers.get(FETCH_MODE) {
         Some(mode) => mode == "navigate" && headers.get(FETCH_DEST).is_none_or(|dest| dest == "document"),
         None => headers.contains_key(header::UPGRADE_INSECURE_REQUESTS),

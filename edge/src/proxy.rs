@@ -50,6 +50,8 @@ pub struct Doors {
     pub preview_domain: String,
     /// Whether people see a page of ours before a preview.
     pub preview_warning: bool,
+    /// Where browsers are sent that come to a private preview without a credential. `None`: they are refused.
+    pub login_page: Option<String>,
     pub trusted_proxies: Vec<IpNet>,
     pub api_socket: PathBuf,
     pub keys: EdgeKeys,

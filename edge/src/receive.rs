@@ -31,7 +31,7 @@ use crate::target;
 use crate::traffic::Door;
 use crate::visit::Visit;
 use crate::warning::Warning;
-use crate::{cookie, credentials};
+use crate::{cookie, credentials, login};
 
 /// Longer than the dialer's own deadline, so it only matters if the dialer misses that.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS + 2_000);
@@ -79,6 +79,11 @@ impl Doors {
         };
         visit.traced.record("atoll.door", visit.door.name());
         let destination = match route {
+            Route::Preview(preview) if login::is_return(&origin_form) => {
+                return Box::pin(self.return_from_login(&preview, &origin_form, visit))
+                    .await
+                    .map(Received::Answered);
+            }
             Route::Preview(preview) => {
                 let page = Page::of(&request.headers, visit.host.as_ref(), &preview, &self.preview_domain);
                 let (host, key) = (visit.public_host().to_owned(), self.keys.cookie_key());
@@ -94,6 +99,10 @@ impl Doors {
                     Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
                         let answer = cors::answer_preflight(&request.headers, page.is_of_same_sandbox());
                         return Ok(Received::Answered(answer));
+                    }
+                    Err(Refusal::Unauthorized) => {
+                        let answer = self.send_to_login(request, &preview, &origin_form, visit);
+                        return answer.map(Received::Answered).ok_or(Refusal::Unauthorized);
                     }
                     Ok(to) if self.preview_warning && to.audience != Audience::Daemon => {
                         match warning.before(request, &origin_form) {

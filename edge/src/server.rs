@@ -58,6 +58,8 @@ pub struct EdgeConfig {
     pub preview_domain: String,
     /// Whether people see a page of ours before a preview.
     pub preview_warning: bool,
+    /// Where browsers are sent that come to a private preview without a credential. `None`: they are refused.
+    pub login_page: Option<String>,
     /// Proxies in front of this node, whose `X-Forwarded-*` headers are believed.
     pub trusted_proxies: Vec<IpNet>,
     /// The Unix socket of this node's API, which gets every request that is not for a sandbox.
@@ -153,6 +155,7 @@ impl Edge {
             https,
             preview_domain,
             preview_warning,
+            login_page,
             trusted_proxies,
             api_socket,
             cookie_key,
@@ -193,6 +196,7 @@ impl Edge {
         let doors = Arc::new(Doors {
             preview_domain,
             preview_warning,
+            login_page,
             trusted_proxies,
             api_socket,
             keys: keys.clone(),

@@ -82,12 +82,7 @@ impl Warning<'_> {
             return None;
         }
         let (_, back) = target::take_query_parameter(target, RETURN_TO);
-        // To another page of this place, however browsers read it.
-        let is_here = |back: &String| {
-            let is_plain = back.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
-            is_plain && back.starts_with('/') && !back.starts_with("//")
-        };
-        let back = back.filter(is_here).unwrap_or_else(|| "/".to_owned());
+        let back = page_here(back);
         let (folder, value) = (self.folder, self.key.sign_place(&self.place()));
         let secure = if transport == Transport::Tls { "; Secure" } else { "" };
         let cookie =
@@ -99,6 +94,15 @@ impl Warning<'_> {
         ];
         Some(Answer { status: 303, headers, body: Vec::new() })
     }
+}
+
+/// A path that leads to a page of the same host, however browsers read it.
+pub fn page_here(back: Option<String>) -> String {
+    let is_here = |back: &String| {
+        let is_plain = back.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+        is_plain && back.starts_with('/') && !back.starts_with("//")
+    };
+    back.filter(is_here).unwrap_or_else(|| "/".to_owned())
 }
 
 #[cfg(test)]

@@ -68,6 +68,12 @@ export async function allSnapshots(): Promise<Snapshot[]> {
   return items
 }
 
+/** Opens a port for whoever has it, for so long. */
+export async function signedLink(sandboxIdOrName: string, port: number, expiresInSeconds: number): Promise<string> {
+  const params = { path: { sandboxIdOrName, port }, query: { expiresInSeconds } }
+  return (await got(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url', { params }))).url
+}
+
 /** The answer's body. Failures were thrown before. */
 export async function got<T>(answer: Promise<{ data?: T }>): Promise<T> {
   const { data } = await answer

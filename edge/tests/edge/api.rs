@@ -78,6 +78,7 @@ async fn without_an_api_the_edge_still_answers() {
         https: None,
         preview_domain: DOMAIN.into(),
         preview_warning: false,
+        login_page: None,
         trusted_proxies: Vec::new(),
         api_socket: "/nonexistent/api.sock".into(),
         cookie_key: CookieKey::new([5; 32]),

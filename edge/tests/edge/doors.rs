@@ -666,3 +666,24 @@ async fn two_sandboxes_never_share_a_connection() {
         assert!(connections < 10, "each has its own, which is kept: {connections}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_returns_from_a_login_gets_a_cookie_for_that_port_and_stays_on_its_host() {
+    let world = World::new().await;
+    let back = |port, token: &str, path: &str| {
+        world.send(get_from(&preview(port, PRIVATE), &format!("/.atoll/login?token={token}&path={path}")))
+    };
+
+    let returned = back(3000, SIGNED, "%2Fa%3Fb").await;
+
+    assert_eq!((returned.status, returned.header("location")), (303, Some("/a?b")));
+    let cookie = returned.header("set-cookie").unwrap().split(';').next().unwrap();
+    assert_eq!(
+        world.send(get_from(&preview(3000, PRIVATE), "/a").header("cookie", cookie)).await.status,
+        200
+    );
+    assert_eq!(back(3000, SIGNED, "//elsewhere.example").await.header("location"), Some("/"));
+    for (port, token) in [(3001, SIGNED), (6080, SIGNED), (3000, SIGNED_EXPIRED), (3000, "")] {
+        assert_eq!(back(port, token, "/").await.status, 401, "{port} {token}");
+    }
+}

@@ -109,6 +109,7 @@ impl World {
             https: tls.as_ref().map(|_| any),
             preview_domain: DOMAIN.into(),
             preview_warning: true,
+            login_page: None,
             trusted_proxies: Vec::new(),
             api_socket,
             cookie_key: CookieKey::new([5; 32]),

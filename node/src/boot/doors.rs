@@ -118,6 +118,7 @@ impl Doors {
             https: config.listen.https,
             preview_domain: config.preview_domain.clone(),
             preview_warning: config.preview_warning,
+            login_page: config.login.as_ref().map(|_| login_page(config)),
             trusted_proxies: config.trusted_proxies()?,
             api_socket: layout.api_socket(),
             cookie_key: cookie_key(&replicas.secrets.now()),
@@ -166,6 +167,13 @@ impl Doors {
         self.edge.shutdown(DRAIN_DEADLINE).await;
         self.ssh.shutdown(DRAIN_DEADLINE).await;
     }
+}
+
+/// What the operator advertises comes before where the node listens.
+fn login_page(config: &Config) -> String {
+    let (told, own) = (config.advertise.clone(), config.addresses());
+    let base = told.https.or(told.http).or(own.https).unwrap_or(own.http);
+    format!("{}/dashboard/preview", base.trim_end_matches('/'))
 }
 
 fn access_log(process: &Process) -> Result<Option<Arc<dyn atoll_edge::AccessLog>>> {

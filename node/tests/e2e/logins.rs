@@ -202,8 +202,26 @@ fn logged_in(people: &People) {
 fn by_browser(people: &People) {
     let mut command = in_time("node");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/logins/browser.mjs"));
-    command.args([&people.world.cluster.node(1).http, &people.issuer]);
+    command.args([&people.world.cluster.node(1).http, &people.issuer, &to_private_preview(people)]);
     played(&mut command).unwrap_or_else(|why| panic!("{why}"));
+}
+
+/// The page of the dashboard that a browser is sent to.
+fn to_private_preview(people: &People) -> String {
+    let (world, grace) = (&people.world, people.log_in("grace"));
+    let sandbox = people.ask(1, &grace, Method::POST, "/sandbox", Some(json!({})), None).expect(200).json();
+    let id = sandbox["id"].as_str().unwrap();
+    let serve = "echo only for grace > a.txt; python3 -m http.server 8000 & until curl -s localhost:8000; do sleep 0.1; done";
+    let execute = world.http.post(format!("{}/toolbox/{id}/process/execute", world.cluster.node(1).http));
+    world.send(execute.bearer_auth(&grace).json(&json!({ "command": serve }))).expect(200);
+    let visit = || world.preview(1, &format!("8000-{id}"), Method::GET, "/a.txt?a=b&c");
+    world.send(visit()).expect(401);
+
+    let browser =
+        reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    let opened = visit().header("sec-fetch-mode", "navigate").build().unwrap();
+    let sent = world.send(reqwest::RequestBuilder::from_parts(browser, opened)).expect(307);
+    sent.headers["location"].to_str().unwrap().strip_prefix(&world.cluster.node(1).https).unwrap().to_owned()
 }
 
 fn invited(people: &People) {

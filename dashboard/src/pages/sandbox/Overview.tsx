@@ -3,7 +3,7 @@ import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 import { Link } from 'react-router'
 
-import { type Sandbox, api, got, toolbox } from '../../api/client'
+import { type Sandbox, api, got, signedLink, toolbox } from '../../api/client'
 import { Failed, useAction } from '../../parts/notes'
 import { Copied, Moment } from '../../parts/values'
 import { useNodeNames } from '../nodes'
@@ -84,13 +84,7 @@ function Ports({ sandbox }: { sandbox: Sandbox }): ReactNode {
     refetchInterval: 5_000,
   })
   const open = useAction(async (port: number) => {
-    const path = { sandboxIdOrName: sandbox.id, port }
-    const link = await got(
-      api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url', {
-        params: { path, query: { expiresInSeconds: LINK_SECONDS } },
-      }),
-    )
-    window.open(link.url, '_blank', 'noopener')
+    window.open(await signedLink(sandbox.id, port, LINK_SECONDS), '_blank', 'noopener')
   })
   const publish = useAction(
     (isPublic: boolean) =>

@@ -1,14 +1,14 @@
 // Somebody logs in to the dashboard by the provider, and invites a newcomer, who gets a first key.
-// Arguments: the node's base URL, the provider's.
+// Arguments: the node's base URL, the provider's, and where the node sends those who open a private preview of theirs.
 import assert from 'node:assert/strict'
 
 import { PATIENCE, complaints, newPage, play } from '../../sdk/chromium.mjs'
 
-const [base, issuer] = process.argv.slice(2)
+const [base, issuer, toPreview] = process.argv.slice(2)
 const page = await newPage()
 // The provider's own pages want letters from elsewhere.
 await page.setRequestInterception(true)
-page.on('request', (request) => (/^https?:(?!\/\/127\.0\.0\.1:)/.test(request.url()) ? request.abort() : request.continue()))
+page.on('request', (request) => (/^https?:(?!\/\/(127\.0\.0\.1|[\w.-]+\.localhost):)/.test(request.url()) ? request.abort() : request.continue()))
 
 const press = (name) => page.locator(`::-p-aria(${name}[role="button"])`).setTimeout(PATIENCE.timeout).click()
 const follow = (name) => page.locator(`::-p-aria(${name}[role="link"])`).setTimeout(PATIENCE.timeout).click()
@@ -16,14 +16,16 @@ const write = (label, text) => page.locator(`::-p-aria(${label}[role="textbox"])
 const shows = (text) => page.waitForFunction((text) => document.body.innerText.includes(text), PATIENCE, text)
 
 async function logIn() {
-  await page.goto(`${base}/dashboard/`, PATIENCE)
+  await page.goto(base + toPreview, PATIENCE)
   await press(`Log in with ${new URL(issuer).host}`)
   await page.locator('input[name="login"]').setTimeout(PATIENCE.timeout).fill('grace')
   await page.locator('input[name="password"]').fill('any')
   await page.locator('button[type="submit"]').click()
   await page.locator('::-p-text(Continue)').setTimeout(PATIENCE.timeout).click()
+  await shows('only for grace')
+  assert.equal(new URL(page.url()).search, '?a=b&c', 'nothing of the login stays in the address')
+  await page.goto(`${base}/dashboard/`, PATIENCE)
   await shows('Sandboxes')
-  assert.equal(new URL(page.url()).search, '', 'nothing of the login stays in the address')
 }
 
 async function invite() {
