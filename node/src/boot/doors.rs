@@ -105,7 +105,10 @@ impl Doors {
         let mut router = rest::router(state)
             .merge(registry::router(registry))
             .merge(acme::router(replicas.cluster.clone()))
-            .merge(dashboard::router(config.login.as_ref().map(|login| login.issuer.as_str()))?)
+            .merge(dashboard::router(
+                config.login.as_ref().map(|login| login.issuer.as_str()),
+                &config.preview_domain,
+            )?)
             .merge(manual::router())
             .merge(mcp::router(config.listen.http, &layout.api_socket(), cancel.clone())?);
         if traces::are_sent() {

@@ -17,19 +17,19 @@ const PAGE: &str = "index.html";
 /// Their names change with what is in them.
 const NAMED_BY_CONTENT: &str = "assets/";
 /// Scripts run only from here, and nothing may put the dashboard into a frame of its own. It asks only the nodes, and whom people log in by.
-fn policy(issuer: Option<&str>) -> Result<HeaderValue> {
+fn policy(issuer: Option<&str>, preview_domain: &str) -> Result<HeaderValue> {
     let provider = issuer.map(Url::parse).transpose().context("[login] issuer")?;
     let provider = provider.map(|url| url.origin().ascii_serialization()).unwrap_or_default();
     let policy = format!(
         "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; connect-src 'self' ws: wss: {provider}; \
-         frame-ancestors 'none'; base-uri 'none'; form-action 'self'; object-src 'none'"
+         frame-src *.{preview_domain}:*; frame-ancestors 'none'; base-uri 'none'; form-action 'self'; object-src 'none'"
     );
     Ok(policy.parse()?)
 }
 
 /// `issuer` is the provider of logins, if there is one.
-pub fn router(issuer: Option<&str>) -> Result<Router> {
-    let policy = policy(issuer)?;
+pub fn router(issuer: Option<&str>, preview_domain: &str) -> Result<Router> {
+    let policy = policy(issuer, preview_domain)?;
     let page = policy.clone();
     Ok(Router::new()
         .route("/dashboard", get(|| async { Redirect::permanent("/dashboard/") }))

@@ -64,7 +64,23 @@ async function screen(desktop) {
   await computer.stop()
 }
 
+async function inDashboard(desktop) {
+  await desktop.process.createSession('seen')
+  await desktop.process.executeSessionCommand('seen', { command: 'echo "<b>$((6 * 7))</b>"' })
+  const page = await newPage((answer) => answer.url().endsWith('/package.json'))
+  const press = (name, role) => page.locator(`::-p-aria(${name}[role="${role}"])`).setTimeout(PATIENCE.timeout).click()
+  await page.goto(`${base}/dashboard/sandboxes/${desktop.id}/logs#key=${key}`, PATIENCE)
+  await press('Log in', 'button')
+  await page.waitForFunction(() => document.body.innerText.includes('<b>42</b>'), PATIENCE)
+  await press('Desktop', 'tab')
+  await press('Show the screen', 'button')
+  const frame = await page.waitForFrame((frame) => frame.url().includes('/vnc.html'), PATIENCE)
+  await frame.waitForFunction(() => document.documentElement.classList.contains('noVNC_connected'), PATIENCE)
+  await page.close()
+}
+
 await play(async () => {
   await webTerminal(await client.get(sandboxId))
   if (desktopId) await screen(await client.get(desktopId))
+  if (desktopId) await inDashboard(await client.get(desktopId))
 })

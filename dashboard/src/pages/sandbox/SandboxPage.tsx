@@ -8,7 +8,9 @@ import { Dialog } from '../../parts/Dialog'
 import { Confirm, Failed, useAction } from '../../parts/notes'
 import { useGo } from '../../parts/useGo'
 import { State } from '../../parts/values'
+import { Desktop } from './Desktop'
 import { Files } from './Files'
+import { Logs } from './Logs'
 import { Overview } from './Overview'
 import { Usage } from './Usage'
 
@@ -19,6 +21,8 @@ const VIEWS: Record<string, { name: string; show: (sandbox: Sandbox) => ReactNod
   overview: { name: 'Overview', show: (sandbox) => <Overview sandbox={sandbox} /> },
   terminal: { name: 'Terminal', show: (sandbox) => <Terminal sandbox={sandbox} /> },
   files: { name: 'Files', show: (sandbox) => <Files sandbox={sandbox} /> },
+  logs: { name: 'Logs', show: (sandbox) => <Logs sandbox={sandbox} /> },
+  desktop: { name: 'Desktop', show: (sandbox) => <Desktop sandbox={sandbox} /> },
   usage: { name: 'Usage', show: (sandbox) => <Usage sandbox={sandbox} /> },
 }
 

@@ -1,0 +1,36 @@
+import { Button, Group, Stack, Text } from '@mantine/core'
+import { type ReactNode, useState } from 'react'
+
+import { type Sandbox, signedLink, toolbox } from '../../api/client'
+import { useAction } from '../../parts/notes'
+
+const NOVNC_PORT = 6080
+const LINK_SECONDS = 3600
+
+/** The viewer comes from the sandbox, so it stays in a frame with an origin of its own. */
+export function Desktop({ sandbox }: { sandbox: Sandbox }): ReactNode {
+  const [link, setLink] = useState<string>()
+  const open = useAction(async () => {
+    await toolbox(sandbox.id, '/computeruse/start', { method: 'POST' })
+    setLink(await signedLink(sandbox.id, NOVNC_PORT, LINK_SECONDS))
+  })
+  return link ? (
+    <iframe
+      title={`The screen of ${sandbox.name}`}
+      src={new URL('/vnc.html?autoconnect=true&reconnect=true&resize=scale', link).href}
+      sandbox="allow-scripts allow-same-origin"
+      allow="fullscreen"
+      referrerPolicy="no-referrer"
+      style={{ width: '100%', height: '70vh', border: 0 }}
+    />
+  ) : (
+    <Stack>
+      <Text c="dimmed">Sandboxes of the snapshot atoll-desktop have a screen, which you and agents can use at the same time.</Text>
+      <Group>
+        <Button loading={open.isPending} onClick={() => open.mutate()}>
+          Show the screen
+        </Button>
+      </Group>
+    </Stack>
+  )
+}
