@@ -4,6 +4,7 @@
 
 pub mod dial;
 pub mod link;
+pub mod relay;
 pub mod stream;
 pub mod tunnel;
 

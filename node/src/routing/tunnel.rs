@@ -3,6 +3,7 @@
 use atoll_api::access::Target;
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_mesh::dial::{ByteStream, IdleTimer};
+use atoll_mesh::relay::relay;
 use atoll_mesh::stream::{answer, write_message};
 use atoll_mesh::tunnel::TunnelAnswer;
 use atoll_reconciler::RunnerDialError;
@@ -23,7 +24,7 @@ pub async fn serve_tunnel(
         Ok(mut sandbox) => {
             write_message(&mut tunnel, &TunnelAnswer::Connected).await?;
             // An error here is the ordinary end of a proxied connection.
-            let carried = tokio::io::copy_bidirectional(&mut tunnel, &mut sandbox).await;
+            let carried = relay(&mut tunnel, &mut sandbox).await;
             debug!(?carried, "tunnel ended");
             return Ok(());
         }

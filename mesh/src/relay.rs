@@ -1,0 +1,114 @@
+//! Copies bytes both ways between two streams, in large pieces, and holds no memory for them while nothing comes.
+
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::ReadBuf;
+use tokio::task::coop::poll_proceed;
+
+use crate::dial::Duplex;
+
+const PIECE_BYTES: usize = 64 * 1024;
+
+/// Until both have ended, or one fails. The end of one way is passed on, and the other stays open.
+pub async fn relay(one: &mut impl Duplex, other: &mut impl Duplex) -> io::Result<()> {
+    let (mut there, mut back) = (Way::default(), Way::default());
+    poll_fn(|cx| {
+        let mut piece = [MaybeUninit::uninit(); PIECE_BYTES];
+        let there = there.poll(cx, one, other, &mut piece)?;
+        ready!(back.poll(cx, other, one, &mut piece))?;
+        there.map(Ok)
+    })
+    .await
+}
+
+#[derive(Default)]
+struct Way {
+    /// What the receiver did not take at once.
+    waiting: Vec<u8>,
+    stage: Stage,
+}
+
+#[derive(Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Open,
+    Ending,
+    Ended,
+}
+
+impl Way {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut impl Duplex,
+        to: &mut impl Duplex,
+        piece: &mut [MaybeUninit<u8>],
+    ) -> Poll<io::Result<()>> {
+        self.waiting.drain(..write(cx, to, &self.waiting)?);
+        while self.stage == Stage::Open {
+            if !self.waiting.is_empty() {
+                return Poll::Pending;
+            }
+            self.waiting = Vec::new();
+            // Streams that are always ready must not keep the thread.
+            let turn = ready!(poll_proceed(cx));
+            let mut read = ReadBuf::uninit(piece);
+            if Pin::new(&mut *from).poll_read(cx, &mut read)?.is_pending() {
+                ready!(Pin::new(to).poll_flush(cx))?;
+                return Poll::Pending;
+            }
+            turn.made_progress();
+            match read.filled() {
+                [] => self.stage = Stage::Ending,
+                bytes => self.waiting.extend_from_slice(&bytes[write(cx, to, bytes)?..]),
+            }
+        }
+        if self.stage == Stage::Ending {
+            ready!(Pin::new(to).poll_shutdown(cx))?;
+            self.stage = Stage::Ended;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// As many as are taken now. If that is not all, the task is woken when more are.
+fn write(cx: &mut Context<'_>, to: &mut impl Duplex, bytes: &[u8]) -> io::Result<usize> {
+    let mut written = 0;
+    while written < bytes.len() {
+        match Pin::new(&mut *to).poll_write(cx, &bytes[written..])? {
+            Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Poll::Ready(more) => written += more,
+            Poll::Pending => break,
+        }
+    }
+    Ok(written)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_narrow_receiver_gets_all_and_answers_after_the_senders_end() {
+        let ((mut client, mut one), (mut other, mut server)) = (duplex(1 << 20), duplex(1_000));
+        let relayed = tokio::spawn(async move { relay(&mut one, &mut other).await });
+        let sent: Vec<u8> = (0..300_000u32).map(|number| (number % 251) as u8).collect();
+        let (mut received, mut answer) = (Vec::new(), Vec::new());
+
+        client.write_all(&sent).await.unwrap();
+        client.shutdown().await.unwrap();
+        server.read_to_end(&mut received).await.unwrap();
+        server.write_all(b"thanks").await.unwrap();
+        server.shutdown().await.unwrap();
+        client.read_to_end(&mut answer).await.unwrap();
+
+        assert!(received == sent && answer == b"thanks");
+        relayed.await.unwrap().unwrap();
+    }
+}
