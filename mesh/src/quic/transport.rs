@@ -6,7 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_certs::identity::NodeIdentity;
-use quinn::{ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, TransportConfig, VarInt};
+use quinn::{
+    ConnectionId, ConnectionIdGenerator, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig,
+    VarInt,
+};
 
 use crate::endpoint::{MeshConfig, SegmentationOffload};
 
@@ -16,6 +19,8 @@ const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 256 * 1024 * 1024;
 /// What one connection may have sent and not yet acknowledged.
 const SEND_WINDOW_BYTES: u64 = 64 * 1024 * 1024;
+/// Used where probes show that the path carries it, as networks with jumbo frames do. quinn hands the kernel ten at a time, which must fit in 64 KiB.
+const DATAGRAM_BYTES_MAX: u16 = 6_400;
 /// First guess of a round trip: a lost first packet is sent again after three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// What the kernel should hold between two turns of ours; it gives what `net.core.rmem_max` allows.
@@ -34,7 +39,10 @@ pub(crate) fn transport(config: &MeshConfig, role: Role) -> Arc<TransportConfig>
         Role::Dialing => (0, 1),
         Role::Accepting => (config.streams_per_connection_max, 0),
     };
+    let mut discovery = MtuDiscoveryConfig::default();
+    discovery.upper_bound(DATAGRAM_BYTES_MAX);
     transport
+        .mtu_discovery_config(Some(discovery))
         .max_concurrent_bidi_streams(VarInt::from_u32(bidirectional))
         .max_concurrent_uni_streams(VarInt::from_u32(unidirectional))
         .keep_alive_interval(Some(config.keep_alive_interval))
@@ -56,6 +64,7 @@ pub(crate) fn transport(config: &MeshConfig, role: Role) -> Arc<TransportConfig>
 pub(crate) fn endpoint_config(identity: &NodeIdentity) -> EndpointConfig {
     let reset_key = identity.derive_secret("quic stateless reset");
     let mut config = EndpointConfig::new(Arc::new(ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &reset_key)));
+    config.max_udp_payload_size(DATAGRAM_BYTES_MAX).expect("QUIC allows that size");
     config.cid_generator(|| Box::new(RandomIds));
     config
 }
