@@ -58,7 +58,7 @@ impl Connection {
                     self.clock.answered();
                     goes_on
                 }
-                Next::Other(share) => match self.proxy(client, share).await {
+                Next::Other(share) => match Box::pin(self.proxy(client, share)).await {
                     Some(returned) => {
                         client = returned;
                         true

@@ -433,17 +433,20 @@ impl Lane {
         let stopping = self.stopping.clone();
         let handshake_timeout = self.limits.handshake_timeout;
         let clock = Arc::new(HeadClock::new(self.limits.head_timeout, self.limits.idle_timeout));
+        // A task is as large as the most that it ever holds, so the handshake and Pingora are boxed.
         connections.spawn(async move {
             let _permit = permit;
             let stream = described(tcp, from, clock.clone());
             let transport = if tls.is_some() { Transport::Tls } else { Transport::Plain };
             let stream: Stream = match tls {
                 None => Box::new(stream),
-                Some(acceptor) => match timeout(handshake_timeout, acceptor.tls_handshake(stream)).await {
-                    Ok(Ok(stream)) => Box::new(stream),
-                    Ok(Err(error)) => return tracing::debug!(%from, %error, "TLS handshake failed"),
-                    Err(_) => return tracing::debug!(%from, "TLS handshake timed out"),
-                },
+                Some(acceptor) => {
+                    match timeout(handshake_timeout, Box::pin(acceptor.tls_handshake(stream))).await {
+                        Ok(Ok(stream)) => Box::new(stream),
+                        Ok(Err(error)) => return tracing::debug!(%from, %error, "TLS handshake failed"),
+                        Err(_) => return tracing::debug!(%from, "TLS handshake timed out"),
+                    }
+                }
             };
             clock.connected();
             let requests = async {
