@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use tokio::net::TcpStream;
 
+use crate::process::Process;
+
 const STOP_DEADLINE: Duration = Duration::from_secs(5);
 const LISTENS_DEADLINE: Duration = Duration::from_secs(15);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
@@ -18,6 +20,10 @@ pub struct Background {
 }
 
 impl Background {
+    pub fn process(&self) -> Result<Process> {
+        Process::of(self.child.id().try_into()?)
+    }
+
     /// `package`: where Debian has the program. What it says goes to the log.
     pub fn start(mut command: Command, package: &str, log: &Path) -> Result<Background> {
         let program = command.get_program().to_string_lossy().into_owned();

@@ -13,7 +13,9 @@ use serde_json::json;
 use crate::Effort;
 use crate::cluster::{Cluster, Sandbox, good, remove};
 use crate::etcd::Etcd;
-use crate::measure::{Load, Request, Samples, drive, timed};
+use crate::idle::supervisors;
+use crate::measure::{Load, Request, Samples, Unit, drive, timed};
+use crate::process::Process;
 use crate::report::Report;
 
 const ROUNDS: usize = 300;
@@ -30,7 +32,16 @@ pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report:
     let sandbox = cluster.create(0).await?;
     let measured = async {
         latency(cluster, &etcd, &sandbox, work_dir, effort, report).await?;
-        throughput(cluster, &etcd, &sandbox, effort, report).await
+        for spread in [Spread::Leader, Spread::All] {
+            throughput(cluster, &etcd, &sandbox, spread, effort, report).await?;
+        }
+        let memory = cluster.nodes().iter().map(|node| Ok(Process::of(node.pid)?.memory()?.resident));
+        report.figure(
+            "memory of a node after that, resident",
+            &Samples::of_mebibytes(memory.collect::<Result<_>>()?)?,
+            "≤ 60 MB",
+        );
+        Ok(())
     };
     let measured = measured.await;
     remove(cluster, &sandbox).await?;
@@ -103,15 +114,30 @@ async fn latency(
     Ok(())
 }
 
+/// Whom the clients ask.
+#[derive(Clone, Copy)]
+enum Spread {
+    Leader,
+    All,
+}
+
 async fn throughput(
     cluster: &Cluster,
     etcd: &Arc<Etcd>,
     sandbox: &Sandbox,
+    spread: Spread,
     effort: Effort,
     report: &mut Report,
 ) -> Result<()> {
+    let (whom, nodes, members): (_, Vec<usize>, Vec<usize>) = match spread {
+        Spread::Leader => ("through the leader", vec![cluster.region_leader().await?], vec![etcd.leader]),
+        Spread::All => {
+            ("over all nodes", (0..cluster.nodes().len()).collect(), (0..etcd.members()).collect())
+        }
+    };
+    let (our_processes, their_processes) = (supervisors(cluster)?, etcd.processes()?);
     let requests: Vec<RequestBuilder> =
-        (0..cluster.nodes().len()).map(|node| labels_request(cluster, node, sandbox)).collect();
+        nodes.into_iter().map(|node| labels_request(cluster, node, sandbox)).collect();
     let atoll: Arc<Request> = Arc::new(move |client, number| {
         let request = requests[client % requests.len()].try_clone().expect("a request without a body");
         let body = json!({ "labels": { "bench": value_of(client, number) } });
@@ -119,22 +145,20 @@ async fn throughput(
     });
     let etcd = etcd.clone();
     let reference: Arc<Request> = Arc::new(move |client, number| {
-        let etcd = etcd.clone();
-        Box::pin(async move {
-            etcd.put(client % etcd.members(), "labels", &labels(&value_of(client, number))).await
-        })
+        let (etcd, member) = (etcd.clone(), members[client % members.len()]);
+        Box::pin(async move { etcd.put(member, "labels", &labels(&value_of(client, number))).await })
     });
     for side in [&atoll, &reference] {
         drive(CLIENTS, WARM_UP, side.clone()).await?;
     }
     let (mut ours, mut theirs) = (Side::default(), Side::default());
     for _ in 0..effort.samples(SLICES) {
-        ours.add(drive(CLIENTS, SLICE, atoll.clone()).await?)?;
-        theirs.add(drive(CLIENTS, SLICE, reference.clone()).await?)?;
+        ours.add(&atoll, &our_processes).await?;
+        theirs.add(&reference, &their_processes).await?;
     }
-    let name = format!("etcd, {CLIENTS} clients over all members");
+    let name = format!("etcd, {whom}");
     report.compare(
-        &format!("commits, {CLIENTS} clients over all nodes"),
+        &format!("commits, {CLIENTS} clients {whom}"),
         &Samples::of_rates(ours.rates)?,
         &name,
         &Samples::of_rates(theirs.rates)?,
@@ -145,8 +169,11 @@ async fn throughput(
         &name,
         &Samples::of_latencies(theirs.latencies)?,
     );
+    let [our_writes, their_writes] =
+        [ours.written, theirs.written].map(|kib| Samples::new(kib, Unit::Kibibytes));
+    report.compare("written to the three disks for each of those", &our_writes?, &name, &their_writes?);
     report.note(format!(
-        "Throughput: {SLICES} slices of {} s on each side in turn; failed requests: {} of ours, {} of etcd's.",
+        "Throughput {whom}: {SLICES} slices of {} s on each side in turn; failed requests: {} of ours, {} of etcd's.",
         SLICE.as_secs_f64(),
         ours.failed,
         theirs.failed
@@ -157,13 +184,19 @@ async fn throughput(
 #[derive(Default)]
 struct Side {
     rates: Vec<f64>,
+    /// KiB a commit.
+    written: Vec<f64>,
     latencies: Vec<Duration>,
     failed: usize,
 }
 
 impl Side {
-    fn add(&mut self, load: Load) -> Result<()> {
+    async fn add(&mut self, request: &Arc<Request>, processes: &[Process]) -> Result<()> {
+        let written = || processes.iter().map(|process| process.written_bytes()).sum::<Result<u64>>();
+        let before = written()?;
+        let load = drive(CLIENTS, SLICE, request.clone()).await?;
         load.sound()?;
+        self.written.push((written()? - before) as f64 / 1024.0 / load.latencies.len() as f64);
         self.rates.push(load.per_second());
         self.failed += load.failed;
         self.latencies.extend(load.latencies);

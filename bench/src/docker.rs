@@ -75,6 +75,15 @@ pub async fn run_detached(name: &str, like: &Like) -> Result<()> {
     run(name, like, &[], &["sleep", "infinity"]).await
 }
 
+/// Whether `dockerd` was told of gVisor.
+pub async fn has_runsc() -> Result<bool> {
+    Ok(docker(&["info", "--format", "{{json .Runtimes}}"]).await?.contains("\"runsc\""))
+}
+
+pub async fn run_on_runsc(name: &str, like: &Like) -> Result<()> {
+    run(name, like, &["--runtime", "runsc"], &["sleep", "infinity"]).await
+}
+
 /// This very program's server in a container like the sandbox's. Answers its address on Docker's own bridge.
 pub async fn run_server(name: &str, like: &Like, port: u16) -> Result<String> {
     let program = std::env::current_exe().context("find this program")?;

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::background::Background;
 use crate::cluster::{good, http_client};
 use crate::ports;
+use crate::process::Process;
 
 const MEMBERS: usize = 3;
 const READY_DEADLINE: Duration = Duration::from_secs(30);
@@ -24,7 +25,7 @@ pub struct Etcd {
     urls: Vec<String>,
     pub leader: usize,
     /// Before the folder, so that they end before it goes.
-    _members: Vec<Background>,
+    members: Vec<Background>,
     _dir: tempfile::TempDir,
 }
 
@@ -50,9 +51,13 @@ impl Etcd {
             let log = dir.path().join(format!("m{member}.log"));
             members.push(Background::start(command, "etcd-server", &log)?);
         }
-        let mut etcd = Etcd { http: http_client()?, urls, leader: 0, _members: members, _dir: dir };
+        let mut etcd = Etcd { http: http_client()?, urls, leader: 0, members, _dir: dir };
         etcd.leader = etcd.until_led().await?;
         Ok(etcd)
+    }
+
+    pub fn processes(&self) -> Result<Vec<Process>> {
+        self.members.iter().map(Background::process).collect()
     }
 
     pub fn members(&self) -> usize {

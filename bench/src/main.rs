@@ -19,10 +19,12 @@ mod alone;
 mod burst;
 mod checkpoints;
 mod commit;
+mod connections;
 mod create;
 mod delete;
 mod exec;
 mod files;
+mod gvisor;
 mod idle;
 mod live;
 mod loss;
@@ -130,6 +132,10 @@ enum Measurement {
     Idle,
     Commit,
     Preview,
+    /// The memory of idle ones.
+    Connections,
+    /// Only when it is named, as the nodes need `runsc`.
+    Gvisor,
     Ssh,
     /// What the proxy costs that puts in their values.
     Secrets,
@@ -216,7 +222,7 @@ async fn run(args: RunArgs) -> Result<()> {
     let image = args.base.image.as_str();
     let all = Measurement::value_variants();
     let wanted = all.iter().filter(|one| match args.what.is_empty() {
-        true => **one != Measurement::Records,
+        true => !matches!(one, Measurement::Records | Measurement::Gvisor),
         false => args.what.contains(one),
     });
     let mut processes = Processes::of(&cluster);
@@ -243,6 +249,8 @@ async fn run(args: RunArgs) -> Result<()> {
             Measurement::Idle => idle::measure(&cluster, args.many, effort, &mut report).await,
             Measurement::Commit => commit::measure(&cluster, &work_dir, effort, &mut report).await,
             Measurement::Preview => preview::measure(&cluster, image, &work_dir, effort, &mut report).await,
+            Measurement::Connections => connections::measure(&cluster, effort, &mut report).await,
+            Measurement::Gvisor => gvisor::measure(&cluster, image, effort, &mut report).await,
             Measurement::Ssh => ssh::measure(&cluster, &work_dir, effort, &mut report).await,
             Measurement::Checkpoints => checkpoints::measure(&cluster, effort, &mut report).await,
             Measurement::Secrets => secrets::measure(effort, &mut report).await,

@@ -21,6 +21,9 @@ pub enum Unit {
     PerSecond,
     /// Of memory. Less is better.
     Mebibytes,
+    Kibibytes,
+    /// Of processor time.
+    Microseconds,
 }
 
 impl Samples {
@@ -37,7 +40,7 @@ impl Samples {
         Samples::new(mebibytes, Unit::Mebibytes)
     }
 
-    fn new(mut values: Vec<f64>, unit: Unit) -> Result<Samples> {
+    pub fn new(mut values: Vec<f64>, unit: Unit) -> Result<Samples> {
         ensure!(!values.is_empty(), "nothing was measured");
         values.sort_by(f64::total_cmp);
         Ok(Samples { sorted: values, unit })

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use reqwest::Method;
@@ -13,7 +14,9 @@ use crate::Effort;
 use crate::background::{Background, until_listening};
 use crate::cluster::{Cluster, Sandbox, good, remove};
 use crate::docker::Like;
-use crate::measure::Samples;
+use crate::idle::supervisors;
+use crate::measure::{Samples, Unit};
+use crate::process::Process;
 use crate::report::Report;
 use crate::{docker, ports};
 
@@ -48,47 +51,68 @@ async fn compare(
     report: &mut Report,
 ) -> Result<()> {
     serve_in(cluster, sandbox).await?;
-    let open = cluster.api(sandbox.owner, Method::POST, &format!("/sandbox/{}/public/true", sandbox.id));
-    good(open).await?;
     let address = docker::run_server(container, like, SERVER_PORT).await?;
     until_listening(&address, SERVER_PORT).await?;
     let nginx = Nginx::start(work_dir, &format!("{address}:{SERVER_PORT}")).await?;
 
-    let host = format!("{SERVER_PORT}-{}.{}", sandbox.id, cluster.preview_domain());
-    let by_node = |node: usize| Way { url: cluster.nodes()[node].http.clone(), host: host.clone() };
+    let host = host_of(cluster, sandbox);
     let ways = [
-        by_node(sandbox.owner),
-        by_node(cluster.another_than(sandbox.owner)),
-        Way { url: nginx.url.clone(), host: host.clone() },
-        Way { url: format!("http://{address}:{SERVER_PORT}"), host },
+        Way::through(cluster, sandbox.owner, sandbox)?,
+        Way::through(cluster, cluster.another_than(sandbox.owner), sandbox)?,
+        Way {
+            url: nginx.url.clone(),
+            host,
+            processes: nginx.server.process()?.children_with("nginx: worker process")?,
+        },
     ];
-    let mut rates = [const { Vec::new() }; 4];
-    for slice in 0..=effort.samples(SLICES) {
-        for (way, rates) in ways.iter().zip(&mut rates) {
-            let rate = way.requests_per_second().await?;
-            // The first round opens connections and is not counted.
-            if slice > 0 {
-                rates.push(rate);
-            }
+    for (path, size) in [("/", "128 byte"), ("/large", "64 KiB")] {
+        let measured = in_turn(&ways, path, effort).await?;
+        let (nginx_rates, nginx_times) = &measured[2];
+        for (node, (rates, times)) in ["the owner", "another node"].iter().zip(&measured) {
+            report.compare(
+                &format!("{size} answers through {node}"),
+                rates,
+                "nginx to a container",
+                nginx_rates,
+            );
+            report.compare("… processor time of all nodes for each", times, "of nginx", nginx_times);
         }
     }
-    let [owner, other, nginx_rates, direct] = rates;
-    let (owner, other) = (Samples::of_rates(owner)?, Samples::of_rates(other)?);
-    let (nginx_rates, direct) = (Samples::of_rates(nginx_rates)?, Samples::of_rates(direct)?);
-    report.compare("preview requests, through the owner", &owner, "nginx to a container", &nginx_rates);
-    report.compare("preview requests, through another node", &other, "nginx to a container", &nginx_rates);
-    report.compare("preview requests, through the owner", &owner, "straight to a container", &direct);
     report.note(format!(
         "Preview: the same server in the sandbox and, as nothing on the host reaches a sandbox but its node, for nginx in a \
-         container of the same image and limits. wrk, 1 thread, {CONNECTIONS} connections kept open, 128 byte answers, plain \
+         container of the same image and limits. wrk, 1 thread, {CONNECTIONS} connections kept open, plain \
          HTTP, {SLICES} slices of {SLICE_SECONDS} s in turn; nginx has a worker per core and keeps connections to the \
          container open. Everything, the client too, shares the cores."
     ));
     Ok(())
 }
 
-/// Puts this very program into the sandbox, as the server.
-async fn serve_in(cluster: &Cluster, sandbox: &Sandbox) -> Result<()> {
+/// Of each way: requests a second, and processor time for one.
+pub async fn in_turn(ways: &[Way], path: &str, effort: Effort) -> Result<Vec<(Samples, Samples)>> {
+    let mut all = vec![(Vec::new(), Vec::new()); ways.len()];
+    for slice in 0..=effort.samples(SLICES) {
+        for (way, (rates, times)) in ways.iter().zip(&mut all) {
+            let before = way.cpu_time()?;
+            let rate = way.requests_per_second(path).await?;
+            // The first round opens connections and is not counted.
+            if slice > 0 {
+                rates.push(rate);
+                times.push((way.cpu_time()? - before).as_secs_f64() * 1e6 / (rate * SLICE_SECONDS as f64));
+            }
+        }
+    }
+    all.into_iter()
+        .map(|(rates, times)| Ok((Samples::of_rates(rates)?, Samples::new(times, Unit::Microseconds)?)))
+        .collect()
+}
+
+pub fn host_of(cluster: &Cluster, sandbox: &Sandbox) -> String {
+    format!("{SERVER_PORT}-{}.{}", sandbox.id, cluster.preview_domain())
+}
+
+/// Puts this very program into the sandbox, as a server for everybody.
+pub async fn serve_in(cluster: &Cluster, sandbox: &Sandbox) -> Result<()> {
+    good(cluster.api(sandbox.owner, Method::POST, &format!("/sandbox/{}/public/true", sandbox.id))).await?;
     let program = std::env::current_exe().context("find this program")?;
     let bytes = tokio::fs::read(&program).await.context("read this program")?;
     let upload = cluster.toolbox(
@@ -113,17 +137,31 @@ async fn serve_in(cluster: &Cluster, sandbox: &Sandbox) -> Result<()> {
     Ok(())
 }
 
-struct Way {
+pub struct Way {
     url: String,
     host: String,
+    /// Of the proxy.
+    processes: Vec<Process>,
 }
 
 impl Way {
-    async fn requests_per_second(&self) -> Result<f64> {
+    pub fn through(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<Way> {
+        Ok(Way {
+            url: cluster.nodes()[node].http.clone(),
+            host: host_of(cluster, sandbox),
+            processes: supervisors(cluster)?,
+        })
+    }
+
+    fn cpu_time(&self) -> Result<Duration> {
+        self.processes.iter().map(|process| process.cpu_time()).sum()
+    }
+
+    async fn requests_per_second(&self, path: &str) -> Result<f64> {
         let mut command = Command::new("wrk");
         command.args(["--threads", "1", "--connections", CONNECTIONS]);
         command.args(["--duration", &format!("{SLICE_SECONDS}s")]);
-        command.args(["--header", &format!("Host: {}", self.host)]).arg(format!("{}/", self.url));
+        command.args(["--header", &format!("Host: {}", self.host)]).arg(format!("{}{path}", self.url));
         command.stdin(Stdio::null()).kill_on_drop(true);
         let output = command.output().await.context("run wrk (Debian: wrk)")?;
         let said = String::from_utf8_lossy(&output.stdout);
@@ -147,7 +185,7 @@ fn parse_wrk(said: &str) -> Result<f64> {
 struct Nginx {
     url: String,
     /// Before the folder, so that it ends before that goes.
-    _server: Background,
+    server: Background,
     _dir: tempfile::TempDir,
 }
 
@@ -161,7 +199,7 @@ impl Nginx {
         command.arg("-c").arg(&config).arg("-p").arg(dir.path());
         let server = Background::start(command, "nginx-light", &dir.path().join("nginx.log"))?;
         until_listening("127.0.0.1", port).await?;
-        Ok(Nginx { url: format!("http://127.0.0.1:{port}"), _server: server, _dir: dir })
+        Ok(Nginx { url: format!("http://127.0.0.1:{port}"), server, _dir: dir })
     }
 }
 

@@ -47,6 +47,17 @@ impl Process {
         Ok(Duration::from_millis((user + system) * 1_000 / TICKS_PER_SECOND))
     }
 
+    /// What it has had written to disks since it began.
+    pub fn written_bytes(self) -> Result<u64> {
+        let text = fs::read_to_string(format!("/proc/{}/io", self.pid))
+            .context("read what a process has written")?;
+        Ok(text
+            .lines()
+            .find_map(|line| line.strip_prefix("write_bytes: "))
+            .context("no write_bytes")?
+            .parse()?)
+    }
+
     /// Those of which this is the parent, and whose command line has that word.
     pub fn children_with(self, word: &str) -> Result<Vec<Process>> {
         let mut found = Vec::new();
@@ -55,7 +66,8 @@ impl Process {
                 continue;
             };
             let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let named = command.split(|byte| *byte == 0).any(|argument| argument == word.as_bytes());
+            let named =
+                command.split(|byte| *byte == 0).any(|argument| argument.trim_ascii() == word.as_bytes());
             if named && stat_field(pid, 1) == u64::try_from(self.pid).ok() {
                 found.extend(Process::of(pid).ok());
             }

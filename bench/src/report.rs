@@ -151,6 +151,8 @@ fn value(value: f64, unit: Unit) -> String {
         Unit::Milliseconds => format!("{value:.1} ms"),
         Unit::PerSecond => format!("{value:.0}/s"),
         Unit::Mebibytes => format!("{value:.2} MiB"),
+        Unit::Kibibytes => format!("{value:.1} KiB"),
+        Unit::Microseconds => format!("{value:.1} µs"),
     }
 }
 

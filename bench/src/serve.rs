@@ -1,6 +1,7 @@
 //! The smallest web server there is: what both proxies of the preview measurement lead to. As little of the time as possible
 //! shall be its own.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -9,12 +10,19 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
 const REQUEST_BYTES_MAX: usize = 16 * 1024;
-const CONNECTIONS_MAX: usize = 1024;
-const IDLE_DEADLINE: Duration = Duration::from_secs(60);
+const CONNECTIONS_MAX: usize = 4096;
+const IDLE_DEADLINE: Duration = Duration::from_secs(600);
 const END_OF_HEAD: &[u8] = b"\r\n\r\n";
 const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 128\r\n\r\n\
     0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef\
     0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcde\n";
+
+/// Of `/large`.
+static LARGE: LazyLock<String> =
+    LazyLock::new(|| format!("HTTP/1.1 200 OK\r\nContent-Length: 65536\r\n\r\n{}", "x".repeat(65_536)));
+/// Of `/socket`, on which nothing is said then.
+const UPGRADED: &[u8] =
+    b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
 
 /// On every address, as a proxy outside of the sandbox comes by its bridge. Ends with its sandbox.
 pub async fn serve(port: u16) -> Result<()> {
@@ -41,8 +49,13 @@ async fn answer_all(mut stream: TcpStream) -> Result<()> {
                 return Ok(());
             }
         }
+        let answer = match head.split(|byte| *byte == b' ').nth(1) {
+            Some(b"/large") => LARGE.as_bytes(),
+            Some(b"/socket") => UPGRADED,
+            _ => ANSWER,
+        };
         head.clear();
-        stream.write_all(ANSWER).await?;
+        stream.write_all(answer).await?;
     }
 }
 

@@ -17,6 +17,7 @@ use crate::ports;
 use crate::report::Report;
 
 const ROUNDS: usize = 30;
+const DOWNLOADS: usize = 7;
 const WARM_UPS: usize = 2;
 const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
 
@@ -36,10 +37,17 @@ pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report:
     for round in 0..WARM_UPS + effort.samples(ROUNDS) {
         let turns = [(&by_owner, &mut owner), (&sshd.login, &mut reference), (&by_other, &mut other)];
         for (login, samples) in turns {
-            let (took, ()) = timed(login.run_true()).await?;
+            let (took, ()) = timed(login.run("true")).await?;
             if round >= WARM_UPS {
                 samples.push(took);
             }
+        }
+    }
+    let mut downloads = [const { Vec::new() }; 3];
+    for _ in 0..effort.samples(DOWNLOADS) {
+        for (login, rates) in [&by_owner, &by_other, &sshd.login].into_iter().zip(&mut downloads) {
+            let (took, ()) = timed(login.run("head -c 200000000 /dev/zero")).await?;
+            rates.push(200.0 / took.as_secs_f64());
         }
     }
     remove(cluster, &sandbox).await?;
@@ -58,6 +66,10 @@ pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report:
         name,
         &reference,
     );
+    let [owner, other, reference] = downloads.map(Samples::of_rates);
+    let reference = reference?;
+    report.compare("200 MB of output through the owner, in MB", &owner?, name, &reference);
+    report.compare("200 MB of output through another node, in MB", &other?, name, &reference);
     report.note(
         "SSH: OpenSSH's client as a process, from its start to its end, on all sides. sshd: a throwaway one with an Ed25519 \
          key, without PAM, running `true` on the host and not in a container.",
@@ -72,7 +84,7 @@ struct Login {
 }
 
 impl Login {
-    async fn run_true(&self) -> Result<()> {
+    async fn run(&self, program: &str) -> Result<()> {
         let mut command = Command::new("ssh");
         command.args(["-F", "none", "-p", &self.port]);
         for option in
@@ -83,8 +95,16 @@ impl Login {
         if let Some(key) = &self.key {
             command.args(["-o", "IdentitiesOnly=yes", "-i", key]);
         }
-        command.args([&self.destination, "true"]).stdin(Stdio::null()).kill_on_drop(true);
-        let output = tokio::time::timeout(ANSWER_DEADLINE, command.output()).await.context("ssh hangs")?;
+        command
+            .args([&self.destination, program])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
+        let output =
+            tokio::time::timeout(ANSWER_DEADLINE, command.spawn().context("start ssh")?.wait_with_output())
+                .await
+                .context("ssh hangs")?;
         let output = output.context("run ssh")?;
         let complaint = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "ssh on port {}: {}", self.port, complaint.trim());
