@@ -10,6 +10,7 @@ mod builds;
 mod catalogue;
 mod certificate;
 mod cli;
+mod coverage;
 mod disks;
 mod domains;
 mod doors;
@@ -75,6 +76,7 @@ fn rules(runtime: Runtime) -> Vec<Rule> {
             buckets::RULES,
             builds::RULES,
             cli::RULES,
+            coverage::RULES,
             domains::RULES,
             isolation::KERNELS,
             catalogue::BUILT,

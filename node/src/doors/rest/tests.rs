@@ -1,7 +1,6 @@
 //! The door as clients see it: every route's answer, every refusal, the document, the socket, the events.
 
 mod catalogue_answers;
-mod coverage;
 mod events;
 mod fakes;
 pub(crate) mod fixtures;

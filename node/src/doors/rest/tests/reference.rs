@@ -1,6 +1,9 @@
 //! Which fields the models of the public SDKs have.
 
-use super::*;
+use std::collections::BTreeMap;
+
+use atoll_api::rest::Timestamp;
+use serde_json::Value;
 
 pub const REFERENCE: &str = include_str!("reference.json");
 

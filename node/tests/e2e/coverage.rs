@@ -1,0 +1,94 @@
+//! `node/COVERAGE.md`: each operation of the public API, and what a running cluster answers. With ATOLL_WRITE_COVERAGE=1 the page is written
+//! anew; otherwise it must be as it is.
+
+#[path = "../../src/doors/rest/tests/reference.rs"]
+mod reference;
+mod steps;
+mod walk;
+
+use std::fmt::Write;
+
+use serde::Deserialize;
+
+use crate::Rule;
+use crate::world::{US, World};
+use walk::Walk;
+
+pub const RULES: &[Rule] = &[("every_operation_of_the_api_is_answered_as_its_page_says", covered)];
+
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/COVERAGE.md");
+const WRITE: &str = "ATOLL_WRITE_COVERAGE";
+/// The public dashboard's, for runners and proxies, which the mesh replaces, and for its vendor's logins.
+const REPLACED: [&str; 5] =
+    ["/runners", "/regions", "/users/account-providers", "/users/linked-accounts", "/users/mfa"];
+
+#[derive(Deserialize)]
+struct Operation {
+    tag: String,
+    method: String,
+    path: String,
+    /// Which public clients call it.
+    by: Vec<String>,
+    /// Of a success.
+    status: Option<u16>,
+    model: Option<String>,
+}
+
+impl Operation {
+    fn name(&self) -> String {
+        format!("{} {}", self.method, self.path)
+    }
+
+    fn must_be_served(&self) -> bool {
+        let is_replaced = REPLACED.iter().any(|path| self.path.starts_with(path));
+        self.by
+            .iter()
+            .any(|client| client == "SDKs" || client == "CLI" || (client == "dashboard" && !is_replaced))
+    }
+}
+
+fn covered(world: &World) {
+    let operations: Vec<Operation> = serde_json::from_str(include_str!("coverage/operations.json")).unwrap();
+    let mut walk = Walk::new(world, &operations);
+    steps::all(&mut walk);
+
+    let (mut rows, mut by_tag) = (String::new(), Vec::new());
+    for of_tag in operations.chunk_by(|one, next| one.tag == next.tag) {
+        let tag = &of_tag[0].tag;
+        let served = of_tag.iter().filter(|operation| walk.served.contains_key(&operation.name())).count();
+        by_tag.push(format!("{tag} {served} of {}", of_tag.len()));
+        write!(rows, "\n## {tag}\n\n| operation | called by | answer |\n|---|---|---|\n").unwrap();
+        for operation in of_tag {
+            let said = match (walk.served.get(&operation.name()), &operation.model) {
+                (Some(status), Some(model)) => format!("{status} `{model}`"),
+                (Some(status), None) => status.to_string(),
+                (None, _) => format!("501: {}", instead(world, operation)),
+            };
+            writeln!(rows, "| `{}` | {} | {said} |", operation.name(), operation.by.join(", ")).unwrap();
+        }
+    }
+    let page = format!(
+        "# What the API serves\n\nWritten by a test (`node/tests/e2e/coverage.rs`), which asks a running cluster for each operation of the public API, as its \
+         clients 0.226.1 and 0.242.0 and the last\npublic server have it, and checks each answer against the client's model. What happens inside a sandbox is in \
+         `daemon/COVERAGE.md`.\n\n**{} of {} operations are served**, with all that the public SDKs and command line call. For the others Atoll has another way, \
+         which its answer names.\n\nServed by tag: {}.\n{rows}",
+        walk.served.len(),
+        operations.len(),
+        by_tag.join(", ")
+    );
+    if std::env::var_os(WRITE).is_some() {
+        std::fs::write(PAGE, &page).unwrap();
+    }
+    assert!(
+        std::fs::read_to_string(PAGE).unwrap() == page,
+        "{PAGE} is not what it should be; run this again with {WRITE}=1"
+    );
+}
+
+fn instead(world: &World, operation: &Operation) -> String {
+    assert!(!operation.must_be_served(), "{} is in no step", operation.name());
+    let answer =
+        world.api(US, operation.method.parse().unwrap(), &operation.path.replace(['{', '}'], ""), None);
+    assert_eq!(answer.status, 501, "{}: {}", operation.name(), answer.body);
+    answer.json()["message"].as_str().unwrap().split_once(" by Atoll: ").unwrap().1.to_owned()
+}
