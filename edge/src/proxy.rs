@@ -39,8 +39,6 @@ use crate::traffic::Traffic;
 use crate::upstream::{self, Exchange};
 use crate::visit::{Ending, Visit};
 
-/// A client that sends no part of its body for this long is considered gone.
-const BODY_READ_TIMEOUT: Duration = Duration::from_secs(300);
 /// A refused upload is read to its end within these bounds, so that the client gets to read the response.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -88,6 +86,7 @@ impl Doors {
 
 /// One per thread, because each keeps its own connections to the API.
 pub struct EdgeProxy {
+    pub body_timeout: Duration,
     pub doors: Arc<Doors>,
 }
 
@@ -190,7 +189,7 @@ impl ProxyHttp for EdgeProxy {
         downstream.set_pipelining_enabled(true);
         // Pingora's default of 60 s would cut uploads that pause, and idle WebSockets.
         let upgrade = upstream::exchange(downstream.req_header()) == Exchange::Upgrade;
-        downstream.set_read_timeout((!upgrade).then_some(BODY_READ_TIMEOUT));
+        downstream.set_read_timeout((!upgrade).then_some(self.body_timeout));
         Ok(())
     }
 

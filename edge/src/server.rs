@@ -91,6 +91,8 @@ pub struct EdgeLimits {
     /// A new connection is closed if the head of its first request is not complete after this, even if bytes keep
     /// arriving.
     pub head_timeout: Duration,
+    /// A client that sends no part of its body for this long is considered gone.
+    pub body_timeout: Duration,
     /// An HTTP/1 connection is closed if the head of its next request is not complete this long after the last
     /// response.
     pub idle_timeout: Duration,
@@ -106,6 +108,7 @@ impl Default for EdgeLimits {
             connections_max: 16_384,
             handshake_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(30),
+            body_timeout: Duration::from_secs(300),
             idle_timeout: Duration::from_secs(75),
             h2_streams_max: 256,
             h2_idle_timeout: Duration::from_secs(120),
@@ -378,7 +381,10 @@ impl Lane {
             ca_file: Some("/dev/null".to_owned()),
             ..ServerConf::default()
         };
-        let mut proxy = HttpProxy::new(EdgeProxy { doors: self.doors.clone() }, Arc::new(conf));
+        let mut proxy = HttpProxy::new(
+            EdgeProxy { body_timeout: self.limits.body_timeout, doors: self.doors.clone() },
+            Arc::new(conf),
+        );
         let mut h2 = pingora::protocols::http::v2::server::default_h2_options();
         h2.max_concurrent_streams(self.limits.h2_streams_max);
         proxy.h2_options = Some(h2);

@@ -261,3 +261,33 @@ async fn a_sandbox_whose_answers_never_end_leaves_room_for_others() {
 
     assert_eq!(world.send(get_from(&preview(3000, 3), "/")).await.status, 200);
 }
+
+fn half_an_upload() -> String {
+    format!("POST /upload HTTP/1.1\r\nHost: {}\r\nContent-Length: 10\r\n\r\nhalf", preview(3000, PUBLIC))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_body_that_stops_coming_is_answered_and_cut() {
+    let world =
+        World::with(None, EdgeLimits { body_timeout: Duration::from_millis(200), ..EdgeLimits::default() })
+            .await;
+
+    let answer = raw(world.http, half_an_upload().as_bytes()).await;
+
+    assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request() {
+    let world = World::with(None, EdgeLimits { connections_max: 1, ..EdgeLimits::default() }).await;
+    let endless = format!("GET /sse HTTP/1.1\r\nHost: {}\r\n\r\n", preview(3000, PUBLIC));
+
+    for sent in ["", "GET / HT", &half_an_upload(), &endless] {
+        let mut tcp = tokio::net::TcpStream::connect(world.http).await.unwrap();
+        tcp.write_all(sent.as_bytes()).await.unwrap();
+        tcp.shutdown().await.unwrap();
+
+        assert!(tokio::time::timeout(PATIENCE, tcp.read_to_end(&mut Vec::new())).await.is_ok(), "{sent:?}");
+        assert_eq!(world.send(get_from(&preview(3000, PUBLIC), "/")).await.status, 200);
+    }
+}
