@@ -26,6 +26,7 @@ pub const RULES: &[Rule] = &[
     ("ssh_gives_a_terminal_with_its_size", ssh_terminal),
     ("scp_and_sftp_carry_files", ssh_files),
     ("ssh_forwards_local_ports", ssh_forward),
+    ("ssh_starts_and_reaches_a_server_as_remote_editors_do", ssh_editor),
     ("ssh_leads_from_the_sandbox_back_to_the_client", ssh_reverse),
     ("ssh_forwards_sockets_both_ways", ssh_sockets),
     ("ssh_lends_the_clients_agent", ssh_agent),
@@ -375,6 +376,34 @@ fn ssh_files(world: &World) {
         sftp.status.success() && stdout(&sftp).contains("made"),
         "{}",
         String::from_utf8_lossy(&sftp.stderr)
+    );
+}
+
+/// One connection: a script on the input of a shell starts the server and says its port, which is then reached by SOCKS.
+fn ssh_editor(world: &World) {
+    use std::io::{BufRead, BufReader, Write};
+
+    let sandbox = world.create(0);
+    let ssh = Ssh::to(world, &sandbox, world.other_than(&sandbox));
+    let socks = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let mut editor = ssh.command(&["-T", "-D", &socks, "bash"]);
+    let mut editor = editor.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("ssh runs");
+    let script = "mkdir ~/.server && cd ~/.server && uname -s > version\n\
+                  nohup python3 -u -m http.server --bind 127.0.0.1 0 > log 2>&1 < /dev/null &\n\
+                  timeout 60 sh -c 'until grep -o \"http://[0-9.:]*\" log; do sleep 0.1; done' || exit\n";
+    editor.stdin.as_mut().unwrap().write_all(script.as_bytes()).unwrap();
+    let server = BufReader::new(editor.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
+
+    let version = format!("{server}/version");
+    let asked =
+        Command::new("curl").args(["-s", "--noproxy", "", "--socks5-hostname", &socks, &version]).output();
+
+    assert_eq!(asked.unwrap().stdout, b"Linux\n");
+    assert!(editor.wait().unwrap().success());
+    assert_eq!(
+        world.exec(0, &sandbox, &format!("curl -s {version}")).1,
+        "Linux\n",
+        "it waits for the next connection"
     );
 }
 
