@@ -208,7 +208,7 @@ fn labels_request(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> RequestB
     cluster.api(node, Method::PUT, &format!("/sandbox/{}/labels", sandbox.id))
 }
 
-async fn put_labels(cluster: &Cluster, node: usize, sandbox: &Sandbox, value: &str) -> Result<()> {
+pub async fn put_labels(cluster: &Cluster, node: usize, sandbox: &Sandbox, value: &str) -> Result<()> {
     let body = json!({ "labels": { "bench": value } });
     good(labels_request(cluster, node, sandbox).json(&body)).await.map(drop)
 }
@@ -219,7 +219,7 @@ fn labels(value: &str) -> String {
 }
 
 /// 40 characters, another each time, so that every commit changes something.
-fn value_of(client: usize, number: usize) -> String {
+pub fn value_of(client: usize, number: usize) -> String {
     format!("{client:08}{number:032}")
 }
 

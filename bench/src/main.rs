@@ -28,6 +28,7 @@ mod gvisor;
 mod idle;
 mod live;
 mod loss;
+mod month;
 mod preview;
 mod records;
 mod secrets;
@@ -131,6 +132,8 @@ enum Measurement {
     Live,
     Idle,
     Commit,
+    /// Disk and memory over a million writes.
+    Month,
     Preview,
     /// The memory of idle ones.
     Connections,
@@ -251,6 +254,7 @@ async fn run(args: RunArgs) -> Result<()> {
             Measurement::Preview => preview::measure(&cluster, image, &work_dir, effort, &mut report).await,
             Measurement::Connections => connections::measure(&cluster, effort, &mut report).await,
             Measurement::Gvisor => gvisor::measure(&cluster, image, effort, &mut report).await,
+            Measurement::Month => month::measure(&cluster, effort, &mut report).await,
             Measurement::Ssh => ssh::measure(&cluster, &work_dir, effort, &mut report).await,
             Measurement::Checkpoints => checkpoints::measure(&cluster, effort, &mut report).await,
             Measurement::Secrets => secrets::measure(effort, &mut report).await,
