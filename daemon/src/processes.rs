@@ -62,7 +62,8 @@ pub fn memory_used_bytes() -> u64 {
             let line = status.lines().find_map(|line| line.strip_prefix(name))?;
             line.split_ascii_whitespace().next()?.parse::<u64>().ok()
         };
-        own_kib += field("RssAnon:").unwrap_or(0);
+        // gVisor does not tell them from pages of files.
+        own_kib += field("RssAnon:").or_else(|| field("VmRSS:")).unwrap_or(0);
         shared_kib = field("RssShmem:").unwrap_or(0).max(shared_kib);
     }
     (own_kib + shared_kib) * 1024

@@ -39,6 +39,8 @@ fn own_kernel(world: &World) {
     let said = kernel(&sandbox);
     assert!(is_own(&said), "{said}");
     world.exec(1, &sandbox, "echo kept > note");
+    let metrics = world.send(world.toolbox(1, &sandbox, Method::GET, "/system/metrics")).expect(200).json();
+    assert!(metrics["memUsed"].as_u64().unwrap() > 1 << 20, "{metrics}");
 
     let path = format!("/sandbox/{}", sandbox.id);
     let relabelled = |labels: Value| {
