@@ -9,18 +9,18 @@ pub mod lease;
 pub mod moves;
 pub mod saving;
 pub mod secrets;
+pub mod specs;
 pub mod telemetry;
 pub mod unbuilt;
 pub mod uploads;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use atoll_api::durability::OnPartition;
-use atoll_api::egress;
 use atoll_api::ids::{Generation, NodeId, RegionName, SandboxId};
-use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
+use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{Checkpoint, RegionCommand, RegionOutcome, SandboxRecord, Warm};
@@ -39,6 +39,7 @@ use crate::owner::buckets::SandboxBuckets;
 use crate::owner::captures::{Captures, image_name};
 use crate::owner::idle::idle_wish;
 use crate::owner::secrets::SandboxSecrets;
+use crate::owner::specs::Specs;
 use crate::routing::activity::Activity;
 
 /// Assignments are also sent on this tick, in case a change notification was missed.
@@ -59,6 +60,7 @@ pub struct Owner {
     pub captures: Captures,
     pub secrets: Arc<SandboxSecrets>,
     pub buckets: SandboxBuckets,
+    pub specs: Mutex<Specs>,
 }
 
 impl Owner {
@@ -67,16 +69,19 @@ impl Owner {
         let mut changes = self.region.changes();
         let mut news_of_secrets = self.secrets.changes();
         let mut tick = tokio::time::interval(TICK);
+        let mut told = None;
         loop {
             tokio::select! {
                 _ = cancel.cancelled() => return,
-                _ = tick.tick() => {}
+                _ = tick.tick() => told = None,
                 changed = changes.changed() => if changed.is_err() { return },
                 changed = news_of_secrets.changed(), if self.secrets.is_awaited() => if changed.is_err() { return },
             }
             news_of_secrets.borrow_and_update();
             changes.borrow_and_update();
-            if let Some(wanted) = self.wanted() {
+            // Most changes are about other nodes, and the runner would look at all of its sandboxes for each.
+            if let Some(wanted) = self.wanted().filter(|wanted| told.as_ref() != Some(wanted)) {
+                told = Some(wanted.clone());
                 self.runner.set_wanted(wanted);
             }
         }
@@ -84,6 +89,7 @@ impl Owner {
 
     /// `None` until the replica has its region's first entry: an empty list would make the runner remove everything.
     fn wanted(&self) -> Option<Vec<Assignment>> {
+        let mut specs = self.specs.lock().unwrap_or_else(PoisonError::into_inner);
         let mut wanted: Vec<Assignment> = self.region.read(|state| {
             state.ordinal?;
             // A node that the region does not know yet owns nothing, but must not remove its sandboxes for that reason.
@@ -102,7 +108,7 @@ impl Owner {
             };
             let placed = placed.filter(|(_, record)| is_ready(record));
             let assignment = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
-                let mut assignment = self.assignment(sandbox_id, record);
+                let mut assignment = self.assignment(&mut specs, sandbox_id, record);
                 let wants_memory = matches!(record.desired, Desired::Running | Desired::Paused);
                 // What it has mounted is old: its volumes were started elsewhere. It goes there when somebody starts it.
                 if wants_memory && state.is_left_behind(sandbox_id, record) {
@@ -112,6 +118,7 @@ impl Owner {
             };
             Some(placed.map(assignment).collect())
         })?;
+        specs.forget_others();
         // Not before, as that would ask for the cluster's state while the region's is held.
         let mut told = BTreeSet::new();
         wanted.retain_mut(|Assignment { sandbox_id, generation, phase, desired, spec, .. }| {
@@ -130,11 +137,11 @@ impl Owner {
         Some(wanted)
     }
 
-    fn assignment(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Assignment {
+    fn assignment(&self, specs: &mut Specs, sandbox_id: SandboxId, record: &SandboxRecord) -> Assignment {
         Assignment {
             sandbox_id,
             generation: record.placement.generation,
-            spec: Arc::new(self.told_who_it_is(sandbox_id, record)),
+            spec: specs.of(&self.home, sandbox_id, record),
             desired: record.desired,
             desired_version: record.desired_version,
             phase: record.phase.clone(),
@@ -175,28 +182,6 @@ impl Owner {
             every: (interval_s > 0).then(|| Duration::from_secs(interval_s.into())),
             last: record.checkpoint.as_ref().filter(|checkpoint| checkpoint.mark != 0).map(last),
         })
-    }
-
-    /// The specification with the disk's image, and with environment variables about the sandbox that the caller did
-    /// not set.
-    fn told_who_it_is(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> SandboxSpec {
-        let mut spec = record.spec.clone();
-        if let Some(image) = record.image() {
-            spec.image = image.to_owned();
-        }
-        for (name, value) in [
-            ("DAYTONA_SANDBOX_ID", sandbox_id.to_string()),
-            ("DAYTONA_SANDBOX_SNAPSHOT", spec.snapshot.clone()),
-            ("DAYTONA_SANDBOX_USER", spec.user.clone()),
-            ("DAYTONA_ORGANIZATION_ID", record.organization_id.to_string()),
-            ("DAYTONA_REGION_ID", self.home.to_string()),
-        ] {
-            spec.env.entry(name.to_owned()).or_insert(value);
-        }
-        if let Some(url) = &spec.egress.proxy {
-            egress::tell_proxy(url, &mut spec.env);
-        }
-        spec
     }
 
     /// Pauses, stops, archives or deletes sandboxes that have been idle for the interval set for that.

@@ -271,6 +271,7 @@ impl Control {
             captures: Captures::new(replicas.cluster.clone(), self.copies.clone(), sandboxes.store.clone()),
             buckets: SandboxBuckets { cluster: replicas.cluster.clone(), secrets: replicas.secrets.clone() },
             secrets,
+            specs: Mutex::default(),
         });
         tasks.spawn(owner.clone().follow_placements(cancel.clone()));
         tasks.spawn(owner.clone().retire_idle(cancel.clone()));
