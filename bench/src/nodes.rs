@@ -54,6 +54,10 @@ impl<'c> Processes<'c> {
     }
 
     pub async fn restart(&mut self, node: usize) -> Result<()> {
+        // A process that was killed holds its folder until its last thread has ended.
+        let lock = self.cluster.nodes()[node].data_dir.join("node.lock");
+        let free = Command::new("flock").args(["--wait", "60"]).arg(lock).arg("true").status().await?;
+        ensure!(free.success(), "node {node} does not end");
         self.start(node)?;
         self.until_ready(node, SERVES_WITHIN).await
     }
