@@ -15,7 +15,7 @@ use crate::approach::Approach;
 use crate::connection::client::{Client, Share};
 use crate::connection::next::{HEAD_BYTES_MAX, Next, next};
 use crate::cookie::Transport;
-use crate::forward::Forwarder;
+use crate::forward::{Forwarder, Raw};
 use crate::head::may_be_whole;
 use crate::head_clock::HeadClock;
 use crate::proxy::EdgeProxy;
@@ -43,9 +43,9 @@ impl Connection {
         let mut client = Client::new(stream);
         while let Some(request) = self.next(&mut client).await {
             let goes_on = match request {
-                Next::Simple(request, head_bytes) => {
+                Next::Simple { request, head_bytes, body_bytes } => {
                     self.clock.received();
-                    let head = client.take(head_bytes);
+                    let raw = Raw { head: client.take(head_bytes), body: client.take(body_bytes) };
                     let doors = &self.forwarder.doors;
                     let approach = Approach::new(
                         Some(self.from.ip()),
@@ -54,7 +54,7 @@ impl Connection {
                         &doors.trusted_proxies,
                     );
                     let closes = *self.stopping.borrow();
-                    let goes_on = self.forwarder.serve(&mut client, request, &head, approach, closes).await;
+                    let goes_on = self.forwarder.serve(&mut client, request, &raw, approach, closes).await;
                     self.clock.answered();
                     goes_on
                 }

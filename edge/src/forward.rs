@@ -1,15 +1,15 @@
-//! Forwards simple requests, which most are: without a body, to a preview, by HTTP/1.1. The same rules as for Pingora's callbacks in `proxy` apply; what
-//! it saves is time. Such a request may be sent twice, so it uses connections that are kept open.
+//! Forwards simple requests, which most are: to a preview or the API, by HTTP/1.1, with no body or one that has come with the head. The same rules
+//! as for Pingora's callbacks in `proxy` apply; what it saves is time, and memory. Requests that may be sent twice use connections that are kept open.
 
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_api::ids::{RequestId, SandboxId};
+use atoll_api::ids::RequestId;
 use atoll_api::sandbox::Phase;
-use bytes::BufMut;
-use http::{Method, header};
+use bytes::{BufMut, BytesMut};
+use http::{Method, StatusCode, header};
 use pingora::http::{RequestHeader, ResponseHeader};
 use pingora::protocols::http::date::get_cached_date;
 use pingora::protocols::http::v1::client::http_req_header_to_wire;
@@ -27,11 +27,13 @@ use crate::head::may_be_whole;
 use crate::proxy::Doors;
 use crate::receive::Received;
 use crate::refusal::Refusal;
+use crate::upstream::{Exchange, exchange};
 use crate::visit::{Ending, Visit};
 
 mod body;
 mod kept;
 mod response;
+mod web_socket;
 
 /// How soon to look why a connection that was kept brings no answer.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -40,6 +42,12 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 pub struct Forwarder {
     pub doors: Arc<Doors>,
     kept: Kept,
+}
+
+/// A request as it came.
+pub struct Raw {
+    pub head: BytesMut,
+    pub body: BytesMut,
 }
 
 /// What the client was sent.
@@ -74,21 +82,22 @@ impl Forwarder {
         self.kept.tidy().await;
     }
 
-    /// Serves one request, of which `head` is the beginning. Returns whether the client's connection can serve another one.
+    /// Serves one request. Returns whether the client's connection can serve another one.
     /// `closes`: whether this is its last in any case.
     pub async fn serve(
         &self,
         client: &mut Client,
         mut request: Box<RequestHeader>,
-        head: &[u8],
+        raw: &Raw,
         approach: Approach,
         closes: bool,
     ) -> bool {
         let mut visit = Visit::new();
         visit.begin(&self.doors, &request, approach);
-        let closes = closes || asks_to_close(&request);
+        // Whoever asks for a WebSocket may have sent its first bytes, which are no request.
+        let closes = closes || asks_to_close(&request) || exchange(&request) == Exchange::Upgrade;
         let mut sent = Sent::default();
-        let exchanged = self.exchange(client, &mut request, head, closes, &mut visit, &mut sent).await;
+        let exchanged = self.exchange(client, &mut request, raw, closes, &mut visit, &mut sent).await;
         let (goes_on, error) = match exchanged {
             Ok(()) => (!closes, None),
             Err(Failure::Refused(refusal)) => {
@@ -116,68 +125,112 @@ impl Forwarder {
         &self,
         client: &mut Client,
         request: &mut RequestHeader,
-        head: &[u8],
+        raw: &Raw,
         closes: bool,
         visit: &mut Visit,
         sent: &mut Sent,
     ) -> Result<(), Failure> {
-        let mut to = match self.doors.receive(request, Some(head), visit).await? {
-            Received::Sandbox(to) => to,
+        // `None`: to the API.
+        let mut to = match self.doors.receive(request, Some(&raw.head), visit).await? {
+            Received::Sandbox(to) => Some(to),
+            Received::Api => None,
             Received::Answered(answer) => {
                 return self.answer(client, request, answer, closes, visit, sent).await;
             }
-            // Only what goes to a preview comes here.
-            Received::Api => return Err(Refusal::Internal.into()),
         };
-        let wire = on_the_wire(request, &to, visit).ok_or(Refusal::Internal)?;
-        let key = Key::of(&to);
-
-        let kept = if to.is_running { self.kept.take(&key) } else { None };
-        let again = match kept {
-            None => None,
-            Some(upstream) => match first_answer(
-                client,
-                upstream,
-                &wire,
-                &request.method,
-                self.until_it_rests(to.sandbox.sandbox_id()),
-            )
-            .await
-            {
-                Ok(answered) => Some(answered),
-                // The program closed the connection while the request was on its way.
-                Err(Unanswered::Silence) => None,
-                Err(Unanswered::Broken) => return Err(Refusal::BrokenAnswer.into()),
-                Err(Unanswered::ClientGone) => return Err(Failure::ClientGone),
-            },
-        };
-        let (upstream, response) = match again {
-            Some(answered) => answered,
-            None => {
-                let dialed = tokio::select! {
-                    biased;
-                    dialed = self.doors.dial(&to, visit) => dialed?,
-                    () = client.gone() => return Err(Failure::ClientGone),
-                };
-                first_answer(client, Upstream::new(dialed), &wire, &request.method, pending()).await.map_err(
-                    |unanswered| match unanswered {
-                        Unanswered::ClientGone => Failure::ClientGone,
-                        Unanswered::Silence | Unanswered::Broken => Refusal::BrokenAnswer.into(),
-                    },
-                )?
-            }
-        };
-        if let Some(upstream) = pass_on(client, upstream, response, &mut to, closes, visit, sent).await? {
+        let key = key_of(request, to.as_ref(), &raw.body);
+        let (upstream, mut response) = self.ask(client, request, &raw.body, to.as_ref(), key, visit).await?;
+        let header = &mut response.header;
+        let dressed =
+            header.insert_header(RequestId::HEADER, visit.request_id.as_str()).and_then(|()| match &mut to {
+                Some(to) => to.dress(header, visit),
+                None => self.doors.dress_api(header, &request.method, visit),
+            });
+        dressed.map_err(|error| {
+            debug!(request_id = %visit.request_id, %error, "cannot pass on the answer's head");
+            Refusal::BrokenAnswer
+        })?;
+        if response.header.status == StatusCode::SWITCHING_PROTOCOLS {
+            return web_socket::carry(client, upstream, response.header, sent).await;
+        }
+        if let Some((upstream, key)) = pass_on(client, upstream, response, closes, sent).await?.zip(key) {
             self.kept.keep(key, upstream);
         }
         Ok(())
     }
 
+    /// On a connection that was kept under this key, or on a new one. Returns the head of the answer.
+    async fn ask(
+        &self,
+        client: &mut Client,
+        request: &mut RequestHeader,
+        body: &[u8],
+        to: Option<&Destination>,
+        key: Option<Key>,
+        visit: &Visit,
+    ) -> Result<(Upstream, Response), Failure> {
+        let wire = self.on_the_wire(request, body, to, key, visit).ok_or(Refusal::Internal)?;
+        let failure = |unanswered| match (unanswered, to) {
+            (Unanswered::ClientGone, _) => Failure::ClientGone,
+            (Unanswered::Silence | Unanswered::Broken, Some(_)) => Refusal::BrokenAnswer.into(),
+            (Unanswered::Silence | Unanswered::Broken, None) => Refusal::ApiBroken.into(),
+        };
+        let kept = key.filter(|_| to.is_none_or(|to| to.is_running)).and_then(|key| self.kept.take(&key));
+        if let Some(upstream) = kept {
+            match first_answer(client, upstream, &wire, request, self.until_it_rests(to)).await {
+                // The connection was closed while the request was on its way.
+                Err(Unanswered::Silence) if request.method.is_idempotent() => {}
+                answered => return answered.map_err(failure),
+            }
+        }
+        let dialing = async {
+            match to {
+                Some(to) => self.doors.dial(to, visit).await,
+                None => self.doors.connect_api().await,
+            }
+        };
+        let dialed = tokio::select! {
+            biased;
+            dialed = Box::pin(dialing) => dialed?,
+            () = client.gone() => return Err(Failure::ClientGone),
+        };
+        first_answer(client, Upstream::new(dialed), &wire, request, pending()).await.map_err(failure)
+    }
+
+    /// From here on the request is its receiver's.
+    fn on_the_wire(
+        &self,
+        request: &mut RequestHeader,
+        body: &[u8],
+        to: Option<&Destination>,
+        key: Option<Key>,
+        visit: &Visit,
+    ) -> Option<BytesMut> {
+        request.remove_header(&header::CONNECTION);
+        if key.is_none() {
+            let option = if exchange(request) == Exchange::Upgrade { "Upgrade" } else { "close" };
+            request.insert_header(header::CONNECTION, option).ok()?;
+        }
+        match to {
+            Some(to) => to.address(request, visit).ok()?,
+            None => self.doors.address_api(request, visit).ok()?,
+        }
+        let mut wire = http_req_header_to_wire(request)?;
+        wire.extend_from_slice(body);
+        Some(wire)
+    }
+
     /// Returns when a sandbox no longer runs. What was sent to it waits there until somebody starts it, which dialing does.
-    async fn until_it_rests(&self, sandbox_id: SandboxId) {
+    async fn until_it_rests(&self, to: Option<&Destination>) {
+        let Some(to) = to else { return pending().await };
         loop {
             sleep(LOOK_EVERY).await;
-            if self.doors.facts(sandbox_id).await.is_ok_and(|facts| facts.phase != Phase::Running) {
+            if self
+                .doors
+                .facts(to.sandbox.sandbox_id())
+                .await
+                .is_ok_and(|facts| facts.phase != Phase::Running)
+            {
                 return;
             }
         }
@@ -213,12 +266,15 @@ fn asks_to_close(request: &RequestHeader) -> bool {
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"))
 }
 
-/// From here on the request is the program's.
-fn on_the_wire(request: &mut RequestHeader, to: &Destination, visit: &Visit) -> Option<bytes::BytesMut> {
-    request.remove_header(&header::CONNECTION);
-    request.remove_header(&header::CONTENT_LENGTH);
-    to.address(request, visit).ok()?;
-    http_req_header_to_wire(request)
+/// Under which its connection is kept. `None`: it has one of its own, as a program may close a kept one at any time. The API does not.
+fn key_of(request: &RequestHeader, to: Option<&Destination>, body: &[u8]) -> Option<Key> {
+    match to {
+        _ if exchange(request) == Exchange::Upgrade => None,
+        Some(to) => {
+            (matches!(request.method, Method::GET | Method::HEAD) && body.is_empty()).then(|| Key::of(to))
+        }
+        None => Some(Key::Api),
+    }
 }
 
 /// Why a program gave no answer.
@@ -234,15 +290,15 @@ enum Unanswered {
 async fn first_answer(
     client: &mut Client,
     mut upstream: Upstream,
-    request: &[u8],
-    method: &Method,
+    wire: &[u8],
+    request: &RequestHeader,
     in_vain: impl Future<Output = ()>,
 ) -> Result<(Upstream, Response), Unanswered> {
     let mut in_vain = pin!(in_vain);
     tokio::select! {
         biased;
         // An error shows when reading, too, and there may be an answer although not all was taken.
-        _ = upstream.send(request) => {}
+        _ = upstream.send(wire) => {}
         () = client.gone() => return Err(Unanswered::ClientGone),
     }
     let (mut has_spoken, mut seen) = (false, 0);
@@ -252,11 +308,12 @@ async fn first_answer(
         let read = &upstream.read;
         if (read.len() > HEAD_BYTES_MAX || (!read.is_empty() && may_be_whole(read, seen)))
             && let Some(response) =
-                Response::parse(&upstream.read, method).map_err(|Broken| Unanswered::Broken)?
+                Response::parse(&upstream.read, &request.method).map_err(|Broken| Unanswered::Broken)?
         {
             let _ = upstream.read.split_to(response.head_bytes);
             seen = 0;
             match response.header.status.as_u16() {
+                101 if exchange(request) == Exchange::Upgrade => return Ok((upstream, response)),
                 101 => return Err(Unanswered::Broken),
                 // Nobody has asked whether to go on.
                 100 => {}
@@ -289,16 +346,11 @@ async fn pass_on(
     client: &mut Client,
     mut upstream: Upstream,
     response: Response,
-    to: &mut Destination,
     closes: bool,
-    visit: &Visit,
     sent: &mut Sent,
 ) -> Result<Option<Upstream>, Failure> {
     let Response { mut header, length, stays_open, .. } = response;
-    dress(&mut header, length, to, closes, visit).map_err(|error| {
-        debug!(request_id = %visit.request_id, %error, "cannot pass on the answer's head");
-        Refusal::BrokenAnswer
-    })?;
+    frame(&mut header, length, closes).map_err(|_| Refusal::Internal)?;
     let mut body = Body::new(length);
     let mut out = Vec::with_capacity(1024 + upstream.read.len());
     write_head(&header, &mut out);
@@ -327,15 +379,7 @@ async fn pass_on(
     Ok(stays_open.then_some(upstream))
 }
 
-fn dress(
-    header: &mut ResponseHeader,
-    length: Length,
-    to: &mut Destination,
-    closes: bool,
-    visit: &Visit,
-) -> pingora::Result<()> {
-    header.insert_header(RequestId::HEADER, visit.request_id.as_str())?;
-    to.dress(header, visit)?;
+fn frame(header: &mut ResponseHeader, length: Length, closes: bool) -> pingora::Result<()> {
     if matches!(length, Length::Chunked | Length::UntilClose) {
         header.insert_header(header::TRANSFER_ENCODING, "chunked")?;
     }

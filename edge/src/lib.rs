@@ -16,6 +16,7 @@ mod route;
 mod warning;
 
 mod admission;
+mod api;
 mod approach;
 mod cookie;
 mod credentials;

@@ -1,6 +1,5 @@
 //! Pingora's callbacks, which handle one request from its head to the last byte. `forward` does the same for simple requests without Pingora.
 
-use std::borrow::Cow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +7,6 @@ use std::time::Duration;
 use async_trait::async_trait;
 use atoll_api::ids::RequestId;
 use atoll_api::preview_host::{PreviewHost, PreviewHostError};
-use atoll_api::trace::TraceParent;
 use atoll_mesh::dial::{Dial, Directory};
 use bytes::Bytes;
 use http::{Method, header};
@@ -27,13 +25,13 @@ use crate::cookie::Transport;
 use crate::cors;
 use crate::destination::Destination;
 use crate::head_clock::HeadClock;
-use crate::headers::{self, Audience, Forwarded};
+use crate::headers::Audience;
 use crate::keys::EdgeKeys;
 use crate::ledger::Ledger;
 use crate::receive::Received;
 use crate::refusal::Refusal;
 use crate::shares::Shares;
-use crate::span::{self, Traces};
+use crate::span::Traces;
 use crate::target::{self, ToolboxPath};
 use crate::traffic::Traffic;
 use crate::upstream::{self, Exchange};
@@ -238,17 +236,7 @@ impl ProxyHttp for EdgeProxy {
             }
             return Ok(());
         }
-        headers::change(upstream_request, Audience::Api, &Forwarded::of(&ctx.visit, false))?;
-        if let Some(parent) = self.doors.traces.parent(&ctx.visit.traced) {
-            upstream_request.insert_header(TraceParent::HEADER, parent.to_string())?;
-        }
-        if upstream_request.raw_path().first() != Some(&b'/') {
-            let origin_form = target::origin_form(upstream_request.raw_path()).map(Cow::into_owned);
-            if let Some(origin_form) = origin_form {
-                upstream_request.set_raw_path(&origin_form)?;
-            }
-        }
-        Ok(())
+        self.doors.address_api(upstream_request, &ctx.visit)
     }
 
     async fn response_filter(
@@ -270,15 +258,7 @@ impl ProxyHttp for EdgeProxy {
         match &mut ctx.journey {
             Journey::ToSandbox(to, _) => to.dress(response, &ctx.visit)?,
             Journey::ToApi(_) | Journey::Here => {
-                // Images and uploads are somebody's, too. Only the dashboard says that it is a page.
-                if !response.headers.contains_key(header::CONTENT_SECURITY_POLICY) {
-                    response.insert_header(header::CONTENT_SECURITY_POLICY, "sandbox")?;
-                }
-                if let Some(route) = response.remove_header(span::ROUTE_HEADER) {
-                    let method = &session.req_header().method;
-                    let route = String::from_utf8_lossy(route.as_bytes());
-                    span::routed(&*self.doors.traces, &ctx.visit.traced, method, &route);
-                }
+                self.doors.dress_api(response, &session.req_header().method, &ctx.visit)?;
             }
         }
         Ok(())

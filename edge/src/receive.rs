@@ -310,7 +310,7 @@ impl Doors {
         timeout(DIAL_TIMEOUT, dialing).await.map_err(|_| Refusal::TimedOut)?
     }
 
-    /// An upgrade gets a connection of its own, so that it passes the same `Gate` as an upgrade to a sandbox.
+    /// For all but Pingora's plain requests. Its upgrades pass the same `Gate` as those to a sandbox.
     pub(crate) async fn connect_api(&self) -> Result<ByteStream, Refusal> {
         let stream = UnixStream::connect(&self.api_socket).await.map_err(|error| {
             tracing::warn!(%error, socket = %self.api_socket.display(), "API socket is not answering");

@@ -15,12 +15,26 @@ const PIECE_BYTES: usize = 64 * 1024;
 
 /// Until both have ended, or one fails. The end of one way is passed on, and the other stays open.
 pub async fn relay(one: &mut impl Duplex, other: &mut impl Duplex) -> io::Result<()> {
+    relay_until(|there, back| there && back, one, other).await
+}
+
+/// Until one has ended: for protocols in which a stream that is half closed means nothing.
+pub async fn relay_until_one_ends(one: &mut impl Duplex, other: &mut impl Duplex) -> io::Result<()> {
+    relay_until(|there, back| there || back, one, other).await
+}
+
+/// `is_over` is told which ways have ended.
+async fn relay_until(
+    is_over: fn(bool, bool) -> bool,
+    one: &mut impl Duplex,
+    other: &mut impl Duplex,
+) -> io::Result<()> {
     let (mut there, mut back) = (Way::default(), Way::default());
     poll_fn(|cx| {
         let mut piece = [MaybeUninit::uninit(); PIECE_BYTES];
         let there = there.poll(cx, one, other, &mut piece)?;
-        ready!(back.poll(cx, other, one, &mut piece))?;
-        there.map(Ok)
+        let back = back.poll(cx, other, one, &mut piece)?;
+        if is_over(there.is_ready(), back.is_ready()) { Poll::Ready(Ok(())) } else { Poll::Pending }
     })
     .await
 }

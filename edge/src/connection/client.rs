@@ -29,6 +29,7 @@ pub struct Client {
     /// Read from the connection, and not yet by anybody.
     unread: BytesMut,
     share: Share,
+    written_bytes: usize,
 }
 
 /// How much a reader of the [`Client`] gets.
@@ -41,7 +42,7 @@ pub enum Share {
 
 impl Client {
     pub fn new(stream: Stream) -> Client {
-        Client { stream, unread: BytesMut::new(), share: Share::Bytes(0) }
+        Client { stream, unread: BytesMut::new(), share: Share::Bytes(0), written_bytes: 0 }
     }
 
     pub fn unread(&self) -> &[u8] {
@@ -87,6 +88,11 @@ impl Client {
     pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes).await?;
         self.stream.flush().await
+    }
+
+    /// By those who have it as a stream.
+    pub fn written_bytes(&self) -> usize {
+        self.written_bytes
     }
 
     pub async fn close(&mut self) {
@@ -152,7 +158,9 @@ impl AsyncRead for Client {
 
 impl AsyncWrite for Client {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
+        self.written_bytes = self.written_bytes.wrapping_add(written);
+        Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

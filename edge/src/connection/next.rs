@@ -5,14 +5,19 @@ use httparse::{EMPTY_HEADER, Header, Status};
 use pingora::http::RequestHeader;
 
 use crate::connection::client::Share;
+use crate::target::split_toolbox;
 
 /// More are unusual.
 const HEADERS_MAX: usize = 64;
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 pub enum Next {
-    /// A request without a body for a preview, in a head of that many bytes.
-    Simple(Box<RequestHeader>, usize),
+    /// For a preview or the API, and all of it has come. One for a preview may open a WebSocket.
+    Simple {
+        request: Box<RequestHeader>,
+        head_bytes: usize,
+        body_bytes: usize,
+    },
     Other(Share),
 }
 
@@ -27,18 +32,21 @@ pub fn next(bytes: &[u8], preview_domain: &str) -> Option<Next> {
     };
     let Some(framing) = Framing::of(&request) else { return Some(Next::Other(Share::Everything)) };
     if framing.is_simple
-        && let Some(header) = simple(&request, preview_domain)
+        && let Some(body_bytes) =
+            usize::try_from(framing.body_bytes).ok().filter(|body| *body <= bytes.len() - head_bytes)
+        && let Some(header) = simple(&request, &framing, preview_domain)
     {
-        return Some(Next::Simple(Box::new(header), head_bytes));
+        return Some(Next::Simple { request: Box::new(header), head_bytes, body_bytes });
     }
-    let whole = framing.body_bytes.checked_add(head_bytes as u64);
+    let whole = framing.body_bytes.checked_add(head_bytes as u64).filter(|_| !framing.upgrades);
     Some(Next::Other(whole.map_or(Share::Everything, Share::Bytes)))
 }
 
 struct Framing {
     body_bytes: u64,
-    /// It has no body and asks for nothing but an answer.
+    /// It asks for nothing but an answer, or a WebSocket.
     is_simple: bool,
+    upgrades: bool,
 }
 
 impl Framing {
@@ -47,8 +55,10 @@ impl Framing {
         if request.version != Some(1) {
             return None;
         }
-        let mut is_simple = matches!(request.method, Some("GET" | "HEAD"));
+        let mut is_simple =
+            matches!(request.method, Some("GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE"));
         let mut length = None;
+        let (mut upgrades, mut says_so) = (false, false);
         for Header { name, value } in request.headers.iter() {
             if name.eq_ignore_ascii_case("content-length") {
                 let digits = !value.is_empty() && value.iter().all(u8::is_ascii_digit);
@@ -56,11 +66,18 @@ impl Framing {
                 if length.replace(parsed).is_some() {
                     return None;
                 }
-            } else if name.eq_ignore_ascii_case("transfer-encoding") || name.eq_ignore_ascii_case("upgrade") {
+            } else if name.eq_ignore_ascii_case("transfer-encoding") {
                 return None;
-            } else if name.eq_ignore_ascii_case("connection") {
+            } else if name.eq_ignore_ascii_case("upgrade") {
                 is_simple &=
-                    value.eq_ignore_ascii_case(b"keep-alive") || value.eq_ignore_ascii_case(b"close");
+                    !upgrades && request.method == Some("GET") && value.eq_ignore_ascii_case(b"websocket");
+                upgrades = true;
+            } else if name.eq_ignore_ascii_case("connection") {
+                let is = |text: &[u8]| value.eq_ignore_ascii_case(text);
+                // The second is Firefox's.
+                let is_upgrade = is(b"upgrade") || is(b"keep-alive, upgrade");
+                is_simple &= is_upgrade || is(b"keep-alive") || is(b"close");
+                says_so |= is_upgrade;
             } else if ["expect", "te", "proxy-connection", "keep-alive"]
                 .iter()
                 .any(|unusual| name.eq_ignore_ascii_case(unusual))
@@ -69,14 +86,21 @@ impl Framing {
             }
         }
         let body_bytes = length.unwrap_or(0);
-        Some(Framing { body_bytes, is_simple: is_simple && body_bytes == 0 })
+        is_simple &= upgrades == says_so && !(upgrades && body_bytes > 0);
+        Some(Framing { body_bytes, is_simple, upgrades })
     }
 }
 
-fn simple(request: &httparse::Request<'_, '_>, preview_domain: &str) -> Option<RequestHeader> {
+fn simple(
+    request: &httparse::Request<'_, '_>,
+    framing: &Framing,
+    preview_domain: &str,
+) -> Option<RequestHeader> {
     let path = request.path.filter(|path| path.starts_with('/'))?;
     let mut hosts = request.headers.iter().filter(|header| header.name.eq_ignore_ascii_case("host"));
-    if !is_below(hosts.next()?.value, preview_domain.as_bytes()) || hosts.next().is_some() {
+    let is_for_api =
+        path.starts_with("/api/") && split_toolbox(path.as_bytes()).is_none() && !framing.upgrades;
+    if !(is_below(hosts.next()?.value, preview_domain.as_bytes()) || is_for_api) || hosts.next().is_some() {
         return None;
     }
     let mut header =
@@ -115,15 +139,30 @@ mod tests {
             ("HEAD", ""),
             ("GET", "Connection: Keep-Alive\r\n"),
             ("GET", "connection: close\r\ncontent-length: 0\r\n"),
+            ("GET", "Upgrade: websocket\r\nConnection: Upgrade\r\n"),
+            ("GET", "Connection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\n"),
         ] {
             let fields = format!("{HOST}X-Mine: a\r\nx-mine: b\r\n{fields}");
-            let Next::Simple(request, head_bytes) = judged(method, &fields) else {
+            let Next::Simple { request, head_bytes, body_bytes: 0 } = judged(method, &fields) else {
                 panic!("{method} {fields}")
             };
 
             assert_eq!((request.method.as_str(), request.raw_path()), (method, &b"/a%2Fb?c"[..]));
             assert_eq!(request.headers.get_all("x-mine").iter().collect::<Vec<_>>(), ["a", "b"]);
             assert_eq!(head_bytes, format!("{method} /a%2Fb?c HTTP/1.1\r\n{fields}\r\n").len());
+        }
+    }
+
+    #[test]
+    fn a_request_to_the_api_is_simple_if_its_body_has_come() {
+        let is_simple = |path: &str, fields: &str| {
+            let bytes = format!("PUT {path} HTTP/1.1\r\nHost: node\r\n{fields}\r\nbody and more");
+            matches!(next(bytes.as_bytes(), "p.example"), Some(Next::Simple { body_bytes: 4, .. }))
+        };
+        assert!(is_simple("/api/sandbox", "Content-Length: 4\r\n"));
+        assert!(!is_simple("/api/sandbox", "Content-Length: 40\r\n"));
+        for toolbox in ["/api/toolbox/x/toolbox/files", "/api/v2/toolbox/x/files"] {
+            assert!(!is_simple(toolbox, "Content-Length: 4\r\n"), "{toolbox}");
         }
     }
 
@@ -137,8 +176,8 @@ mod tests {
             ("GET", "Host: 1-x.p.example\r\nHost: 1-x.p.example\r\n", 0),
             ("GET", "Host: 1-x.p.example\r\nConnection: x-mine\r\n", 0),
             ("GET", "Host: 1-x.p.example\r\nExpect: 100-continue\r\nContent-Length: 4\r\n", 4),
-            ("POST", "Host: 1-x.p.example\r\nContent-Length: 4\r\n", 4),
-            ("DELETE", "Host: 1-x.p.example\r\n", 0),
+            ("POST", "Host: 1-x.p.example\r\nContent-Length: 5\r\n", 5),
+            ("OPTIONS", "Host: 1-x.p.example\r\n", 0),
         ] {
             let head_bytes = format!("{method} /a%2Fb?c HTTP/1.1\r\n{fields}\r\n").len() as u64;
             let Next::Other(share) = judged(method, fields) else { panic!("{method} {fields}") };
@@ -150,7 +189,11 @@ mod tests {
     fn pingora_keeps_a_connection_whose_request_could_end_elsewhere() {
         for fields in [
             "Transfer-Encoding: chunked\r\n",
-            "Upgrade: websocket\r\nConnection: Upgrade\r\n",
+            "Upgrade: h2c\r\nConnection: Upgrade\r\n",
+            "Upgrade: websocket\r\n",
+            "Upgrade: websocket\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n",
+            "Upgrade: websocket\r\nConnection: Upgrade, x-mine\r\n",
+            "Upgrade: websocket\r\nConnection: Upgrade\r\nContent-Length: 4\r\n",
             "Content-Length: 1\r\nContent-Length: 1\r\n",
             "Content-Length: +1\r\n",
             "Content-Length: 99999999999999999999999\r\n",
@@ -178,6 +221,6 @@ mod tests {
         for end in 0..whole.len() {
             assert!(next(&whole.as_bytes()[..end], "p.example").is_none(), "{end}");
         }
-        assert!(matches!(next(whole.as_bytes(), "p.example"), Some(Next::Simple(..))));
+        assert!(matches!(next(whole.as_bytes(), "p.example"), Some(Next::Simple { .. })));
     }
 }

@@ -1,4 +1,4 @@
-//! Connections to programs in sandboxes that wait for their next request, as nginx keeps them to its upstreams. Each thread has its own.
+//! Connections to programs in sandboxes, and to the API, that wait for their next request, as nginx keeps them to its upstreams. Each thread has its own.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -24,6 +24,8 @@ const KEPT_FOR: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// To one port. Each counts against what its sandbox may have.
 const KEPT_MAX: usize = 32;
+/// Its answers come in batches.
+const KEPT_OF_API_MAX: usize = 256;
 const FIRST_READ_BYTES: usize = 16 * 1024;
 const READ_BYTES: usize = 64 * 1024;
 
@@ -36,6 +38,11 @@ pub struct Upstream {
 impl Upstream {
     pub fn new(stream: ByteStream) -> Upstream {
         Upstream { stream, read: BytesMut::new() }
+    }
+
+    /// With what was read from it and not yet taken.
+    pub fn into_parts(self) -> (ByteStream, BytesMut) {
+        (self.stream, self.read)
     }
 
     pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -73,17 +80,20 @@ impl Upstream {
 
 /// No two of these share a connection. A sandbox that was moved or has begun anew has another generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Key {
-    sandbox_id: SandboxId,
-    generation: Generation,
-    target: Target,
-    /// The owner counts a connection's traffic as use, or not.
-    counts_as_use: bool,
+pub enum Key {
+    Api,
+    Sandbox {
+        sandbox_id: SandboxId,
+        generation: Generation,
+        target: Target,
+        /// The owner counts a connection's traffic as use, or not.
+        counts_as_use: bool,
+    },
 }
 
 impl Key {
     pub fn of(to: &Destination) -> Key {
-        Key {
+        Key::Sandbox {
             sandbox_id: to.sandbox.sandbox_id(),
             generation: to.sandbox.generation(),
             target: to.sandbox.target(),
@@ -122,7 +132,7 @@ impl Kept {
             self.begins.notify_one();
         }
         let of_key = idle.entry(key).or_default();
-        if of_key.len() < KEPT_MAX {
+        if of_key.len() < if key == Key::Api { KEPT_OF_API_MAX } else { KEPT_MAX } {
             of_key.push((Instant::now(), upstream));
         }
     }
@@ -157,7 +167,7 @@ mod tests {
     use super::*;
 
     fn key(sandbox: u8, generation: u64, port: u16, counts_as_use: bool) -> Key {
-        Key {
+        Key::Sandbox {
             sandbox_id: SandboxId::new(RegionOrdinal::new(0).unwrap(), [sandbox; 14]),
             generation: Generation(generation),
             target: Target::Port(port),

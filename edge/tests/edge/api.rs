@@ -39,6 +39,22 @@ async fn the_api_gets_the_request_with_our_forwarding_headers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_body_that_comes_with_its_head_ends_where_the_next_request_begins() {
+    let world = World::new().await;
+    for (host, folder) in [("node".to_owned(), "/api"), (preview(3000, PUBLIC), "")] {
+        let body = format!("GET {folder}/smuggled HTTP/1.1\r\nHost: {host}\r\n\r\n");
+        let first =
+            format!("PUT {folder}/first HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n", body.len());
+        let second = format!("GET {folder}/second HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+
+        let answers = raw(world.http, [first, body, second].concat().as_bytes()).await;
+
+        assert_eq!(answers.matches("HTTP/1.1 200").count(), 2, "{answers}");
+        assert!(answers.contains("/first\"") && answers.contains("/second\""), "{answers}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_api_takes_websockets() {
     let world = World::new().await;
     let request = format!("ws://{}/ws", world.http).into_client_request().unwrap();

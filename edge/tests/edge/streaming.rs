@@ -134,6 +134,44 @@ async fn web_sockets_pass_on_previews_and_the_toolbox() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frame_that_comes_with_the_upgrade_arrives_and_the_clients_end_closes_the_socket() {
+    let world = World::new().await;
+    let mut tcp = TcpStream::connect(world.http).await.unwrap();
+    let head = upgrade_of(&preview(3000, PUBLIC), "/ws");
+    let (masked, echoed) = (b"\x81\x82\0\0\0\0hi", b"\r\n\r\n\x81\x02hi");
+
+    tcp.write_all(&[head.as_bytes(), masked].concat()).await.unwrap();
+    let mut answer = Vec::new();
+    while !answer.ends_with(echoed) {
+        assert!(tokio::time::timeout(PATIENCE, tcp.read_buf(&mut answer)).await.unwrap().unwrap() > 0);
+    }
+    tcp.shutdown().await.unwrap();
+
+    assert!(answer.starts_with(b"HTTP/1.1 101"));
+    let access = &world.accesses.all(1).await[0];
+    assert_eq!((access.status, access.sent_bytes), (Some(101), 4));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_follows_an_upgrade_that_was_not_accepted_is_no_request() {
+    let world = World::new().await;
+    let host = preview(3000, PUBLIC);
+    let both = upgrade_of(&host, "/first") + &format!("GET /second HTTP/1.1\r\nHost: {host}\r\n\r\n");
+
+    let answer = raw(world.http, both.as_bytes()).await;
+
+    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("/first"), "{answer}");
+    assert!(!answer.contains("/second"), "{answer}");
+}
+
+fn upgrade_of(host: &str, path: &str) -> String {
+    format!(
+        "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: keep-alive, Upgrade\r\nUpgrade: websocket\r\n\
+         Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+    )
+}
+
 /// cloudflare/pingora#946: an upgrade answered at once used to lose its tunnel now and then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_thousand_upgrades_all_hold() {
@@ -141,11 +179,16 @@ async fn two_thousand_upgrades_all_hold() {
     const AT_ONCE: usize = 20;
     let world = std::sync::Arc::new(World::new().await);
     let mut workers = JoinSet::new();
-    for _ in 0..AT_ONCE {
+    for worker in 0..AT_ONCE {
         let world = world.clone();
+        // The toolbox's are Pingora's.
+        let (host, path) = match worker % 2 {
+            0 => (preview(3000, PUBLIC), "/ws".to_owned()),
+            _ => ("localhost".to_owned(), format!("/toolbox/{}/ws", sandbox_id(PRIVATE))),
+        };
         workers.spawn(async move {
             for n in 0..UPGRADES / AT_ONCE {
-                let mut socket = web_socket(&world, &preview(3000, PUBLIC), "/ws").await;
+                let mut socket = web_socket(&world, &host, &path).await;
                 echo(&mut socket, Message::text(n.to_string())).await;
             }
         });
