@@ -127,6 +127,7 @@ impl ClusterState {
         let owner = MemberRecord::owner(user.created_at_ms);
         self.organizations.insert(organization_id, organization);
         self.members.entry(organization_id).or_default().insert(user_id, owner);
+        self.own_by_keys(user_id, user.created_at_ms);
         self.add_user(user_id, user);
         Ok(())
     }
@@ -153,14 +154,13 @@ impl ClusterState {
         self.users.insert(user_id, user);
     }
 
-    /// Somebody who had only keys becomes a user, and an owner wherever they have one: what the keys may not do they still may not.
+    /// Somebody who had only keys becomes a user.
     pub(super) fn ensure_user(&mut self, user_id: UserId, now_ms: u64) -> Judged {
         if self.users.contains_key(&user_id) {
             return Ok(());
         }
-        let theirs: Vec<&ApiKeyRecord> =
-            self.api_keys.values().filter(|key| key.user_id == user_id).collect();
-        let first = theirs.iter().min_by_key(|key| key.created_at_ms).ok_or(ClusterRejection::NotFound)?;
+        let theirs = self.api_keys.values().filter(|key| key.user_id == user_id);
+        let first = theirs.min_by_key(|key| key.created_at_ms).ok_or(ClusterRejection::NotFound)?;
         let user = UserRecord {
             name: first.name.clone(),
             email: String::new(),
@@ -168,12 +168,16 @@ impl ClusterState {
             created_at_ms: first.created_at_ms,
             personal: None,
         };
-        for organization_id in theirs.iter().map(|key| key.organization_id) {
-            let members = self.members.entry(organization_id).or_default();
-            members.insert(user_id, MemberRecord::owner(now_ms));
-        }
+        self.own_by_keys(user_id, now_ms);
         self.users.insert(user_id, user);
         Ok(())
+    }
+
+    /// A new user is an owner wherever they have a key: what the keys may not do they still may not.
+    fn own_by_keys(&mut self, user_id: UserId, now_ms: u64) {
+        for key in self.api_keys.values().filter(|key| key.user_id == user_id) {
+            self.members.entry(key.organization_id).or_default().insert(user_id, MemberRecord::owner(now_ms));
+        }
     }
 
     pub(super) fn set_member_access(

@@ -281,3 +281,13 @@ fn a_deleted_organization_leaves_no_members_roles_or_invitations() {
     world.accept(log_in(1));
     assert_eq!(world.state.memberships(user_id(1)).count(), 0, "it is not made again");
 }
+
+#[test]
+fn a_key_from_before_the_first_login_still_counts() {
+    let mut world = world();
+    world.accept(key_of(1, 3, "early"));
+
+    world.accept(log_in(3));
+
+    assert_eq!(world.state.member_permissions(organization(1), user_id(3)), Some(None));
+}
