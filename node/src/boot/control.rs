@@ -151,6 +151,7 @@ impl Control {
         let draining = CancellationToken::new();
         let plane = Arc::new(ControlPlane {
             home: config.region.clone(),
+            names_per_region: config.names_per_region,
             cluster: cluster.clone(),
             cluster_verbs: ClusterVerbs {
                 home: config.region.clone(),

@@ -39,7 +39,8 @@ impl ControlPlane {
             let has_nodes = |other: &&RegionName| state.nodes.values().any(|node| node.region == **other);
             state.regions.keys().filter(|other| *other != region).filter(has_nodes).cloned().collect()
         });
-        let Some((name, request)) = new_name(&verb).filter(|_| !others.is_empty()) else {
+        let Some((name, request)) = new_name(&verb).filter(|_| !others.is_empty() && !self.names_per_region)
+        else {
             return Box::pin(self.perform_in(region, caller, request_id, verb)).await;
         };
         let reservation = self.reserve(region, caller, &name).await?;

@@ -28,6 +28,7 @@ use super::webhooks::endpoints::WebhookVerbs;
 
 pub struct ControlPlane {
     pub home: RegionName,
+    pub names_per_region: bool,
     pub cluster: ClusterGroup,
     pub cluster_verbs: ClusterVerbs,
     pub catalogue_verbs: CatalogueVerbs,
