@@ -140,6 +140,7 @@ timed format check_format
 timed "base snapshot" "$root/deploy/base/build.sh" >/dev/null
 # For the trials of computer use on both runtimes: Docker's engine is given it by the nodes.
 timed "desktop snapshot" env ATOLL_BASE_DOCKER=skip "$root/deploy/base/build.sh" desktop >/dev/null
+timed "snapshot with Docker" env ATOLL_BASE_DOCKER=skip "$root/deploy/base/build.sh" docker >/dev/null
 timed SDKs install_sdks
 timed lints check_lints
 timed build cargo test --workspace --locked --no-run

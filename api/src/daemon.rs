@@ -9,6 +9,7 @@
 //! [`Identity`] by `POST` to [`IDENTITY_PATH`], and [`NewSecret`] to [`SECRET_PATH`].
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +37,20 @@ pub struct DaemonConfig {
     pub work_dir: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trust: Option<Trust>,
+    /// The daemon starts the image's Docker. The sandbox has a network stack of its own then: see [`relay`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub docker: bool,
+}
+
+/// The way to the loopback of a sandbox whose network stack is not the host's. The runner connects to the daemon's port at [`relay::SANDBOX`] and
+/// names a port in two bytes, big endian. The daemon connects to that, answers [`relay::CONNECTED`] and copies both ways, or closes.
+pub mod relay {
+    use super::Ipv4Addr;
+
+    /// The ends of a cable that leads nowhere else.
+    pub const RUNNER: Ipv4Addr = Ipv4Addr::new(169, 254, 7, 1);
+    pub const SANDBOX: Ipv4Addr = Ipv4Addr::new(169, 254, 7, 2);
+    pub const CONNECTED: u8 = b'+';
 }
 
 /// Whom the sandbox's programs have to trust, so that its node can put secrets into what they send.

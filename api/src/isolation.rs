@@ -5,6 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 pub const ISOLATION: &str = "atoll/isolation";
+/// Docker runs in the sandbox, which takes gVisor.
+pub const DOCKER: &str = "atoll/docker";
+/// Where Docker keeps images and containers in such a sandbox.
+pub const DOCKER_DATA: &str = "/var/lib/docker";
 
 /// Ordered: the later ones keep more apart.
 #[derive(
@@ -26,13 +30,24 @@ impl Isolation {
 
     /// `None`: whatever the node has. The error is for the user.
     pub fn of_labels(labels: &BTreeMap<String, String>) -> Result<Option<Isolation>, String> {
+        let has_docker = wants_docker(labels)? == Some(true);
         match labels.get(ISOLATION).map(String::as_str) {
-            None => Ok(None),
+            None => Ok(has_docker.then_some(Isolation::Gvisor)),
+            Some("shared-kernel") if has_docker => {
+                Err(format!("{DOCKER} needs a kernel of the sandbox's own: leave {ISOLATION} out"))
+            }
             Some("shared-kernel") => Ok(Some(Isolation::SharedKernel)),
             Some("gvisor") => Ok(Some(Isolation::Gvisor)),
             Some(other) => Err(format!("{ISOLATION} is `gvisor` or `shared-kernel`, not {other:?}")),
         }
     }
+}
+
+/// `None`: the labels do not say. The error is for the user.
+pub fn wants_docker(labels: &BTreeMap<String, String>) -> Result<Option<bool>, String> {
+    let parse =
+        |value: &String| value.parse().map_err(|_| format!("{DOCKER} is `true` or `false`, not {value:?}"));
+    labels.get(DOCKER).map(parse).transpose()
 }
 
 #[cfg(test)]
@@ -47,5 +62,16 @@ mod tests {
         assert_eq!(Isolation::of_labels(&BTreeMap::new()), Ok(None));
         assert!(of("kata").unwrap_err().contains("kata"));
         assert!(Isolation::SharedKernel < Isolation::Gvisor);
+    }
+
+    #[test]
+    fn docker_comes_with_a_kernel_of_ones_own_and_never_without() {
+        let of = |labels: &[(&str, &str)]| {
+            Isolation::of_labels(&labels.iter().map(|&(name, value)| (name.into(), value.into())).collect())
+        };
+        assert_eq!(of(&[(DOCKER, "true")]), Ok(Some(Isolation::Gvisor)));
+        assert_eq!(of(&[(DOCKER, "false")]), Ok(None));
+        assert!(of(&[(DOCKER, "yes")]).unwrap_err().contains("yes"));
+        assert!(of(&[(DOCKER, "true"), (ISOLATION, "shared-kernel")]).unwrap_err().contains(ISOLATION));
     }
 }

@@ -44,6 +44,9 @@ pub struct SandboxSpec {
     /// The least that its node must give it. Only where every node knows it.
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub isolation: Isolation,
+    /// Docker runs inside, on a kernel and a network stack of its own. Only where every node knows it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub docker: bool,
 }
 
 /// What a sandbox has to do with volumes.

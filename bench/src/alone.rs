@@ -109,6 +109,7 @@ impl Alone {
             secrets: Default::default(),
             buckets: Default::default(),
             isolation: Default::default(),
+            docker: false,
         };
         Ok(Alone { runtime, runner, reports, spec: Arc::new(spec), _dir: dir })
     }

@@ -17,14 +17,15 @@ use tokio::net::{TcpListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::accounts::Accounts;
-use crate::environment::Environment;
+use crate::docker::Docker;
+use crate::environment::{Environment, Variables};
 use crate::files::workers::Workers;
 use crate::identity::Rooms;
 use crate::launch::Launcher;
 use crate::reaper::Reaper;
 use crate::routes::Daemon;
 use crate::write_signals::WriteSignals;
-use crate::{gate, identity, info, inherited, polled, processes, shells, web_terminal, write_signals};
+use crate::{gate, identity, info, inherited, polled, processes, relay, shells, web_terminal, write_signals};
 
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2280);
 /// Root's, and the user's shells may pass through it: see `session`.
@@ -189,6 +190,9 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
     daemon.listening_on(listener.local_addr().context("read the listening address")?.port());
     // Before any program of the user's could take its place.
     let web_terminal = listen_for_web_terminal(options.listen.ip(), &daemon).await;
+    if config.docker {
+        start_docker(&daemon, &accounts, &variables).await?;
+    }
     if !config.entrypoint.is_empty() {
         daemon.start_entrypoint(&config.entrypoint).await;
     }
@@ -222,6 +226,18 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
     daemon.desktop.let_go();
     stop_everyone().await;
     daemon.forget_state();
+    Ok(())
+}
+
+/// Both tasks end with the process.
+async fn start_docker(daemon: &Daemon, accounts: &Accounts, variables: &Variables) -> Result<()> {
+    let address = SocketAddr::from((atoll_api::daemon::relay::SANDBOX, daemon.own_port()));
+    tokio::spawn(relay::serve(
+        TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?,
+    ));
+    let as_root = daemon.launcher.of(accounts.resolve("0").context("find root")?);
+    let env = std::env::vars().chain(variables.clone()).collect();
+    tokio::spawn(Docker::listen(as_root, env).context("listen on Docker's socket")?.run());
     Ok(())
 }
 

@@ -178,6 +178,13 @@ impl Launcher {
         Ok(Running { pid, exit, stdin: None, stdout: None, stderr: None })
     }
 
+    /// With a socket as its standard input, as inetd starts servers, and no output.
+    pub fn start_on_socket(&self, launch: Launch, socket: OwnedFd) -> io::Result<ExitWatch> {
+        let mut command = self.command(&launch, child::Terminal::None, None)?;
+        command.stdin(socket).stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(self.fork(&mut command)?.1)
+    }
+
     fn command(
         &self,
         launch: &Launch,

@@ -28,11 +28,13 @@ mod errors;
 mod gate;
 mod identity;
 mod linger;
+mod relay;
 mod routes;
 mod websocket;
 
 mod channel;
 mod desktop;
+mod docker;
 mod files;
 mod git;
 mod guests;

@@ -4,6 +4,7 @@
 #
 #   deploy/base/build.sh                        prints the image's name, e.g. atoll-base:3f2a9c01d4e5
 #   deploy/base/build.sh desktop                the same with a desktop for computer use, as a second layer: atoll-desktop:…
+#   deploy/base/build.sh docker                 the same with Docker Engine and Compose: atoll-docker:…
 #   ATOLL_BASE_DOCKER=skip deploy/base/build.sh the layout only: <cache>/base/atoll-base.oci
 #   ATOLL_CACHE_DIR=…                           default: /var/cache/atoll for root, else ~/.cache/atoll
 set -euo pipefail
@@ -22,12 +23,12 @@ layers=("$cache/$key.tar")
 variant=${1:-base}
 case $variant in
   base) ;;
-  desktop)
-    title=atoll-desktop
-    key=$(cat "$here/desktop.sh" "$here/desktop.txt" <(echo "$key") | sha256sum | cut -c1-12)
+  desktop | docker)
+    title=atoll-$variant
+    key=$(cat "$here/layer.sh" "$here/$variant.txt" <(echo "$key") | sha256sum | cut -c1-12)
     layers+=("$cache/$key.tar")
     ;;
-  *) echo "usage: $0 [base|desktop]" >&2; exit 2 ;;
+  *) echo "usage: $0 [base|desktop|docker]" >&2; exit 2 ;;
 esac
 layout=$cache/$key.oci
 image=$title:$key
@@ -82,7 +83,7 @@ import_into_docker() {
 
 mkdir -p "$cache" && chmod 0755 "$(cache_dir)" "$cache"
 [ -s "${layers[0]}" ] || "$here/rootfs.sh" "$suite" "${layers[0]}" "${layers[0]%.tar}.log"
-[ $variant = base ] || [ -s "${layers[1]}" ] || "$here/desktop.sh" "${layers[0]}" "${layers[1]}" "${layers[1]%.tar}.log"
+[ $variant = base ] || [ -s "${layers[1]}" ] || "$here/layer.sh" "$here/$variant.txt" "${layers[0]}" "${layers[1]}" "${layers[1]%.tar}.log"
 [ -e "$layout/index.json" ] || build_layout
 ln -sfn "$key.oci" "$cache/$title.oci.new" && mv -T "$cache/$title.oci.new" "$cache/$title.oci"
 if [ "${ATOLL_BASE_DOCKER:-}" != skip ] && docker info >/dev/null 2>&1; then import_into_docker; fi

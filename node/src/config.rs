@@ -27,7 +27,7 @@ pub use certificate::{AcmeConfig, CertificateConfig, CertificateSource};
 pub use people::{LoginConfig, MailConfig};
 pub use rate_limits::RateLimits;
 pub use runtime::{
-    CACHE_DIR, DESKTOP_SNAPSHOT, RuntimeConfig, RuntimeKind, UID_BASE, base_layout, default_image, layouts,
+    CACHE_DIR, FURTHER_SNAPSHOTS, RuntimeConfig, RuntimeKind, UID_BASE, base_layout, default_image, layouts,
 };
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

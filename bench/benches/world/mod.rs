@@ -48,6 +48,7 @@ pub fn create(number: u64) -> RegionCommand {
             secrets: Default::default(),
             buckets: Default::default(),
             isolation: Default::default(),
+            docker: false,
         },
         labels: [("team".into(), "research".into())].into(),
         public: false,

@@ -137,6 +137,7 @@ pub fn create(sandbox: u64, node: u64, unique: u64) -> RegionCommand {
         secrets: Default::default(),
         buckets: Default::default(),
         isolation: Default::default(),
+        docker: false,
     };
     let new = NewSandbox {
         organization_id: OrganizationId(Uuid::nil()),

@@ -97,6 +97,7 @@ impl World {
             entrypoint: setup.entrypoint,
             work_dir: None,
             trust: None,
+            docker: false,
         };
         let config_path = dir.path().join("config.json");
         std::fs::write(&config_path, serde_json::to_vec(&config).unwrap()).unwrap();

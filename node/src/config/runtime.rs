@@ -181,11 +181,12 @@ pub fn base_layout(cache_dir: &Path) -> PathBuf {
 
 /// Where `deploy/base/build.sh` leaves its snapshots within a cache folder, those that were not made included.
 pub fn layouts(cache_dir: &Path) -> Vec<PathBuf> {
-    vec![base_layout(cache_dir), cache_dir.join("base").join(format!("{DESKTOP_SNAPSHOT}.oci"))]
+    let further = FURTHER_SNAPSHOTS.map(|name| cache_dir.join("base").join(format!("{name}.oci")));
+    std::iter::once(base_layout(cache_dir)).chain(further).collect()
 }
 
-/// The snapshot for computer use, and its image.
-pub const DESKTOP_SNAPSHOT: &str = "atoll-desktop";
+/// The snapshots for computer use and for Docker inside, and their images.
+pub const FURTHER_SNAPSHOTS: [&str; 2] = ["atoll-desktop", "atoll-docker"];
 
 pub fn default_image() -> String {
     "atoll-base:latest".into()

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RegionOrdinal, SandboxId};
-use atoll_api::isolation::{ISOLATION, Isolation};
+use atoll_api::isolation::{DOCKER, DOCKER_DATA, ISOLATION, Isolation, wants_docker};
 use atoll_api::rest::BuildProgress;
 use atoll_api::sandbox::{Desired, Link, Phase, Resources, SandboxSpec, Volumes};
 use atoll_api::tokens::PreviewToken;
@@ -30,7 +30,7 @@ use super::secrets::NO_PROXY;
 use super::verb::*;
 use super::volumes::BESIDE_VOLUMES;
 use crate::clock::now_ms;
-use crate::leader::duties::{FORKED_MEMORY_SINCE, ISOLATION_SINCE, SANDBOX_TOKENS_SINCE};
+use crate::leader::duties::{DOCKER_SINCE, FORKED_MEMORY_SINCE, ISOLATION_SINCE, SANDBOX_TOKENS_SINCE};
 use crate::owner::causes::{Told, tell};
 
 /// Maximum placements proposed for one sandbox.
@@ -141,6 +141,17 @@ impl RegionVerbs {
         }
         spec.secrets = secrets;
         spec.isolation = isolation;
+        spec.docker = has_docker(&create);
+        let mut paths = create
+            .volumes
+            .iter()
+            .map(|mount| &mount.path)
+            .chain(create.buckets.iter().map(|bucket| &bucket.mount.path));
+        if spec.docker && paths.any(|path| std::path::Path::new(path).starts_with(DOCKER_DATA)) {
+            return Err(VerbError::BadRequest(format!(
+                "{DOCKER_DATA} is Docker's own in this sandbox: mount it elsewhere"
+            )));
+        }
         let name = |sandbox_id: SandboxId| create.name.clone().unwrap_or_else(|| sandbox_id.to_string());
         let link = |view: &SandboxView, sandbox_id| Link {
             to: view.sandbox_id,
@@ -198,7 +209,8 @@ impl RegionVerbs {
     /// The image of the memory that a new sandbox goes on from. Whether the node's gVisor is the same that wrote it turns out there.
     fn memory_of(&self, create: &CreateSandbox, snapshot: &SnapshotRecord) -> Option<String> {
         let is_to_share = Isolation::of_labels(&create.labels) == Ok(Some(Isolation::SharedKernel));
-        let memory = snapshot.memory.as_ref().filter(|_| create.goes_on && !is_to_share)?;
+        let memory =
+            snapshot.memory.as_ref().filter(|_| create.goes_on && !is_to_share && !has_docker(create))?;
         let can_copy = |node: &RegionNode| !node.isolation.is_default() && node.health == NodeHealth::Ready;
         let has_gvisor = |state: &RegionState| state.nodes.values().any(can_copy);
         let can_go_on = all_nodes_know(&self.cluster, FORKED_MEMORY_SINCE, "copies no memory").is_ok()
@@ -382,7 +394,14 @@ pub(super) fn isolation_of(
     if !isolation.is_default() {
         all_nodes_know(cluster, ISOLATION_SINCE, "gives all sandboxes the same isolation")?;
     }
+    if has_docker(create) {
+        all_nodes_know(cluster, DOCKER_SINCE, "runs no Docker in sandboxes")?;
+    }
     Ok(isolation)
+}
+
+pub(super) fn has_docker(create: &CreateSandbox) -> bool {
+    wants_docker(&create.labels) == Ok(Some(true))
 }
 
 /// What there is already and a new sandbox is to work with.
@@ -424,8 +443,9 @@ impl Where {
             }
         };
         if !why_not.nodes.is_empty() && why_not.nodes.iter().all(|node| node.reason == Reason::NoGvisor) {
-            let message =
-                format!("no node here has gVisor, which the label {ISOLATION} or the organization asks for");
+            let message = format!(
+                "no node here has gVisor, which the label {ISOLATION} or {DOCKER}, the snapshot's class or the organization asks for"
+            );
             return VerbError::BadRequest(message).into();
         }
         let Some((PassedOver { name, reason, .. }, what)) = node else {

@@ -140,6 +140,10 @@ impl RegionVerbs {
         if asked == Some(false) || !has_memory {
             return Ok(MemoryWish::Nothing);
         }
+        if parent.spec.docker {
+            let refusal = "the memory of a sandbox with Docker cannot be copied: leave memory out".to_owned();
+            return asked.map_or(Ok(MemoryWish::Nothing), |_| Err(VerbError::Conflict(refusal)));
+        }
         let is_known = all_nodes_know(&self.cluster, FORKED_MEMORY_SINCE, "copies no memory");
         let node = |node_id: &NodeId| self.group.read(|state| state.nodes.get(node_id).cloned());
         let has_gvisor = node(&parent.placement.node_id).is_some_and(|node| !node.isolation.is_default());

@@ -185,6 +185,7 @@ mod tests {
                     secrets: Default::default(),
                     buckets: Default::default(),
                     isolation: Default::default(),
+                    docker: false,
                 },
                 labels: Default::default(),
                 public: false,

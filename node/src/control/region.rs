@@ -6,7 +6,7 @@ use std::time::Duration;
 use atoll_api::access::{Caller, Credential, SandboxFacts, Target, authorize};
 use atoll_api::egress::Change;
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
-use atoll_api::isolation::{ISOLATION, Isolation};
+use atoll_api::isolation::{DOCKER, ISOLATION, Isolation, wants_docker};
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::region::{
     Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
@@ -216,8 +216,13 @@ impl RegionVerbs {
         let ask::SetLabels { sandbox, labels } = set;
         let asked = Isolation::of_labels(&labels).map_err(VerbError::BadRequest)?;
         let view = self.found_to_change(caller, &sandbox).await?;
-        if asked.is_some_and(|asked| asked != view.record.spec.isolation) {
-            let message = format!("{ISOLATION} is for new sandboxes: this one keeps what it was made with");
+        let spec = &view.record.spec;
+        let changed = [
+            (DOCKER, wants_docker(&labels) == Ok(Some(!spec.docker))),
+            (ISOLATION, asked.is_some_and(|asked| asked != spec.isolation)),
+        ];
+        if let Some((label, _)) = changed.into_iter().find(|(_, is_changed)| *is_changed) {
+            let message = format!("{label} is for new sandboxes: this one keeps what it was made with");
             return Err(VerbError::BadRequest(message));
         }
         let sandbox_id = view.sandbox_id;

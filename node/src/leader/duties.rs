@@ -27,7 +27,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(200);
 const JUDGE_EVERY: Duration = Duration::from_millis(500);
 /// The newest command version that this build understands. A leader proposes by itself only commands that the first release can read, whatever all
 /// nodes know: its nodes may join later, and read the log from its beginning.
-pub const COMMAND_VERSION: u32 = 15;
+pub const COMMAND_VERSION: u32 = 16;
 /// First version with warm pools.
 pub const WARM_POOLS_SINCE: u32 = 2;
 /// First version with registries, and with snapshots that belong to an organization.
@@ -102,6 +102,10 @@ pub const NAMES_SINCE: u32 = 15;
 pub const SETTINGS_SINCE: u32 = 15;
 /// First version with custom domains.
 pub const DOMAINS_SINCE: u32 = 15;
+/// Sandboxes that Docker runs in.
+pub const DOCKER_SINCE: u32 = 16;
+/// Snapshots whose sandboxes have a kernel of their own.
+pub const CLASSES_SINCE: u32 = 16;
 
 pub struct Duties {
     pub me: NodeId,

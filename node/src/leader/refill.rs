@@ -262,7 +262,7 @@ fn wanted(
             _ if is_suspended => Err("the organization is suspended".to_owned()),
             (Some(_), Some(why_not)) => Err(why_not),
             (Some(snapshot), None) => Ok(SandboxSpec {
-                isolation: state.required_isolation(record.organization_id),
+                isolation: state.required_isolation(record.organization_id).max(snapshot.isolation),
                 ..spec_of_default(record.snapshot.clone(), snapshot.clone())
             }),
             (None, _) => Err(format!("the snapshot {} is gone; delete the pool", record.snapshot)),

@@ -16,15 +16,15 @@ use atoll_consensus::state::cluster::{
 };
 
 use crate::clock::now_ms;
-use crate::config::{Config, DESKTOP_SNAPSHOT};
+use crate::config::{Config, FURTHER_SNAPSHOTS};
 use crate::files::{private_dir, write_private};
 use crate::leader::duties::COMMAND_VERSION;
 use crate::membership::trust::SEALED_CA_KEY;
 
 /// The resources of a snapshot that specifies none. A create without numbers gets its snapshot's.
 pub const DEFAULT_RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 3 };
-/// A browser and a screen need more.
-const DESKTOP_RESOURCES: Resources = Resources { cpu: 2, memory_gib: 4, disk_gib: 8 };
+/// A browser and a screen need more, and so do containers.
+const FURTHER_RESOURCES: Resources = Resources { cpu: 2, memory_gib: 4, disk_gib: 8 };
 const DEFAULT_USER: &str = "daytona";
 
 /// Shown once, to the person who founded the cluster.
@@ -120,19 +120,13 @@ pub fn found(config: &Config) -> Result<Founded> {
             },
         },
     ];
-    // The desktop snapshot exists only if its image was built before the cluster was founded.
-    if config
-        .runtime
-        .seeds
-        .iter()
-        .any(|seed| seed.ends_with(format!("{DESKTOP_SNAPSHOT}.oci")) && seed.exists())
-    {
-        let id = uuid::Uuid::new_v4();
-        let made = SnapshotRecord::given(id, DESKTOP_SNAPSHOT.into(), DESKTOP_RESOURCES, now_ms);
-        commands.push(ClusterCommand::PutSnapshot {
-            name: DESKTOP_SNAPSHOT.into(),
-            snapshot: SnapshotRecord { default_user: DEFAULT_USER.into(), ..made },
-        });
+    // Each exists only if its image was built before the cluster was founded.
+    for name in FURTHER_SNAPSHOTS {
+        if config.runtime.seeds.iter().any(|seed| seed.ends_with(format!("{name}.oci")) && seed.exists()) {
+            let made = SnapshotRecord::given(uuid::Uuid::new_v4(), name.into(), FURTHER_RESOURCES, now_ms);
+            let snapshot = SnapshotRecord { default_user: DEFAULT_USER.into(), ..made };
+            commands.push(ClusterCommand::PutSnapshot { name: name.into(), snapshot });
+        }
     }
     let bytes = atoll_api::wire::encode(&commands).context("encode the founding commands")?;
     write_private(&layout.founding(), &bytes).context("write the founding commands")?;

@@ -82,6 +82,7 @@ mod tests {
                 secrets: Default::default(),
                 buckets: Default::default(),
                 isolation: Default::default(),
+                docker: false,
             },
             labels: BTreeMap::new(),
             public: false,

@@ -12,9 +12,11 @@ mod certificate;
 mod cli;
 mod coverage;
 mod disks;
+mod docker_inside;
 mod domains;
 mod doors;
 mod events;
+mod internet;
 mod isolation;
 mod links;
 mod lists;
@@ -154,7 +156,8 @@ fn main() -> ExitCode {
         traces::trials(),
         upgrades(),
         bucket::trials(),
-        secrets::trials(),
+        internet::trials("secrets", secrets::RULES),
+        internet::trials("docker_inside", docker_inside::RULES),
         certificate::trials(),
         logins::trials(),
         webhooks::trials(),

@@ -1,43 +1,20 @@
 //! Secrets: a sandbox uses a key that it never sees. In a network of its own, as the host that gets the key is on the internet.
-//!
-//!   sandboxes ─ cluster 198.51.100.2 ── 198.51.100.1 internet: 203.0.113.10 with HTTPS
 
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
 use std::time::Duration;
 
 use atoll_chaos_tests::dev::{DevCluster, Runtime};
-use atoll_chaos_tests::network::apart;
-use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::caught;
+use crate::internet::{HOST, Internet, OTHER_HOST, Rule};
 use crate::world::{Made, World};
 
-const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 const VALUE: &str = "sk-live-5up3r53cr37";
-/// Both are the same server.
-const HOST: &str = "api.example.org";
-const OTHER_HOST: &str = "other.example.org";
 /// Its node tells a running sandbox of other secrets at once; what a program then sends is a matter of moments.
 const SOON: Duration = Duration::from_secs(60);
 
-type Rule = (&'static str, fn(&Internet));
-
-const RULES: &[Rule] = &[("a_host_gets_the_value_and_the_sandbox_never_does", play)];
-
-pub fn trials() -> Vec<Trial> {
-    let trial = |(name, rule): &Rule| {
-        let rule = *rule;
-        Trial::test(format!("secrets::{name}"), move || {
-            let played = apart(|| Ok(caught(|| rule(&Internet::new()))));
-            played.map_err(|error| format!("{error:#}"))?
-        })
-    };
-    RULES.iter().map(trial).collect()
-}
+pub const RULES: &[Rule] = &[("a_host_gets_the_value_and_the_sandbox_never_does", play)];
 
 pub const ON_DOCKER: &[crate::Rule] = &[("docker_has_no_secrets_and_says_so", no_secrets)];
 
@@ -53,70 +30,6 @@ fn no_secrets(world: &World) {
     }
     let path = format!("/secret/{}", secret["id"].as_str().expect("an id"));
     world.api(2, Method::DELETE, &path, None).expect(204);
-}
-
-/// Two network namespaces, of which this thread is in one.
-struct Internet {
-    host: Child,
-    dir: tempfile::TempDir,
-}
-
-impl Drop for Internet {
-    fn drop(&mut self) {
-        let _ = self.host.kill();
-        let _ = self.host.wait();
-    }
-}
-
-impl Internet {
-    fn new() -> Internet {
-        let dir = tempfile::tempdir().expect("a folder");
-        sh(&format!(
-            "cd {} && new='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
-            openssl req -x509 $new -days 9 -subj '/CN=An authority' -keyout ca.key -out ca.pem
-            openssl req $new -subj /CN={HOST} -keyout host.key -out host.csr
-            printf 'basicConstraints=CA:FALSE\\nsubjectAltName=DNS:{HOST},DNS:{OTHER_HOST}' > host.ext
-            openssl x509 -req -in host.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 9 -extfile host.ext -out host.pem
-            cat {SYSTEM_AUTHORITIES} ca.pem > authorities.pem",
-            dir.path().display()
-        ));
-        let seen = fs::File::create(dir.path().join("seen")).expect("a file");
-        let host = Command::new("unshare")
-            .args(["--net", "python3", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/secrets/host.py")])
-            .args([dir.path().join("host.pem"), dir.path().join("host.key")])
-            .stdout(seen)
-            .stderr(Stdio::inherit())
-            .spawn()
-            .expect("python3 starts");
-        let pid = host.id();
-        let internet = Internet { host, dir };
-        sh(&format!(
-            "until [ \"$(readlink /proc/{pid}/ns/net)\" != \"$(readlink /proc/$$/ns/net)\" ]; do sleep 0.05; done
-            ip link add up0 type veth peer name down0 netns {pid}
-            ip address add 198.51.100.2/24 dev up0 && ip link set up0 up
-            nsenter --target {pid} --net sh -ec '
-                ip link set lo up && ip address add 203.0.113.10/32 dev lo
-                ip address add 198.51.100.1/24 dev down0 && ip link set down0 up'
-            ip route add default via 198.51.100.1"
-        ));
-        internet
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
-    /// What the host has received last.
-    fn last_seen(&self) -> Value {
-        let seen = fs::read_to_string(self.path("seen")).expect("what the host has seen");
-        serde_json::from_str(seen.lines().last().expect("a request")).expect("JSON")
-    }
-}
-
-#[track_caller]
-fn sh(script: &str) {
-    let ran = Command::new("sh").args(["-ec", script]).output().expect("sh starts");
-    assert!(ran.status.success(), "{script}\n{}", String::from_utf8_lossy(&ran.stderr));
 }
 
 fn play(internet: &Internet) {

@@ -148,6 +148,7 @@ impl Mounts {
             entrypoint: spec.entrypoint.clone(),
             work_dir: None,
             trust: self.trust_of(spec),
+            docker: spec.docker,
         };
         let json = serde_json::to_vec(&config).expect("strings and maps of strings are always JSON");
         let run = mount.join("run");

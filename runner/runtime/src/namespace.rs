@@ -12,12 +12,14 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use atoll_api::access::DAEMON_PORT;
+use atoll_api::daemon::relay;
 use rustix::fs::{CWD, Mode, OFlags, openat};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::oneshot;
 
@@ -122,9 +124,25 @@ impl Namespaces {
                 other => other,
             }
         };
-        tokio::time::timeout(CONNECT_DEADLINE, both).await.unwrap_or_else(|_| {
-            Err(RuntimeError::TimedOut(format!("port {port} of the sandbox does not accept connections")))
-        })
+        in_time(port, both).await
+    }
+
+    /// The same for a sandbox whose loopback is not the host kernel's.
+    pub(crate) async fn connect_by_relay(
+        &self,
+        live: &Arc<Live>,
+        port: u16,
+    ) -> Result<TcpStream, RuntimeError> {
+        let relayed = async {
+            let mut stream =
+                self.connect_to(live, AddressFamily::INET, relay::SANDBOX.into(), DAEMON_PORT).await?;
+            stream.write_u16(port).await.map_err(|_| RuntimeError::Refused)?;
+            match stream.read_u8().await {
+                Ok(relay::CONNECTED) => Ok(stream),
+                Ok(_) | Err(_) => Err(RuntimeError::Refused),
+            }
+        };
+        in_time(port, relayed).await
     }
 
     async fn connect_to(
@@ -164,6 +182,15 @@ impl Namespaces {
         let _ = stream.set_nodelay(true);
         Ok(stream)
     }
+}
+
+async fn in_time(
+    port: u16,
+    connecting: impl Future<Output = Result<TcpStream, RuntimeError>>,
+) -> Result<TcpStream, RuntimeError> {
+    tokio::time::timeout(CONNECT_DEADLINE, connecting).await.unwrap_or_else(|_| {
+        Err(RuntimeError::TimedOut(format!("port {port} of the sandbox does not accept connections")))
+    })
 }
 
 fn serve(queue: &Mutex<Receiver<Job>>) {

@@ -48,6 +48,7 @@ pub fn spec(image: &str) -> SandboxSpec {
         secrets: Default::default(),
         buckets: Default::default(),
         isolation: Default::default(),
+        docker: false,
     }
 }
 

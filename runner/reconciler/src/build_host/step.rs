@@ -308,5 +308,6 @@ fn spec(image: &Image, run: &RunStep, isolation: Isolation, resources: Resources
         secrets: Default::default(),
         buckets: Default::default(),
         isolation,
+        docker: false,
     }
 }

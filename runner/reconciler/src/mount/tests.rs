@@ -46,6 +46,7 @@ fn spec() -> SandboxSpec {
         secrets: Default::default(),
         buckets: Default::default(),
         isolation: Default::default(),
+        docker: false,
     }
 }
 

@@ -51,6 +51,7 @@ fn spec() -> Arc<SandboxSpec> {
         secrets: Default::default(),
         buckets: Default::default(),
         isolation: Default::default(),
+        docker: false,
     })
 }
 

@@ -207,6 +207,7 @@ mod tests {
             secrets: Default::default(),
             buckets: Default::default(),
             isolation: Default::default(),
+            docker: false,
         }
     }
 

@@ -33,6 +33,17 @@ pub const KEPT_NAMES: [&str; 11] = [
     "CAP_AUDIT_WRITE",
 ];
 
+/// What Docker needs beyond them. Only ever of a sandbox's own kernel.
+pub const DOCKERS_NAMES: [&str; 7] = [
+    "CAP_MKNOD",
+    "CAP_NET_ADMIN",
+    "CAP_NET_RAW",
+    "CAP_SETFCAP",
+    "CAP_SYS_ADMIN",
+    "CAP_SYS_PTRACE",
+    "CAP_SYS_RESOURCE",
+];
+
 /// From here on, no exec gains more than [`KEPT`]. The process itself keeps all its capabilities for now.
 pub fn bound() -> io::Result<()> {
     for bit in 0..u64::BITS {

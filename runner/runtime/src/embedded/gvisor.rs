@@ -4,7 +4,7 @@
 pub(super) mod control;
 mod release;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
@@ -17,7 +17,7 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde_json::{Value, json};
 
-use super::capabilities::KEPT_NAMES;
+use super::capabilities::{DOCKERS_NAMES, KEPT_NAMES};
 use super::init::{CONFIG_FD, DAEMON_DIR, ETC_FILES, HELLO_FD, OPEN_FILES};
 use super::machine_files::{IN_PROC, IN_SYS};
 use super::messages::OwnKernel;
@@ -32,6 +32,8 @@ pub(super) const PROGRAMS: &str = "gvisor";
 pub(super) const BUNDLE: &str = "bundle";
 pub(super) const MACHINE: &str = "machine";
 pub(super) const STATE: &str = "run";
+/// On the sandbox's disk and in none of its checkpoints. Emptied at each start.
+pub(super) const SCRATCH: &str = "/machine/scratch";
 /// What it calls its one sandbox.
 const CONTAINER: &str = "sandbox";
 pub(super) const TRUSTED: [&str; 8] = ["proc", "dev", "tmp", SANDBOX, PROGRAMS, BUNDLE, MACHINE, STATE];
@@ -44,6 +46,12 @@ const KERNEL_PROCESS: &str = "runsc-sandbox";
 /// Newer releases consist of several programs.
 const COMPANIONS: &str = "gvisor-bin";
 const COMPANIONS_POLICY: &str = "sidecar-usage-policy";
+
+/// The sandbox's own network namespace, with its address, rules and limits. Its ports can be reached as on any other sandbox.
+const HOSTS_NETWORK: [(&str, &str); 1] = [("network", "host")];
+/// gVisor's stack on the devices of that namespace. The host's rules trust no packet of a sandbox, so it may write its own.
+const OWN_NETWORK: [(&str, &str); 3] =
+    [("network", "sandbox"), ("net-raw", "true"), ("allow-packet-socket-write", "true")];
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GvisorConfig {
@@ -80,6 +88,8 @@ pub(super) struct Program<'a> {
     pub(super) no_new_privileges: bool,
     pub(super) shared_memory_bytes: u64,
     pub(super) volumes: &'a [VolumeMount],
+    /// Root may do all that this kernel allows, and the network stack is this kernel's, too: Docker makes bridges, mounts and control groups.
+    pub(super) docker: bool,
 }
 
 impl Gvisor {
@@ -128,7 +138,8 @@ impl Gvisor {
         let flags = self.flags().map_err(io::Error::other)?;
         let (dir, name) = self.place()?;
         let has_companions = dir.join(COMPANIONS).is_dir();
-        let arguments = arguments(&name, flags, has_companions, beginning);
+        let network = if program.docker { &OWN_NETWORK[..] } else { &HOSTS_NETWORK };
+        let arguments = arguments(&name, flags, network, has_companions, beginning);
         let spec = spec(program, root).to_string();
         Ok((OwnKernel { program: format!("/{PROGRAMS}/{name}"), arguments, spec }, mounts::read_only(&dir)?))
     }
@@ -164,6 +175,7 @@ fn flags_of(runsc: &Path) -> Result<BTreeSet<String>, String> {
 fn arguments(
     name: &str,
     known: &BTreeSet<String>,
+    network: &[(&str, &str)],
     has_companions: bool,
     beginning: Beginning,
 ) -> Vec<String> {
@@ -174,8 +186,7 @@ fn arguments(
         }
     };
     set("root", &format!("/{STATE}"));
-    // The sandbox's own network namespace, with its address, rules and limits. Its ports can be reached as on any other sandbox.
-    set("network", "host");
+    network.iter().for_each(|(flag, value)| set(flag, value));
     // They exist already.
     set("ignore-cgroups", "true");
     // All writes go to the sandbox's disk at once, where checkpoints find them.
@@ -231,11 +242,24 @@ fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
     let volumes =
         program.volumes.iter().map(|volume| own(&volume.path, if volume.read_only { "ro" } else { "rw" }));
     let mounts = kernel.into_iter().chain(covers).chain([own(&format!("/{DAEMON_DIR}"), "ro")]);
-    let mounts: Vec<Value> = mounts.chain(files).chain(volumes).collect();
+    let mut mounts: Vec<Value> = mounts.chain(files).chain(volumes).collect();
     let given = program.arguments.iter().skip(1).cloned();
     let arguments: Vec<String> =
         std::iter::once(program.path.to_string_lossy().into_owned()).chain(given).collect();
-    let namespaces = ["pid", "mount", "ipc", "uts"].map(|kind| json!({ "type": kind }));
+    let mut namespaces = ["pid", "mount", "ipc", "uts"].map(|kind| json!({ "type": kind })).to_vec();
+    let mut capabilities = KEPT_NAMES.to_vec();
+    let mut annotations = BTreeMap::new();
+    if program.docker {
+        mounts.push(mount("/sys/fs/cgroup", "cgroup", "cgroup", &[]));
+        // Docker's layers work only on gVisor's own file system. With these hints it keeps one in a file there, and not in memory.
+        mounts.push(mount(atoll_api::isolation::DOCKER_DATA, "bind", SCRATCH, &["bind", "rw"]));
+        for (name, value) in [("source", SCRATCH), ("type", "tmpfs"), ("share", "container")] {
+            annotations.insert(format!("dev.gvisor.spec.mount.docker.{name}"), value);
+        }
+        // Without it, `runsc` makes an empty one.
+        namespaces.push(json!({ "type": "network", "path": "/proc/self/ns/net" }));
+        capabilities.extend(DOCKERS_NAMES);
+    }
     json!({
         "ociVersion": "1.0.2",
         "hostname": program.hostname,
@@ -246,13 +270,14 @@ fn spec(program: &Program<'_>, root: &OwnedFd) -> Value {
             "env": program.env,
             "cwd": program.work_dir.filter(|path| is_folder(root, path)).unwrap_or("/"),
             "noNewPrivileges": program.no_new_privileges,
-            "capabilities": { "bounding": KEPT_NAMES, "effective": KEPT_NAMES, "permitted": KEPT_NAMES },
+            "capabilities": { "bounding": capabilities, "effective": capabilities, "permitted": capabilities },
             "rlimits": [
                 { "type": "RLIMIT_NOFILE", "soft": OPEN_FILES.0, "hard": OPEN_FILES.1 },
                 { "type": "RLIMIT_CORE", "soft": 0, "hard": 0 },
             ],
         },
         "mounts": mounts,
+        "annotations": annotations,
         "linux": { "namespaces": namespaces },
     })
 }
@@ -302,13 +327,16 @@ mod tests {
     fn only_options_are_given_that_this_release_knows() {
         let known = ["root", "network", "overlay2", COMPANIONS_POLICY].map(str::to_owned).into();
 
-        let alone = arguments("runsc", &known, false, Beginning::Afresh);
+        let alone = arguments("runsc", &known, &HOSTS_NETWORK, false, Beginning::Afresh);
         assert_eq!(alone[..4], ["runsc", "--root=/run", "--network=host", "--overlay2=none"]);
         assert!(alone[4].starts_with("--sidecar-usage-policy="), "{alone:?}");
         assert_eq!(alone[5..], ["run", "--bundle=/bundle", "--pass-fd=3:3", "--pass-fd=4:4", "sandbox"]);
 
-        assert_eq!(arguments("runsc", &known, true, Beginning::Afresh).len(), alone.len() - 1);
-        let back = arguments("runsc", &known, true, Beginning::Memory);
+        assert_eq!(
+            arguments("runsc", &known, &HOSTS_NETWORK, true, Beginning::Afresh).len(),
+            alone.len() - 1
+        );
+        let back = arguments("runsc", &known, &HOSTS_NETWORK, true, Beginning::Memory);
         assert_eq!(back[4..], ["restore", "--bundle=/bundle", "--image-path=/proc/self/fd/3", "sandbox"]);
     }
 }

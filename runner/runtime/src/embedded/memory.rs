@@ -96,6 +96,9 @@ fn write_to(dir: &Path, home: &Home, sandbox: &Sandbox, live: &Live) -> io::Resu
     let record = sandbox.record();
     let gvisor = home.gvisor.as_ref().filter(|_| live.run.own_kernel);
     let gvisor = gvisor.ok_or_else(|| io::Error::other("it has no kernel of its own"))?;
+    if live.run.own_network_stack {
+        return Err(io::Error::other("gVisor cannot write down the networks of Docker"));
+    }
     ensure_fits(gvisor, record.programs.as_ref())?;
     pressure::ensure_disk_for(&home.config.state_dir, live.cgroup.memory_bytes()?)?;
     remove(dir)?;

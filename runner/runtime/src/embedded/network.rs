@@ -25,13 +25,14 @@ pub mod link;
 mod links;
 mod netlink;
 mod nft;
+mod relay_cable;
 mod resolver;
 mod restrictions;
 mod rules;
 mod ways;
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -167,18 +168,12 @@ impl Network {
     /// Connects a new network namespace. [`link::attach`] does the same and can be called from another process.
     pub async fn attach(&self, slot: u16, netns: OwnedFd) -> Result<Lease, RuntimeError> {
         let layout = self.layout;
-        // A separate thread: if it cannot return from the sandbox's namespace, nothing else must run on it.
-        let (answer, attached) = tokio::sync::oneshot::channel();
-        std::thread::Builder::new()
-            .name("attach".into())
-            .spawn(move || {
-                use std::os::fd::AsFd;
-                let _ = answer.send(link::attach(&layout, slot, netns.as_fd()));
-            })
-            .map_err(|error| RuntimeError::Host(format!("cannot start a thread: {error}")))?;
-        let attached =
-            attached.await.map_err(|_| RuntimeError::Host("attaching a sandbox broke off".into()))?;
-        attached.map_err(host_error)
+        on_own_thread(move || link::attach(&layout, slot, netns.as_fd())).await
+    }
+
+    /// For a sandbox that is attached, and is to have a network stack of its own.
+    pub(super) async fn lay_relay_cable(&self, netns: OwnedFd) -> Result<(), RuntimeError> {
+        on_own_thread(move || inside::within(netns.as_fd(), relay_cable::lay)).await
     }
 
     /// Removes the slot's veth pair, if it did not go with its namespace, and then its links and restrictions.
@@ -267,6 +262,18 @@ async fn blocking<T: Send + 'static>(
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|error| RuntimeError::Host(format!("setting up the network broke off: {error}")))?
         .map_err(host_error)
+}
+
+/// If the thread cannot return from a sandbox's namespace, nothing else must run on it.
+async fn on_own_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, link::LinkError> + Send + 'static,
+) -> Result<T, RuntimeError> {
+    let (answer, done) = tokio::sync::oneshot::channel();
+    std::thread::Builder::new()
+        .name("attach".into())
+        .spawn(move || drop(answer.send(work())))
+        .map_err(|error| RuntimeError::Host(format!("cannot start a thread: {error}")))?;
+    done.await.map_err(|_| RuntimeError::Host("attaching a sandbox broke off".into()))?.map_err(host_error)
 }
 
 fn host_error(error: LinkError) -> RuntimeError {

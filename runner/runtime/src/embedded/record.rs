@@ -76,6 +76,9 @@ pub(super) struct Run {
     /// Its first process is gVisor's, and not the daemon.
     #[serde(default)]
     pub(super) own_kernel: bool,
+    /// Its ports are reached through its daemon.
+    #[serde(default)]
+    pub(super) own_network_stack: bool,
     /// Its kernel holds its programs still. See [`super::memory`].
     #[serde(default)]
     pub(super) holds_programs: bool,

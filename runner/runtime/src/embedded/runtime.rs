@@ -740,7 +740,11 @@ impl Runtime for EmbeddedRuntime {
             // As if the node had no lease: it stands still, and goes on later.
             return Err(RuntimeError::Unleased);
         }
-        self.shared.home.namespaces.connect(&live.inside, port).await
+        let namespaces = &self.shared.home.namespaces;
+        match live.run.own_network_stack {
+            true => namespaces.connect_by_relay(&live.inside, port).await,
+            false => namespaces.connect(&live.inside, port).await,
+        }
     }
 
     async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {

@@ -48,7 +48,7 @@ pub(super) async fn start(
     let claim_us = micros(began);
     // The rules must be in place before anything in the sandbox runs.
     let step = Instant::now();
-    if let Err(error) = open_ways(home, init.slot, incarnation.sandbox_id, &sandbox.record().spec).await {
+    if let Err(error) = open_ways(home, &init, incarnation.sandbox_id, &sandbox.record().spec).await {
         home.pool.discard(init).await;
         return Err(error);
     }
@@ -89,10 +89,15 @@ pub(super) async fn start(
 /// Sets what the sandbox may reach, and which linked sandboxes may reach it.
 async fn open_ways(
     home: &Home,
-    slot: u16,
+    init: &ParkedInit,
     sandbox_id: SandboxId,
     spec: &SandboxSpec,
 ) -> Result<(), RuntimeError> {
+    let slot = init.slot;
+    if spec.docker {
+        let netns = init.network_namespace.try_clone().map_err(host("copy a descriptor"))?;
+        home.network.lay_relay_cable(netns).await?;
+    }
     home.network.set_egress(slot, &spec.egress).await?;
     home.network.enter(slot, sandbox_id, spec.link.as_ref())?;
     home.network.connect().await
@@ -198,6 +203,7 @@ fn settle(
             no_new_privileges: wish.no_new_privileges,
             shared_memory_bytes: wish.shared_memory_bytes,
             volumes: &mounted,
+            docker: record.spec.docker,
         };
         gvisor.kernel_for(&program, &root, beginning).map_err(host("start gVisor"))
     });
@@ -238,6 +244,7 @@ fn begun(
         started_at,
         boot_id: BootId::current().ok(),
         own_kernel: programs.is_some(),
+        own_network_stack: sandbox.record().spec.docker,
         holds_programs: false,
     };
     let ParkedInit { pidfd, cgroup, network_namespace, .. } = init;

@@ -234,6 +234,7 @@ mod tests {
             secrets: Default::default(),
             buckets: Default::default(),
             isolation: Default::default(),
+            docker: false,
         };
         let mount_dir = MountDir::open(dir.path()).unwrap();
         runtime.set_daemon(FakeDaemon::Silent);

@@ -76,6 +76,7 @@ pub(crate) fn new_sandbox(name: &str, node: u64) -> NewSandbox {
             secrets: Default::default(),
             buckets: Default::default(),
             isolation: Default::default(),
+            docker: false,
         },
         labels: Default::default(),
         public: false,

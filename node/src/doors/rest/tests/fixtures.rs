@@ -53,6 +53,7 @@ pub fn view() -> SandboxView {
                 secrets: Default::default(),
                 buckets: Default::default(),
                 isolation: Default::default(),
+                docker: false,
             },
             labels: [("code-toolbox-language".into(), "python".into())].into(),
             public: false,

@@ -10,7 +10,7 @@ use rustix::fs::{AtFlags, CWD, Mode, chmodat, mkdirat};
 use rustix::mount::{MountAttrFlags, MoveMountFlags, move_mount};
 use rustix::thread::set_no_new_privs;
 
-use super::super::gvisor::{BUNDLE, MACHINE, PROGRAMS, SANDBOX, TRUSTED};
+use super::super::gvisor::{BUNDLE, MACHINE, PROGRAMS, SANDBOX, SCRATCH, TRUSTED};
 use super::super::messages::OwnKernel;
 use super::super::seccomp::Filters;
 use super::furnish::{Furniture, attach_at, new_mount};
@@ -49,6 +49,9 @@ pub(super) fn move_in(
         attach_at(mount, &world, name).step("attach a folder for gVisor")?;
     }
     root::enter(&world)?;
+    // On a full disk, only a sandbox that needs the folder fails.
+    let _ = fs::remove_dir_all(SCRATCH);
+    let _ = fs::create_dir(SCRATCH);
     fs::write(Path::new("/").join(BUNDLE).join("config.json"), spec).step("write gVisor's configuration")
 }
 

@@ -18,7 +18,7 @@ use super::layout::Layout;
 use super::link::{INSIDE_INDEX, LinkError, neighbour, step, up};
 use super::netlink::{Request, Rtnetlink};
 
-const LOOPBACK_INDEX: u32 = 1;
+pub(super) const LOOPBACK_INDEX: u32 = 1;
 
 /// `/proc/sys/net` shows the network namespace of the thread that opens it.
 const SYSCTLS: [(&str, &str); 3] = [
@@ -31,6 +31,15 @@ const SYSCTLS: [(&str, &str); 3] = [
 ];
 
 pub(super) fn configure(layout: &Layout, address: Ipv4Addr, netns: BorrowedFd<'_>) -> Result<(), LinkError> {
+    within(netns, || configure_here(layout, address))
+}
+
+/// # Panics
+/// If the thread cannot come back.
+pub(super) fn within(
+    netns: BorrowedFd<'_>,
+    work: impl FnOnce() -> Result<(), LinkError>,
+) -> Result<(), LinkError> {
     let home = step(
         "open the host's network namespace",
         openat(CWD, "/proc/thread-self/ns/net", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()),
@@ -39,7 +48,7 @@ pub(super) fn configure(layout: &Layout, address: Ipv4Addr, netns: BorrowedFd<'_
         "enter a sandbox's network namespace",
         move_into_link_name_space(netns, Some(LinkNameSpaceType::Network)),
     )?;
-    let done = configure_here(layout, address);
+    let done = work();
     move_into_link_name_space(home.as_fd(), Some(LinkNameSpaceType::Network))
         .expect("a thread may return to the network namespace that it came from");
     done

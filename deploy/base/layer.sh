@@ -1,15 +1,14 @@
 #!/usr/bin/env bash
-# Makes the layer that turns the default snapshot into one with a desktop, as a tar of what is new or different. Cached under a
-# key of this file, desktop.txt and what the layer lies on.
+# Makes a layer with more packages for the default snapshot, as a tar of what is new or different. Cached under a key of this
+# file, the list of packages and what the layer lies on.
 #
-#   deploy/base/desktop.sh BASE.tar OUT.tar LOG
+#   deploy/base/layer.sh PACKAGES.txt BASE.tar OUT.tar LOG
 set -euo pipefail
-here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-base=$1 tar=$2 log=$3
+packages=$1 base=$2 tar=$3 log=$4
 
 say() { printf '    %s\n' "$*" >&2; }
 
-work=$(mktemp -d "$(dirname "$tar")/desktop.XXXXXX")
+work=$(mktemp -d "$(dirname "$tar")/layer.XXXXXX")
 rootfs=$work/rootfs
 leave() {
   umount "$rootfs/proc" 2>/dev/null || true
@@ -27,10 +26,10 @@ printf '#!/bin/sh\nexit 101\n' >"$rootfs/usr/sbin/policy-rc.d" && chmod 0755 "$r
 mount -t proc proc "$rootfs/proc"
 in_rootfs() { DEBIAN_FRONTEND=noninteractive LC_ALL=C.UTF-8 chroot "$rootfs" "$@" >>"$log" 2>&1 || { tail -n 20 "$log" >&2; exit 1; }; }
 : >"$log"
-say "installing $(wc -l <"$here/desktop.txt") packages of a desktop (log: $log)"
+say "installing $(wc -l <"$packages") more packages (log: $log)"
 in_rootfs apt-get -q update
 # shellcheck disable=SC2046  # one word a package
-in_rootfs apt-get -q -o Dpkg::Use-Pty=0 install -y --no-install-recommends $(cat "$here/desktop.txt")
+in_rootfs apt-get -q -o Dpkg::Use-Pty=0 install -y --no-install-recommends $(cat "$packages")
 umount "$rootfs/proc"
 
 rm -rf "$rootfs/usr/sbin/policy-rc.d" "$rootfs"/var/cache/apt/*.bin "$rootfs"/var/cache/apt/archives/*.deb \

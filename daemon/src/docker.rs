@@ -1,0 +1,96 @@
+//! Runs the image's Docker Engine by socket activation, as systemd would. The socket is there before the sandbox says hello, so a first `docker`
+//! waits for the engine and does not fail; and an engine that is installed later, or has ended, is started by the next one.
+
+use std::convert::Infallible;
+use std::fs::{self, Permissions};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixListener;
+use std::time::Duration;
+
+use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use crate::environment::Variables;
+use crate::launch::{Launch, Launcher};
+use crate::polled;
+
+const SOCKET: &str = "/var/run/docker.sock";
+const START: &str = include_str!("docker/start.sh");
+const TOLD_WITHIN: Duration = Duration::from_secs(1);
+const NO_ENGINE: &str = "dockerd does not start in this sandbox: see /var/log/dockerd.log";
+
+pub struct Docker {
+    socket: UnixListener,
+    /// The same, to wait for clients without taking them.
+    clients: AsyncFd<OwnedFd>,
+    as_root: Launcher,
+    env: Variables,
+}
+
+impl Docker {
+    /// Everybody in the sandbox may use it.
+    pub fn listen(as_root: Launcher, env: Variables) -> io::Result<Docker> {
+        fs::create_dir_all("/var/run")?;
+        let _ = fs::remove_file(SOCKET);
+        let socket = UnixListener::bind(SOCKET)?;
+        fs::set_permissions(SOCKET, Permissions::from_mode(0o666))?;
+        let clients = polled::descriptor(socket.try_clone()?.into())?;
+        Ok(Docker { socket, clients, as_root, env })
+    }
+
+    /// Begins with a start, which takes some seconds that a first command then need not wait.
+    pub async fn run(self) -> Infallible {
+        loop {
+            if let Err(error) = self.run_engine().await {
+                tracing::warn!(%error, "cannot start dockerd");
+            }
+            self.turn_away().await;
+            if let Ok(mut ready) = self.clients.readable().await {
+                ready.clear_ready();
+            }
+        }
+    }
+
+    async fn run_engine(&self) -> io::Result<()> {
+        let args = ["-c", START, "start-dockerd", &own_address()?.to_string()].map(str::to_owned).into();
+        let launch =
+            Launch { program: "/bin/sh".into(), arg0: None, args, env: self.env.clone(), cwd: "/".into() };
+        self.as_root.start_on_socket(launch, self.socket.try_clone()?.into())?.exited().await;
+        Ok(())
+    }
+
+    /// Tells those who wait why nothing comes. `docker` shows the message.
+    async fn turn_away(&self) {
+        if let Ok(Ok(mut ready)) = timeout(Duration::ZERO, self.clients.readable()).await {
+            ready.clear_ready();
+        }
+        while let Ok((client, _)) = self.socket.set_nonblocking(true).and_then(|()| self.socket.accept()) {
+            let _ = timeout(TOLD_WITHIN, refuse(client)).await;
+        }
+    }
+}
+
+/// From which packets leave. None is sent for this.
+fn own_address() -> io::Result<IpAddr> {
+    const FAR_AWAY: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    socket.connect((FAR_AWAY, 9))?;
+    Ok(socket.local_addr()?.ip())
+}
+
+async fn refuse(client: std::os::unix::net::UnixStream) -> io::Result<()> {
+    client.set_nonblocking(true)?;
+    let mut client = UnixStream::from_std(client)?;
+    // An answer that comes before the request is nobody's.
+    let _ = client.read(&mut [0; 4096]).await?;
+    let length = NO_ENGINE.len();
+    let answer = format!(
+        "HTTP/1.1 503 Service Unavailable\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{NO_ENGINE}"
+    );
+    client.write_all(answer.as_bytes()).await
+}

@@ -1,0 +1,47 @@
+//! Carries the runner's connections to ports on loopback, in a sandbox whose network stack it cannot enter: see [`atoll_api::daemon::relay`].
+
+use std::convert::Infallible;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use atoll_api::daemon::relay::{CONNECTED, RUNNER};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// Longer than the runner waits.
+const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
+const OUT_OF_FILES_PAUSE: Duration = Duration::from_millis(50);
+const PIECE_BYTES: usize = 32 * 1024;
+
+/// The node bounds how many connections it has into a sandbox.
+pub async fn serve(listener: TcpListener) -> Infallible {
+    let mut relays = JoinSet::new();
+    loop {
+        match listener.accept().await {
+            Ok((runner, from)) if from.ip() == RUNNER => drop(relays.spawn(relay(runner))),
+            // Containers have a loopback of their own, and no business on the sandbox's.
+            Ok(_) => {}
+            Err(_) => sleep(OUT_OF_FILES_PAUSE).await,
+        }
+        while relays.try_join_next().is_some() {}
+    }
+}
+
+async fn relay(mut runner: TcpStream) -> io::Result<()> {
+    let mut program = timeout(CONNECTED_WITHIN, connect(&mut runner)).await??;
+    runner.set_nodelay(true)?;
+    program.set_nodelay(true)?;
+    runner.write_u8(CONNECTED).await?;
+    copy_bidirectional_with_sizes(&mut runner, &mut program, PIECE_BYTES, PIECE_BYTES).await.map(drop)
+}
+
+async fn connect(runner: &mut TcpStream) -> io::Result<TcpStream> {
+    let port = runner.read_u16().await?;
+    match TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await {
+        Ok(program) => Ok(program),
+        Err(_) => TcpStream::connect((Ipv6Addr::LOCALHOST, port)).await,
+    }
+}

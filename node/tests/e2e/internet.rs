@@ -1,0 +1,103 @@
+//! A host on an internet of our own, for trials that start their cluster in a network namespace beside it.
+//!
+//!   sandboxes ─ cluster 198.51.100.2 ── 198.51.100.1 internet: 203.0.113.10 with HTTPS
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use atoll_chaos_tests::network::apart;
+use libtest_mimic::Trial;
+use serde_json::Value;
+
+use crate::caught;
+
+const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+/// Both are the same server.
+pub const HOST: &str = "api.example.org";
+pub const OTHER_HOST: &str = "other.example.org";
+
+pub type Rule = (&'static str, fn(&Internet));
+
+pub fn trials(theme: &str, rules: &[Rule]) -> Vec<Trial> {
+    let trial = |(name, rule): &Rule| {
+        let rule = *rule;
+        Trial::test(format!("{theme}::{name}"), move || {
+            let played = apart(|| Ok(caught(|| rule(&Internet::new()))));
+            played.map_err(|error| format!("{error:#}"))?
+        })
+    };
+    rules.iter().map(trial).collect()
+}
+
+/// Two network namespaces, of which this thread is in one.
+pub struct Internet {
+    host: Child,
+    dir: tempfile::TempDir,
+}
+
+impl Drop for Internet {
+    fn drop(&mut self) {
+        let _ = self.host.kill();
+        let _ = self.host.wait();
+    }
+}
+
+impl Internet {
+    fn new() -> Internet {
+        let dir = tempfile::tempdir().expect("a folder");
+        sh(&format!(
+            "cd {} && new='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+            openssl req -x509 $new -days 9 -subj '/CN=An authority' -keyout ca.key -out ca.pem
+            openssl req $new -subj /CN={HOST} -keyout host.key -out host.csr
+            printf 'basicConstraints=CA:FALSE\\nsubjectAltName=DNS:{HOST},DNS:{OTHER_HOST}' > host.ext
+            openssl x509 -req -in host.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 9 -extfile host.ext -out host.pem
+            cat {SYSTEM_AUTHORITIES} ca.pem > authorities.pem",
+            dir.path().display()
+        ));
+        let seen = fs::File::create(dir.path().join("seen")).expect("a file");
+        let host = Command::new("unshare")
+            .args(["--net", "python3", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/internet/host.py")])
+            .args([dir.path().join("host.pem"), dir.path().join("host.key")])
+            .stdout(seen)
+            .stderr(Stdio::inherit())
+            .spawn()
+            .expect("python3 starts");
+        let pid = host.id();
+        let internet = Internet { host, dir };
+        sh(&format!(
+            "until [ \"$(readlink /proc/{pid}/ns/net)\" != \"$(readlink /proc/$$/ns/net)\" ]; do sleep 0.05; done
+            ip link add up0 type veth peer name down0 netns {pid}
+            ip address add 198.51.100.2/24 dev up0 && ip link set up0 up
+            nsenter --target {pid} --net sh -ec '
+                ip link set lo up && ip address add 203.0.113.10/32 dev lo
+                ip address add 198.51.100.1/24 dev down0 && ip link set down0 up'
+            ip route add default via 198.51.100.1"
+        ));
+        internet
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// How many datagrams have come for ports on which nothing listens.
+    pub fn stray_datagrams(&self) -> u64 {
+        let counters =
+            fs::read_to_string(format!("/proc/{}/net/snmp", self.host.id())).expect("the host's counters");
+        let values = counters.lines().filter(|line| line.starts_with("Udp:")).nth(1).expect("those of UDP");
+        values.split_whitespace().nth(2).and_then(|count| count.parse().ok()).expect("NoPorts")
+    }
+
+    /// What the host has received last.
+    pub fn last_seen(&self) -> Value {
+        let seen = fs::read_to_string(self.path("seen")).expect("what the host has seen");
+        serde_json::from_str(seen.lines().last().expect("a request")).expect("JSON")
+    }
+}
+
+#[track_caller]
+fn sh(script: &str) {
+    let ran = Command::new("sh").args(["-ec", script]).output().expect("sh starts");
+    assert!(ran.status.success(), "{script}\n{}", String::from_utf8_lossy(&ran.stderr));
+}

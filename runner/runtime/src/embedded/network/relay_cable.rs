@@ -1,0 +1,110 @@
+//! A veth pair within a sandbox's network namespace, for a gVisor that has a network stack of its own. gVisor takes every device that has an
+//! address, and the address with it. The other end stays the kernel's, so that the runner can connect: see [`atoll_api::daemon::relay`].
+//!
+//! ```text
+//!   runner's socket ── kernel ── runner0 ──veth── atoll0 ── gVisor ── daemon ── program on localhost
+//!                                        host ──veth── eth0 ──┘
+//! ```
+
+use std::fs;
+use std::net::IpAddr;
+
+use atoll_api::daemon::relay::{RUNNER, SANDBOX};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_route::address::{AddressAttribute, AddressMessage};
+use netlink_packet_route::link::{
+    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
+};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+
+use super::carrier;
+use super::inside::LOOPBACK_INDEX;
+use super::link::{LinkError, neighbour, step, up};
+use super::netlink::{Request, Rtnetlink};
+
+struct End {
+    name: &'static str,
+    index: u32,
+    mac: [u8; 6],
+}
+
+const RUNNERS: End = End { name: "runner0", index: 3, mac: [2, 0, 0, 0, 0, 1] };
+const GVISORS: End = End { name: "atoll0", index: 4, mac: [2, 0, 0, 0, 0, 2] };
+const PREFIX_BITS: u8 = 30;
+const LOCAL_TABLE: u8 = 255;
+
+/// In the namespace of the calling thread.
+pub(super) fn lay() -> Result<(), LinkError> {
+    // The kernel gets a copy of all that is for gVisor, and must drop it.
+    step("switch forwarding off in a sandbox", fs::write("/proc/sys/net/ipv4/ip_forward", "0"))?;
+    let mut here = step("open a netlink socket in a sandbox", Rtnetlink::open())?;
+    let requests = vec![
+        cable(),
+        gvisors_address(),
+        up(RUNNERS.index, LinkFlags::Up | LinkFlags::Noarp),
+        up(GVISORS.index, LinkFlags::Up),
+        neighbour(RUNNERS.index, SANDBOX, GVISORS.mac),
+        neighbour(GVISORS.index, RUNNER, RUNNERS.mac),
+        runners_address(),
+        route_to_gvisor(),
+    ];
+    step("lay the runner's cable in a sandbox", here.perform(requests))?;
+    step("wait for a veth pair", carrier::settle(RUNNERS.name)).map(drop)
+}
+
+fn cable() -> Request {
+    let link = |end: End| {
+        let mut link = LinkMessage::default();
+        link.header.index = end.index;
+        link.attributes =
+            vec![LinkAttribute::IfName(end.name.into()), LinkAttribute::Address(end.mac.into())];
+        link
+    };
+    let mut pair = link(RUNNERS);
+    pair.attributes.push(LinkAttribute::LinkInfo(vec![
+        LinkInfo::Kind(InfoKind::Veth),
+        LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(link(GVISORS)))),
+    ]));
+    (RouteNetlinkMessage::NewLink(pair), NLM_F_CREATE | NLM_F_EXCL)
+}
+
+fn gvisors_address() -> Request {
+    let mut message = AddressMessage::default();
+    message.header.family = AddressFamily::Inet;
+    message.header.prefix_len = PREFIX_BITS;
+    message.header.index = GVISORS.index;
+    message.attributes =
+        vec![AddressAttribute::Local(IpAddr::V4(SANDBOX)), AddressAttribute::Address(IpAddr::V4(SANDBOX))];
+    (RouteNetlinkMessage::NewAddress(message), NLM_F_CREATE)
+}
+
+/// It is on no device, where gVisor would take it.
+fn runners_address() -> Request {
+    let mut route = route(RouteType::Local, RouteScope::Host, LOCAL_TABLE);
+    route.attributes =
+        vec![RouteAttribute::Destination(RouteAddress::Inet(RUNNER)), RouteAttribute::Oif(LOOPBACK_INDEX)];
+    (RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE)
+}
+
+/// Counts from when gVisor has taken its address.
+fn route_to_gvisor() -> Request {
+    let mut route = route(RouteType::Unicast, RouteScope::Link, RouteHeader::RT_TABLE_MAIN);
+    route.attributes = vec![
+        RouteAttribute::Destination(RouteAddress::Inet(SANDBOX)),
+        RouteAttribute::PrefSource(RouteAddress::Inet(RUNNER)),
+        RouteAttribute::Oif(RUNNERS.index),
+    ];
+    (RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE)
+}
+
+fn route(kind: RouteType, scope: RouteScope, table: u8) -> RouteMessage {
+    let mut route = RouteMessage::default();
+    route.header.address_family = AddressFamily::Inet;
+    route.header.destination_prefix_length = 32;
+    route.header.protocol = RouteProtocol::Static;
+    (route.header.kind, route.header.scope, route.header.table) = (kind, scope, table);
+    route
+}
