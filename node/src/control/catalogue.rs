@@ -23,7 +23,7 @@ use super::verb::catalogue::{self as ask, CatalogueVerb};
 use super::verb::*;
 use crate::clock::now_ms;
 use crate::images::names;
-use crate::leader::duties::CATALOGUE_SINCE;
+use crate::leader::duties::{CATALOGUE_SINCE, CLASSES_SINCE};
 use crate::membership::founding::DEFAULT_RESOURCES;
 use crate::membership::secrets::Secrets;
 
@@ -112,8 +112,11 @@ impl CatalogueVerbs {
         caller: &Caller,
         new: NewSnapshot,
     ) -> Result<(String, SnapshotRecord), VerbError> {
-        let NewSnapshot { name, source, entrypoint, cpu, memory_gib, disk_gib, region } = new;
+        let NewSnapshot { name, source, entrypoint, cpu, memory_gib, disk_gib, region, isolation } = new;
         not_suspended(&self.cluster, caller)?;
+        if !isolation.is_default() {
+            all_nodes_know(&self.cluster, CLASSES_SINCE, "has one class of sandboxes")?;
+        }
         if let Some(region) = &region {
             known_region(&self.cluster, region)?;
         }
@@ -132,6 +135,7 @@ impl CatalogueVerbs {
         let snapshot = SnapshotRecord {
             listing,
             entrypoint,
+            isolation,
             regions: region.into_iter().collect(),
             made_in: Some(made_in),
             ..SnapshotRecord::pending(Uuid::new_v4(), caller.organization_id, source, resources, now_ms())

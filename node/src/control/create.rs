@@ -115,8 +115,14 @@ impl RegionVerbs {
         let memory = self.memory_of(&create, &snapshot);
         let isolation = match memory {
             Some(_) => Isolation::Gvisor,
-            None => isolation_of(&self.cluster, caller, &create)?,
+            None => isolation_of(&self.cluster, caller, &create)?.max(snapshot.isolation),
         };
+        if Isolation::of_labels(&create.labels)
+            .is_ok_and(|asked| asked.is_some_and(|asked| asked < snapshot.isolation))
+        {
+            let message = format!("sandboxes of {snapshot_name} run on gVisor: leave {ISOLATION} out");
+            return Err(VerbError::BadRequest(message));
+        }
         let patience = self.patience(caller, &create);
         let unbuilt = (snapshot.state != SnapshotState::Active).then_some(snapshot.id);
         let mut spec = spec_of(&create, snapshot_name, snapshot);
@@ -489,6 +495,7 @@ fn spec_of(create: &CreateSandbox, snapshot_name: String, snapshot: SnapshotReco
         volumes: Default::default(),
         secrets: Default::default(),
         buckets: create.buckets.clone(),
-        isolation: Default::default(),
+        isolation: snapshot.isolation,
+        docker: false,
     }
 }

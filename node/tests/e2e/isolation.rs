@@ -24,6 +24,7 @@ pub const RULES: &[Rule] = &[
 /// Where both kinds of sandboxes are.
 pub const KERNELS: &[Rule] = &[
     ("who_asks_for_a_kernel_of_their_own_gets_one_for_good", own_kernel),
+    ("sandboxes_of_a_snapshot_of_the_class_linux_vm_have_kernels_of_their_own", by_class),
     ("an_organization_that_must_have_kernels_of_its_own_gets_no_others", required),
     ("what_runs_on_its_own_kernel_goes_on_after_a_pause_that_frees_its_memory", pause_to_disk),
     ("a_fork_goes_on_from_its_parents_memory_where_that_can_be_copied", fork_with_memory),
@@ -57,6 +58,25 @@ fn own_kernel(world: &World) {
     assert_eq!(world.exec(2, &fork, "cat note"), (0, "kept\n".into()));
     let unknown = json!({ "labels": { "atoll/isolation": "kata" } });
     world.api(0, Method::POST, "/sandbox", Some(unknown)).expect(400);
+}
+
+fn by_class(world: &World) {
+    let dockerfile = format!("FROM {}\nENV CLASS=vm", world.cluster.ready.default_snapshot);
+    let snapshot = json!({ "name": "walled", "sandboxClass": "linux-vm", "buildInfo": { "dockerfileContent": dockerfile } });
+    world.api(0, Method::POST, "/snapshots", Some(snapshot)).expect(200);
+    let shown = world.eventually(Duration::from_secs(120), || {
+        let shown = world.get(1, "/snapshots/walled").expect(200).json();
+        (shown["state"] == "active", shown)
+    });
+    assert_eq!(shown["sandboxClass"], "linux-vm");
+
+    let sandbox = world.create_of_large(2, json!({ "snapshot": "walled" }));
+
+    assert!(world.exec(1, &sandbox, "sudo dmesg").1.contains("gVisor"));
+    let less = json!({ "snapshot": "walled", "labels": { "atoll/isolation": "shared-kernel" } });
+    assert!(world.api(0, Method::POST, "/sandbox", Some(less)).expect(400).body.contains("gVisor"));
+    drop(sandbox);
+    world.api(0, Method::DELETE, "/snapshots/walled", None);
 }
 
 fn required(world: &World) {

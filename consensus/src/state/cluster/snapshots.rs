@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId};
+use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use serde::{Deserialize, Serialize};
 
@@ -76,6 +77,9 @@ pub struct SnapshotRecord {
     /// Of a sandbox that ran. Set only if every node supports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<SnapshotMemory>,
+    /// The least that its sandboxes get. Set only if every node supports it.
+    #[serde(default, skip_serializing_if = "Isolation::is_default")]
+    pub isolation: Isolation,
 }
 
 /// What the sandbox had in memory at the moment of its snapshot. Sandboxes can go on from there on gVisor.
@@ -219,6 +223,7 @@ impl SnapshotRecord {
             attempts_before: 0,
             worker: None,
             memory: None,
+            isolation: Isolation::default(),
         }
     }
 

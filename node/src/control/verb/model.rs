@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::buckets::{BucketMount, Endpoint};
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, WarmPoolId};
+use atoll_api::isolation::Isolation;
 use atoll_api::permissions::{MemberRole, Permission};
 use atoll_api::rest::BuildProgress;
 use atoll_api::sandbox::{Egress, Resources};
@@ -130,6 +131,8 @@ pub struct NewSnapshot {
     pub disk_gib: Option<u32>,
     /// `None`: everywhere.
     pub region: Option<RegionName>,
+    #[serde(default)]
+    pub isolation: Isolation,
 }
 
 impl NewSnapshot {
@@ -143,6 +146,7 @@ impl NewSnapshot {
             memory_gib: None,
             disk_gib: None,
             region: None,
+            isolation: Isolation::default(),
         }
     }
 }

@@ -14,6 +14,9 @@ use http::HeaderValue;
 use super::door::Door;
 use crate::control::build::is_build;
 pub(super) use crate::control::payload::SANDBOX_CLASS;
+
+/// Of snapshots whose sandboxes run on gVisor.
+pub(super) const OWN_KERNEL_CLASS: &str = "linux-vm";
 use crate::control::public_state::{is_recoverable, state_of, volume_state};
 use crate::control::verb::{AnyVolume, BucketView, BuildView, SandboxView, VolumeView, WarmPoolView};
 use crate::control::volumes::volume_name;
@@ -248,7 +251,8 @@ pub(super) fn snapshot(name: String, record: SnapshotRecord) -> SnapshotDto {
         initial_runner_id: record.worker.map(|node_id| node_id.to_string()),
         reference,
         source_sandbox_id,
-        sandbox_class: SANDBOX_CLASS.to_owned(),
+        sandbox_class: if record.isolation.is_default() { SANDBOX_CLASS } else { OWN_KERNEL_CLASS }
+            .to_owned(),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use atoll_api::isolation::Isolation;
 use atoll_api::rest::{CreateSnapshot as Asked, ErrorBody, PaginatedSnapshots, SnapshotDto};
 use atoll_consensus::state::cluster::{Activation, SnapshotRecord, SnapshotSource};
 use axum::Json;
@@ -20,8 +21,6 @@ const PAGE_LIMIT_MAX: i64 = 200;
 const PAGES_MAX: i64 = 1_000_000;
 const NAME_CHARS_MAX: usize = 128;
 const IMAGE_CHARS_MAX: usize = 512;
-/// The classes that run Linux. Either gives a container, which does what clients expect of both.
-const SANDBOX_CLASSES: [&str; 2] = [present::SANDBOX_CLASS, "linux-vm"];
 const ENTRYPOINT_WORDS_MAX: usize = 64;
 const ENTRYPOINT_BYTES_MAX: usize = 8 * 1024;
 
@@ -201,11 +200,11 @@ fn parse(asked: Asked) -> Result<NewSnapshot, ApiError> {
     if wants_gpu {
         return Err(ApiError::Unsupported("the field gpu".to_owned()));
     }
-    if let Some(class) = given(sandbox_class)
-        && !SANDBOX_CLASSES.contains(&class.as_str())
-    {
-        return Err(ApiError::Unsupported(format!("the sandboxClass {class}")));
-    }
+    let isolation = match given(sandbox_class).as_deref() {
+        None | Some(present::SANDBOX_CLASS) => Isolation::SharedKernel,
+        Some(present::OWN_KERNEL_CLASS) => Isolation::Gvisor,
+        Some(class) => return Err(ApiError::Unsupported(format!("the sandboxClass {class}"))),
+    };
     let source = match (given(image_name), build_info) {
         (Some(name), None) if name.chars().count() > IMAGE_CHARS_MAX => {
             return Err(ApiError::Invalid(format!("imageName must be at most {IMAGE_CHARS_MAX} characters")));
@@ -234,6 +233,7 @@ fn parse(asked: Asked) -> Result<NewSnapshot, ApiError> {
         region: given(region_id)
             .map(|region| region.parse().map_err(|error| ApiError::Invalid(format!("regionId: {error}"))))
             .transpose()?,
+        isolation,
     })
 }
 
@@ -292,6 +292,7 @@ mod tests {
             memory_gib: Some(4),
             disk_gib: Some(8),
             region: Some("eu".parse().unwrap()),
+            isolation: Isolation::SharedKernel,
         };
         assert_eq!(parsed(body).unwrap(), expected);
     }
