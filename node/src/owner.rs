@@ -1,5 +1,6 @@
 //! This node as an owner: passes the region's decisions to the runner, and the runner's reports to the region.
 
+mod assignments;
 pub mod buckets;
 pub mod captures;
 pub mod causes;
@@ -14,20 +15,15 @@ pub mod telemetry;
 pub mod unbuilt;
 pub mod uploads;
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use atoll_api::durability::OnPartition;
-use atoll_api::ids::{Generation, NodeId, RegionName, SandboxId};
+use atoll_api::ids::{NodeId, RegionName, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::ClusterState;
-use atoll_consensus::state::region::{Checkpoint, RegionCommand, RegionOutcome, SandboxRecord, Warm};
-use atoll_reconciler::{
-    Assignment, CaptureWish, CheckpointTaken, CheckpointWish, Origin, Report, ReportKind, RunnerHandle,
-};
-use atoll_runtime::Kept;
+use atoll_consensus::state::region::{RegionCommand, RegionOutcome, SandboxRecord};
+use atoll_reconciler::{Report, ReportKind, RunnerHandle};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -36,16 +32,15 @@ use tracing::{debug, info, warn};
 use crate::clock::now_ms;
 use crate::leader::duties::SUSPENDING_SINCE;
 use crate::owner::buckets::SandboxBuckets;
-use crate::owner::captures::{Captures, image_name};
+use crate::owner::captures::Captures;
 use crate::owner::idle::idle_wish;
 use crate::owner::secrets::SandboxSecrets;
 use crate::owner::specs::Specs;
 use crate::routing::activity::Activity;
 
-/// Assignments are also sent on this tick, in case a change notification was missed.
-const TICK: Duration = Duration::from_secs(2);
-/// How often idle sandboxes are looked for.
-const IDLE_TICK: Duration = Duration::from_secs(10);
+/// How often idle sandboxes are looked for. With the 5 s that programs get to end, a stop is done within 10 s of being due.
+const IDLE_TICK: Duration = Duration::from_secs(3);
+const WISHES_IN_FLIGHT_MAX: usize = 64;
 const COPIES_TICK: Duration = Duration::from_secs(30);
 /// Reports proposed at the same time. More wait in the runner's bounded channel.
 const REPORTS_IN_FLIGHT_MAX: usize = 256;
@@ -64,126 +59,6 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Tells the runner what this node should run, on every change of the replica and on a tick.
-    pub async fn follow_placements(self: Arc<Self>, cancel: CancellationToken) {
-        let mut changes = self.region.changes();
-        let mut news_of_secrets = self.secrets.changes();
-        let mut tick = tokio::time::interval(TICK);
-        let mut told = None;
-        loop {
-            tokio::select! {
-                _ = cancel.cancelled() => return,
-                _ = tick.tick() => told = None,
-                changed = changes.changed() => if changed.is_err() { return },
-                changed = news_of_secrets.changed(), if self.secrets.is_awaited() => if changed.is_err() { return },
-            }
-            news_of_secrets.borrow_and_update();
-            changes.borrow_and_update();
-            // Most changes are about other nodes, and the runner would look at all of its sandboxes for each.
-            if let Some(wanted) = self.wanted().filter(|wanted| told.as_ref() != Some(wanted)) {
-                told = Some(wanted.clone());
-                self.runner.set_wanted(wanted);
-            }
-        }
-    }
-
-    /// `None` until the replica has its region's first entry: an empty list would make the runner remove everything.
-    fn wanted(&self) -> Option<Vec<Assignment>> {
-        let mut specs = self.specs.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut wanted: Vec<Assignment> = self.region.read(|state| {
-            state.ordinal?;
-            // A node that the region does not know yet owns nothing, but must not remove its sandboxes for that reason.
-            state.nodes.get(&self.me)?;
-            // A sandbox that still waits for its disk (a fork, or one whose image is being built) can only be deleted.
-            let placed = state.assignments(self.me).filter(|(_, record)| !record.is_disk_awaited());
-            // Who mounts a volume that is still being made here comes after it.
-            let is_ready = |record: &SandboxRecord| {
-                let mut volumes = record.spec.volumes.mounted().iter();
-                record.phase != Phase::Pending
-                    || record.desired == Desired::Deleted
-                    || volumes.all(|mounted| {
-                        let volume = state.sandboxes.get(&mounted.volume);
-                        volume.is_some_and(|volume| volume.phase == Phase::Running)
-                    })
-            };
-            let placed = placed.filter(|(_, record)| is_ready(record));
-            let assignment = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
-                let mut assignment = self.assignment(&mut specs, sandbox_id, record);
-                let wants_memory = matches!(record.desired, Desired::Running | Desired::Paused);
-                // What it has mounted is old: its volumes were started elsewhere. It goes there when somebody starts it.
-                if wants_memory && state.is_left_behind(sandbox_id, record) {
-                    assignment.desired = Desired::Stopped;
-                }
-                assignment
-            };
-            Some(placed.map(assignment).collect())
-        })?;
-        specs.forget_others();
-        // Not before, as that would ask for the cluster's state while the region's is held.
-        let mut told = BTreeSet::new();
-        wanted.retain_mut(|Assignment { sandbox_id, generation, phase, desired, spec, .. }| {
-            if !spec.buckets.is_empty() {
-                self.buckets.tell(&mut Arc::make_mut(spec).buckets);
-            }
-            if spec.secrets.is_empty() {
-                return true;
-            }
-            told.insert(*sandbox_id);
-            let is_new =
-                *generation == Generation::FIRST && *phase == Phase::Pending && *desired != Desired::Deleted;
-            self.secrets.tell(*sandbox_id, is_new, Arc::make_mut(spec))
-        });
-        self.secrets.forget_others(&told);
-        Some(wanted)
-    }
-
-    fn assignment(&self, specs: &mut Specs, sandbox_id: SandboxId, record: &SandboxRecord) -> Assignment {
-        Assignment {
-            sandbox_id,
-            generation: record.placement.generation,
-            spec: specs.of(&self.home, sandbox_id, record),
-            desired: record.desired,
-            desired_version: record.desired_version,
-            phase: record.phase.clone(),
-            made_by_version: record.restored_version.max(1),
-            capture: record.capture_wanted().map(|number| CaptureWish {
-                number,
-                name: image_name(record.organization_id, sandbox_id),
-                with_memory: record.is_memory_wanted(),
-            }),
-            checkpoint: self.checkpoint_wish(sandbox_id, record),
-            resizing: record.resized_from.is_some(),
-            memory: record.memory.clone(),
-            is_spared: is_spared(record),
-            origin: match record.warm {
-                Some(Warm { claim_id: Some(_), .. }) => Origin::Claimed,
-                Some(Warm { claim_id: None, .. }) | None => Origin::Asked,
-            },
-        }
-    }
-
-    /// `None` for sandboxes that no other node ever starts: members of warm pools, and those that end with another one or are archived.
-    pub(self) fn checkpoint_wish(
-        &self,
-        sandbox_id: SandboxId,
-        record: &SandboxRecord,
-    ) -> Option<CheckpointWish> {
-        let is_kept = record.member_of().is_none()
-            && record.spec.link.is_none()
-            && !matches!(record.desired, Desired::Deleted | Desired::Archived)
-            && self.captures.are_checkpoints_known();
-        let last = |checkpoint: &Checkpoint| CheckpointTaken {
-            kept: Kept { reference: checkpoint.image.clone(), bytes: checkpoint.bytes },
-            mark: checkpoint.mark,
-        };
-        let interval_s = record.durability().checkpoint_interval_s;
-        is_kept.then(|| CheckpointWish {
-            name: image_name(record.organization_id, sandbox_id),
-            every: (interval_s > 0).then(|| Duration::from_secs(interval_s.into())),
-            last: record.checkpoint.as_ref().filter(|checkpoint| checkpoint.mark != 0).map(last),
-        })
-    }
-
     /// Pauses, stops, archives or deletes sandboxes that have been idle for the interval set for that.
     pub async fn retire_idle(self: Arc<Self>, cancel: CancellationToken) {
         // Uses before this process started are unknown, so every interval starts over.
@@ -308,9 +183,4 @@ impl Owner {
             }
         }
     }
-}
-/// Whether it runs on when this node has lost touch with the others. Not if it mounts a volume: that may go on elsewhere, and nobody must write to it
-/// here meanwhile.
-fn is_spared(record: &SandboxRecord) -> bool {
-    record.durability().on_partition == OnPartition::KeepRunning && record.spec.volumes.mounted().is_empty()
 }

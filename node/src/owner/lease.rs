@@ -15,7 +15,8 @@ use atoll_runtime::{Incarnation, RuntimeError, uptime};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-use super::{Owner, is_spared};
+use super::Owner;
+use super::assignments::is_spared;
 use crate::clock::now_ms;
 use crate::leader::duties::CHECKPOINTS_SINCE;
 

@@ -1,4 +1,4 @@
-//! The specifications of this node's sandboxes, as its runner is told them. All are asked for after each change of the region, so each is made only
+//! The specifications of this node's sandboxes, as its runner is told them. All are asked for every few seconds, so each is made only
 //! when its record has changed.
 
 use std::collections::HashMap;

@@ -131,7 +131,7 @@ impl Actor {
             let is_cut_off = event == Event::Fenced(true);
             let actions = self.core.handle(event, Instant::now().into_std());
             // Doors first: whoever receives the report that a sandbox runs may dial it at once.
-            self.operations.doors.set(self.core.reachable(), is_cut_off);
+            self.operations.doors.update(self.core.reachable_now(), is_cut_off);
             self.status.send_if_modified(|status| {
                 let counts = self.core.counts();
                 std::mem::replace(&mut status.counts, counts) != counts
@@ -144,7 +144,7 @@ impl Actor {
             }
         }
         // Sandboxes keep running. Only operations under way are cancelled.
-        self.operations.doors.set(std::iter::empty(), false);
+        self.operations.doors.close_all();
     }
 
     /// Retries until the host can run sandboxes, and returns those that exist.

@@ -1,7 +1,7 @@
 //! Which sandboxes can be dialled now, with which secret, and how many connections each may have.
 //! Read on every connection, so it never waits for the runner's task.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::access::{DAEMON_PORT, Target};
 use atoll_api::daemon::preamble;
-use atoll_api::ids::SandboxId;
+use atoll_api::ids::{Generation, SandboxId};
 use atoll_runtime::{ByteStream, Incarnation, Runtime, RuntimeError};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
@@ -37,9 +37,9 @@ pub(crate) struct Doors {
     /// See [`crate::reconcile::Event::Used`].
     used: mpsc::Sender<Incarnation>,
     /// Set when a daemon has said hello or was adopted, before the core reports the sandbox as serving.
-    secrets: Mutex<HashMap<Incarnation, Secret>>,
+    secrets: Mutex<HashMap<SandboxId, BTreeMap<Generation, Secret>>>,
     doors: RwLock<HashMap<SandboxId, Door>>,
-    /// Counts the calls of `set`, to wake those who wait for a change.
+    /// Counts the calls of `update`, to wake those who wait for a change.
     changes: watch::Sender<u64>,
 }
 
@@ -81,11 +81,13 @@ impl Doors {
     }
 
     pub(crate) fn keep_secret(&self, incarnation: Incarnation, secret: Secret) {
-        self.secrets.lock().unwrap_or_else(PoisonError::into_inner).insert(incarnation, secret);
+        let mut secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
+        secrets.entry(incarnation.sandbox_id).or_default().insert(incarnation.generation, secret);
     }
 
     pub(crate) fn secret(&self, incarnation: Incarnation) -> Option<Secret> {
-        self.secrets.lock().unwrap_or_else(PoisonError::into_inner).get(&incarnation).cloned()
+        let secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
+        secrets.get(&incarnation.sandbox_id)?.get(&incarnation.generation).cloned()
     }
 
     /// Waits until this version of the desired state, or a newer one, is reached or has failed. The caller sets the
@@ -123,21 +125,26 @@ impl Doors {
         }
     }
 
-    /// Replaces the doors by what the core reports. `cut`: who is connected to a sandbox that no longer serves must connect again, because it
+    /// Replaces these doors by what the core reports. `cut`: who is connected to a sandbox that no longer serves must connect again, because it
     /// will not answer, and another node may have its place soon.
-    pub(crate) fn set(&self, reachable: impl Iterator<Item = Reachable>, cut: bool) {
+    pub(crate) fn update(&self, changes: impl Iterator<Item = (SandboxId, Option<Reachable>)>, cut: bool) {
         let mut secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
         let mut doors = self.doors.write().unwrap_or_else(PoisonError::into_inner);
-        let mut next = HashMap::with_capacity(doors.len());
-        for Reachable { incarnation, serving, is_returning, desired_version, state } in reachable {
-            let before = doors
-                .remove(&incarnation.sandbox_id)
-                .filter(|door| door.incarnation == incarnation)
-                .and_then(|door| door.open);
+        for (sandbox_id, reachable) in changes {
+            let before = doors.remove(&sandbox_id);
+            let generations = secrets.remove(&sandbox_id).unwrap_or_default();
+            let Some(Reachable { incarnation, serving, is_returning, desired_version, state }) = reachable
+            else {
+                continue;
+            };
+            let secret = generations.get(&incarnation.generation);
+            secrets
+                .extend(secret.map(|secret| (sandbox_id, [(incarnation.generation, secret.clone())].into())));
+            let before = before.filter(|door| door.incarnation == incarnation).and_then(|door| door.open);
             if let Some(open) = before.as_ref().filter(|_| cut && !serving) {
                 open.cut.cancel();
             }
-            let open = match (serving, before, secrets.get(&incarnation)) {
+            let open = match (serving, before, secret) {
                 (false, _, _) | (_, _, None) => None,
                 (true, Some(open), Some(secret)) if open.secret == *secret => Some(open),
                 (true, _, Some(secret)) => Some(OpenDoor {
@@ -147,16 +154,15 @@ impl Doors {
                     told_at: Arc::default(),
                 }),
             };
-            next.insert(
-                incarnation.sandbox_id,
-                Door { incarnation, open, is_returning, desired_version, state },
-            );
+            doors.insert(sandbox_id, Door { incarnation, open, is_returning, desired_version, state });
         }
-        secrets.retain(|incarnation, _| {
-            next.get(&incarnation.sandbox_id).is_some_and(|door: &Door| door.incarnation == *incarnation)
-        });
-        *doors = next;
         drop(doors);
+        self.changes.send_modify(|count| *count += 1);
+    }
+
+    pub(crate) fn close_all(&self) {
+        self.secrets.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.doors.write().unwrap_or_else(PoisonError::into_inner).clear();
         self.changes.send_modify(|count| *count += 1);
     }
 

@@ -1,5 +1,5 @@
 //! Decides what to do next for every sandbox of this node, by comparing desired and actual state on each change and
-//! each tick. Pure: it turns events into actions, has no clock and no I/O, and knows nothing of Raft.
+//! each listing. Pure: it turns events into actions, has no clock and no I/O, and knows nothing of Raft.
 //!
 //! `reconcile/next.rs` has the table that leads from a state and a goal to the next operation.
 //!
@@ -14,6 +14,7 @@ use atoll_runtime::{Exit, Found, FoundState, Incarnation};
 
 use crate::assignment::Assignment;
 
+mod attention;
 mod capturing;
 mod checkpointing;
 mod contract;
@@ -22,6 +23,7 @@ mod reports;
 mod resizing;
 mod slot;
 
+use attention::Attention;
 pub use contract::*;
 use next::{Goal, is_for_another};
 use reports::Said;
@@ -37,6 +39,7 @@ pub struct Reconciler {
     /// `None` until the node has given its first full list. Until then nothing is done and nothing is an orphan.
     wanted: Option<BTreeMap<SandboxId, Assignment>>,
     slots: BTreeMap<Incarnation, Slot>,
+    attention: Attention,
     said: BTreeMap<SandboxId, Said>,
     said_captured: BTreeMap<SandboxId, (u64, Instant)>,
     operations: BTreeMap<OperationId, Incarnation>,
@@ -66,6 +69,7 @@ impl Reconciler {
             restarted: None,
             wanted: None,
             slots: BTreeMap::new(),
+            attention: Attention::default(),
             said: BTreeMap::new(),
             said_captured: BTreeMap::new(),
             operations: BTreeMap::new(),
@@ -76,6 +80,7 @@ impl Reconciler {
             next_list_at: now + LIST_INTERVAL,
         };
         for found in found.into_iter().filter(|found| !found.incarnation.is_of_build()) {
+            reconciler.attention.heed(found.incarnation.sandbox_id);
             reconciler.slots.insert(found.incarnation, Slot::of_found(found.state, now));
         }
         reconciler
@@ -98,6 +103,8 @@ impl Reconciler {
 
     pub fn handle(&mut self, event: Event, now: Instant) -> Vec<Action> {
         let mut actions = Vec::new();
+        self.settle(now);
+        self.attention.heed_due(now);
         match event {
             Event::Wanted(assignments) => self.set_wanted(assignments, now),
             Event::Completed { operation_id, result } => {
@@ -117,12 +124,14 @@ impl Reconciler {
             Event::Fenced(fenced) => self.fence(fenced),
             Event::Leaving { incarnation, leaves } => self.set_leaving(incarnation, leaves),
             Event::Save(incarnation) => {
+                self.attention.heed(incarnation.sandbox_id);
                 if let Some(slot) = self.slots.get_mut(&incarnation) {
                     slot.checkpointing.hurry(now);
                 }
             }
             Event::Used(incarnations) => {
                 for incarnation in incarnations {
+                    self.attention.heed(incarnation.sandbox_id);
                     if let Some(slot) = self.slots.get_mut(&incarnation) {
                         slot.checkpointing.is_used(now);
                     }
@@ -134,20 +143,26 @@ impl Reconciler {
             self.listing = Some(Listing { touched_since: Vec::new() });
             actions.push(Action::List);
         }
-        if self.fenced {
-            return actions;
+        if !self.fenced {
+            self.act(now, &mut actions);
         }
-        self.begin_operations(now, &mut actions);
-        self.report(now, &mut actions);
-        self.report_captured(now, &mut actions);
-        self.report_resized(now, &mut actions);
         actions
+    }
+
+    fn act(&mut self, now: Instant, actions: &mut Vec<Action>) {
+        self.begin_operations(now, actions);
+        self.report(now, actions);
+        self.report_captured(now, actions);
+        self.report_resized(now, actions);
     }
 
     /// When [`Event::Tick`] is due next, if nothing else happens before.
     pub fn next_wake(&self, now: Instant) -> Instant {
         let mut wake = self.next_list_at.max(now + BACKOFF_FIRST);
-        for (incarnation, slot) in &self.slots {
+        if let Some(at) = self.attention.next_alarm() {
+            wake = wake.min(at.max(now + BACKOFF_FIRST));
+        }
+        for (incarnation, slot) in self.heeded_slots() {
             if slot.operation.is_none() && slot.not_before > now {
                 wake = wake.min(slot.not_before);
             }
@@ -165,71 +180,59 @@ impl Reconciler {
         if let Some(at) = self.next_word_on_size() {
             wake = wake.min(at.max(now + BACKOFF_FIRST));
         }
-        let said_at = self.said.values().filter_map(|said| said.at);
+        let said_at = self.attention.heeded.iter().filter_map(|sandbox_id| self.said.get(sandbox_id)?.at);
         for at in said_at.chain(self.said_captured.values().map(|(_, at)| *at)) {
             wake = wake.min((at + REPORT_AGAIN_AFTER).max(now + BACKOFF_FIRST));
         }
         wake
     }
 
-    /// Whether each wanted sandbox can be dialled.
-    pub fn reachable(&self) -> impl Iterator<Item = Reachable> {
-        self.wanted.iter().flat_map(|wanted| wanted.values()).map(|assignment| {
-            let incarnation = assignment.incarnation();
-            let slot = self.slots.get(&incarnation);
-            let serving = slot.is_some_and(|slot| {
-                slot.container == Container::Serving && !slot.is_moving() && !is_for_another(assignment, slot)
-            });
-            let serving =
-                serving && (!self.fenced || assignment.is_spared) && !self.leaving.contains(&incarnation);
-            let failure = slot.and_then(|slot| slot.failed_at(assignment.desired_version));
-            let reaches = slot.is_some_and(|slot| slot.egress.as_ref() == Some(&assignment.spec.egress));
-            let state = match failure {
-                Some(failure) => WishState::Failed(failure.reason.clone()),
-                None if serving && reaches => WishState::Granted,
-                None => WishState::UnderWay,
-            };
-            let is_returning = !serving
-                && state == WishState::UnderWay
-                && assignment.desired == Desired::Running
-                && assignment.phase == Phase::Running;
-            Reachable {
-                incarnation,
-                serving,
-                is_returning,
-                desired_version: assignment.desired_version,
-                state,
-            }
+    /// Whether sandboxes can be dialled: all for which the last event may have changed that. `None`: it is not wanted here.
+    pub fn reachable_now(&self) -> impl Iterator<Item = (SandboxId, Option<Reachable>)> {
+        self.attention.heeded.iter().map(|sandbox_id| {
+            let assignment = self.wanted.as_ref().and_then(|wanted| wanted.get(sandbox_id));
+            (*sandbox_id, assignment.map(|assignment| self.reachable_of(assignment)))
         })
     }
 
+    #[cfg(test)]
+    fn reachable(&self) -> impl Iterator<Item = Reachable> {
+        self.wanted.iter().flat_map(|wanted| wanted.values()).map(|assignment| self.reachable_of(assignment))
+    }
+
+    fn reachable_of(&self, assignment: &Assignment) -> Reachable {
+        let incarnation = assignment.incarnation();
+        let slot = self.slots.get(&incarnation);
+        let serving = slot.is_some_and(|slot| {
+            slot.container == Container::Serving && !slot.is_moving() && !is_for_another(assignment, slot)
+        });
+        let serving =
+            serving && (!self.fenced || assignment.is_spared) && !self.leaving.contains(&incarnation);
+        let failure = slot.and_then(|slot| slot.failed_at(assignment.desired_version));
+        let reaches = slot.is_some_and(|slot| slot.egress.as_ref() == Some(&assignment.spec.egress));
+        let state = match failure {
+            Some(failure) => WishState::Failed(failure.reason.clone()),
+            None if serving && reaches => WishState::Granted,
+            None => WishState::UnderWay,
+        };
+        let is_returning = !serving
+            && state == WishState::UnderWay
+            && assignment.desired == Desired::Running
+            && assignment.phase == Phase::Running;
+        Reachable { incarnation, serving, is_returning, desired_version: assignment.desired_version, state }
+    }
+
     pub fn counts(&self) -> Counts {
-        let phases = self.wanted.iter().flat_map(|wanted| wanted.values()).map(|a| self.phase_of(a));
         let mut counts = Counts {
             operations_running: self.operations.len(),
             operations_waiting: self
-                .slots
-                .iter()
+                .heeded_slots()
                 .filter(|(i, slot)| slot.operation.is_none() && self.next_kind(**i, slot, None).is_some())
                 .count(),
-            ..Counts::default()
+            ..self.attention.counts
         };
-        for phase in phases {
-            counts.wanted += 1;
-            match phase {
-                Phase::Running => counts.serving += 1,
-                Phase::Stopped => counts.stopped += 1,
-                Phase::Failed { .. } => counts.failed += 1,
-                Phase::Pending
-                | Phase::Starting
-                | Phase::Stopping
-                | Phase::Pausing
-                | Phase::Paused
-                | Phase::Resuming
-                | Phase::Archiving
-                | Phase::Archived
-                | Phase::Lost => {}
-            }
+        for assignment in self.attention.heeded.iter().filter_map(|id| self.wanted.as_ref()?.get(id)) {
+            counts.change(&self.phase_of(assignment), |count| count + 1);
         }
         counts
     }
@@ -241,6 +244,7 @@ impl Reconciler {
     }
 
     fn set_leaving(&mut self, incarnation: Incarnation, leaves: bool) {
+        self.attention.heed(incarnation.sandbox_id);
         if leaves {
             self.leaving.insert(incarnation);
         } else if self.leaving.remove(&incarnation)
@@ -255,6 +259,7 @@ impl Reconciler {
     /// The runner has frozen everything by the time that this node may go on, or it froze nothing and resuming changes nothing. Of a short
     /// fence only the end may be heard.
     fn fence(&mut self, fenced: bool) {
+        self.attention.heed_all();
         for (incarnation, slot) in &mut self.slots {
             let assignment = self.wanted.as_ref().and_then(|wanted| wanted.get(&incarnation.sandbox_id));
             if assignment.is_some_and(|assignment| assignment.is_spared) {
@@ -271,26 +276,44 @@ impl Reconciler {
     }
 
     fn set_wanted(&mut self, assignments: Vec<Assignment>, now: Instant) {
+        let first = self.wanted.is_none();
+        let mut before = self.wanted.take().unwrap_or_default().into_iter().peekable();
         let wanted: BTreeMap<_, _> = assignments.into_iter().map(|a| (a.sandbox_id, a)).collect();
-        self.said.retain(|sandbox_id, _| wanted.contains_key(sandbox_id));
+        // Both are in order.
+        for (sandbox_id, assignment) in &wanted {
+            while let Some((gone, _)) = before.next_if(|(earlier, _)| earlier < sandbox_id) {
+                self.unassign(gone);
+            }
+            let earlier = before.next_if(|(earlier, _)| earlier == sandbox_id);
+            let is_same = earlier.is_some_and(|(_, earlier)| earlier == *assignment);
+            if !is_same || self.attention.heeded.contains(sandbox_id) {
+                self.assign(assignment, first, now);
+            }
+        }
+        before.for_each(|(gone, _)| self.unassign(gone));
         let is_here = |leaving: &Incarnation| {
             wanted.get(&leaving.sandbox_id).is_some_and(|assignment| assignment.incarnation() == *leaving)
         };
         self.leaving.retain(is_here);
-        let first = self.wanted.is_none();
-        for assignment in wanted.values() {
-            let incarnation = assignment.incarnation();
-            let slot = self.slots.entry(incarnation).or_insert_with(|| match first {
-                true => Slot::missing_at_start(assignment, now),
-                false => Slot::fresh(Container::Absent, Ownership::Wanted, now),
-            });
-            slot.adopt_wish(assignment, self.restarted);
-            slot.capturing.adopt(assignment.capture.as_ref(), now);
-            slot.checkpointing.adopt(assignment, slot.container, now);
-            slot.resizing.adopt(assignment);
-            self.said.entry(assignment.sandbox_id).or_insert_with(|| Said::as_recorded(assignment));
-        }
         self.wanted = Some(wanted);
+    }
+
+    fn assign(&mut self, assignment: &Assignment, first: bool, now: Instant) {
+        self.attention.heed(assignment.sandbox_id);
+        let slot = self.slots.entry(assignment.incarnation()).or_insert_with(|| match first {
+            true => Slot::missing_at_start(assignment, now),
+            false => Slot::fresh(Container::Absent, Ownership::Wanted, now),
+        });
+        slot.adopt_wish(assignment, self.restarted);
+        slot.capturing.adopt(assignment.capture.as_ref(), now);
+        slot.checkpointing.adopt(assignment, slot.container, now);
+        slot.resizing.adopt(assignment);
+        self.said.entry(assignment.sandbox_id).or_insert_with(|| Said::as_recorded(assignment));
+    }
+
+    fn unassign(&mut self, sandbox_id: SandboxId) {
+        self.attention.heed(sandbox_id);
+        self.said.remove(&sandbox_id);
     }
 
     fn completed(
@@ -443,12 +466,14 @@ impl Reconciler {
     fn listed(&mut self, found: Option<Vec<Found>>, now: Instant) {
         let Some(listing) = self.listing.take() else { return };
         self.next_list_at = now + LIST_INTERVAL;
+        self.attention.heed_all();
         let Some(found) = found else { return };
         let found = found.into_iter().filter(|found| !found.incarnation.is_of_build());
         let found: BTreeMap<_, _> = found.map(|f| (f.incarnation, f.state)).collect();
 
         for (incarnation, state) in &found {
             if !listing.touched_since.contains(incarnation) && !self.slots.contains_key(incarnation) {
+                self.attention.heed(incarnation.sandbox_id);
                 self.slots.insert(*incarnation, Slot::of_found(state.clone(), now));
             }
         }
@@ -487,8 +512,7 @@ impl Reconciler {
 
     fn forget_absent(&mut self) {
         let forgotten: Vec<Incarnation> = self
-            .slots
-            .iter()
+            .heeded_slots()
             .filter(|(incarnation, slot)| {
                 slot.container == Container::Absent
                     && slot.operation.is_none()
@@ -515,12 +539,17 @@ impl Reconciler {
     }
 
     fn generations(&self, sandbox_id: SandboxId) -> impl Iterator<Item = Incarnation> {
+        self.slots_of(sandbox_id).map(|(incarnation, _)| *incarnation)
+    }
+
+    fn slots_of(&self, sandbox_id: SandboxId) -> impl Iterator<Item = (&Incarnation, &Slot)> {
         let from = Incarnation { sandbox_id, generation: Generation(0) };
         let to = Incarnation { sandbox_id, generation: Generation(u64::MAX) };
-        self.slots.range(from..=to).map(|(incarnation, _)| *incarnation)
+        self.slots.range(from..=to)
     }
 
     fn touch(&mut self, incarnation: Incarnation) {
+        self.attention.heed(incarnation.sandbox_id);
         if let Some(listing) = &mut self.listing {
             listing.touched_since.push(incarnation);
         }

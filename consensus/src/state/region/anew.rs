@@ -43,7 +43,8 @@ impl RegionState {
                 (volume.checkpoint, volume.disk) = (None, Disk::Image);
             }
         }
-        for record in self.sandboxes.values_mut() {
+        for (sandbox_id, record) in &mut self.sandboxes {
+            self.index.recent.note(*sandbox_id);
             let in_disk = match &mut record.disk {
                 Disk::Checkpoint(checkpoint) => Some(checkpoint),
                 Disk::Image | Disk::Awaited => None,

@@ -87,8 +87,9 @@ impl RegionState {
         &self,
         node_id: atoll_api::ids::NodeId,
     ) -> impl Iterator<Item = (SandboxId, &SandboxRecord, uuid::Uuid)> {
-        let waiting = self
-            .assignments(node_id)
+        let of_builds = self.index.by_node.get(&node_id).into_iter().flat_map(|on_node| &on_node.of_builds);
+        let waiting = of_builds
+            .filter_map(|sandbox_id| Some((*sandbox_id, self.sandboxes.get(sandbox_id)?)))
             .filter(|(_, record)| record.is_disk_awaited() && !matches!(record.phase, Phase::Failed { .. }));
         waiting.filter_map(|(sandbox_id, record)| Some((sandbox_id, record, record.build?)))
     }

@@ -220,6 +220,7 @@ impl RegionState {
             && let Some(source) = self.sandboxes.get_mut(&parent)
         {
             source.ask_capture(CapturePurpose::Fork { child: sandbox_id, memory });
+            self.index.recent.note(parent);
         }
         Ok(())
     }

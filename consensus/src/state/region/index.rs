@@ -122,6 +122,8 @@ pub(super) type Offspring = BTreeMap<SandboxId, BTreeSet<SandboxId>>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct OnNode {
     pub(super) sandbox_ids: BTreeSet<SandboxId>,
+    /// Those of them that are made by a build.
+    pub(super) of_builds: BTreeSet<SandboxId>,
     pub(super) usage: NodeUsage,
 }
 
@@ -169,6 +171,7 @@ impl Index {
         if record.has_node() {
             let on_node = self.by_node.entry(record.placement.node_id).or_default();
             on_node.sandbox_ids.insert(sandbox_id);
+            on_node.of_builds.extend(record.build.map(|_| sandbox_id));
             on_node.usage = on_node.usage.plus(NodeUsage::by(record));
         }
         let used = self.usage_like(record).entry(record.organization_id).or_default();
@@ -221,6 +224,7 @@ impl Index {
             && let Some(on_node) = self.by_node.get_mut(&node_id)
         {
             on_node.sandbox_ids.remove(&sandbox_id);
+            on_node.of_builds.remove(&sandbox_id);
             on_node.usage = on_node.usage.minus(NodeUsage::by(record));
             if on_node.sandbox_ids.is_empty() {
                 self.by_node.remove(&node_id);

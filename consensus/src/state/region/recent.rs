@@ -48,7 +48,7 @@ impl RegionState {
         self.index.recent.seen.clone()
     }
 
-    /// The sandboxes that users may see otherwise than before, or not at all, some of them more than once. `None`: it may be any.
+    /// The sandboxes whose records are new, changed or gone, some of them more than once. `None`: it may be any.
     pub fn changed_since(&self, seen: &Seen) -> Option<impl Iterator<Item = SandboxId>> {
         let Recent { seen: now, last } = &self.index.recent;
         let missed = usize::try_from(now.count.checked_sub(seen.count)?).ok()?;

@@ -17,6 +17,7 @@ impl RegionState {
         for (sandbox_id, token_hash) in tokens {
             if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
                 record.preview_token_hash = token_hash;
+                self.index.recent.note(sandbox_id);
             }
         }
     }
@@ -122,6 +123,7 @@ impl RegionState {
             self.drop_preview_token(token_hash);
             if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
                 record.previews_revoked_at_ms = record.previews_revoked_at_ms.max(now_ms);
+                self.index.recent.note(sandbox_id);
             }
         }
     }

@@ -93,9 +93,9 @@ impl Capturing {
 impl Reconciler {
     pub(super) fn may_capture(&self) -> bool {
         let running = self
-            .slots
+            .operations
             .values()
-            .filter_map(|slot| slot.operation.as_ref())
+            .filter_map(|incarnation| self.slots.get(incarnation)?.operation.as_ref())
             .filter(|running| matches!(running.kind, Kind::Capture | Kind::Checkpoint));
         running.count() < CAPTURES_AT_ONCE
     }
@@ -157,7 +157,8 @@ impl Reconciler {
         self.said_captured.retain(|sandbox_id, _| {
             wanted.get(sandbox_id).is_some_and(|assignment| assignment.capture.is_some())
         });
-        for assignment in wanted.values().filter(|assignment| assignment.capture.is_some()) {
+        let heeded = self.attention.heeded.iter().filter_map(|sandbox_id| wanted.get(sandbox_id));
+        for assignment in heeded.filter(|assignment| assignment.capture.is_some()) {
             let Some(slot) = self.slots.get_mut(&assignment.incarnation()) else { continue };
             let idle = slot.operation.is_none();
             let over = slot.capturing.wish.as_ref().is_some_and(|wish| now >= wish.since + CAPTURE_PATIENCE);

@@ -64,8 +64,7 @@ impl Reconciler {
         self.cancel_pointless(actions);
 
         let mut due: Vec<(Kind, Instant, Incarnation)> = self
-            .slots
-            .iter()
+            .heeded_slots()
             .filter(|(_, slot)| slot.operation.is_none() && slot.not_before <= now)
             .filter(|(incarnation, slot)| !self.in_grace(**incarnation, slot, now))
             .filter_map(|(i, slot)| {
@@ -75,7 +74,7 @@ impl Reconciler {
         // Operations that somebody waits for or that free the host go first, then those that have waited longest.
         due.sort_by_key(|(kind, since, incarnation)| (kind.rank(), *since, *incarnation));
         // Fetches take long, so they have a limit of their own and do not hold up other operations.
-        let providing = self.slots.values().filter_map(|slot| slot.operation.as_ref());
+        let providing = self.heeded_slots().filter_map(|(_, slot)| slot.operation.as_ref());
         let mut providing = providing.filter(|running| running.kind == Kind::Provide).count();
         for (kind, _, incarnation) in due {
             let others = self.operations.len() - providing;
@@ -178,8 +177,7 @@ impl Reconciler {
     /// nothing appears after its removal.
     fn cancel_pointless(&mut self, actions: &mut Vec<Action>) {
         let pointless: Vec<Incarnation> = self
-            .slots
-            .iter()
+            .heeded_slots()
             .filter(|(incarnation, slot)| {
                 let goal = self.goal(**incarnation, slot);
                 let running = slot.operation.as_ref().filter(|running| !running.cancelled);

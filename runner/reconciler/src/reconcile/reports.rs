@@ -33,7 +33,7 @@ impl Said {
 impl Reconciler {
     pub(super) fn report(&mut self, now: Instant, actions: &mut Vec<Action>) {
         let Some(wanted) = &self.wanted else { return };
-        for assignment in wanted.values() {
+        for assignment in self.attention.heeded.iter().filter_map(|sandbox_id| wanted.get(sandbox_id)) {
             let kind = match assignment.desired {
                 Desired::Deleted if self.generations(assignment.sandbox_id).next().is_none() => {
                     ReportKind::Deleted

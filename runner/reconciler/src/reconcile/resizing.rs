@@ -75,7 +75,8 @@ impl Reconciler {
 
     pub(super) fn report_resized(&mut self, now: Instant, actions: &mut Vec<Action>) {
         let Some(wanted) = &self.wanted else { return };
-        for assignment in wanted.values().filter(|assignment| assignment.resizing) {
+        let heeded = self.attention.heeded.iter().filter_map(|sandbox_id| wanted.get(sandbox_id));
+        for assignment in heeded.filter(|assignment| assignment.resizing) {
             let Some(slot) = self.slots.get_mut(&assignment.incarnation()) else { continue };
             // A sandbox that does not exist yet will be created with the new resources.
             if slot.operation.is_none() && slot.container == Container::Absent {
@@ -97,6 +98,9 @@ impl Reconciler {
 
     /// When the next result must be repeated.
     pub(super) fn next_word_on_size(&self) -> Option<Instant> {
-        self.slots.values().filter_map(|slot| slot.resizing.said_at).min().map(|at| at + REPORT_AGAIN_AFTER)
+        self.heeded_slots()
+            .filter_map(|(_, slot)| slot.resizing.said_at)
+            .min()
+            .map(|at| at + REPORT_AGAIN_AFTER)
     }
 }

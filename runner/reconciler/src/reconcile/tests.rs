@@ -25,6 +25,7 @@ struct World {
     now: Instant,
     wanted: BTreeMap<SandboxId, Assignment>,
     /// Every action since the last look.
+    doors: BTreeMap<SandboxId, Reachable>,
     done: Vec<Action>,
 }
 
@@ -72,13 +73,40 @@ impl World {
 
     fn finding(found: Vec<Found>) -> World {
         let now = Instant::now();
-        World { core: Reconciler::new(4, found, now), now, wanted: BTreeMap::new(), done: Vec::new() }
+        World {
+            core: Reconciler::new(4, found, now),
+            now,
+            wanted: BTreeMap::new(),
+            doors: BTreeMap::new(),
+            done: Vec::new(),
+        }
     }
 
     fn handle(&mut self, event: Event) -> &mut World {
         let actions = self.core.handle(event, self.now);
         self.done.extend(actions);
+        for (sandbox_id, reachable) in self.core.reachable_now() {
+            self.doors.remove(&sandbox_id);
+            self.doors.extend(reachable.map(|reachable| (sandbox_id, reachable)));
+        }
+        assert!(self.doors.values().cloned().eq(self.core.reachable()), "every change is told");
+        self.check_nothing_was_overlooked();
         self
+    }
+
+    /// A look at all sandboxes finds nothing more than the look at those that are heeded.
+    fn check_nothing_was_overlooked(&mut self) {
+        let (counts, wake) = (self.core.counts(), self.core.next_wake(self.now));
+        let attention = self.core.attention.clone();
+        self.core.attention.heed_all();
+        assert_eq!((counts, wake), (self.core.counts(), self.core.next_wake(self.now)));
+        self.core.attention.heeded.retain(|sandbox_id| !attention.heeded.contains(sandbox_id));
+        let mut actions = Vec::new();
+        if !self.core.fenced {
+            self.core.act(self.now, &mut actions);
+        }
+        assert_eq!(actions, []);
+        self.core.attention = attention;
     }
 
     fn tell(&mut self) -> &mut World {
@@ -561,4 +589,20 @@ fn what_runs_a_step_of_a_build_is_left_alone() {
 
     assert!(world.core.slots.keys().all(|incarnation| !incarnation.is_of_build()));
     assert_eq!(world.operations(), ["Remove g1"]);
+}
+
+#[test]
+fn an_event_about_one_sandbox_has_no_other_looked_at() {
+    let mut world = World::new();
+    for number in 1..=50 {
+        world.running(number);
+    }
+
+    world.wish(7, Desired::Stopped);
+
+    assert_eq!(
+        world.core.reachable_now().map(|(sandbox_id, _)| sandbox_id).collect::<Vec<_>>(),
+        [sandbox(7)]
+    );
+    assert_eq!((world.core.counts().wanted, world.core.counts().serving), (50, 49));
 }

@@ -456,14 +456,12 @@ proptest! {
     }
 
     #[test]
-    fn whoever_follows_the_changes_misses_none_that_users_see(steps in steps()) {
-        let seen = |state: &RegionState, id: &SandboxId| {
-            state.sandboxes.get(id).filter(|record| record.member_of().is_none()).map(SandboxRecord::stage)
-        };
+    fn whoever_follows_the_changes_misses_none(steps in steps()) {
         play(&steps, |before, command, _, after| {
             let changed: BTreeSet<SandboxId> = after.changed_since(&before.seen()).unwrap().collect();
             for id in before.sandboxes.keys().chain(after.sandboxes.keys()) {
-                assert!(changed.contains(id) || seen(before, id) == seen(after, id), "{command:?}: {id}");
+                let is_same = before.sandboxes.get(id) == after.sandboxes.get(id);
+                assert!(changed.contains(id) || is_same, "{command:?}: {id}");
             }
             let restored: RegionState = wire::decode(&wire::encode(after).unwrap()).unwrap();
             assert!(restored.changed_since(&before.seen()).is_none(), "nobody knows what was changed since");
