@@ -74,7 +74,7 @@ impl Timings {
     }
 }
 
-/// When a replica's log is folded into a snapshot.
+/// When a replica's log is folded into a snapshot at the latest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compaction {
     pub snapshot_every_entries: u64,

@@ -119,6 +119,7 @@ pub async fn watch_replica(
             None => {}
         }
         replica.look_after_leader();
+        replica.look_after_log().await;
         // Too late is as good as changed.
         let _ = timeout(WATCH_EVERY, changes.changed()).await;
     }

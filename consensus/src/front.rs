@@ -2,7 +2,7 @@
 //! leader, wherever it is now.
 //!
 //! ```text
-//! propose ─▶ queue ─▶ batches (≤ 4 in flight) ─▶ here, if this node leads, else one question to the leader ─▶ outcomes
+//! propose ─▶ queue ─▶ batches (few in flight) ─▶ here, if this node leads, else one question to the leader ─▶ outcomes
 //! linearize ─▶ queue ─▶ one round for all that wait ─▶ read index ─▶ wait until applied here
 //! ```
 //! A leader never passes on what a peer asked of it, so a question travels one hop.
@@ -29,7 +29,10 @@ use crate::sessions::{Bytes, ProposalId};
 pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
 const BATCH_PROPOSALS_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 512 * 1024;
-const BATCHES_IN_FLIGHT_MAX: usize = 4;
+/// On their way to the leader.
+const BATCHES_IN_FLIGHT_MAX: usize = 2;
+/// openraft has one append at a time under way to each follower. A second batch would arrive no sooner, and cost every disk another sync.
+const BATCHES_WRITTEN_MAX: usize = 1;
 const PROPOSALS_QUEUED_MAX: usize = 4096;
 const READERS_QUEUED_MAX: usize = 4096;
 /// Between two tries, unless the leader changes before.
@@ -209,7 +212,9 @@ impl Front {
         let mut flights = JoinSet::new();
         let mut next: Option<Waiting<Proposal, Decided>> = None;
         loop {
-            while flights.len() >= BATCHES_IN_FLIGHT_MAX {
+            while flights.len()
+                >= if self.leadership.now().here { BATCHES_WRITTEN_MAX } else { BATCHES_IN_FLIGHT_MAX }
+            {
                 flights.join_next().await;
             }
             let Some(first) = (match next.take() {

@@ -1,10 +1,12 @@
 //! The openraft adaptor. Nothing of openraft is named outside of this folder.
 
 mod candidacy;
+mod growth;
 mod log;
 mod machine;
 mod network;
 mod offline;
+mod overlap;
 mod replica;
 mod runtime;
 mod tail;

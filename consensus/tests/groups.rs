@@ -6,9 +6,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use atoll_api::ids::NodeId;
 use atoll_api::ids::{OrganizationId, UserId};
+use atoll_api::sandbox::Resources;
 use atoll_consensus::disk::Disk;
 use atoll_consensus::simulation::{Simulation, eventually};
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterState, OrganizationRecord};
+use atoll_consensus::state::region::RegionCommand;
 use atoll_consensus::{Compaction, Consensus, ConsensusConfig, GroupError, Offline, Timings};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, LinkError};
@@ -419,4 +421,46 @@ async fn followers_whose_disks_are_slower_than_a_heartbeat_keep_up_with_steady_w
     let slowest = futures_util::future::join_all(proposals).await.into_iter().max().unwrap();
 
     assert!(slowest < Duration::from_millis(2_000), "{slowest:?}");
+}
+
+/// Its disk is slow, so a follower has the entry first.
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_loses_an_entry_which_a_follower_has_does_not_go_on_in_its_term() {
+    let mut simulation = Simulation::new(21);
+    simulation.disk_latency = Duration::from_millis(50);
+    simulation.found(NodeId(1)).await;
+    simulation.disk_latency = Duration::from_millis(1);
+    simulation.join(vec![NodeId(2), NodeId(3)]).await;
+    simulation.until_voters(3, Duration::from_secs(10)).await;
+    let region =
+        |simulation: &Simulation, node| simulation.node(NodeId(node)).region(&Simulation::region()).unwrap();
+    let offer = |node| RegionCommand::OfferNode {
+        node_id: NodeId(node),
+        total: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 },
+        sandboxes_max: 1,
+        now_ms: 0,
+        fence: None,
+        isolation: None,
+    };
+    let leader = region(&simulation, 1);
+    // The last change of voters is still being synced.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(leader.is_leader());
+
+    let unanswered = tokio::time::timeout(Duration::from_millis(40), leader.propose(offer(8))).await;
+    assert!(unanswered.is_err(), "it is not on the leader's disk yet");
+    assert!(
+        (1..=3).all(|node| region(&simulation, node).read(|state| !state.nodes.contains_key(&NodeId(8))))
+    );
+    simulation.disk(NodeId(1)).lose_power(0);
+    simulation.crash(NodeId(1)).await;
+    simulation.start(NodeId(1)).await;
+    region(&simulation, 1).propose(offer(9)).await.unwrap();
+
+    for node in 1..=3 {
+        region(&simulation, node).linearize().await.unwrap();
+        let has =
+            |offered| region(&simulation, node).read(|state| state.nodes.contains_key(&NodeId(offered)));
+        assert_eq!([8, 9].map(has), [true; 2], "node {node}");
+    }
 }

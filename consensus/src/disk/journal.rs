@@ -15,6 +15,7 @@ const HEAD_BYTES: usize = 20;
 const ALIGNMENT: usize = 8;
 /// A file grows by so many zeros at a time. A sync of bytes that it has already need not wait for the file system's own journal.
 const GROWTH_BYTES: u64 = 32 * 1024;
+const PAGE_BYTES: u64 = 4096;
 const NAMES: [&str; 2] = ["journal-0", "journal-1"];
 
 pub type Key = [u8; 16];
@@ -97,7 +98,10 @@ impl Journal {
         let (turn, end) = ((self.run % 2) as usize, self.offset + record.len() as u64);
         if end > self.lengths[turn] {
             self.lengths[turn] = end.next_multiple_of(GROWTH_BYTES);
-            record.resize((self.lengths[turn] - self.offset) as usize, 0);
+            // The kernel keeps what one call writes in one piece, and a later write into it makes all of that piece dirty.
+            for page in (end.next_multiple_of(PAGE_BYTES)..self.lengths[turn]).step_by(PAGE_BYTES as usize) {
+                self.files[turn].write_all_at(&[0; PAGE_BYTES as usize], page)?;
+            }
         }
         self.files[turn].write_all_at(&record, self.offset)?;
         self.files[turn].sync_data()?;

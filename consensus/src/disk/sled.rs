@@ -23,7 +23,7 @@ const PLAIN: &[u8] = b"1";
 /// The newest writes are in a journal, which releases before it do not read.
 const JOURNALED: &[u8] = b"2";
 const JOURNAL_KEY: &[u8] = b"journal";
-const CACHE_BYTES: u64 = 16 * 1024 * 1024;
+const CACHE_BYTES: u64 = 2 * 1024 * 1024;
 /// A leaf of sled's tree holds up to 17 pieces, and must stay below a quarter of a segment, 128 KiB.
 const PIECE_BYTES_MAX: usize = 4 * 1024;
 /// A predecessor that is just ending may hold the lock this long.

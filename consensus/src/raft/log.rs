@@ -1,4 +1,4 @@
-//! A group's Raft log and vote on a [`Disk`]. Nothing is acknowledged before it is synced.
+//! A group's Raft log and vote on a [`Disk`]. Nothing is acknowledged to a peer or a client before it is synced.
 
 use std::fmt::Debug;
 use std::io;
@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use atoll_api::wire;
 use openraft::storage::{LogFlushed, LogState, RaftLogReader, RaftLogStorage};
-use openraft::{OptionalSend, RaftLogId, StorageIOError};
+use openraft::{EntryPayload, OptionalSend, RaftLogId, StorageIOError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::overlap::Overlap;
 use super::tail::Tail;
 use super::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 use crate::disk::{Change, Disk, DiskWork};
@@ -31,11 +32,12 @@ pub struct LogStore {
     work: DiskWork,
     space: Arc<str>,
     tail: Arc<Mutex<Tail>>,
+    overlap: Overlap,
 }
 
 impl LogStore {
-    pub fn new(disk: Arc<dyn Disk>, work: DiskWork, space: &str) -> LogStore {
-        LogStore { disk, work, space: space.into(), tail: Arc::default() }
+    pub fn new(disk: Arc<dyn Disk>, work: DiskWork, space: &str, overlap: Overlap) -> LogStore {
+        LogStore { disk, work, space: space.into(), tail: Arc::default(), overlap }
     }
 
     fn tail(&self) -> MutexGuard<'_, Tail> {
@@ -55,6 +57,24 @@ impl LogStore {
                 disk.sync()
             })
             .await
+    }
+
+    /// Returns before they are synced where [`Overlap`] allows it.
+    async fn write_entries(&self, entries: &[Entry]) -> io::Result<()> {
+        let put = |entry: &Entry| {
+            Ok(Change::Put { key: entry_key(entry.get_log_id().index), value: encode(entry)? })
+        };
+        let changes = entries.iter().map(put).collect::<io::Result<Vec<Change>>>()?;
+        self.overlap.until_all_synced().await?;
+        match entries {
+            [Entry { log_id, payload: EntryPayload::Normal(_) }] if self.overlap.is_allowed() => {
+                self.disk.write(&self.space, changes)?;
+                let disk = Arc::clone(&self.disk);
+                self.overlap.begin(log_id.index, self.work.run(move || disk.sync()));
+                Ok(())
+            }
+            _ => self.write_synced(changes).await,
+        }
     }
 
     async fn entries(&self, range: Range<u64>, bytes_max: usize) -> io::Result<Vec<Entry>> {
@@ -115,7 +135,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let saved = match put(VOTE, vote) {
+        let saved = match put(VOTE, &self.overlap.votes(vote)) {
             Ok(change) => self.write_synced(vec![change]).await,
             Err(error) => Err(error),
         };
@@ -126,9 +146,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.read(VOTE).await.map_err(|error| StorageIOError::read_vote(&error).into())
     }
 
-    /// Not synced: it only spares a restarted replica the wait for a leader to tell it again.
+    /// openraft applies entries when this has returned. The mark itself is not synced: it only spares a restarted replica the wait for a leader to
+    /// tell it again.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        put(COMMITTED, &committed)
+        let synced = self.overlap.until_synced(committed).await;
+        synced
+            .and_then(|()| put(COMMITTED, &committed))
             .and_then(|change| self.disk.write(&self.space, vec![change]))
             .map_err(|error| StorageIOError::write(&error).into())
     }
@@ -144,15 +167,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let changes: io::Result<Vec<Change>> = entries
-            .iter()
-            .map(|entry| Ok(Change::Put { key: entry_key(entry.get_log_id().index), value: encode(entry)? }))
-            .collect();
-        let written = match changes {
-            Ok(changes) => self.write_synced(changes).await,
-            Err(error) => Err(error),
-        };
-        match written {
+        match self.write_entries(&entries).await {
             Ok(()) => {
                 self.tail().extend(entries);
                 callback.log_io_completed(Ok(()));

@@ -12,6 +12,8 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 
+use super::growth::Growth;
+use super::tail::bytes_of;
 use super::types::{
     Batch, Entry, LogId, Outcomes, Proposal, Snapshot, SnapshotMeta, StorageError, StoredMembership,
     TypeConfig,
@@ -38,6 +40,7 @@ struct Shared<S> {
     /// As `changes`, for waiters inside of this crate: a `watch` wakes them in random order, and no simulation could be
     /// repeated.
     changed: Notify,
+    growth: Arc<Growth>,
 }
 
 #[derive(Clone, Default)]
@@ -71,6 +74,8 @@ impl<S: Replicated> Machine<S> {
     pub fn open(disk: Arc<dyn Disk>, work: DiskWork, space: &str) -> io::Result<Machine<S>> {
         let applied = Applied::load(&*disk, space)?;
         let changes = watch::Sender::new(index_of(applied.last));
+        let growth = Arc::<Growth>::default();
+        growth.note_snapshot(disk.snapshot(space)?.map_or(0, |file| file.bytes_total()));
         let shared = Shared {
             disk,
             work,
@@ -78,12 +83,17 @@ impl<S: Replicated> Machine<S> {
             applied: RwLock::new(applied),
             changes,
             changed: Notify::new(),
+            growth,
         };
         Ok(Machine { shared: Arc::new(shared) })
     }
 
     pub fn read<T>(&self, look: impl FnOnce(&S) -> T) -> T {
         look(&self.shared.applied().contents.state)
+    }
+
+    pub(super) fn growth(&self) -> Arc<Growth> {
+        Arc::clone(&self.shared.growth)
     }
 
     pub fn changes(&self) -> watch::Receiver<u64> {
@@ -203,6 +213,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
         let mut all = Vec::new();
         let mut applied = self.shared.applied_mut();
         for entry in entries {
+            self.shared.growth.note_applied(bytes_of(&entry));
             let outcomes = applied.apply(&entry);
             all.push(outcomes.map_err(|error| StorageIOError::apply(entry.log_id, &error))?);
         }
@@ -232,6 +243,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
             .run(move || {
                 let bytes = snapshot.read_all()?;
                 let (meta, contents) = parse::<S>(&bytes)?;
+                shared.growth.note_snapshot(snapshot.bytes_total());
                 shared.disk.save_snapshot(&shared.space, &file_name(&meta), &bytes)?;
                 Ok((meta, contents))
             })
@@ -271,6 +283,7 @@ impl<S: Replicated> RaftSnapshotBuilder<TypeConfig> for Builder<S> {
         let shared = Arc::clone(&self.shared);
         let applied = self.applied.take().unwrap_or_else(|| shared.applied().clone());
         let built = self.shared.work.run(move || applied.save(&*shared.disk, &shared.space)).await;
+        let built = built.inspect(|built| self.shared.growth.note_snapshot(built.snapshot.bytes_total()));
         built.map_err(|error| StorageIOError::write_snapshot(None, &error).into())
     }
 }

@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::candidacy::Candidacy;
+use super::overlap::Overlap;
 use super::types::{LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::calls::{Caller, MESSAGE_BYTES_MAX, answer_all};
 use crate::disk::{Disk, DiskWork, SnapshotFile, SnapshotSink};
@@ -71,15 +72,24 @@ struct Shared {
     caller: Caller,
     work: DiskWork,
     retry_after: Duration,
+    overlap: Overlap,
     /// A leader of this term or an earlier one says nothing. 0: nobody is silenced.
     silenced_term: AtomicU64,
 }
 
 impl GroupNetwork {
-    pub fn new(link: Arc<dyn Link>, group: GroupName, work: DiskWork, retry_after: Duration) -> GroupNetwork {
+    pub fn new(
+        link: Arc<dyn Link>,
+        group: GroupName,
+        work: DiskWork,
+        retry_after: Duration,
+        overlap: Overlap,
+    ) -> GroupNetwork {
         let caller = Caller::new(Arc::clone(&link), StreamHeader::Raft { group: group.clone() });
         let silenced_term = AtomicU64::new(0);
-        GroupNetwork { shared: Arc::new(Shared { link, group, caller, work, retry_after, silenced_term }) }
+        GroupNetwork {
+            shared: Arc::new(Shared { link, group, caller, work, retry_after, overlap, silenced_term }),
+        }
     }
 
     pub fn silence(&self, term: u64) {
@@ -174,6 +184,8 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, PeerError<RaftError<u64>>> {
+        let synced = self.shared.overlap.until_synced(rpc.leader_commit).await;
+        synced.map_err(|error| Unreachable::new(&error))?;
         self.shared.may_speak(&rpc.vote)?;
         if let Some((last, Ok(Answer::Append(AppendEntriesResponse::Success)))) = self.finish_append().await {
             self.arrived = Some(last);

@@ -16,9 +16,11 @@ use openraft::{
 use tokio::sync::watch;
 
 use super::candidacy::Candidacy;
+use super::growth::Growth;
 use super::log::LogStore;
 use super::machine::Machine;
 use super::network::{GroupNetwork, serve_rpcs, serve_snapshot};
+use super::overlap::Overlap;
 use super::types::{Batch, TypeConfig};
 use crate::consensus::{Compaction, Timings};
 use crate::disk::{Disk, DiskWork};
@@ -44,6 +46,7 @@ pub struct ReplicaSetup {
 pub struct Replica {
     raft: Raft<TypeConfig>,
     candidacy: Arc<Candidacy>,
+    growth: Arc<Growth>,
     network: GroupNetwork,
     node_id: NodeId,
     space: String,
@@ -103,15 +106,21 @@ impl Replica {
             let (disk, space) = (Arc::clone(&disk), space.clone());
             work.run(move || Machine::open(disk, work, &space)).await.context("load the snapshot")?
         };
-        let log = LogStore::new(Arc::clone(&disk), work, &space);
-        let network = GroupNetwork::new(link, group, work, Duration::from_millis(timings.heartbeat_ms));
+        let overlap = match group {
+            GroupName::Region(_) => Overlap::of(node_id.0),
+            // A restart of its leader would cost an election of seconds, and its writes wait for distance and not for disks.
+            GroupName::Cluster => Overlap::default(),
+        };
+        let heartbeat = Duration::from_millis(timings.heartbeat_ms);
+        let log = LogStore::new(Arc::clone(&disk), work, &space, overlap.clone());
+        let network = GroupNetwork::new(link, group, work, heartbeat, overlap);
         let raft = Raft::new(node_id.0, config, network.clone(), log, machine.clone())
             .await
             .context("start Raft")?;
         let lease = Duration::from_millis(timings.election_max_ms);
-        let heartbeat = Duration::from_millis(timings.heartbeat_ms);
         let candidacy = Arc::new(Candidacy::new(node_id.0, raft.clone(), lease, heartbeat));
-        Ok((Replica { raft, candidacy, network, node_id, space, disk, work }, machine))
+        let growth = machine.growth();
+        Ok((Replica { raft, candidacy, growth, network, node_id, space, disk, work }, machine))
     }
 
     /// Does nothing if the replica has any history.
@@ -185,6 +194,19 @@ impl Replica {
     /// Stands for election if that is overdue. Call it often.
     pub fn look_after_leader(&self) {
         self.candidacy.look();
+    }
+
+    /// Makes a snapshot if the log has grown enough. What came since the one before stays, for followers that lag. Call it often.
+    pub async fn look_after_log(&self) {
+        if !self.growth.is_snapshot_due() {
+            return;
+        }
+        let before = self.raft.metrics().borrow().snapshot;
+        // These fail only when the replica has ended, which its view shows.
+        let _ = self.raft.trigger().snapshot().await;
+        if let Some(before) = before {
+            let _ = self.raft.trigger().purge_log(before.index).await;
+        }
     }
 
     /// As leader of the term, says nothing to any peer until [`Replica::speak`], so that they elect another.

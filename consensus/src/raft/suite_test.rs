@@ -34,7 +34,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine<ClusterState>> for InMemory {
 }
 
 fn store(disk: Arc<dyn Disk>) -> (LogStore, Machine<ClusterState>) {
-    let log = LogStore::new(Arc::clone(&disk), DiskWork::Threads, SPACE);
+    let log = LogStore::new(Arc::clone(&disk), DiskWork::Threads, SPACE, Default::default());
     (log, Machine::open(disk, DiskWork::Threads, SPACE).unwrap())
 }
 

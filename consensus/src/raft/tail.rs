@@ -48,7 +48,8 @@ impl Tail {
     }
 }
 
-fn bytes_of(entry: &Entry) -> usize {
+/// Of its commands.
+pub fn bytes_of(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(batch) => batch.proposals.iter().map(|proposal| proposal.command.0.len()).sum(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
