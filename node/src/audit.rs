@@ -7,6 +7,7 @@ mod search;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use atoll_api::access::Caller;
@@ -32,6 +33,7 @@ const TEXT_CHARS_MAX: usize = 256;
 const TOOLBOX: &str = "toolbox";
 /// Written at once.
 const TOGETHER_MAX: usize = 1_024;
+const EXPIRE_EVERY: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditEntry {
@@ -189,9 +191,18 @@ fn toolbox_action(path: &str) -> String {
 
 /// Ends when all is written that was noted until then.
 async fn write(files: Logs, mut waiting: mpsc::Receiver<AuditEntry>, cancel: CancellationToken) {
+    let mut expiry = tokio::time::interval(EXPIRE_EVERY);
     loop {
         let mut entries = Vec::new();
         tokio::select! {
+            _ = expiry.tick() => {
+                let (Logs { api, toolbox }, now) = (files.clone(), SystemTime::now());
+                let expired = tokio::task::spawn_blocking(move || api.expire(now).and(toolbox.expire(now)));
+                if let Ok(Err(error)) = expired.await {
+                    warn!(%error, "old lines of the audit log stay for now");
+                }
+                continue;
+            }
             count = waiting.recv_many(&mut entries, TOGETHER_MAX) => if count == 0 { return },
             () = cancel.cancelled() => {
                 waiting.close();

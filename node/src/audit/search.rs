@@ -183,7 +183,7 @@ mod tests {
         let left =
             std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len());
         let (count, bytes) = left.fold((0, 0), |(count, bytes), len| (count + 1, bytes + len));
-        assert!(count == 8 && bytes < 8 * (12 << 20), "{count} files of {bytes} bytes");
+        assert!(((48 << 20)..(66 << 20)).contains(&bytes), "{count} files of {bytes} bytes");
         assert_eq!(files.search(&query(1)).entries[0].at_ms, 59);
     }
 }
