@@ -119,13 +119,7 @@ pub enum NodeCommand {
     /// Let a node take new sandboxes again.
     Uncordon(NodeArgs),
     /// Cordon a node and move its running sandboxes to others, one after the other, with their files.
-    Drain {
-        #[command(flatten)]
-        node: NodeArgs,
-        /// Only say what would be moved.
-        #[arg(long)]
-        dry_run: bool,
-    },
+    Drain(NodeArgs),
     /// Take a node out of the cluster for good: drain it, wait until others have copies of all its disks, and remove it.
     Leave {
         #[command(flatten)]
@@ -140,6 +134,9 @@ pub enum NodeCommand {
 pub struct NodeArgs {
     /// Its name or id, as `atoll cluster status` shows it.
     pub node: String,
+    /// Only say what would happen.
+    #[arg(long)]
+    pub dry_run: bool,
     #[command(flatten)]
     pub api: ApiArgs,
 }
@@ -289,6 +286,9 @@ pub enum ClusterCommand {
         /// has no sandboxes.
         #[arg(long)]
         disks: bool,
+        /// Only say what it would hold.
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         api: ApiArgs,
     },
@@ -301,6 +301,9 @@ pub enum ClusterCommand {
         /// The one whose sandboxes come back. The others are left out.
         #[arg(long)]
         region: RegionName,
+        /// Only read the whole backup, and say what would come back.
+        #[arg(long)]
+        dry_run: bool,
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         #[command(flatten)]

@@ -96,11 +96,22 @@ fn begin_other(command: Command) -> Result<ExitCode> {
             );
             Ok(ExitCode::SUCCESS)
         }
-        Command::Cluster(ClusterCommand::Restore { file, passphrase_file, region, config, make }) => {
+        Command::Cluster(ClusterCommand::Restore {
+            file,
+            passphrase_file,
+            region,
+            dry_run,
+            config,
+            make,
+        }) => {
             // Read by root, who may be the only one that can.
             let passphrase = backup::passphrase(&passphrase_file)?;
             let file = std::fs::File::open(&file).with_context(|| format!("read {}", file.display()))?;
             let backup = BackupFile::open(std::io::BufReader::new(file), &passphrase)?;
+            if dry_run {
+                println!("{}\nNothing is changed.", backup.rehearse(&region)?);
+                return Ok(ExitCode::SUCCESS);
+            }
             let (mut config, path) = make_config::given_or_made(config.as_deref(), &make, &region)?;
             privileges::take_on_node_user(&mut config)?;
             on_threads(Threads::OnePerCore, async {
@@ -224,13 +235,16 @@ async fn run(command: Command) -> Result<ExitCode> {
         }
         Command::Cluster(ClusterCommand::UpgradeHold(api)) => commands::nodes::hold(&api, true).await?,
         Command::Cluster(ClusterCommand::UpgradeFinish(api)) => commands::nodes::hold(&api, false).await?,
-        Command::Cluster(ClusterCommand::Backup { file, passphrase_file, disks, api }) => {
+        Command::Cluster(ClusterCommand::Backup { disks, dry_run: true, api, .. }) => {
+            backup::rehearse(disks, &api).await?
+        }
+        Command::Cluster(ClusterCommand::Backup { file, passphrase_file, disks, api, .. }) => {
             backup::run(&file, &passphrase_file, disks, &api).await?;
         }
         Command::Node(NodeCommand::Leave { node, force }) => commands::nodes::leave(&node, force).await?,
         Command::Node(NodeCommand::Cordon(node)) => commands::nodes::cordon(&node, true).await?,
         Command::Node(NodeCommand::Uncordon(node)) => commands::nodes::cordon(&node, false).await?,
-        Command::Node(NodeCommand::Drain { node, dry_run }) => commands::nodes::drain(&node, dry_run).await?,
+        Command::Node(NodeCommand::Drain(node)) => commands::nodes::drain(&node).await?,
         Command::Dev(args) => dev::run(args, signals::stop_requested()?).await?,
         Command::Doctor(args) => return doctor::run(args).await,
         Command::Sandbox(command) => return commands::sandboxes::run(command).await,

@@ -86,6 +86,8 @@ async fn restored(world: Arc<World>) -> Result<()> {
     let (file, passphrase, data) = (path("backup"), path("passphrase"), path("data"));
     std::fs::write(&passphrase, "correct horse\n")?;
     let sealed = ["--passphrase-file", &passphrase];
+    let said = atoll(&world, &[&["cluster", "backup", &file, "--dry-run"], &sealed[..]].concat(), 0).await?;
+    ensure!(said.contains("would have") && !Path::new(&file).exists(), "{said}");
     let said = atoll(&world, &[&["cluster", "backup", &file, "--disks"], &sealed[..]].concat(), 0).await?;
     world.say(&said);
     let nodes = world.live();
@@ -93,6 +95,9 @@ async fn restored(world: Arc<World>) -> Result<()> {
 
     let port = free_base_port(1)?;
     let make = ["--region", "eu", "--data-dir", &data, "--name", "anew", "--base-port", &port.to_string()];
+    let said =
+        atoll(&world, &[&["cluster", "restore", &file, "--dry-run"], &sealed[..], &make].concat(), 0).await?;
+    ensure!(said.contains("The backup is whole") && !Path::new(&data).exists(), "{said}");
     let said = atoll(&world, &[&["cluster", "restore", &file], &sealed[..], &make].concat(), 0).await?;
     world.say(&said);
     let node = Anew::start(&world, &data, port)?;

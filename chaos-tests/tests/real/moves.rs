@@ -10,6 +10,7 @@ use reqwest::Method;
 use serde_json::Value;
 use tokio::process::Command;
 
+use crate::drills::atoll;
 use crate::scenarios::{Scenario, owned_by, still_runs};
 use crate::world::{REGION, Sandbox, World, eventually};
 
@@ -111,16 +112,17 @@ async fn drained(world: Arc<World>) -> Result<()> {
     world.exec(sandbox.owner, &sandbox.id, "sh -c 'echo last > ~/file'").await?;
     let node = world.cluster.node(sandbox.owner);
 
-    let output = Command::new(&world.cluster.ready.join_command[0])
-        .args(["node", "drain", &node.name, "--api-url", &world.cluster.api(sandbox.owner)])
-        .args(["--api-key", &world.cluster.ready.api_key])
-        .output()
-        .await
-        .context("run atoll")?;
+    for (command, would) in [("cordon", "would take no"), ("drain", "to move"), ("leave", "would leave")] {
+        let said = atoll(&world, &["node", command, &node.name, "--dry-run"], sandbox.owner).await?;
+        ensure!(said.contains(would), "{said}");
+    }
+    let cluster = world.api(sandbox.owner, Method::GET, "/cluster", None).await?.body;
+    ensure!(!cluster.to_string().contains("cordoned"), "a dry run has changed something: {cluster}");
 
-    let said = String::from_utf8_lossy(&output.stdout);
-    world.say(&format!("atoll node drain says:\n{said}{}", String::from_utf8_lossy(&output.stderr)));
-    ensure!(output.status.success() && said.contains(&sandbox.id), "{said}");
+    let said = atoll(&world, &["node", "drain", &node.name], sandbox.owner).await?;
+
+    world.say(&format!("atoll node drain says:\n{said}"));
+    ensure!(said.contains(&sandbox.id), "{said}");
     for through in world.nodes() {
         let kept = world.exec(through, &sandbox.id, "sh -c 'cat ~/file'").await?;
         ensure!(kept == "last\n", "its file says {kept:?}");

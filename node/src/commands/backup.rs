@@ -5,6 +5,7 @@ use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Error, Result, ensure};
 use atoll_api::wire;
@@ -22,6 +23,22 @@ use crate::control::backup::Backup;
 
 /// How often the state is read again because an image was gone when its turn came.
 const ROUNDS: u32 = 4;
+pub const TELL_EVERY: Duration = Duration::from_secs(2);
+
+pub async fn rehearse(with_disks: bool, api: &ApiArgs) -> Result<()> {
+    let (_, backup) = read_state(&Client::without_deadline(api)?).await?;
+    let images = if with_disks { backup.images().len() } else { 0 };
+    println!("A backup would have {}", contents(&backup, images));
+    Ok(())
+}
+
+fn contents(backup: &Backup, images: usize) -> String {
+    let sandboxes: usize = backup.regions.values().map(|region| region.sandboxes.len()).sum();
+    format!(
+        "{sandboxes} sandboxes in {} regions, {images} images of disks and snapshots",
+        backup.regions.len()
+    )
+}
 
 pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &ApiArgs) -> Result<()> {
     let passphrase = passphrase(passphrase_file)?;
@@ -36,6 +53,7 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     let mut out = Sealer::new(out.with_context(|| format!("create {}", partial.display()))?, &passphrase)?;
     write_state(&mut out, &state)?;
     let (mut images, mut saved, mut missing) = (0, BTreeSet::new(), Vec::new());
+    let mut told_at = Instant::now();
     for round in 0..if with_disks { ROUNDS } else { 0 } {
         if round > 0 {
             // Checkpoints have been replaced by newer ones meanwhile.
@@ -45,7 +63,11 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
         }
         missing.clear();
         images = backup.images().len();
-        for image in backup.images() {
+        for (at, image) in backup.images().into_iter().enumerate() {
+            if told_at.elapsed() >= TELL_EVERY {
+                eprintln!("{at} of {images} images are saved");
+                told_at = Instant::now();
+            }
             let saved = save_image(&client, image, &mut saved, &mut out).await;
             if let Some(error) = saved.with_context(|| format!("save {image}"))? {
                 missing.push(format!("{image}: {error:#}"));
@@ -59,12 +81,10 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     out.sync_all()?;
     let bytes = out.metadata()?.len();
     std::fs::rename(&partial, file).with_context(|| format!("rename it to {}", file.display()))?;
-    let sandboxes: usize = backup.regions.values().map(|region| region.sandboxes.len()).sum();
     println!(
-        "{}: {sandboxes} sandboxes in {} regions, {} images of disks and snapshots, {:.1} MB",
+        "{}: {}, {:.1} MB",
         file.display(),
-        backup.regions.len(),
-        images - missing.len(),
+        contents(&backup, images - missing.len()),
         bytes as f64 / 1e6
     );
     ensure!(

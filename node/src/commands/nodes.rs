@@ -15,12 +15,15 @@ use crate::cli::{ApiArgs, NodeArgs, Output, ShowArgs};
 pub async fn cordon(args: &NodeArgs, cordoned: bool) -> Result<()> {
     let client = Client::new(&args.api)?;
     let node = Node::find(&client, &args.node).await?;
-    let method = if cordoned { Method::PUT } else { Method::DELETE };
-    client.send(method, &format!("/cluster/nodes/{}/cordon", node.id), None).await?;
+    if !args.dry_run {
+        let method = if cordoned { Method::PUT } else { Method::DELETE };
+        client.send(method, &format!("/cluster/nodes/{}/cordon", node.id), None).await?;
+    }
+    let takes = if args.dry_run { "would take" } else { "takes" };
     let Node { name, sandboxes, .. } = node;
     match cordoned {
-        true => say(format_args!("{name} takes no new sandboxes; it has {sandboxes}")),
-        false => say(format_args!("{name} takes new sandboxes")),
+        true => say(format_args!("{name} {takes} no new sandboxes; it has {sandboxes}")),
+        false => say(format_args!("{name} {takes} new sandboxes")),
     }
     Ok(())
 }
@@ -35,17 +38,26 @@ const COPIED_WITHIN: Duration = Duration::from_secs(90);
 
 /// Drains a node, waits until others have all disks, and removes it.
 pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
-    drain(args, false).await?;
+    drain(args).await?;
     let client = Client::new(&args.api)?;
     let Node { id, name, .. } = Node::find(&client, &args.node).await?;
     let began = std::time::Instant::now();
+    let mut told = 0;
     loop {
         let DrainStep { only_here, left, .. } = drain_step(&client, &id, true).await?;
+        if args.dry_run {
+            say(format_args!(
+                "{name} would leave for good; {only_here} of its sandboxes have no copy on another node yet"
+            ));
+            return Ok(());
+        }
         if left > 0 {
             // Somebody has started one again.
-            drain(args, false).await?;
+            drain(args).await?;
         } else if only_here == 0 {
             break;
+        } else if std::mem::replace(&mut told, only_here) != only_here {
+            eprintln!("waiting for copies of {only_here} sandboxes on other nodes");
         }
         if began.elapsed() > COPIED_WITHIN {
             if force {
@@ -70,14 +82,14 @@ async fn drain_step(client: &Client, node_id: &str, dry_run: bool) -> Result<Dra
     serde_json::from_value(answer).context("the answer is no step of a drain")
 }
 
-pub async fn drain(args: &NodeArgs, dry_run: bool) -> Result<()> {
+pub async fn drain(args: &NodeArgs) -> Result<()> {
     let client = Client::new(&args.api)?;
     let nodes = Node::all(&client).await?;
     let Node { id, name, .. } = Node::among(&nodes, &args.node)?;
     let step = async |dry_run: bool| drain_step(&client, id, dry_run).await;
     let DrainStep { mut left, staying, .. } = step(true).await?;
     say(format_args!("{name} has {left} running sandboxes to move, and {staying} that stay"));
-    if dry_run {
+    if args.dry_run {
         return Ok(());
     }
     client.send(Method::PUT, &format!("/cluster/nodes/{id}/cordon"), None).await?;
@@ -115,6 +127,10 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
             "{name} is {health} and has {sandboxes} sandboxes: --force removes it all the same. Those with a copy on another node \
              go on there, and the others are lost"
         );
+    }
+    if args.dry_run {
+        say(format_args!("{name} is {health}, has {sandboxes} sandboxes, and would be removed for good"));
+        return Ok(());
     }
     client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
     say(format_args!("{name} is removed from the cluster"));

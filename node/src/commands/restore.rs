@@ -6,19 +6,21 @@
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::io::{self, Read, Write};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_api::wire;
 use atoll_certs::identity::NodeKey;
 use atoll_certs::sealed_file::{Sealer, Unsealer};
 use atoll_consensus::Offline;
+use atoll_consensus::state::region::RegionState;
 use atoll_images::store::{Reference, Store, Version};
 use atoll_mesh::stream::GroupName;
 use atoll_runtime::Digest;
 
 use crate::clock::now_ms;
+use crate::commands::backup::TELL_EVERY;
 use crate::config::Config;
 use crate::control::backup::Backup;
 use crate::images::open_store;
@@ -63,13 +65,12 @@ impl<R: Read> BackupFile<R> {
         Ok(BackupFile { backup: read_state(&mut rest)?, rest })
     }
 
-    /// Puts the blobs into the store.
-    async fn unpack(&mut self, store: &Store) -> Result<BTreeSet<Digest>> {
-        let mut unpacked = BTreeSet::new();
+    /// The digest and length of the blob whose bytes follow.
+    fn next_blob(&mut self) -> Result<Option<(Digest, u64)>> {
         loop {
             let mut first = [0; 1];
             if self.rest.read(&mut first)? == 0 {
-                return Ok(unpacked);
+                return Ok(None);
             }
             let rest: [u8; DIGEST_BYTES - 1] = array(&mut self.rest)?;
             let name = [&first[..], &rest].concat();
@@ -77,20 +78,72 @@ impl<R: Read> BackupFile<R> {
                 self.backup = read_state(&mut self.rest)?;
                 continue;
             }
-            let digest: Digest = String::from_utf8(name)?.parse()?;
-            let mut left = u64::from_be_bytes(array(&mut self.rest)?);
+            let digest = String::from_utf8_lossy(&name).parse()?;
+            return Ok(Some((digest, u64::from_be_bytes(array(&mut self.rest)?))));
+        }
+    }
+
+    /// Puts the blobs into the store.
+    async fn unpack(&mut self, store: &Store) -> Result<BTreeSet<Digest>> {
+        let (mut unpacked, mut bytes, mut told_at) = (BTreeSet::new(), 0, Instant::now());
+        let mut chunk = vec![0; CHUNK_BYTES];
+        while let Some((digest, mut left)) = self.next_blob()? {
             let mut writer = store.writer()?;
-            let mut chunk = vec![0; CHUNK_BYTES];
             while left > 0 {
                 let length = CHUNK_BYTES.min(usize::try_from(left).unwrap_or(CHUNK_BYTES));
                 self.rest.read_exact(&mut chunk[..length]).context("read an image of the backup")?;
                 writer.write(&chunk[..length]).await?;
                 left -= length as u64;
+                bytes += length as u64;
+                if told_at.elapsed() >= TELL_EVERY {
+                    eprintln!("{} MB are read", bytes / 1_000_000);
+                    told_at = Instant::now();
+                }
             }
             writer.finish(Some(&digest)).await.context("take an image from the backup")?;
             unpacked.insert(digest);
         }
+        Ok(unpacked)
     }
+
+    fn ensure_has(&self, region: &RegionName) -> Result<()> {
+        let regions = &self.backup.regions;
+        let names = regions.keys().map(RegionName::to_string).collect::<Vec<_>>().join(", ");
+        ensure!(
+            regions.contains_key(region),
+            "the backup has no region {region}, but {names}: give one of them by --region"
+        );
+        Ok(())
+    }
+
+    /// Reads the file to its end, which shows that it is whole, and says what a restore would bring back.
+    pub fn rehearse(mut self, home: &RegionName) -> Result<Outcome> {
+        self.ensure_has(home)?;
+        let mut blobs = BTreeSet::new();
+        while let Some((digest, bytes)) = self.next_blob()? {
+            let read = io::copy(&mut (&mut self.rest).take(bytes), &mut io::sink())?;
+            ensure!(read == bytes, "the backup ends within {digest}");
+            blobs.insert(digest);
+        }
+        Ok(region_anew(&mut self.backup, home, NodeId(1), |manifest| blobs.contains(manifest))?.1)
+    }
+}
+
+/// Takes the region out of the backup. An image is whole if its manifest is there.
+fn region_anew(
+    backup: &mut Backup,
+    home: &RegionName,
+    node_id: NodeId,
+    has: impl Fn(&Digest) -> bool,
+) -> Result<(RegionState, Outcome)> {
+    let is_whole = |image: &&str| digest_of(image).is_some_and(|manifest| has(&manifest));
+    let images = backup.images().into_iter().filter(is_whole).map(str::to_owned).collect();
+    let region = backup.regions.remove(home).with_context(|| format!("the backup has no region {home}"))?;
+    let before = region.sandboxes.len();
+    let region = region.begun_anew_by(node_id, &images, backup.taken_at_ms, now_ms());
+    let sandboxes = region.sandboxes.len();
+    let regions_left_out = backup.regions.keys().cloned().collect();
+    Ok((region, Outcome { node_id: None, sandboxes, sandboxes_lost: before - sandboxes, regions_left_out }))
 }
 
 fn read_state(from: &mut impl Read) -> Result<Backup> {
@@ -107,22 +160,26 @@ fn array<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// What has become of the cluster.
-pub struct Restored {
-    pub node_id: NodeId,
+/// What becomes of the cluster.
+pub struct Outcome {
+    /// `None` in a dry run.
+    pub node_id: Option<NodeId>,
     pub sandboxes: usize,
     /// Their disks are not in the backup.
     pub sandboxes_lost: usize,
     pub regions_left_out: Vec<RegionName>,
 }
 
-impl Display for Restored {
+impl Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Restored { node_id, sandboxes, sandboxes_lost, regions_left_out } = self;
-        write!(
-            f,
-            "Node {node_id} is the cluster's only one now, with {sandboxes} sandboxes; keys work as before."
-        )?;
+        let Outcome { node_id, sandboxes, sandboxes_lost, regions_left_out } = self;
+        match node_id {
+            Some(node_id) => write!(
+                f,
+                "Node {node_id} is the cluster's only one now, with {sandboxes} sandboxes; keys work as before."
+            )?,
+            None => write!(f, "The backup is whole, and would bring back {sandboxes} sandboxes.")?,
+        }
         if *sandboxes_lost > 0 {
             write!(f, "\n{sandboxes_lost} sandboxes are lost: the backup has no disk of them.")?;
         }
@@ -133,34 +190,26 @@ impl Display for Restored {
     }
 }
 
-pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Result<Restored> {
+pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Result<Outcome> {
     let home = &config.region;
-    let names = || file.backup.regions.keys().map(RegionName::to_string).collect::<Vec<_>>().join(", ");
-    if !file.backup.regions.contains_key(home) {
-        bail!("the backup has no region {home}, but {}: give one of them by --region", names());
-    }
+    file.ensure_has(home)?;
     prepare_data_dir(config)?;
     let layout = config.layout();
     let store = open_store(config)?;
     file.unpack(&store).await?;
 
-    let BackupFile { backup, .. } = file;
-    let images =
-        backup.images().into_iter().filter(|image| is_here(&store, image)).map(str::to_owned).collect();
-    let Backup { taken_at_ms, secret, cluster, mut regions, .. } = backup;
-    let region = regions.remove(home).context("it was there just now")?;
-    let founded = cluster.identity.as_ref().context("the backup is of a cluster without identity")?;
     let (now, now_ms, key) = (SystemTime::now(), now_ms(), NodeKey::generate());
     let node_id = key.node_id();
+    let (region, outcome) =
+        region_anew(&mut file.backup, home, node_id, |manifest| store.open_here(manifest).is_some())?;
+    let Backup { secret, cluster, .. } = file.backup;
+    let founded = cluster.identity.as_ref().context("the backup is of a cluster without identity")?;
     let ca = cluster_ca(founded, &secret)?;
     let chain = ca.sign_node(&key.csr(), node_id, now).context("sign the node's certificate")?;
     let identity = key.certify(&chain, now).context("become the first node")?;
     secret.save(&layout.cluster_secret()).context("save the cluster secret")?;
     std::fs::write(layout.ca_certificate(), ca.certificate().to_pem()).context("write the CA certificate")?;
 
-    let sandboxes_before = region.sandboxes.len();
-    let region = region.begun_anew_by(node_id, &images, taken_at_ms, now_ms);
-    let sandboxes = region.sandboxes.len();
     let cluster = cluster.begun_anew_by(node_id, node_record(config, now_ms), now_ms)?;
     // What an earlier try has left: without an identity, it is nobody's.
     match std::fs::remove_dir_all(layout.consensus_dir()) {
@@ -175,17 +224,7 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
     offline.begin_with(&group, node_id, region).context("write the region's state")?;
     // Last: it makes the node complete, and without it the restore can be repeated.
     identity.save(&layout.identity_dir()).context("save the identity")?;
-    Ok(Restored {
-        node_id,
-        sandboxes,
-        sandboxes_lost: sandboxes_before - sandboxes,
-        regions_left_out: regions.into_keys().collect(),
-    })
-}
-
-/// Whether the manifest is here: the rest came with it.
-fn is_here(store: &Store, image: &str) -> bool {
-    digest_of(image).is_some_and(|digest| store.open_here(&digest).is_some())
+    Ok(Outcome { node_id: Some(node_id), ..outcome })
 }
 
 /// Of an image that is pinned.

@@ -166,6 +166,9 @@ fn join_and_remove(world: &World) {
     let (said, ok) = operator(world, &["cluster", "remove-node", "late"]);
     assert!(!ok && said.contains("late is cordoned") && said.contains("--force"), "{said}");
 
+    let (said, ok) = operator(world, &["cluster", "remove-node", "--force", "--dry-run", "late"]);
+    assert!(ok && said.contains("would be removed"), "{said}");
+
     let (said, ok) = operator(world, &["cluster", "remove-node", "--force", "late"]);
     assert!(ok, "{said}");
     let out = world.eventually(Duration::from_secs(60), || {
