@@ -1,6 +1,7 @@
 //! Nodes that are lost, or only seem to be, while their sandboxes work. A program in each sandbox writes down the time: that of the old
 //! instance must end before the new one is made.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -16,6 +17,7 @@ use crate::world::{REGION, Sandbox, World, eventually};
 
 pub const ALL: &[(&str, Scenario)] = &[
     ("a_dead_nodes_sandbox_goes_on_elsewhere_with_its_files", |world| Box::pin(dead(world))),
+    ("a_damaged_copy_of_a_disk_is_fetched_anew", |world| Box::pin(damaged(world))),
     ("a_stopped_nodes_sandbox_is_frozen_before_it_starts_elsewhere", |world| Box::pin(stopped(world))),
     ("a_node_that_wakes_while_others_decide_runs_only_what_is_its_own", |world| Box::pin(wakes_late(world))),
     ("a_sandbox_runs_on_while_its_node_is_restarted", |world| Box::pin(restarted(world))),
@@ -40,11 +42,77 @@ const FENCED_WITHIN: Duration = Duration::from_secs(8);
 async fn dead(world: Arc<World>) -> Result<()> {
     let leader = world.leader(REGION).await?;
     let sandbox = working_on(&world, leader).await?;
+    let token = async |method: Method, path: &str| {
+        let answer = world.api(leader, method, &format!("/sandbox/{}/{path}", sandbox.id), None).await?;
+        answer.body["token"].as_str().map(str::to_owned).context("a token")
+    };
+    let signed = token(Method::GET, "ports/8000/signed-preview-url?expiresInSeconds=600").await?;
+    let ssh = token(Method::POST, "ssh-access").await?;
 
     world.kill(&[sandbox.owner]).await?;
 
     goes_on_elsewhere(&world, &sandbox).await?;
+    old_links_lead_to_it(&world, &sandbox, &signed, &ssh).await?;
     world.restart(&[sandbox.owner]).await
+}
+
+async fn old_links_lead_to_it(world: &World, sandbox: &Sandbox, signed: &str, ssh: &str) -> Result<()> {
+    let through = world.others(sandbox.owner)[0];
+    let node = world.cluster.node(through);
+    let (host, port) = node.ssh.rsplit_once(':').context("an address")?;
+    let said = Command::new("ssh")
+        .args(["-F", "/dev/null", "-o", "StrictHostKeyChecking=no", "-o", "UserKnownHostsFile=/dev/null"])
+        .args(["-o", "BatchMode=yes", "-p", port, &format!("{ssh}@{host}"), "cat ~/file"])
+        .output()
+        .await?;
+    ensure!(said.stdout == b"kept\n", "by SSH: {said:?}");
+
+    world.exec(through, &sandbox.id, "sh -c 'cd; python3 -m http.server 8000 >/dev/null 2>&1 &'").await?;
+    let host = format!("8000-{signed}.{}", world.cluster.ready.preview_domain);
+    let http = reqwest::Client::builder().no_proxy().build()?;
+    let shown = || async {
+        let page = http.get(format!("{}/file", node.http)).header("host", &host).send().await.ok()?;
+        (page.text().await.ok()? == "kept\n").then_some(())
+    };
+    eventually(CHECKPOINT_WITHIN, "the signed link shows its file", shown).await
+}
+
+/// Every node has a copy, and only that of the node which the sandbox leaves is whole.
+async fn damaged(world: Arc<World>) -> Result<()> {
+    const MARK: &str = "to be damaged";
+    let sandbox = world.create_started_with(world.some_node(), &[("atoll/copies", "2")]).await?;
+    world.exec(sandbox.owner, &sandbox.id, &format!("sh -c 'echo {MARK} > ~/file'")).await?;
+    let before: Vec<_> = world.nodes().into_iter().flat_map(|node| blobs(&world, node)).collect();
+    let path = format!("/sandbox/{}", sandbox.id);
+    world.api(sandbox.owner, Method::POST, &format!("{path}/backup"), None).await?;
+    let on_all = || async {
+        let answer = world.api(sandbox.owner, Method::GET, &path, None).await.ok()?;
+        (answer.body["backupCopies"] == world.nodes().len()).then_some(())
+    };
+    eventually(CHECKPOINT_WITHIN, "every node has its disk", on_all).await?;
+    let others = world.others(sandbox.owner);
+    let copies = others.iter().flat_map(|node| blobs(&world, *node)).filter(|blob| !before.contains(blob));
+    // Manifests and configurations are JSON.
+    let layers: Vec<_> =
+        copies.filter(|blob| std::fs::read(blob).is_ok_and(|bytes| !bytes.starts_with(b"{"))).collect();
+    ensure!(layers.len() >= others.len(), "no layers to damage: {layers:?}");
+    for layer in layers {
+        std::fs::write(&layer, vec![b'x'; usize::try_from(layer.metadata()?.len())?])?;
+    }
+
+    let name = &world.cluster.node(sandbox.owner).name;
+    atoll(&world, &["node", "drain", name], others[0]).await?;
+
+    let kept = world.exec_soon(others[0], &sandbox.id, "sh -c 'cat ~/file'").await?;
+    ensure!(kept.trim() == MARK, "its file says {kept:?}");
+    let now = world.read(others[0], &sandbox.name).await?.context("it is there")?;
+    ensure!(now.owner != sandbox.owner, "it is still on {name}");
+    Ok(())
+}
+
+fn blobs(world: &World, node: usize) -> Vec<PathBuf> {
+    let folder = world.cluster.node(node).data_dir.join("store/blobs/sha256");
+    std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
 async fn stopped(world: Arc<World>) -> Result<()> {

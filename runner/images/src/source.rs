@@ -14,6 +14,10 @@ pub trait ImageSource: Send + Sync + 'static {
     async fn resolve(&self, reference: &str) -> Result<Image, RuntimeError>;
     /// Opens a blob at its beginning. Its content was checked against the digest.
     async fn open(&self, blob: &Digest) -> Result<File, RuntimeError>;
+    /// Checks a blob again. If that returns `true`, the next [`ImageSource::open`] fetches it anew.
+    async fn drop_if_damaged(&self, _blob: &Digest) -> bool {
+        false
+    }
     /// Reads a layer to its end. Nothing is kept before [`ImageSource::keep`].
     async fn read_layer(&self, layer: LayerTar) -> Result<BlobWriter, RuntimeError>;
     /// Stores the layer, and an image that adds it to `base`, under `name` pinned by the image's digest.
@@ -57,6 +61,13 @@ impl ImageSource for EngineImages {
         match &self.store {
             Some(store) => ImageSource::open(store, blob).await,
             None => Err(RuntimeError::Host(format!("the blob {blob} is not on this node"))),
+        }
+    }
+
+    async fn drop_if_damaged(&self, blob: &Digest) -> bool {
+        match &self.store {
+            Some(store) => ImageSource::drop_if_damaged(store, blob).await,
+            None => false,
         }
     }
 

@@ -528,6 +528,19 @@ pub(crate) async fn provide(
     images: &dyn ImageSource,
     image: &Image,
 ) -> Result<(), RuntimeError> {
+    let Err(error) = import_missing(runtime, images, image).await else { return Ok(()) };
+    let mut was_damaged = false;
+    for blob in runtime.missing_blobs(image).await.unwrap_or_default() {
+        was_damaged |= images.drop_if_damaged(&blob).await;
+    }
+    if was_damaged { import_missing(runtime, images, image).await } else { Err(error) }
+}
+
+async fn import_missing(
+    runtime: &dyn Runtime,
+    images: &dyn ImageSource,
+    image: &Image,
+) -> Result<(), RuntimeError> {
     let missing = runtime.missing_blobs(image).await?;
     if missing.is_empty() {
         return Ok(());

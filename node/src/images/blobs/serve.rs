@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use atoll_images::store::Store;
+use atoll_images::store::{BlobCheck, Store};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{answer, read_message, write_message};
 use atoll_runtime::Digest;
@@ -76,16 +76,26 @@ impl BlobServer {
         let take = timeout(TAKE_DEADLINE, read_message(&mut stream, MESSAGE_BYTES_MAX)).await;
         // A peer that does not take the offer has found the blob elsewhere.
         let Ok(Ok(Take { from })) = take else { return Ok(()) };
-        send(file, from, &mut stream).await.with_context(|| format!("send {digest}"))
+        let check = (from == 0).then(|| self.store.check(digest, bytes));
+        send(file, from, check, &mut stream).await.with_context(|| format!("send {digest}"))
     }
 }
 
-async fn send(file: File, from: u64, stream: &mut ByteStream) -> anyhow::Result<()> {
+async fn send(
+    file: File,
+    from: u64,
+    mut check: Option<BlobCheck>,
+    stream: &mut ByteStream,
+) -> anyhow::Result<()> {
     let mut file = tokio::fs::File::from_std(file);
     file.seek(SeekFrom::Start(from)).await?;
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let count = file.read(&mut chunk).await?;
+        if let Some(check) = &mut check {
+            // The peer finds the damage too, and asks again. By then, this node does not offer the blob any more.
+            let _ = check.follow(&chunk[..count]);
+        }
         if count == 0 {
             return Ok(timeout(STALL_MAX, stream.shutdown()).await??);
         }

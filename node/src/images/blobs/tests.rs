@@ -36,7 +36,7 @@ impl StreamHandler for Handler {
 struct World {
     network: SimNetwork,
     nodes: Vec<(NodeId, Store, PeerStores)>,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl World {
@@ -51,7 +51,7 @@ impl World {
             store.set_peers(Arc::new(peers.clone()));
             (node_id, store, peers)
         });
-        let world = World { network, nodes: nodes.into(), _dir: dir };
+        let world = World { network, nodes: nodes.into(), dir };
         for (node_id, ..) in &world.nodes {
             world.start(*node_id);
         }
@@ -109,6 +109,22 @@ async fn a_blob_comes_from_whichever_node_has_it() {
     let mut content = Vec::new();
     std::io::Read::read_to_end(&mut file, &mut content).unwrap();
     assert_eq!((content, bytes), (big(), BIG_BYTES as u64));
+    assert!(world.store(TWO).open_here(&digest).is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_copy_is_dropped_and_the_blob_comes_from_its_other_holder() {
+    let world = World::new();
+    let digest = world.store(TWO).put_bytes(&big()).await.unwrap();
+    // Who has sent it once is asked first.
+    world.peers(ONE).read(digest, 0).await.unwrap();
+    world.store(THREE).put_bytes(&big()).await.unwrap();
+    let path = world.dir.path().join(TWO.to_string()).join("blobs/sha256").join(digest.hex());
+    std::fs::write(path, vec![1; BIG_BYTES]).unwrap();
+
+    let (file, _) = world.store(ONE).fetch_by_digest(digest).await.unwrap();
+
+    assert!(std::io::Read::bytes(std::io::BufReader::new(file)).map(Result::unwrap).eq(big()));
     assert!(world.store(TWO).open_here(&digest).is_none());
 }
 

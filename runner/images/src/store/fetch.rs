@@ -32,6 +32,8 @@ const LAYERS_AT_ONCE: usize = 3;
 const PLACES_MAX: usize = 20_000;
 /// Longer than the implementation of [`Peers`] waits before it tries the next node.
 const PEER_SILENCE_MAX: Duration = Duration::from_secs(60);
+/// A node that has sent a damaged blob has dropped it, so the next try reaches another holder.
+const DAMAGED_COPIES_MAX: u32 = 3;
 /// How long a fetch waits for [`Peers::kept_blob`] to answer. Shorter than what the fetch of a sandbox's image may take.
 const KEEPER_PATIENCE: Duration = Duration::from_secs(600);
 const KEEPER_PAUSE: Duration = Duration::from_secs(3);
@@ -360,7 +362,13 @@ impl Store {
     ) -> Result<(File, u64), StoreError> {
         let _permit = self.0.downloads.acquire().await;
         for whom in whom {
-            match self.fetch_from_peers(digest, *whom, progress).await {
+            let mut fetched = self.fetch_from_peers(digest, *whom, progress).await;
+            for _ in 0..DAMAGED_COPIES_MAX {
+                if *whom == Whom::Nodes && matches!(fetched, Err(StoreError::Bad(_))) {
+                    fetched = self.fetch_from_peers(digest, *whom, progress).await;
+                }
+            }
+            match fetched {
                 Err(StoreError::Bad(text)) if *whom == Whom::Keeper => {
                     return Err(StoreError::Bad(format!("the only copy that is left is damaged: {text}")));
                 }
@@ -481,9 +489,8 @@ impl Store {
             return Err(StoreError::Bad(format!("the configuration of {reference} is too large")));
         }
         let config = manifest.config.digest;
-        let (file, _) =
-            self.fetch(config, Some(manifest.config.size), place.cloned(), &Progress::default()).await?;
-        let image = manifest::image(reference, &manifest, &read_small(file, &config, CONFIG_BYTES_MAX)?)?;
+        let json = self.fetch_small(config, Some(manifest.config.size), place, CONFIG_BYTES_MAX).await?;
+        let image = manifest::image(reference, &manifest, &json)?;
         if let Some(place) = place {
             self.0.remember(place, &manifest);
         }
@@ -492,15 +499,30 @@ impl Store {
 
     async fn manifest_json(&self, digest: Digest, place: Option<&Place>) -> Result<Vec<u8>, StoreError> {
         // Registries do not serve manifests as blobs, so this asks only this machine and other nodes.
-        let found = match (self.fetch(digest, None, place.cloned(), &Progress::default()).await, place) {
+        match (self.fetch_small(digest, None, place, MANIFEST_BYTES_MAX).await, place) {
             (Err(StoreError::NotFound(_)), Some(place)) => {
                 let json = self.0.registry.manifest(place, &Version::Digest(digest)).await?;
                 self.put_bytes(&json).await?;
-                return Ok(json);
+                Ok(json)
             }
-            (found, _) => found?,
-        };
-        read_small(found.0, &digest, MANIFEST_BYTES_MAX)
+            (found, _) => found,
+        }
+    }
+
+    async fn fetch_small(
+        &self,
+        digest: Digest,
+        bytes: Option<u64>,
+        place: Option<&Place>,
+        bytes_max: u64,
+    ) -> Result<Vec<u8>, StoreError> {
+        let progress = Progress::default();
+        let (file, _) = self.fetch(digest, bytes, place.cloned(), &progress).await?;
+        let read = read_small(file, &digest, bytes_max);
+        if read.is_ok() || !self.drop_if_damaged(digest).await {
+            return read;
+        }
+        read_small(self.fetch(digest, bytes, place.cloned(), &progress).await?.0, &digest, bytes_max)
     }
 }
 
@@ -541,6 +563,10 @@ impl ImageSource for Store {
     async fn open(&self, blob: &Digest) -> Result<File, RuntimeError> {
         let (place, bytes) = self.0.place_of(blob).unzip();
         Ok(self.fetch(*blob, bytes, place, &Progress::default()).await?.0)
+    }
+
+    async fn drop_if_damaged(&self, blob: &Digest) -> bool {
+        Store::drop_if_damaged(self, *blob).await
     }
 
     async fn read_layer(&self, layer: LayerTar) -> Result<BlobWriter, RuntimeError> {
