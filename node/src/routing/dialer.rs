@@ -50,7 +50,7 @@ impl Dial for Dialer {
                 dialled = self.dial_owner(sandbox, request_id, idle_timer) => dialled,
                 // Its node is silent, and it runs on another one by now.
                 () = moved => continue,
-                () = tokio::time::sleep_until(deadline) => return Err(DialError::TimedOut),
+                () = tokio::time::sleep_until(deadline) => Err(DialError::TimedOut),
             };
             let is_away = |error: &DialError| {
                 matches!(
