@@ -3,6 +3,7 @@
 //! On tokio's paused clock and a current-thread runtime a run is a function of its seed. The failures are those of QUIC:
 //! bytes arrive in order or not at all, a lost packet costs a retransmission, a cut path first looks like a slow one and
 //! breaks its streams only after [`BREAKS_AFTER`]; a node that was killed says nothing until it is up again.
+//! Beyond that, messages can be [repeated](SimNetwork::repeat), as by a sender that tries again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -25,6 +26,8 @@ use crate::stream::StreamHeader;
 pub const BREAKS_AFTER: Duration = Duration::from_secs(5);
 const STREAM_BYTES: usize = 256 * 1024;
 const PACKET_BYTES: usize = 64 * 1024;
+/// Longer than a lease, and than an election takes.
+const REPEATED_WITHIN_MS: u64 = 8_000;
 
 /// What every packet goes through.
 #[derive(Debug, Clone)]
@@ -65,6 +68,7 @@ struct State {
     nodes: BTreeMap<NodeId, Up>,
     /// From, to.
     cut: BTreeSet<(NodeId, NodeId)>,
+    repeated_per_mille: u64,
 }
 
 /// One run of a node, from `start` to `crash`.
@@ -77,7 +81,13 @@ struct Up {
 
 impl SimNetwork {
     pub fn new(seed: u64, weather: Weather) -> SimNetwork {
-        let state = State { random: SplitMix(seed), weather, nodes: BTreeMap::new(), cut: BTreeSet::new() };
+        let state = State {
+            random: SplitMix(seed),
+            weather,
+            nodes: BTreeMap::new(),
+            cut: BTreeSet::new(),
+            repeated_per_mille: 0,
+        };
         SimNetwork { shared: Arc::new(Shared { state: Mutex::new(state), changed: Notify::new() }) }
     }
 
@@ -132,6 +142,12 @@ impl SimNetwork {
 
     pub fn set_weather(&self, weather: Weather) {
         self.change(|state| state.weather = weather);
+    }
+
+    /// So many of a thousand packets that ask something arrive a second time, up to seconds later, on a stream of their own. Proposals are
+    /// left out: nobody sends one twice that may have arrived.
+    pub fn repeat(&self, per_mille: u64) {
+        self.state().repeated_per_mille = per_mille;
     }
 
     /// A number below `bound`, from the network's seed.
@@ -214,12 +230,14 @@ impl Link for SimLink {
         };
         let (near, near_wire) = memory::pair(STREAM_BYTES);
         let (far_wire, far) = memory::pair(STREAM_BYTES);
-        tokio::spawn(Wire { network: network.clone(), from: self.node, to: peer }.carry(
-            near_wire,
-            far_wire,
-            here.life.clone(),
-            there.life.clone(),
-        ));
+        tokio::spawn(
+            Wire { network: network.clone(), from: self.node, to: peer, header: header.clone() }.carry(
+                near_wire,
+                far_wire,
+                here.life.clone(),
+                there.life.clone(),
+            ),
+        );
         let from = self.node;
         tokio::spawn(async move {
             there.life.run_until_cancelled(there.handler.handle(from, header, far)).await;
@@ -233,6 +251,7 @@ struct Wire {
     network: SimNetwork,
     from: NodeId,
     to: NodeId,
+    header: StreamHeader,
 }
 
 impl Wire {
@@ -273,7 +292,30 @@ impl Wire {
                 return write.shutdown().await.map_err(|_| Broken);
             }
             write.write_all(&packet[..length]).await.map_err(|_| Broken)?;
+            if from == self.from {
+                self.maybe_repeat(&packet[..length]);
+            }
         }
+    }
+
+    fn maybe_repeat(&self, packet: &[u8]) {
+        let per_mille = self.network.state().repeated_per_mille;
+        let is_proposal = matches!(self.header, StreamHeader::Propose { .. });
+        if per_mille == 0 || is_proposal || self.network.random_below(1000) >= per_mille {
+            return;
+        }
+        let late = Duration::from_millis(self.network.random_below(REPEATED_WITHIN_MS));
+        let (network, from, to) = (self.network.clone(), self.from, self.to);
+        let (header, packet) = (self.header.clone(), packet.to_vec());
+        tokio::spawn(async move {
+            sleep(late).await;
+            let is_cut = network.state().cut.contains(&(from, to));
+            let Some(there) = network.up(to).filter(|_| !is_cut) else { return };
+            let (mut near, far) = memory::pair(STREAM_BYTES);
+            if near.write_all(&packet).await.is_ok() && near.shutdown().await.is_ok() {
+                there.life.run_until_cancelled(there.handler.handle(from, header, far)).await;
+            }
+        });
     }
 
     async fn silence_of(&self, node: NodeId) {
@@ -354,6 +396,32 @@ mod tests {
         let mut stream = open(&network()).await.unwrap();
 
         assert!(echoed(&mut stream).await);
+    }
+
+    /// Counts the messages that it gets.
+    struct Count(Mutex<usize>);
+
+    #[async_trait]
+    impl StreamHandler for Count {
+        async fn handle(&self, _peer: NodeId, _header: StreamHeader, mut stream: ByteStream) {
+            while crate::stream::read_message(&mut stream, 64).await.is_ok_and(|said: String| said == "ping")
+            {
+                *self.0.lock().unwrap() += 1;
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_repeated_message_arrives_whole() {
+        let (network, count) = (network(), Arc::new(Count(Mutex::new(0))));
+        network.start(TWO, count.clone());
+        network.repeat(1000);
+        let mut stream = open(&network).await.unwrap();
+
+        crate::stream::write_message(&mut stream, &"ping").await.unwrap();
+        sleep(Duration::from_millis(REPEATED_WITHIN_MS) + SOON).await;
+
+        assert_eq!(*count.0.lock().unwrap(), 2);
     }
 
     #[tokio::test]

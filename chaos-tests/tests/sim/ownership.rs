@@ -28,9 +28,10 @@ const SANDBOXES: u64 = 6;
 const FAULTS: u64 = 6;
 /// Clocks run up to 1 % apart.
 const SKEW_PPM: u64 = 5_000;
+const REPEATED_PER_MILLE: u64 = 20;
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
-/// Few, for every build; `ATOLL_SIM_SEEDS` asks for more.
-const SEEDS: u64 = 3;
+/// For every build; `ATOLL_SIM_SEEDS` asks for more.
+const SEEDS: u64 = 10;
 /// A region as large as one gets.
 const MANY: u64 = 50;
 /// How many seeds a flaw may hide from.
@@ -117,6 +118,8 @@ fn play(seed: u64, size: u64, faults: u64, flaw: Option<Flaw>, fault: Option<Fau
 impl Region {
     async fn start(seed: u64, size: u64, flaw: Option<Flaw>) -> Region {
         let mut simulation = Simulation::new(seed);
+        // Each flaw is looked for with the one fault that shows it.
+        simulation.network.repeat(if flaw.is_none() { REPEATED_PER_MILLE } else { 0 });
         let witness = Witness::new();
         let nodes: Vec<NodeId> = (1..=size).map(NodeId).collect();
         let mut machines = BTreeMap::new();
@@ -287,7 +290,7 @@ fn every_planted_flaw_is_found() {
     // Each with a fault that shows it, and a seed that did when this was written.
     let flaws = [
         (Flaw::FencesAfterTheMove, Fault::CutOff, 0),
-        (Flaw::CountsFromTheAnswer, Fault::HearsLate, 5),
+        (Flaw::CountsFromTheAnswer, Fault::HearsLate, 14),
         (Flaw::LeaderForgetsItsQuorum, Fault::CutOffWithItsLeader, 13),
         (Flaw::RunnerTrustsItsNode, Fault::StandsStill, 0),
         (Flaw::TrustsAStaleReplica, Fault::CutOff, 0),
