@@ -1,4 +1,4 @@
-//! What an operator does when nodes go for good: takes one out, goes on without a majority, begins anew from a backup. Afterwards it is another
+//! What an operator does when nodes come or go for good: adds some, takes one out, goes on without a majority, begins anew from a backup. Afterwards it is another
 //! cluster than before, so only the sandboxes are judged.
 
 use std::path::Path;
@@ -13,12 +13,13 @@ use serde_json::{Value, json};
 
 use crate::moves::working;
 use crate::scenarios::Scenario;
-use crate::world::{Sandbox, World, eventually};
+use crate::world::{REGION, Sandbox, World, eventually};
 
 pub const ALL: &[(&str, Scenario)] = &[
     ("a_node_that_leaves_loses_nothing", |world| Box::pin(leaves(world))),
     ("one_node_of_three_goes_on_with_the_sandboxes_of_all", |world| Box::pin(recovered(world))),
     ("a_backup_brings_a_lost_cluster_back_with_its_files", |world| Box::pin(restored(world))),
+    ("three_nodes_join_at_once_while_the_leader_dies", |world| Box::pin(grows(world))),
 ];
 
 const STARTED_WITHIN: Duration = Duration::from_secs(30);
@@ -111,7 +112,41 @@ async fn restored(world: Arc<World>) -> Result<()> {
     node.has_file(&stopped).await
 }
 
-/// The node that was made of a backup, with a runner that removes everything when it ends.
+async fn grows(world: Arc<World>) -> Result<()> {
+    let running = working(&world).await?;
+    let (dir, first_port) = (tempfile::tempdir()?, free_base_port(3)?);
+    let leader = world.leader(REGION).await?;
+    let through = world.others(leader)[0];
+    let token = json!({ "ttlSeconds": 60, "uses": 3 });
+    let token = world.api(through, Method::POST, "/cluster/tokens", Some(token)).await?.body;
+    let token = token["token"].as_str().context("a token")?;
+    let join = async |number: u16| {
+        let (name, port) = (format!("new-{number}"), first_port + 10 * number);
+        let data = dir.path().join(&name).to_str().context("UTF-8")?.to_owned();
+        let cluster =
+            ["node", "join", "--no-start", "--peer", &world.cluster.node(through).mesh, "--token", token];
+        let make = ["--region", "eu", "--data-dir", &data, "--name", &name, "--base-port", &port.to_string()];
+        atoll(&world, &[&cluster[..], &make].concat(), through).await?;
+        Anew::start(&world, &data, port)
+    };
+
+    let joined = <[Anew; 3]>::from(tokio::try_join!(join(0), join(1), join(2))?);
+    world.kill(&[leader]).await?;
+
+    for node in &joined {
+        node.has_file(&running).await?;
+    }
+    let all_are_up = || async {
+        let (_, cluster) = joined[0].ask(Method::GET, "/api/cluster", None).await?;
+        let up = cluster["nodes"].as_array()?.iter().filter(|node| node["health"] == "ready");
+        (up.count() == 5).then_some(())
+    };
+    eventually(STARTED_WITHIN, "five nodes are up", all_are_up).await?;
+    ensure!(world.label(through, &running.name).await, "nothing is decided");
+    Ok(())
+}
+
+/// A node that was made of a backup or has joined, with a runner that removes everything when it ends.
 struct Anew {
     shell: Child,
     http: reqwest::Client,

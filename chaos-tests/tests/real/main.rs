@@ -32,6 +32,8 @@ const LONG: &[&str] = &[
     "a_killed_follower_disturbs_nobody_and_catches_up",
     "tokens_are_made_when_the_leader_of_the_cluster_is_killed",
     "a_node_that_wakes_while_others_decide_runs_only_what_is_its_own",
+    "a_damaged_copy_of_a_disk_is_fetched_anew",
+    "three_nodes_join_at_once_while_the_leader_dies",
     "without_a_quorum_only_who_wants_to_runs_on",
     "a_node_that_leaves_loses_nothing",
     "one_node_of_three_goes_on_with_the_sandboxes_of_all",
