@@ -20,6 +20,7 @@ mod events;
 mod facts;
 mod frame;
 mod held;
+mod idempotency;
 mod input;
 mod invitations;
 mod itemized;

@@ -9,7 +9,21 @@ use crate::world::{EU, US, World};
 pub const RULES: &[Rule] = &[
     ("a_name_of_one_region_is_taken_in_all_until_its_sandbox_is_deleted", taken),
     ("of_two_regions_that_give_a_name_at_once_one_does", at_once),
+    ("a_create_that_comes_again_with_its_key_gets_the_same_sandbox", again),
 ];
+
+fn again(world: &World) {
+    let create = |node: usize, body: serde_json::Value| {
+        let request = world.http.post(format!("{}/sandbox", world.cluster.api(node))).json(&body);
+        world.send(request.bearer_auth(&world.cluster.ready.api_key).header("idempotency-key", "once"))
+    };
+    let first = create(EU[0], json!({ "name": "only-once" })).expect(200).json();
+
+    assert_eq!(create(EU[1], json!({ "name": "only-once" })).expect(200).json()["id"], first["id"]);
+    let other = create(EU[1], json!({ "name": "only-once", "public": true })).expect(409);
+    assert!(other.body.contains("this key and other options"), "{}", other.body);
+    world.api(EU[0], Method::DELETE, "/sandbox/only-once", None).expect(200);
+}
 
 fn taken(world: &World) {
     let named = || json!({ "name": "everywhere" });

@@ -7,17 +7,19 @@ use atoll_api::rest::{
 };
 use axum::Json;
 use axum::extract::State;
-use http::StatusCode;
+use http::{HeaderMap, StatusCode};
+use serde_json::json;
 
 use super::RestState;
 use super::create;
 use super::errors::ApiError;
+use super::idempotency;
 use super::input::{Body, Queries, Segments};
 use super::present;
 use super::secrets;
 use super::visitor::Visitor;
 use crate::control::verb::sandboxes as ask;
-use crate::control::verb::{Ask, IntervalChange, PreviewAccess, SandboxView, SignedPreview, SshAccess};
+use crate::control::verb::{self, Ask, IntervalChange, PreviewAccess, SandboxView, SignedPreview, SshAccess};
 
 const SSH_MINUTES_DEFAULT: i64 = 60;
 /// As control has it: 30 days.
@@ -31,14 +33,19 @@ const SIGNED_SECONDS_MAX: i64 = 86_400;
 /// at once with the state `pending_build`.
 #[utoipa::path(
     post, path = "/sandbox", operation_id = "createSandbox", tag = "sandbox", security(("bearer" = [])),
+    params(("Idempotency-Key" = Option<String>, Header, description = "the same create with the same key returns the first one's sandbox")),
     request_body = CreateSandbox,
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn create(
     visitor: Visitor,
+    headers: HeaderMap,
     Body(asked): Body<CreateSandbox>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    change(&visitor, ask::Create(create::parse(asked)?)).await
+    let request = idempotency::request(&headers, &json!(asked))?;
+    let view = visitor.ask(ask::Create(verb::CreateSandbox { request, ..create::parse(asked)? })).await?;
+    idempotency::is_answer_to(&view, request)?;
+    Ok(Json(present::sandbox(view, &visitor.door)))
 }
 
 #[utoipa::path(

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use atoll_api::durability::WAKE_ON_REQUEST;
 use atoll_api::rest::Timestamp;
-use atoll_consensus::state::region::CreateRequest;
 use axum::Json;
 use axum::extract::State;
 use http::{HeaderMap, StatusCode};
@@ -15,6 +14,7 @@ use tokio::sync::oneshot;
 use super::super::RestState;
 use super::super::create::{given, labels as checked_labels, sandbox_name};
 use super::super::errors::ApiError;
+use super::super::idempotency;
 use super::super::input::{Body, NAME_CHARS_MAX, Queries, Segments};
 use super::super::visitor::Visitor;
 use super::model::{
@@ -67,7 +67,7 @@ pub(super) async fn make(
     wish: CreateSandbox,
     beginning: Beginning,
 ) -> Result<(StatusCode, Json<Created>), ApiError> {
-    let request = create::request(headers, body)?;
+    let request = idempotency::request(headers, body)?;
     let image = given(wish.image.clone());
     let goes_on = beginning == Beginning::FromMemory;
     let verb = crate::control::verb::CreateSandbox { request, goes_on, ..create::parse(wish)? };
@@ -75,7 +75,7 @@ pub(super) async fn make(
         Ok(view) => view,
         Err(error) => return Err(images::why_unusable(visitor, image, error).await),
     };
-    is_answer_to(&view, request)?;
+    idempotency::is_answer_to(&view, request)?;
     let expires_at_ms = now_ms() + access::TTL_S_DEFAULT * 1000;
     let grant = ask::GrantAccess {
         sandbox: view.sandbox_id.into(),
@@ -99,19 +99,6 @@ pub(super) async fn make(
             lifecycle_policy: present::lifecycle(&view),
         }),
     ))
-}
-
-/// A key may come again with the same wish only.
-fn is_answer_to(view: &SandboxView, request: Option<CreateRequest>) -> Result<(), ApiError> {
-    let content = |request: Option<CreateRequest>| request.map(|request| request.content);
-    if request.is_none() || content(view.record.request) == content(request) {
-        return Ok(());
-    }
-    Err(ApiError::Coded {
-        status: StatusCode::CONFLICT,
-        code: "IDEMPOTENCY_KEY_REUSED",
-        message: format!("sandbox {} was created with this key and other options", view.sandbox_id),
-    })
 }
 
 /// Lists the sandboxes of all regions, the newest first.
@@ -239,9 +226,9 @@ pub(in super::super) async fn fork(
     if let Some(memory) = asked.memory {
         wish["memory"] = memory.into();
     }
-    let request = create::request(&headers, &wish)?;
+    let request = idempotency::request(&headers, &wish)?;
     let view = visitor.ask(ask::Fork { sandbox: parent.into(), name, request, memory: asked.memory }).await?;
-    is_answer_to(&view, request)?;
+    idempotency::is_answer_to(&view, request)?;
     let forked = Forked {
         id: view.sandbox_id,
         status: present::status(&view),
