@@ -61,7 +61,7 @@ pub struct Owner {
 impl Owner {
     /// Pauses, stops, archives or deletes sandboxes that have been idle for the interval set for that.
     pub async fn retire_idle(self: Arc<Self>, cancel: CancellationToken) {
-        // Uses before this process started are unknown, so every interval starts over.
+        // Uses before this process started are unknown, so the intervals of what runs start over.
         let began_at_ms = now_ms();
         let mut tick = tokio::time::interval(IDLE_TICK);
         loop {
@@ -70,9 +70,10 @@ impl Owner {
                 _ = tick.tick() => {}
             }
             let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
-                let wish = |(sandbox_id, record)| {
-                    let used_at_ms = self.activity.last_ms(sandbox_id).unwrap_or(began_at_ms);
-                    Some((sandbox_id, idle_wish(record, Some(used_at_ms), now_ms())?))
+                let wish = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
+                    let unknown = (record.phase == Phase::Running).then_some(began_at_ms);
+                    let used_at_ms = self.activity.last_ms(sandbox_id).or(unknown);
+                    Some((sandbox_id, idle_wish(record, used_at_ms, now_ms())?))
                 };
                 let mut idle: Vec<_> = state.assignments(self.me).filter_map(wish).collect();
                 // Archived sandboxes have no owner, and that of a lost one is away, so the region's leader handles them.
@@ -90,13 +91,15 @@ impl Owner {
                 });
                 idle
             });
-            for (sandbox_id, desired) in idle {
+            let region = &self.region;
+            let propose = |(sandbox_id, desired): (SandboxId, Desired)| async move {
                 info!(%sandbox_id, ?desired, "it is time for that");
                 let wish = RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None };
-                if let Err(error) = self.region.propose(wish).await {
+                if let Err(error) = region.propose(wish).await {
                     warn!(%sandbox_id, %error, "not proposed, it will be looked at again");
                 }
-            }
+            };
+            futures_util::stream::iter(idle).for_each_concurrent(WISHES_IN_FLIGHT_MAX, propose).await;
         }
     }
 
