@@ -51,6 +51,9 @@ pub async fn run(args: DoctorArgs) -> Result<ExitCode> {
             Err(error) => findings.push(Finding::Fault(format!("the bucket {}: {error:#}", bucket.name))),
         }
     }
+    if let Some(version) = gvisor_version(&config.runtime) {
+        println!("found   {version}");
+    }
     let mut faults = 0;
     for finding in &findings {
         match finding {
@@ -66,6 +69,13 @@ pub async fn run(args: DoctorArgs) -> Result<ExitCode> {
     }
     println!("ok      this machine can run sandboxes");
     Ok(ExitCode::SUCCESS)
+}
+
+/// What it cannot do is among the runner's findings.
+fn gvisor_version(config: &RuntimeConfig) -> Option<String> {
+    let runsc = config.gvisor()?.runsc;
+    let said = std::process::Command::new(&runsc).arg("--version").output().ok()?.stdout;
+    Some(format!("gVisor at {}: {}", runsc.display(), String::from_utf8_lossy(&said).lines().next()?))
 }
 
 async fn check_bucket(config: &BucketConfig) -> Result<()> {

@@ -308,15 +308,19 @@ pub(super) fn kernel_below(first: i32) -> Option<OwnedFd> {
     is_kernel(&found).then_some(opened)
 }
 
-/// The one that a shell would find.
+/// The first in the search path that is new enough; else the first, of which `atoll doctor` says what is wrong.
 pub fn installed_runsc() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let places = std::env::split_paths(&path).chain(["/usr/local/bin".into(), "/usr/bin".into()]);
-    let mut places = places.filter(|place| place.is_absolute()).map(|place| place.join("runsc"));
+    let places = places.filter(|place| place.is_absolute()).map(|place| place.join("runsc"));
     let runs = |path: &PathBuf| {
         std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
     };
-    places.find(runs)
+    let mut found: Vec<PathBuf> = places.filter(runs).collect();
+    let mut seen = BTreeSet::new();
+    found.retain(|path| seen.insert(path.canonicalize().ok()));
+    let usable = found.iter().filter(|_| found.len() > 1).find(|runsc| flags_of(runsc).is_ok());
+    usable.or(found.first()).cloned()
 }
 
 #[cfg(test)]
