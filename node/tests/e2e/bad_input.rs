@@ -16,6 +16,7 @@ use crate::world::{EU, World};
 pub const RULES: &[Rule] = &[
     ("no_request_makes_the_daemon_fail_or_hang", of_the_toolbox),
     ("no_request_makes_the_second_interface_fail_or_hang", of_the_second_interface),
+    ("no_request_makes_the_first_interface_fail_or_hang", of_the_first_interface),
 ];
 
 /// Of each operation and phase; with `deploy/test.sh --all`, the second.
@@ -59,6 +60,27 @@ fn of_the_toolbox(world: &World) {
         .and_then(|size| size.trim().strip_suffix(" kB")?.parse().ok())
         .unwrap_or_else(|| panic!("{answer}"));
     assert!(resident < RESIDENT_KB_MAX, "the daemon takes {resident} KiB");
+}
+
+fn of_the_first_interface(world: &World) {
+    /// The others would make the node call hosts whose names are made up, or are for administrators.
+    const TRIED: &str = "^/(sandbox|secret|volumes|api-keys|audit|users|regions)";
+    const NOT_TRIED: &str = "^(createSandbox|forkSandbox|deleteSandbox|createSandboxSnapshot|setTtl|setAutoDeleteInterval|deleteApiKey.*)$";
+    let Some(schemathesis) = crate::sdk::provided("ATOLL_SCHEMATHESIS") else { return };
+    let tenant = Tenant::new(world, "made-up-first");
+    let base = world.cluster.api(EU[1]);
+    let document = tenant.send(Method::GET, format!("{base}/openapi.json"), None).expect(200).json();
+    let made = tenant.send(Method::POST, format!("{base}/sandbox"), Some(json!({}))).expect(200).json();
+    let id = made["id"].as_str().expect("an id");
+    let config = format!(
+        "{NO_ROOM}[[operations]]\ninclude-path-regex = '^/sandbox/.sandboxIdOrName.'\nparameters = {{ 'path.sandboxIdOrName' = '{id}' }}\n"
+    );
+    let mut run = Command::new(schemathesis);
+    run.args(["run", "openapi.json", "--url", &base, "--include-path-regex", TRIED]);
+    run.args(["--exclude-operation-id-regex", NOT_TRIED, "--phases", PHASES[usize::from(all_are_wanted())]]);
+    answered(&mut run, &document, &config, &tenant.key);
+
+    tenant.send(Method::GET, format!("{base}/sandbox/{id}"), None).expect(200);
 }
 
 fn of_the_second_interface(world: &World) {
