@@ -44,7 +44,7 @@ start_nodes() {
   # The nodes run as users of their own, and pass through it to their folders.
   chmod 0711 "$dir"
   # The idle sandboxes are spread evenly, and one node is filled on purpose beside them.
-  "$ATOLL" dev --nodes 3 --runtime "$RUNTIME" --base-port "$BASE_PORT" --sandboxes-max $((MANY / 2 + 50)) --data-dir "$dir/nodes" \
+  "$ATOLL" dev --nodes 3 --runtime "$RUNTIME" --base-port "$BASE_PORT" --sandboxes-max $((MANY < 1900 ? MANY / 2 + 50 : 1024)) --data-dir "$dir/nodes" \
     --ready-file "$dir/ready.json" >"$dir/dev.log" 2>&1 &
   dev=$!
   trap stop_nodes EXIT
