@@ -7,7 +7,6 @@ mod machine;
 mod witness;
 
 use std::collections::BTreeMap;
-use std::iter;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::clients::{create, sandbox_id};
-use machine::{Door, Machine, Process};
+use machine::{Door, EVERY, FENCE_AFTER, Machine, Process};
 use witness::Witness;
 
 const SANDBOXES: u64 = 6;
@@ -34,8 +33,12 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(60);
 const SEEDS: u64 = 10;
 /// A region as large as one gets.
 const MANY: u64 = 50;
+/// The fewest nodes of which the leader and one more are no quorum.
+const AIMED_AT: u64 = 5;
+/// Long enough for an election, a node's judgement, and the start of its sandboxes elsewhere.
+const AIMED_LASTS: Duration = Duration::from_secs(14);
 /// How many seeds a flaw may hide from.
-const FOUND_WITHIN: u64 = 40;
+const FOUND_WITHIN: u64 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flaw {
@@ -95,7 +98,7 @@ fn few(seed: u64) -> u64 {
     3 + 2 * (seed % 2)
 }
 
-/// Random faults, or only those of one kind. Returns what was wrong.
+/// Random faults, or only those of one kind, which are aimed where they hurt. Returns what was wrong.
 fn play(seed: u64, size: u64, faults: u64, flaw: Option<Flaw>, fault: Option<Fault>) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -118,8 +121,7 @@ fn play(seed: u64, size: u64, faults: u64, flaw: Option<Flaw>, fault: Option<Fau
 impl Region {
     async fn start(seed: u64, size: u64, flaw: Option<Flaw>) -> Region {
         let mut simulation = Simulation::new(seed);
-        // Each flaw is looked for with the one fault that shows it.
-        simulation.network.repeat(if flaw.is_none() { REPEATED_PER_MILLE } else { 0 });
+        simulation.network.repeat(REPEATED_PER_MILLE);
         let witness = Witness::new();
         let nodes: Vec<NodeId> = (1..=size).map(NodeId).collect();
         let mut machines = BTreeMap::new();
@@ -155,13 +157,16 @@ impl Region {
     }
 
     /// Something happens to one node, for some seconds.
-    async fn fault(&mut self, fault: Option<Fault>) {
+    async fn fault(&mut self, aimed: Option<Fault>) {
         let below = |bound| self.simulation.network.random_below(bound);
         let nodes = self.simulation.nodes();
-        let victim = nodes[below(nodes.len() as u64) as usize];
-        let fault = fault.unwrap_or(Fault::ALL[below(Fault::ALL.len() as u64) as usize]);
-        let (lasts, pause) =
-            (Duration::from_millis(500 + below(14_000)), Duration::from_millis(below(8_000)));
+        let (victims, lasts) = match aimed {
+            Some(_) => (self.owners_that_follow().await, AIMED_LASTS),
+            None => (nodes.clone(), Duration::from_millis(500 + below(14_000))),
+        };
+        let victim = victims[below(victims.len() as u64) as usize];
+        let fault = aimed.unwrap_or(Fault::ALL[below(Fault::ALL.len() as u64) as usize]);
+        let pause = Duration::from_millis(below(8_000));
         let others: Vec<NodeId> = nodes.into_iter().filter(|node| *node != victim).collect();
         let network = self.simulation.network.clone();
         match fault {
@@ -209,10 +214,11 @@ impl Region {
                 sleep(lasts).await;
             }
             Fault::HearsLate => {
-                network.set_weather(Weather { delay_ms: 20..=35, ..Weather::fair() });
-                sleep(Duration::from_secs(1)).await;
+                // The answer to one heartbeat is under way, and arrives just before the last lease ends.
+                others.iter().for_each(|other| network.cut_one_way(*other, victim));
+                sleep(EVERY).await;
                 network.partition(&[victim], &others);
-                sleep(Duration::from_millis(2_500 + below(2_000))).await;
+                sleep(FENCE_AFTER - 2 * EVERY - Duration::from_millis(50 + below(100))).await;
                 network.heal();
                 others.iter().for_each(|other| network.cut_one_way(victim, *other));
                 sleep(lasts).await;
@@ -225,6 +231,15 @@ impl Region {
         network.heal();
         network.set_weather(Weather::fair());
         sleep(pause).await;
+    }
+
+    /// The nodes that run sandboxes and don't lead; all, if there is no such node.
+    async fn owners_that_follow(&self) -> Vec<NodeId> {
+        self.settle().await;
+        let leader = self.simulation.region_leader().await;
+        let lives = (0..SANDBOXES).flat_map(|sandbox| self.witness.live(sandbox_id(sandbox)));
+        let owners: Vec<NodeId> = lives.map(|(_, node)| node).filter(|node| *node != leader).collect();
+        if owners.is_empty() { self.simulation.nodes() } else { owners }
     }
 
     async fn settle(&self) {
@@ -285,22 +300,29 @@ fn a_region_of_fifty_nodes_runs_nothing_twice_either() {
 }
 
 #[test]
-#[ignore = "it takes long: deploy/test.sh --all"]
 fn every_planted_flaw_is_found() {
-    // Each with a fault that shows it, and a seed that did when this was written.
     let flaws = [
-        (Flaw::FencesAfterTheMove, Fault::CutOff, 0),
-        (Flaw::CountsFromTheAnswer, Fault::HearsLate, 14),
-        (Flaw::LeaderForgetsItsQuorum, Fault::CutOffWithItsLeader, 13),
-        (Flaw::RunnerTrustsItsNode, Fault::StandsStill, 0),
-        (Flaw::TrustsAStaleReplica, Fault::CutOff, 0),
+        (Flaw::FencesAfterTheMove, Fault::CutOff),
+        (Flaw::CountsFromTheAnswer, Fault::HearsLate),
+        (Flaw::LeaderForgetsItsQuorum, Fault::CutOffWithItsLeader),
+        (Flaw::RunnerTrustsItsNode, Fault::StandsStill),
+        (Flaw::TrustsAStaleReplica, Fault::CutOff),
     ];
-    for (flaw, fault, first) in flaws {
-        let found = iter::once(first).chain(0..FOUND_WITHIN).find_map(|seed| {
-            let what = play(seed, few(seed), FAULTS, Some(flaw), Some(fault)).into_iter().next()?;
+    let mut hidden = Vec::new();
+    for (flaw, fault) in flaws {
+        let found = (0..FOUND_WITHIN).find_map(|seed| {
+            let what = play(seed, AIMED_AT, FAULTS, Some(flaw), Some(fault)).into_iter().next()?;
             Some((seed, what))
         });
-        let (seed, what) = found.unwrap_or_else(|| panic!("{flaw:?} hides from {FOUND_WITHIN} seeds"));
-        eprintln!("{flaw:?} is found by seed {seed}: {what}");
+        match found {
+            Some((seed, what)) => {
+                eprintln!("{flaw:?} is found by seed {seed}: {what}");
+                assert!(what.contains("two live instances"), "{flaw:?}: {what}");
+            }
+            None => hidden.push(flaw),
+        }
+        // It is the flaw that does the harm, and not the fault.
+        assert_eq!(play(0, AIMED_AT, 1, None, Some(fault)), Vec::<String>::new(), "{fault:?}");
     }
+    assert!(hidden.is_empty(), "{hidden:?} hide from {FOUND_WITHIN} seeds");
 }

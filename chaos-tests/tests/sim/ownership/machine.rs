@@ -29,9 +29,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Flaw;
 use super::witness::Witness;
 
-const FENCE_AFTER: Duration = Duration::from_secs(4);
+pub const FENCE_AFTER: Duration = Duration::from_secs(4);
 const NODE_DOWN_AFTER_MS: u64 = 6_000;
-const EVERY: Duration = Duration::from_millis(500);
+/// Heartbeats, renewals and plans.
+pub const EVERY: Duration = Duration::from_millis(500);
 const RUNNER_LOOKS_EVERY: Duration = Duration::from_millis(250);
 const OWNER_LOOKS_EVERY: Duration = Duration::from_millis(50);
 const SAVES_EVERY: Duration = Duration::from_secs(1);
