@@ -23,7 +23,7 @@ OLDER_PYTHON_SDKS=(daytona==0.150.0 daytona==0.115.2 daytona==0.110.2)
 NODE_SDK=@daytonaio/sdk@0.218.0
 # With --all, what `pip install` and `npm install` give today.
 if [ -n "${ATOLL_TESTS_ALL:-}" ]; then
-  OLDER_PYTHON_SDKS+=(daytona==0.242.0) SECOND_PYTHON_SDKS+=('daytona[v0-sdk]==2.17.0') NODE_SDK=@daytonaio/sdk@0.230.0
+  NEWEST_PYTHON_SDK=daytona==0.242.0 SECOND_PYTHON_SDKS+=('daytona[v0-sdk]==2.17.0') NODE_SDK=@daytonaio/sdk@0.230.0
 fi
 # What runs TypeScript in the daemon's tests, what leads a browser in the nodes', an agent's side of MCP, and whom people log in by and get mail from.
 NODE_TOOLS=(ts-node@10.9.2 typescript@5.9.3 puppeteer-core@24.10.0 @modelcontextprotocol/sdk@1.29.0 oidc-provider@8.8.1 smtp-server@3.21.7)
@@ -82,6 +82,11 @@ install_sdks() {
     install_once "$folder" install_python "$sdk" & pids+=($!)
     older_pythons+=("$folder/python/bin/python")
   done
+  if [ -n "${ATOLL_TESTS_ALL:-}" ]; then
+    folder=$(kept sdk "$NEWEST_PYTHON_SDK")
+    install_once "$folder" install_python "$NEWEST_PYTHON_SDK" & pids+=($!)
+    export ATOLL_NEWEST_PYTHON=$folder/python/bin/python
+  fi
   second_pythons=()
   for sdk in "${SECOND_PYTHON_SDKS[@]}"; do
     folder=$(kept sdk "$sdk")

@@ -1,5 +1,6 @@
-//! The unmodified public SDKs, one story each, against three different nodes.
+//! The unmodified public SDKs: a story each over three nodes, and every method through a node that owns nothing.
 
+use std::path::Path;
 use std::process::Command;
 
 use atoll_chaos_tests::all_are_wanted;
@@ -28,8 +29,13 @@ pub const METHODS: &[Rule] = &[
 pub const VOLUMES: &[Rule] =
     &[("volumes_work_from_every_python_sdk", python_volumes), ("volumes_work_from_the_npm_sdk", npm_volumes)];
 
-pub const SECRETS: &[Rule] =
-    &[("secrets_work_from_the_python_sdk", python_secrets), ("secrets_work_from_the_npm_sdk", npm_secrets)];
+/// With what else only the embedded runtime has: snapshots that are built.
+pub const SECRETS: &[Rule] = &[
+    ("secrets_work_from_the_python_sdk", python_secrets),
+    ("secrets_work_from_the_npm_sdk", npm_secrets),
+    ("snapshots_and_warm_pools_work_from_the_python_sdk", python_snapshots),
+    ("snapshots_and_warm_pools_work_from_the_npm_sdk", npm_snapshots),
+];
 
 /// The second interface, which SDKs from 2.0 speak.
 pub const SECOND: &[Rule] = &[
@@ -46,8 +52,9 @@ pub const BROWSER: &[Rule] = &[
 ];
 
 fn python(world: &World) {
-    let Some(python) = provided("ATOLL_PYTHON") else { return };
-    story(world, Command::new(python).arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/story.py")));
+    for python in current_pythons() {
+        story(world, Command::new(python).arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/story.py")));
+    }
 }
 
 fn npm(world: &World) {
@@ -58,43 +65,76 @@ fn npm(world: &World) {
 }
 
 fn python_control(world: &World) {
-    every_python(world, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/control.py"));
+    from_afar(world, every_python("control.py"));
 }
 
 fn npm_control(world: &World) {
-    newest_npm(world, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/control.mjs"));
+    from_afar(world, npm_script(world, "control.mjs"));
 }
 
 fn python_secrets(world: &World) {
-    let Some(python) = provided("ATOLL_PYTHON") else { return };
-    story(world, in_time(&python).arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/secret_service.py")));
+    let pythons = current_pythons().into_iter();
+    from_afar(world, pythons.flat_map(|python| in_modes(|| in_time(&python), "secret_service.py", &MODES)));
 }
 
 fn npm_secrets(world: &World) {
-    newest_npm(world, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/secret_service.mjs"));
+    from_afar(world, npm_script(world, "secret_service.mjs"));
 }
 
 fn python_volumes(world: &World) {
-    every_python(world, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/volumes.py"));
+    from_afar(world, every_python("volumes.py"));
 }
 
 fn npm_volumes(world: &World) {
-    newest_npm(world, concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/volumes.mjs"));
+    from_afar(world, npm_script(world, "volumes.mjs"));
 }
 
-fn every_python(world: &World, script: &str) {
-    let (Some(newest), Some(older)) = (provided("ATOLL_PYTHON"), provided("ATOLL_OLDER_PYTHONS")) else {
-        return;
+fn python_snapshots(world: &World) {
+    let authorities = authorities(world);
+    let in_both = |python: String| in_modes(|| trusting(authorities.path(), &python), "snapshots.py", &MODES);
+    from_afar(world, current_pythons().into_iter().flat_map(in_both));
+}
+
+fn npm_snapshots(world: &World) {
+    from_afar(world, npm_script(world, "snapshots.mjs"));
+}
+
+/// Those that have all services: the pinned one, and with `deploy/test.sh --all` the newest 0.x.
+fn current_pythons() -> Vec<String> {
+    let newest = all_are_wanted().then(|| provided("ATOLL_NEWEST_PYTHON")).flatten();
+    provided("ATOLL_PYTHON").into_iter().chain(newest).collect()
+}
+
+fn every_python(script: &str) -> Vec<Command> {
+    let current = current_pythons().into_iter();
+    let current = current.flat_map(|python| in_modes(|| in_time(&python), script, &MODES));
+    current.chain(older_pythons(script)).collect()
+}
+
+/// Both of an older SDK's modes ask for the same, and take as long as everything else here.
+fn older_pythons(script: &str) -> Vec<Command> {
+    let modes = if all_are_wanted() { &MODES[..] } else { &MODES[..1] };
+    let pythons = provided("ATOLL_OLDER_PYTHONS").unwrap_or_default();
+    pythons.split_whitespace().flat_map(|python| in_modes(|| in_time(python), script, modes)).collect()
+}
+
+fn npm_script(world: &World, script: &str) -> Option<Command> {
+    provided("ATOLL_NODE_MODULES")?;
+    let mut command = in_time("node");
+    command.env("NODE_EXTRA_CA_CERTS", &world.cluster.ready.ca_cert).arg(Path::new(SCRIPTS).join(script));
+    Some(command)
+}
+
+/// Through the node of `us`, while the scripts make everything in `eu`. One that fails does not hide the next.
+fn from_afar(world: &World, commands: impl IntoIterator<Item = Command>) {
+    let nodes = [US, EU[1], EU[2]].map(|index| &world.cluster.node(index).http);
+    let failure = |mut command: Command| {
+        let which = format!("{command:?}");
+        let why = played(command.arg(&world.cluster.ready.api_key).args(nodes)).err()?;
+        Some(format!("{which}: {why}"))
     };
-    for python in std::iter::once(newest.as_str()).chain(older.split_whitespace()) {
-        story(world, in_time(python).arg(script));
-    }
-}
-
-fn newest_npm(world: &World, script: &str) {
-    if provided("ATOLL_NODE_MODULES").is_some() {
-        story(world, in_time("node").arg(script));
-    }
+    let failures: Vec<_> = commands.into_iter().filter_map(failure).collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 fn python_contexts(world: &World) {
@@ -106,16 +146,12 @@ fn npm_contexts(world: &World) {
 }
 
 fn python_methods(world: &World) {
-    if let Some(python) = provided("ATOLL_PYTHON") {
-        methods_of(world, python_in_modes(&python, &MODES));
-    }
+    let pythons = current_pythons().into_iter();
+    methods_of(world, pythons.flat_map(|python| in_modes(|| in_time(&python), "methods.py", &MODES)));
 }
 
-/// Both of an older SDK's modes ask for the same, and take as long as everything else here.
 fn older_python_methods(world: &World) {
-    let modes = if all_are_wanted() { &MODES[..] } else { &MODES[..1] };
-    let pythons = provided("ATOLL_OLDER_PYTHONS").unwrap_or_default();
-    methods_of(world, pythons.split_whitespace().flat_map(|python| python_in_modes(python, modes)));
+    methods_of(world, older_pythons("methods.py"));
 }
 
 /// The sync client is the async one on a loop of its own.
@@ -212,11 +248,12 @@ fn desktop_on(world: &World, node: usize) -> Option<Made<'_>> {
 }
 
 const MODES: [&str; 2] = ["sync", "async"];
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk");
 
-fn python_in_modes(python: &str, modes: &[&str]) -> Vec<Command> {
+fn in_modes(python: impl Fn() -> Command, script: &str, modes: &[&str]) -> Vec<Command> {
     let in_mode = |mode: &&str| {
-        let mut command = in_time(python);
-        command.args([concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/methods.py"), mode]);
+        let mut command = python();
+        command.arg(Path::new(SCRIPTS).join(script)).arg(mode);
         command
     };
     modes.iter().map(in_mode).collect()
@@ -255,19 +292,30 @@ fn counted(command: &mut Command) -> Result<(), String> {
     if table.contains(&row) { Ok(()) } else { Err(format!("{TABLE} lacks the row {row}")) }
 }
 
-/// With the cluster's authority among the system's, as an operator installs it, in a mount namespace of its own: the SDK
-/// looks nowhere else.
 pub fn python_that_uploads(world: &World, script: &str) {
-    const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
-    let Some(python) = provided("ATOLL_PYTHON") else { return };
+    let authorities = authorities(world);
+    for python in current_pythons() {
+        story(world, trusting(authorities.path(), &python).arg(script));
+    }
+}
+
+const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+
+/// The system's and the cluster's, as an operator installs it.
+fn authorities(world: &World) -> tempfile::NamedTempFile {
     let mut authorities = std::fs::read(SYSTEM_AUTHORITIES).unwrap_or_default();
     authorities.extend(std::fs::read(&world.cluster.ready.ca_cert).expect("the CA's certificate"));
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(file.path(), authorities).expect("the authorities are written");
-    let mut command = Command::new("unshare");
+    file
+}
+
+/// In a mount namespace of its own, where these are the system's authorities: the SDK looks nowhere else.
+fn trusting(authorities: &Path, python: &str) -> Command {
+    let mut command = in_time("unshare");
     command.args(["--mount", "sh", "-c", "mount --bind \"$1\" \"$2\" && shift 2 && exec \"$@\"", "sh"]);
-    command.arg(file.path()).args([SYSTEM_AUTHORITIES, &python]);
-    story(world, command.arg(script));
+    command.arg(authorities).args([SYSTEM_AUTHORITIES, python]);
+    command
 }
 
 pub fn npm_that_uploads(world: &World, script: &str) {

@@ -1,54 +1,49 @@
-"""Every method that an unmodified Python SDK, of whatever version, has on a sandbox itself. One that nobody calls is a failure.
+"""Every method that an unmodified Python SDK, of whatever version, has on its client and on a sandbox itself. See clients.py."""
 
-Arguments: API key, three node base URLs."""
-
+import contextlib
 import inspect
-import json
-import sys
+import os
 import time
+import urllib.error
+import urllib.parse
 import urllib.request
 from datetime import datetime, timedelta, timezone
-from importlib.metadata import version
+from typing import Any
 
-from daytona import CreateSandboxFromSnapshotParams, Daytona, DaytonaConfig, DaytonaError
+from daytona import CreateSandboxFromSnapshotParams
 
-key, first, second, third = sys.argv[1:]
-VERSION = tuple(int(part) for part in version("daytona").split(".")[:2])
-one, two, three = (Daytona(DaytonaConfig(api_key=key, api_url=f"{base}/api")) for base in (first, second, third))
-# Called elsewhere.
-ELSEWHERE = {"create_lsp_server", "update_secrets", "get_user_root_dir"}
-called: set[str] = set()
+from clients import FAR, MODE, NAME, REGION, VERSION, Watched, api, client, deleted, far, finish, refused, said, three, two, unclosed, until
+
+HOME = "/home/daytona"
+LABELS = {"control": NAME}
 
 
-class Watched:
-    def __init__(self, of):
-        self.of = of
-
-    def __getattr__(self, name):
-        called.add(name)
-        return getattr(self.of, name)
-
-    def has(self, name: str) -> bool:
-        return hasattr(type(self.of), name)
+def state(of: Watched) -> str:
+    """As the object has it: nothing is asked."""
+    return str(getattr(of.state, "value", of.state))
 
 
-def refused(call) -> str:
+def shown() -> Any:
+    return api(f"/sandbox/{sandbox.id}")
+
+
+def fetched(url: str, headers: dict[str, str] | None = None, data: bytes | None = None) -> tuple[int, bytes]:
+    """Not every resolver knows *.localhost: the node's address is dialled and the link's host named in a header."""
+    link = urllib.parse.urlsplit(url)
+    request = urllib.request.Request(f"{FAR}{link.path or '/'}?{link.query}", data, {"Host": link.netloc, **(headers or {})})
     try:
-        call()
-    except DaytonaError as error:
-        return str(error)
-    raise AssertionError("not refused")
+        with urllib.request.urlopen(request, timeout=20) as answer:
+            return answer.status, answer.read()
+    except urllib.error.HTTPError as error:
+        return error.code, error.read()
 
 
-def api(path: str) -> dict:
-    request = urllib.request.Request(f"{second}/api{path}", headers={"Authorization": f"Bearer {key}"})
-    with urllib.request.urlopen(request, timeout=20) as answer:
-        return json.load(answer)
-
-
-def state(sandbox) -> str:
-    sandbox.refresh_data()
-    return getattr(sandbox.state, "value", sandbox.state)
+def sockets() -> set[str]:
+    found = set()
+    for descriptor in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            found.add(os.readlink(f"/proc/self/fd/{descriptor}"))
+    return {name for name in found if name.startswith("socket:")}
 
 
 def always_listens() -> bool:
@@ -60,104 +55,117 @@ def always_listens() -> bool:
     return not hasattr(SyncEventDispatcher, "is_served")
 
 
-def made(name: str, **more):
-    return one.create(CreateSandboxFromSnapshotParams(name=name, labels={"control": "py"}, **more))
-
-
-sandbox = Watched(made("control-py"))
-older = made("control-py-2")
-id = sandbox.id
+unconnected = sockets()
+sandbox, other = (far.create(CreateSandboxFromSnapshotParams(name=name, labels=dict(LABELS))) for name in (NAME, f"{NAME}-2"))
+assert (sandbox.name, sandbox.target, state(sandbox)) == (NAME, REGION, "started")
+assert far.get(NAME).id == sandbox.id
+if far.has("find_one"):
+    assert far.find_one(labels=LABELS).id in (sandbox.id, other.id)
+assert sandbox.to_dict()["id"] == sandbox.id
 
 # lists, as this version has them
-listed = two.list(labels={"control": "py"}) if "labels" in inspect.signature(two.list).parameters else None
-if listed is None:
+if "labels" in inspect.signature(far.of.list).parameters:
+    pages = [far.list(labels=LABELS, page=page, limit=1) for page in (1, 2)]
+    assert [(page.total, page.total_pages) for page in pages] == [(2, 2)] * 2, pages
+    assert {item.id for page in pages for item in page.items} == {sandbox.id, other.id}
+    assert sandbox.id in [item.id for item in three.list().items]
+else:
     from daytona import ListSandboxesQuery
-    from daytona_api_client import SandboxListSortDirection as Direction, SandboxListSortField as Field
+    from daytona_api_client import SandboxListSortDirection as Direction
+    from daytona_api_client import SandboxListSortField as Field
 
-    def names(client, **query) -> list[str]:
-        return [item.name for item in client.list(ListSandboxesQuery(labels={"control": "py"}, limit=1, **query))]
+    def names(asked: Watched, **query: Any) -> list[str]:
+        return [item.name for item in asked.list(ListSandboxesQuery(labels=LABELS, limit=1, **query))]
 
     for field in Field:
         if field.name.lower().startswith("unknown"):
             continue
-        up, down = (names(client, sort=field, order=order) for client, order in ((two, Direction.ASC), (three, Direction.DESC)))
-        assert up == down[::-1] and sorted(up) == ["control-py", "control-py-2"], (field, up, down)
+        up, down = names(far, sort=field, order=Direction.ASC), names(three, sort=field, order=Direction.DESC)
+        assert up == down[::-1] and sorted(up) == [NAME, other.name], (field, up, down)
     hour = timedelta(hours=1)
     now = datetime.now(timezone.utc)
-    assert names(two, created_at_after=now - hour, created_at_before=now + hour, last_activity_after=now - hour, min_cpu=1, max_disk_gib=4096) == ["control-py-2", "control-py"]
-    assert names(two, created_at_after=now + hour) == []
-else:
-    pages = [two.list(labels={"control": "py"}, page=page, limit=1) for page in (1, 2)]
-    assert [(page.total, page.total_pages) for page in pages] == [(2, 2)] * 2, pages
-    assert {item.id for page in pages for item in page.items} == {id, older.id}
-    assert id in [item.id for item in three.list().items]
+    assert names(far, created_at_after=now - hour, created_at_before=now + hour, last_activity_after=now - hour, min_cpu=1, max_disk_gib=4096) == [other.name, NAME]
+    assert names(far, created_at_after=now + hour) == []
 
 # its settings come back as they were given
-assert sandbox.set_labels({"control": "py", "a": "b c"}) == {"control": "py", "a": "b c"}
+assert sandbox.set_labels({**LABELS, "a": "b c"}) == {**LABELS, "a": "b c"} == shown()["labels"]
 sandbox.set_autostop_interval(31)
 sandbox.set_auto_archive_interval(61)
 sandbox.set_auto_delete_interval(91)
-shown = api(f"/sandbox/{id}")
-assert (shown["autoStopInterval"], shown["autoArchiveInterval"], shown["autoDeleteInterval"]) == (31, 61, 91), shown
+settings = shown()
+assert (settings["autoStopInterval"], settings["autoArchiveInterval"], settings["autoDeleteInterval"]) == (31, 61, 91), settings
 if sandbox.has("set_public"):
-    sandbox.set_public(True)
-    assert api(f"/sandbox/{id}")["public"]
+    for public in (True, False):
+        sandbox.set_public(public)
+        assert shown()["public"] == public
 if sandbox.has("set_auto_pause_interval"):
     sandbox.set_auto_pause_interval(21)
-    assert api(f"/sandbox/{id}")["autoPauseInterval"] == 21
+    assert shown()["autoPauseInterval"] == 21
 if sandbox.has("set_ttl"):
     sandbox.set_ttl(600)
-    assert api(f"/sandbox/{id}")["autoDestroyAt"] > shown["createdAt"]
+    assert shown()["autoDestroyAt"] > settings["createdAt"]
     sandbox.set_ttl(0)
-    assert "autoDestroyAt" not in api(f"/sandbox/{id}")
+    assert "autoDestroyAt" not in shown()
 if sandbox.has("update_network_settings"):
-    sandbox.update_network_settings(network_block_all=True)
-    assert sandbox.network_block_all
-    sandbox.update_network_settings(network_block_all=False)
-    assert not sandbox.network_block_all
+    for blocked in (True, False):
+        sandbox.update_network_settings(network_block_all=blocked)
+        assert sandbox.network_block_all == blocked
+two.get(sandbox.id).set_autostop_interval(32)
+sandbox.refresh_data()
+assert sandbox.auto_stop_interval == 32
 
 # use is seen
 if sandbox.has("refresh_activity"):
-    before = api(f"/sandbox/{id}")["lastActivityAt"]
+    before = shown()["lastActivityAt"]
     time.sleep(0.01)
     sandbox.refresh_activity()
     sandbox.refresh_data()
     # Older ones don't show it.
-    after = getattr(sandbox.of, "last_activity_at", None) or api(f"/sandbox/{id}")["lastActivityAt"]
+    after = getattr(sandbox.of, "last_activity_at", None) or shown()["lastActivityAt"]
     assert after > before, (after, before)
 
 # where it is and what it uses
-assert sandbox.get_user_home_dir() if sandbox.has("get_user_home_dir") else sandbox.get_user_root_dir()
-if sandbox.has("get_work_dir"):
-    assert sandbox.get_work_dir()
+assert (sandbox.get_user_home_dir(), sandbox.get_user_root_dir(), sandbox.get_work_dir()) == (HOME, HOME, HOME)
 if sandbox.has("get_metrics"):
     assert sandbox.get_metrics_latest().mem_total > 0
     [sample] = sandbox.get_metrics()
     assert sample.cpu_count >= 1 and sample.mem_total > 0 and sample.disk_total > 0, sample
 if sandbox.has("update_env"):
     sandbox.update_env({"LATER": "yes"})
-    assert sandbox.process.exec("echo $LATER").result.strip() == "yes"
+    assert said(sandbox, "echo $LATER") == "yes"
+said(sandbox, "mkdir /tmp/site && cd /tmp/site && echo 'def greet(): pass' > main.py && printf served > index.html")
+lsp = sandbox.create_lsp_server("python", "/tmp/site")
+lsp.start()
+lsp.did_open("/tmp/site/main.py")
+assert [symbol.name for symbol in lsp.document_symbols("/tmp/site/main.py")] == ["greet"]
+lsp.stop()
 
 # ways in
-assert sandbox.get_preview_link(3000).token
+said(sandbox, "python3 -m http.server -d /tmp/site 3000 >/dev/null 2>&1 & timeout 60 sh -c 'until curl -s localhost:3000; do sleep 0.1; done'")
+link = sandbox.get_preview_link(3000)
+assert fetched(link.url, {"X-Daytona-Preview-Token": link.token}) == (200, b"served")
 if sandbox.has("create_signed_preview_url"):
     link = sandbox.create_signed_preview_url(3000, 60)
+    assert fetched(link.url) == (200, b"served")
     sandbox.expire_signed_preview_url(3000, link.token)
-if sandbox.has("create_ssh_access"):
-    access = sandbox.create_ssh_access(5)
+    assert (answer := fetched(link.url))[0] == 401, answer
+access = sandbox.create_ssh_access(5)
+assert api(f"/sandbox/ssh-access/validate?token={access.token}") == {"valid": True, "sandboxId": sandbox.id}
+if VERSION < (0, 120):
     # Up to 0.115 the SDK looks for an answer within the answer, whoever gives it.
-    if VERSION < (0, 120):
-        called.add("validate_ssh_access")
-    else:
-        assert sandbox.validate_ssh_access(access.token).valid
-    sandbox.revoke_ssh_access(access.token)
+    assert "no attribute 'data'" in refused(sandbox.validate_ssh_access, access.token)
+else:
+    assert sandbox.validate_ssh_access(access.token).valid
+sandbox.revoke_ssh_access(access.token)
+assert not api(f"/sandbox/ssh-access/validate?token={access.token}")["valid"]
 if sandbox.has("download_url"):
-    sandbox.fs.upload_file(b"by link", "/tmp/by-link")
-    for _ in range(2):
-        with urllib.request.urlopen(sandbox.download_url("/tmp/by-link"), timeout=20) as answer:
-            assert answer.read() == b"by link"
-        sandbox.rotate_signing_key()
-    assert "/tmp/by-link" in urllib.request.unquote(sandbox.upload_url("/tmp/by-link"))
+    form = b'--edge\r\nContent-Disposition: form-data; name="file"; filename="file"\r\n\r\nby link\r\n--edge--\r\n'
+    assert (answer := fetched(sandbox.upload_url("/tmp/by-link"), {"Content-Type": "multipart/form-data; boundary=edge"}, form))[0] == 200, answer
+    url = sandbox.download_url("/tmp/by-link")
+    assert url.startswith(FAR) and fetched(url) == (200, b"by link"), url
+    sandbox.rotate_signing_key()
+    assert fetched(sandbox.download_url("/tmp/by-link")) == (200, b"by link")
+    assert (answer := fetched(url))[0] == 401, answer
 
 # another size
 if sandbox.has("resize"):
@@ -165,58 +173,69 @@ if sandbox.has("resize"):
 
     sandbox.resize(Resources(cpu=2, memory=2))
     assert (sandbox.cpu, sandbox.memory, state(sandbox)) == (2, 2, "started")
-    assert "stop" in refused(lambda: sandbox.resize(Resources(memory=1)))
-    assert "grow" in refused(lambda: sandbox.resize(Resources(disk=sandbox.disk + 1)))
-    assert "grow" in refused(lambda: sandbox.resize(Resources(disk=1)))
+    assert "stop" in refused(sandbox.resize, Resources(memory=1))
+    assert "grow" in refused(sandbox.resize, Resources(disk=sandbox.disk + 1))
+    assert "grow" in refused(sandbox.resize, Resources(disk=1))
 
-# its disk and its life
-sandbox.process.exec("echo kept > /home/daytona/kept")
+# copies of its disk
+said(sandbox, f"echo kept > {HOME}/kept")
+for method in filter(sandbox.has, ("create_snapshot", "_experimental_create_snapshot")):
+    name = f"{NAME}-{method}".replace("_", "")
+    getattr(sandbox, method)(name)
+    copy = far.create(CreateSandboxFromSnapshotParams(snapshot=name))
+    assert said(copy, f"cat {HOME}/kept") == "kept"
+    deleted(copy)
+    far.snapshot.delete(far.snapshot.get(name))
+for method in filter(sandbox.has, ("fork", "_experimental_fork")):
+    fork = getattr(sandbox, method)(f"{NAME}-fork")
+    assert (fork.name, said(fork, f"cat {HOME}/kept")) == (f"{NAME}-fork", "kept")
+    deleted(fork)
+
+# its life
 if sandbox.has("pause"):
     sandbox.pause()
-    assert state(sandbox) == "paused"
+    assert state(sandbox) == "paused" == shown()["state"]
     sandbox.start()
-if sandbox.has("create_snapshot"):
-    sandbox.create_snapshot("control-py")
-    one.snapshot.delete(one.snapshot.get("control-py"))
-if sandbox.has("fork"):
-    fork = sandbox.fork("control-py-fork")
-    assert fork.process.exec("cat /home/daytona/kept").result.strip() == "kept"
-    fork.delete()
-watched = three.get(id) if always_listens() else None
+    assert state(sandbox) == "started" == shown()["state"]
+held = [each.get(sandbox.id) for each in (far, three)] if always_listens() else []
 sandbox.stop()
-sandbox.wait_for_sandbox_stop()
-if watched:
-    # What another client holds changes by the event alone: nothing is asked.
-    deadline = time.monotonic() + 10
-    while watched.state.value != "stopped":
-        assert time.monotonic() < deadline, f"no event told of the stop: {watched.state}"
-        time.sleep(0.02)
+assert state(sandbox) == "stopped" == shown()["state"]
+# What others hold changes by the event alone.
+until(lambda: [state(each) for each in held], ["stopped"] * len(held))
 if sandbox.has("resize"):
     disk = sandbox.disk
     sandbox.resize(Resources(cpu=1, memory=1, disk=disk + 1))
-    assert (sandbox.cpu, sandbox.disk, state(sandbox)) == (1, disk + 1, "stopped")
     sandbox.wait_for_resize_complete()
-if sandbox.has("archive"):
-    sandbox.archive()
-    deadline = time.monotonic() + 60
-    while state(sandbox) != "archived":
-        assert time.monotonic() < deadline, sandbox.state
-        time.sleep(0.1)
+    assert (sandbox.cpu, sandbox.disk, state(sandbox)) == (1, disk + 1, "stopped")
+sandbox.archive()
+until(lambda: shown()["state"], "archived")
 sandbox.start()
-sandbox.wait_for_sandbox_start()
 if sandbox.has("recover"):
     sandbox.recover()
-assert sandbox.process.exec("cat /home/daytona/kept").result.strip() == "kept"
-for each in (older, sandbox):
-    try:
-        each.delete()
-    except DaytonaError as error:
-        # Up to 0.110 the SDK looks at a sandbox once more when it has deleted it.
-        assert VERSION < (0, 115) and "not found" in str(error), error
+assert (state(sandbox), said(sandbox, f"cat {HOME}/kept")) == ("started", "kept")
+deleted(sandbox)
 
-offered = {name for name, _ in inspect.getmembers(type(sandbox.of), inspect.isfunction) if not name.startswith("_")}
-# What pydantic gives every model is not the SDK's.
-offered -= {name for base in type(sandbox.of).__mro__ if base.__module__.startswith("pydantic") for name in vars(base)}
-generated = {"from_dict", "to_dict", "to_json", "from_json", "to_str"}
-assert offered - called - generated - ELSEWHERE == set(), offered - called - generated - ELSEWHERE
-print("STORY COMPLETE")
+# the same by the client, and waiting for what somebody else has asked for
+far.stop(other)
+assert state(other) == "stopped" == state(two.get(other.id))
+api(f"/sandbox/{other.id}/start", "POST")
+other.wait_for_sandbox_start()
+assert state(other) == "started"
+api(f"/sandbox/{other.id}/stop", "POST")
+other.wait_for_sandbox_stop()
+assert state(other) == "stopped"
+far.start(other)
+assert (state(other), said(other, "echo again")) == ("started", "again")
+deleted(other, lambda: far.delete(other))
+
+# clients that are left or closed keep no connection
+if MODE == "async":
+    entered = client(FAR)
+    assert "not found" in refused(entered.__aenter__().get, other.id)
+    assert sockets() - unconnected
+    unclosed.remove(entered)
+    entered.__aexit__(None, None, None)
+    while unclosed:
+        unclosed.pop().close()
+    until(lambda: sockets() - unconnected, set())
+finish()

@@ -1,24 +1,24 @@
-// Volumes by the unmodified npm SDK. Arguments: API key, three node base URLs.
+// Volumes by the unmodified npm SDK. See clients.mjs.
 import assert from 'node:assert/strict'
-import { createRequire } from 'node:module'
+import { NAME, deleted, far, finish, said, three, two } from './clients.mjs'
 
-const require = createRequire(`${process.env.ATOLL_NODE_MODULES}/`)
-const { Daytona } = require('@daytonaio/sdk')
-
-const [key, ...bases] = process.argv.slice(2)
-const [one, two, three] = bases.map((base) => new Daytona({ apiKey: key, apiUrl: `${base}/api` }))
-
-const volume = await one.volume.get('sdk-js', true)
-assert.equal((await two.volume.get('sdk-js', true)).id, volume.id)
-assert.ok((await three.volume.list()).some((listed) => listed.id === volume.id))
-const writer = await one.create({ volumes: [{ volumeId: volume.id, mountPath: '/home/daytona/data' }] })
+// The SDK names no region for a volume, so it is in that of the node which is asked.
+const volume = await two.volume.get(NAME, true)
+assert.equal((await far.volume.get(NAME, true)).id, volume.id)
+assert.equal((await far.volume.list()).find((listed) => listed.id === volume.id)?.name, NAME)
+const writer = await far.create({ volumes: [{ volumeId: volume.id, mountPath: '/home/daytona/data' }] })
 await writer.fs.uploadFile(Buffer.from('shared'), '/home/daytona/data/part/file')
-const reader = await two.create({ volumes: [{ volumeId: 'sdk-js', mountPath: '/data', subpath: 'part' }] })
-assert.equal((await reader.process.executeCommand('cat /data/file')).result, 'shared')
-await assert.rejects(three.volume.delete(volume), /in use/)
-await Promise.all([writer.delete(), reader.delete()])
-await three.volume.delete(volume)
-const other = await two.volume.create('sdk-js')
+const reader = await three.create({ volumes: [{ volumeId: NAME, mountPath: '/data', subpath: 'part' }] })
+assert.equal(await said(reader, 'cat /data/file'), 'shared')
+await assert.rejects(far.volume.delete(volume), /in use/)
+await Promise.all([deleted(writer), deleted(reader)])
+await far.volume.delete(volume)
+await assert.rejects(three.volume.get(NAME), /not found/)
+
+// This one is the far node's own, and those of the other region own nothing of it.
+const other = await far.volume.create(NAME)
 assert.notEqual(other.id, volume.id)
-await one.volume.delete(other)
-console.log('STORY COMPLETE')
+assert.equal((await three.volume.get(NAME)).id, other.id)
+await two.volume.delete(other)
+assert.ok(!(await far.volume.list()).some((listed) => listed.id === other.id))
+finish()
