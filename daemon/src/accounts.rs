@@ -49,7 +49,9 @@ impl Accounts {
         let mut account = match self.users().find(|entry| entry.name == user) {
             Some(entry) => entry.account(),
             None => {
-                let uid: u32 = user.parse().map_err(|_| AccountError::UnknownUser(user.to_owned()))?;
+                // Nodes name root for an image that names no user, and such an image may have no accounts at all.
+                let id = if user == "root" { "0" } else { user };
+                let uid: u32 = id.parse().map_err(|_| AccountError::UnknownUser(user.to_owned()))?;
                 self.users().find(|entry| entry.uid == uid).map(|entry| entry.account()).unwrap_or_else(
                     || Account {
                         name: uid.to_string(),
@@ -181,6 +183,13 @@ mod tests {
 
         assert_eq!((account.uid, account.gid, account.name.as_str()), (4242, 4242, "4242"));
         assert_eq!(account.home, Path::new("/"));
+    }
+
+    #[test]
+    fn an_image_without_accounts_has_root() {
+        let account = Accounts { passwd: String::new(), group: String::new() }.resolve("root").unwrap();
+
+        assert_eq!((account.uid, account.gid), (0, 0));
     }
 
     #[test]
