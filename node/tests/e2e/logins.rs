@@ -13,6 +13,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::caught;
+use crate::organizations::Tenant;
 use crate::sdk::{in_time, played, provided};
 use crate::world::{Answer, World};
 
@@ -20,20 +21,34 @@ const NODES: usize = 2;
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const REVOKED_WITHIN: Duration = Duration::from_secs(5);
 const NODE_MODULES: &str = "ATOLL_NODE_MODULES";
+/// Names Daytona's program `daytona`, which no registry has.
+const PUBLIC_CLI: &str = "ATOLL_PUBLIC_CLI";
 
 type Rule = (&'static str, fn(&People));
 
-const RULES: &[Rule] = &[("people_come_by_a_provider_or_an_invitation", play)];
-
 pub fn trials() -> Vec<Trial> {
-    let trial = |(name, rule): &Rule| {
-        let rule = *rule;
+    let trial = |(name, rule): Rule| {
         Trial::test(format!("logins::{name}"), move || match provided(NODE_MODULES) {
             Some(_) => caught(|| rule(&People::new())),
             None => Ok(()),
         })
     };
-    RULES.iter().map(trial).collect()
+    vec![
+        trial(("people_come_by_a_provider_or_an_invitation", play)),
+        trial(("every_command_of_the_public_cli_works", public_cli))
+            .with_ignored_flag(std::env::var_os(PUBLIC_CLI).is_none()),
+    ]
+}
+
+/// Here, because its commands for organizations need a login.
+fn public_cli(people: &People) {
+    let cluster = &people.world.cluster;
+    let tenant = Tenant::new(&people.world, "cli");
+    let mut command = in_time("python3");
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/public_cli.py"));
+    command.arg(std::env::var_os(PUBLIC_CLI).expect("ATOLL_PUBLIC_CLI names the program"));
+    command.args([&tenant.key, &cluster.node(1).http, &people.issuer]);
+    played(command.env("SSL_CERT_FILE", &cluster.ready.ca_cert)).unwrap_or_else(|why| panic!("{why}"));
 }
 
 fn play(people: &People) {

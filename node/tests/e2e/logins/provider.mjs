@@ -12,6 +12,8 @@ const { SMTPServer } = require('smtp-server')
 const { default: Provider } = await import(require.resolve('oidc-provider'))
 
 const CLIENT = 'atoll'
+/** The public CLI. It shows the API its access token, which must therefore be a JWT for the nodes, with the address. */
+const CLI = 'cli'
 const HERE = '127.0.0.1'
 
 // The provider's own notices are not for the trial.
@@ -25,25 +27,31 @@ const server = createServer()
 await new Promise((ready) => server.listen(0, HERE, ready))
 const issuer = `http://${HERE}:${server.address().port}`
 const dashboards = process.argv.slice(2)
+const publicClient = (client_id, redirect_uris) => ({
+  client_id,
+  token_endpoint_auth_method: 'none',
+  redirect_uris,
+  grant_types: ['authorization_code', 'refresh_token'],
+  application_type: 'native',
+})
+const person = (id) => ({ name: id, email: `${id}@example.org`, email_verified: id !== 'mallory' })
 const provider = new Provider(issuer, {
-  clients: [
-    {
-      client_id: CLIENT,
-      token_endpoint_auth_method: 'none',
-      redirect_uris: dashboards,
-      grant_types: ['authorization_code', 'refresh_token'],
-      application_type: 'native',
+  // A program on the person's machine may listen at any port.
+  clients: [publicClient(CLIENT, dashboards), publicClient(CLI, ['http://localhost/callback'])],
+  features: {
+    resourceIndicators: {
+      defaultResource: (_, client) => (client.clientId === CLI ? 'urn:atoll' : undefined),
+      useGrantedResource: () => true,
+      getResourceServerInfo: () => ({ scope: '', audience: CLIENT, accessTokenFormat: 'jwt' }),
     },
-  ],
+  },
+  extraTokenClaims: (_, token) => (token.clientId === CLI ? person(token.accountId) : undefined),
   scopes: ['openid', 'offline_access'],
   claims: { openid: ['sub'], profile: ['name'], email: ['email', 'email_verified'] },
   conformIdTokenClaims: false,
   clientBasedCORS: () => true,
   cookies: { keys: ['test'] },
-  findAccount: (_, id) => ({
-    accountId: id,
-    claims: () => ({ sub: id, name: id, email: `${id}@example.org`, email_verified: id !== 'mallory' }),
-  }),
+  findAccount: (_, id) => ({ accountId: id, claims: () => ({ sub: id, ...person(id) }) }),
 })
 const answer = provider.callback()
 
