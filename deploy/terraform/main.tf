@@ -1,0 +1,55 @@
+# A cluster on machines that are there already, whoever has made them. It needs no provider, only bash and ssh where it runs: keys and
+# tokens go from machine to machine, and are never in Terraform's state.
+
+terraform {
+  required_version = ">= 1.4"
+}
+
+locals {
+  package_sha256 = filesha256(var.package)
+  ssh_addresses  = { for name, machine in var.machines : name => coalesce(machine.ssh_address, machine.address) }
+  configurations = {
+    for name, machine in var.machines : name => templatefile("${path.module}/node.toml.tftpl", {
+      name             = name
+      machine          = machine
+      port             = var.base_port
+      preview_domain   = var.preview_domain
+      settings         = var.settings
+      runtime_settings = var.runtime_settings
+    })
+  }
+  environment = {
+    SSH_USER    = var.ssh_user
+    SSH_OPTIONS = join("\n", var.ssh_options)
+    BASE_PORT   = var.base_port
+  }
+}
+
+# What takes long and disturbs no node: on all machines at once.
+resource "terraform_data" "prepared" {
+  for_each         = var.machines
+  triggers_replace = [each.value.id, local.package_sha256, sha256(local.configurations[each.key])]
+
+  provisioner "local-exec" {
+    interpreter = ["bash", "${path.module}/cluster.sh"]
+    command     = "prepare"
+    environment = merge(local.environment, {
+      MACHINE       = local.ssh_addresses[each.key]
+      PACKAGE       = abspath(var.package)
+      CONFIGURATION = local.configurations[each.key]
+    })
+  }
+}
+
+# What starts or restarts nodes: on one machine after the other.
+resource "terraform_data" "cluster" {
+  triggers_replace = { for name, prepared in terraform_data.prepared : name => prepared.id }
+
+  provisioner "local-exec" {
+    interpreter = ["bash", "${path.module}/cluster.sh"]
+    command     = "bring-up"
+    environment = merge(local.environment, {
+      MACHINES = join("\n", [for name, machine in var.machines : "${local.ssh_addresses[name]} ${machine.address} ${machine.region}"])
+    })
+  }
+}

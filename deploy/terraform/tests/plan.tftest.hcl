@@ -1,0 +1,55 @@
+# Only plans: no machine is asked.
+
+variables {
+  package        = "main.tf"
+  preview_domain = "preview.example.org"
+  machines = {
+    n1 = { address = "n1.example.org", region = "eu", zone = "a" }
+    n2 = { address = "n2.example.org", region = "us", ssh_address = "outside.example.org" }
+  }
+}
+
+run "each_node_is_told_its_own_name_place_and_ports" {
+  command = plan
+  variables { base_port = 9200 }
+
+  assert {
+    condition     = strcontains(local.configurations.n1, "name = \"n1\"\nregion = \"eu\"\nzone = \"a\"\n") && !strcontains(local.configurations.n2, "zone")
+    error_message = "${local.configurations.n1}${local.configurations.n2}"
+  }
+  assert {
+    condition     = strcontains(local.configurations.n2, "mesh = \"n2.example.org:9203\"") && local.ssh_addresses.n2 == "outside.example.org"
+    error_message = local.configurations.n2
+  }
+}
+
+run "settings_come_before_the_first_table_and_in_that_of_the_runtime" {
+  command = plan
+  variables {
+    settings         = "preview_warning = true"
+    runtime_settings = "parked = 2"
+  }
+
+  assert {
+    condition     = can(regex("^[^\\[]*\npreview_warning = true\n", local.configurations.n1)) && can(regex("\\[runtime\\][^\\[]*\nparked = 2\n", local.configurations.n1))
+    error_message = local.configurations.n1
+  }
+}
+
+run "a_cluster_without_machines_is_refused" {
+  command = plan
+  variables { machines = {} }
+  expect_failures = [var.machines]
+}
+
+run "an_address_with_a_port_is_refused" {
+  command = plan
+  variables { machines = { n1 = { address = "n1.example.org:22", region = "eu" } } }
+  expect_failures = [var.machines]
+}
+
+run "a_region_that_is_not_one_word_is_refused" {
+  command = plan
+  variables { machines = { n1 = { address = "n1.example.org", region = "eu west" } } }
+  expect_failures = [var.machines]
+}
