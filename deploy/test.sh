@@ -142,6 +142,7 @@ timed dashboard deploy/dashboard.sh
 install_rust
 timed docker start_docker
 timed format check_format
+timed "chart and module" deploy/templates.sh
 timed "base snapshot" "$root/deploy/base/build.sh" >/dev/null
 # For the trials of computer use on both runtimes: Docker's engine is given it by the nodes.
 timed "desktop snapshot" env ATOLL_BASE_DOCKER=skip "$root/deploy/base/build.sh" desktop >/dev/null
