@@ -1,7 +1,7 @@
 import { ActionIcon, AppShell, Burger, Button, Group, NavLink, Text, Title, useComputedColorScheme, useMantineColorScheme } from '@mantine/core'
-import { useDisclosure } from '@mantine/hooks'
-import type { ReactNode } from 'react'
-import { Link, Navigate, Route, Routes, useLocation, useParams } from 'react-router'
+import { useDisclosure, useDocumentTitle } from '@mantine/hooks'
+import { type ReactNode, useRef, useState } from 'react'
+import { Navigate, NavLink as PageLink, Route, Routes, useLocation, useParams } from 'react-router'
 
 import { useEvents } from './api/events'
 import { AuditLog } from './pages/audit/AuditLog'
@@ -14,7 +14,7 @@ import { Mesh } from './pages/Mesh'
 import { Preview } from './pages/Preview'
 import { Registries } from './pages/Registries'
 import { SandboxPage } from './pages/sandbox/SandboxPage'
-import { Sandboxes } from './pages/Sandboxes'
+import { Sandboxes } from './pages/sandboxes/Sandboxes'
 import { Secrets } from './pages/Secrets'
 import { Snapshots } from './pages/Snapshots'
 import { Start } from './pages/Start'
@@ -50,6 +50,8 @@ function Inside(): ReactNode {
   useEvents()
   const { pathname } = useLocation()
   const [menu, { toggle, close }] = useDisclosure(false)
+  const main = useRef<HTMLElement>(null)
+  useDocumentTitle([PAGES.find(({ path }) => pathname.startsWith(path))?.name, 'Atoll'].filter(Boolean).join(' · '))
   return (
     <AppShell header={{ height: 52 }} navbar={{ width: 190, breakpoint: 'sm', collapsed: { mobile: !menu } }} padding="md">
       <AppShell.Header>
@@ -60,6 +62,7 @@ function Inside(): ReactNode {
             <Title order={1} size="h4">
               Atoll
             </Title>
+            <Skip onClick={() => main.current?.focus()} />
           </Group>
           <Group gap="xs" wrap="nowrap">
             <Switcher />
@@ -73,11 +76,11 @@ function Inside(): ReactNode {
       {/* Closed, it is only moved aside: the keyboard would still go through it. */}
       <AppShell.Navbar p="xs" aria-label="Pages" display={{ base: menu ? 'flex' : 'none', sm: 'flex' }}>
         {PAGES.map(({ path, name }) => (
-          <NavLink key={path} component={Link} to={path} label={name} active={pathname.startsWith(path)} onClick={close} />
+          <NavLink key={path} component={PageLink} to={path} label={name} onClick={close} />
         ))}
         <NavLink href="/docs/" target="_blank" label="Manual" />
       </AppShell.Navbar>
-      <AppShell.Main>
+      <AppShell.Main ref={main} tabIndex={-1} style={{ outline: 'none' }}>
         <Waiting />
         <Routes>
           {PAGES.map(({ path, page }) => (
@@ -90,6 +93,16 @@ function Inside(): ReactNode {
         </Routes>
       </AppShell.Main>
     </AppShell>
+  )
+}
+
+/** Takes the keyboard past the list of pages. Seen only while it has the focus. */
+function Skip({ onClick }: { onClick: () => void }): ReactNode {
+  const [isSeen, setSeen] = useState(false)
+  return (
+    <Button size="compact-sm" pos="absolute" top={isSeen ? 12 : -100} onFocus={() => setSeen(true)} onBlur={() => setSeen(false)} onClick={onClick}>
+      Skip to the page
+    </Button>
   )
 }
 

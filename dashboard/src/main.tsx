@@ -15,7 +15,7 @@ import { resume } from './session'
 const theme = createTheme({
   primaryColor: 'cyan',
   // A shade on which white text is readable.
-  primaryShade: { light: 8, dark: 7 },
+  primaryShade: 9,
   defaultRadius: 'md',
   cursorType: 'pointer',
   components: {
@@ -24,8 +24,12 @@ const theme = createTheme({
   },
 })
 
-/** Mantine's own grey is hard to read on white. */
-const variables: CSSVariablesResolver = () => ({ variables: {}, light: { '--mantine-color-dimmed': '#5c636a' }, dark: {} })
+/** Mantine's own grey and green are hard to read. */
+const variables: CSSVariablesResolver = () => ({
+  variables: {},
+  light: { '--mantine-color-dimmed': '#5c636a', '--mantine-color-teal-light-color': '#066649' },
+  dark: { '--mantine-color-dimmed': '#a0a0a0' },
+})
 
 const queries = new QueryClient({
   defaultOptions: {

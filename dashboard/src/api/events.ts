@@ -11,6 +11,10 @@ const SNAPSHOTS = ['snapshot.created', 'snapshot.state.updated', 'snapshot.remov
 
 /** Many changes at once are one reason to ask. */
 const GATHER_MS = 250
+/** Between an answer and the next question: in a large organization something changes all the time. */
+const REST_MS = 750
+
+const pause = (ms: number): Promise<void> => new Promise((over) => setTimeout(over, ms))
 
 export function useEvents(): void {
   const queries = useQueryClient()
@@ -28,20 +32,30 @@ export function useEvents(): void {
         )
       },
     })
-    const waiting = new Map<string, ReturnType<typeof setTimeout>>()
-    const changed = (what: string): void => {
-      if (waiting.has(what)) return
-      const ask = (): void => {
-        waiting.delete(what)
-        void queries.invalidateQueries({ queryKey: [what] })
+    let isOver = false
+    const stale = new Set<string>()
+    const followed = new Set<string>()
+    const follow = async (what: string): Promise<void> => {
+      followed.add(what)
+      while (stale.has(what) && !isOver) {
+        await pause(GATHER_MS)
+        stale.delete(what)
+        // What is under way is not given up, or a slow node would never be heard. Its answer may be older than the change, though.
+        if (queries.isFetching({ queryKey: [what] })) stale.add(what)
+        await queries.invalidateQueries({ queryKey: [what] }, { cancelRefetch: false })
+        await pause(REST_MS)
       }
-      waiting.set(what, setTimeout(ask, GATHER_MS))
+      followed.delete(what)
+    }
+    const changed = (what: string): void => {
+      stale.add(what)
+      if (!followed.has(what)) void follow(what)
     }
     for (const event of SANDBOXES) socket.on(event, () => changed('sandboxes'))
     for (const event of SNAPSHOTS) socket.on(event, () => changed('snapshots'))
     return () => {
       socket.close()
-      waiting.forEach(clearTimeout)
+      isOver = true
     }
   }, [queries])
 }

@@ -1,6 +1,7 @@
-import { Card, Group, Progress, SimpleGrid, Stack, Table, Text, Title } from '@mantine/core'
+import { Anchor, Card, Group, Progress, SimpleGrid, Stack, Table, Text, Title } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
+import { Link } from 'react-router'
 
 import { api, got } from '../api/client'
 import { organizationId } from '../api/organization'
@@ -13,6 +14,10 @@ interface Share {
   quota: number
   unit?: string
 }
+
+const HEAVIEST = 10
+
+const hours = (amount: number): string => amount.toLocaleString(undefined, { maximumFractionDigits: 2 })
 
 export function Limits(): ReactNode {
   const { data: usage, error } = useQuery({
@@ -49,6 +54,7 @@ export function Limits(): ReactNode {
         </>
       ) : null}
       <Days />
+      <Heaviest />
     </Stack>
   )
 }
@@ -58,7 +64,6 @@ function Days(): ReactNode {
     queryKey: ['days of use'],
     queryFn: async () => got(api.GET('/organizations/{organizationId}/usage/days', { params: { path: { organizationId: await organizationId() } } })),
   })
-  const hours = (amount: number): string => amount.toLocaleString(undefined, { maximumFractionDigits: 2 })
   return (
     <Stack gap="sm">
       <Title order={3}>By day</Title>
@@ -90,6 +95,62 @@ function Days(): ReactNode {
           </Table>
         </Table.ScrollContainer>
       ) : null}
+    </Stack>
+  )
+}
+
+function Heaviest(): ReactNode {
+  const { data: heaviest, error } = useQuery({
+    queryKey: ['heaviest'],
+    queryFn: async () => {
+      const path = { organizationId: await organizationId() }
+      const all = await got(api.GET('/organization/{organizationId}/usage/sandbox', { params: { path } }))
+      // Volumes are among them, and have no processors.
+      const most = all.filter((one) => one.totalCPUSeconds > 0).sort((a, b) => b.totalCPUSeconds - a.totalCPUSeconds)
+      const named = async (one: (typeof all)[number]) => {
+        const { items } = await got(api.GET('/sandbox', { params: { query: { id: one.sandboxId } } }))
+        return { ...one, name: items[0]?.name }
+      }
+      return Promise.all(most.slice(0, HEAVIEST).map(named))
+    },
+    // The answer has up to 10,000 lines.
+    refetchInterval: false,
+    staleTime: 60_000,
+  })
+  if (!heaviest?.length) return <Failed error={error} />
+  return (
+    <Stack gap="sm">
+      <Title order={3}>Sandboxes that have used most</Title>
+      <Table.ScrollContainer minWidth={420}>
+        <Table>
+          <Table.Thead>
+            <Table.Tr>
+              <Table.Th>Sandbox</Table.Th>
+              <Table.Th ta="right">CPU-hours</Table.Th>
+              <Table.Th ta="right">Memory, GiB-hours</Table.Th>
+              <Table.Th ta="right">Disk, GiB-hours</Table.Th>
+            </Table.Tr>
+          </Table.Thead>
+          <Table.Tbody>
+            {heaviest.map((one) => (
+              <Table.Tr key={one.sandboxId}>
+                <Table.Td>
+                  {one.name ? (
+                    <Anchor component={Link} to={`/sandboxes/${one.sandboxId}`}>
+                      {one.name}
+                    </Anchor>
+                  ) : (
+                    `${one.sandboxId} (deleted)`
+                  )}
+                </Table.Td>
+                <Table.Td ta="right">{hours(one.totalCPUSeconds / 3600)}</Table.Td>
+                <Table.Td ta="right">{hours(one.totalRAMGBSeconds / 3600)}</Table.Td>
+                <Table.Td ta="right">{hours(one.totalDiskGBSeconds / 3600)}</Table.Td>
+              </Table.Tr>
+            ))}
+          </Table.Tbody>
+        </Table>
+      </Table.ScrollContainer>
     </Stack>
   )
 }

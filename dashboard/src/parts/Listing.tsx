@@ -1,12 +1,14 @@
 // A page that lists things of one kind, and makes new ones.
 
-import { Group, Loader, Stack, Table, Text, Title } from '@mantine/core'
-import type { ReactNode } from 'react'
+import { Group, Loader, Stack, Table, Text, Title, VisuallyHidden } from '@mantine/core'
+import { type ReactNode, memo } from 'react'
 
 import { Failed } from './notes'
 
 export interface Column<T> {
   name: string
+  /** For a screen reader, if the name is empty. */
+  hiddenName?: string
   show: (row: T) => ReactNode
 }
 
@@ -40,18 +42,14 @@ export function Listing<T>({ title, about, rows, error, columns, idOf, minWidth 
           <Table highlightOnHover verticalSpacing="xs">
             <Table.Thead>
               <Table.Tr>
-                {columns.map(({ name }) => (
-                  <Table.Th key={name}>{name}</Table.Th>
+                {columns.map(({ name, hiddenName = 'Actions' }) => (
+                  <Table.Th key={name}>{name || <VisuallyHidden>{hiddenName}</VisuallyHidden>}</Table.Th>
                 ))}
               </Table.Tr>
             </Table.Thead>
             <Table.Tbody>
               {rows.map((row) => (
-                <Table.Tr key={idOf(row)}>
-                  {columns.map(({ name, show }) => (
-                    <Table.Td key={name}>{show(row)}</Table.Td>
-                  ))}
-                </Table.Tr>
+                <Row key={idOf(row)} row={row} columns={columns} />
               ))}
             </Table.Tbody>
           </Table>
@@ -66,3 +64,16 @@ export function Listing<T>({ title, about, rows, error, columns, idOf, minWidth 
     </Stack>
   )
 }
+
+function Cells<T>({ row, columns }: { row: T; columns: Column<T>[] }): ReactNode {
+  return (
+    <Table.Tr>
+      {columns.map(({ name, show }) => (
+        <Table.Td key={name}>{show(row)}</Table.Td>
+      ))}
+    </Table.Tr>
+  )
+}
+
+/** Not drawn again while its row and the columns are the same objects. */
+const Row = memo(Cells) as typeof Cells

@@ -1,7 +1,7 @@
 // Single values, shown the same everywhere.
 
 import { Badge, Button, Code, Group, Text, Tooltip } from '@mantine/core'
-import { type ReactNode, useRef, useState } from 'react'
+import { type ReactNode, useRef, useState, useSyncExternalStore } from 'react'
 
 const COLOURS: Record<string, string> = {
   started: 'teal',
@@ -53,7 +53,22 @@ export function ago(at: string, now = Date.now()): string {
   return relative.format(Math.trunc(seconds / size), unit)
 }
 
+const TICK_MS = 5_000
+const clock = new EventTarget()
+let ticks = 0
+setInterval(() => {
+  ticks++
+  clock.dispatchEvent(new Event('tick'))
+}, TICK_MS)
+
+function onTick(look: () => void): () => void {
+  clock.addEventListener('tick', look)
+  return () => clock.removeEventListener('tick', look)
+}
+
+/** Goes on by itself, also in a row that is not drawn again. */
 export function Moment({ at }: { at?: string | null }): ReactNode {
+  useSyncExternalStore(onTick, () => ticks)
   if (!at) return <Text c="dimmed">–</Text>
   return (
     <Text component="time" dateTime={at} title={new Date(at).toLocaleString()} size="sm" style={{ whiteSpace: 'nowrap' }}>

@@ -7,7 +7,9 @@ import { PATIENCE, newPage, opened, play, watch } from './chromium.mjs'
 const [key, base, region] = process.argv.slice(2)
 // A key that is wrong, a terminal that is there already, a sandbox that is deleted while the page asks for it.
 const EXPECTED = { 401: '/api-keys/current', 409: '/process/pty', 404: '/sandbox/' }
-const page = await newPage((answer) => answer.url().includes(EXPECTED[answer.status()] ?? 'nothing else'))
+// Tried beside its copy, it is deleted afterwards.
+const isParent = (answer) => answer.status() === 400 && answer.request().method() === 'DELETE'
+const page = await newPage((answer) => isParent(answer) || answer.url().includes(EXPECTED[answer.status()] ?? 'nothing else'))
 
 const press = (name) => page.locator(`::-p-aria(${name}[role="button"])`).setTimeout(PATIENCE.timeout).click()
 const write = (label, text) => page.locator(`::-p-aria(${label}[role="textbox"])`).setTimeout(PATIENCE.timeout).fill(text)
@@ -15,6 +17,14 @@ const shows = (text) => page.waitForFunction((text) => document.body.innerText.i
 const lacks = (text) => page.waitForFunction((text) => !document.body.innerText.includes(text), PATIENCE, text)
 const follow = (name) => page.locator(`::-p-aria(${name}[role="link"])`).setTimeout(PATIENCE.timeout).click()
 const see = (name) => page.locator(`::-p-aria(${name}[role="tab"])`).setTimeout(PATIENCE.timeout).click()
+
+async function api(method, path, body) {
+  const headers = { authorization: `Bearer ${key}`, 'content-type': 'application/json' }
+  const answer = await fetch(`${base}/api${path}`, { method, headers, body: body && JSON.stringify(body) })
+  const said = await answer.text()
+  assert.ok(answer.ok, `${method} ${path}: ${said}`)
+  return said && JSON.parse(said)
+}
 
 async function logIn() {
   await page.goto(`${base}/#`, PATIENCE)
@@ -85,6 +95,17 @@ async function copies() {
   await write('Name of the copy', 'by-hand-copy')
   await page.locator('::-p-aria([role="dialog"]) >>> ::-p-aria(Fork[role="button"])').click()
   await shows('Copy of')
+  await page.waitForFunction(() => {
+    const tree = document.querySelector('[aria-label="Fork tree"]')
+    return tree?.querySelector('a')?.innerText === 'by-hand' && tree.querySelector('ul [aria-current]')?.innerText === 'by-hand-copy'
+  }, PATIENCE)
+  await press('Snapshot')
+  await write('Name', 'by-hand-snapshot')
+  await press('Make')
+  await shows('New snapshot')
+  await page.goBack()
+  await shows('Snapshots of it')
+  await shows('by-hand-snapshot')
   await see('Files')
   await shows('page.html')
   await follow('Sandboxes')
@@ -111,6 +132,7 @@ async function theRest() {
     ['Secrets', 'without seeing it'],
     ['Registries', 'need a password'],
     ['Webhooks', 'Nothing was sent lately.'],
+    ['Limits', 'Sandboxes that have used most'],
     ['Mesh', 'leads'],
     ['First steps', 'pip install daytona'],
   ]) {
@@ -119,7 +141,52 @@ async function theRest() {
   }
 }
 
+async function byKeyboard() {
+  const focused = () => page.evaluate(() => document.activeElement.innerText)
+  await page.goto(`${base}/dashboard/sandboxes`, PATIENCE)
+  await shows('New sandbox')
+  assert.equal(await page.title(), 'Sandboxes · Atoll')
+  await page.keyboard.press('Tab')
+  assert.equal(await focused(), 'Skip to the page')
+  await page.keyboard.press('Enter')
+  await page.keyboard.press('Tab')
+  assert.equal(await focused(), 'New sandbox')
+}
+
+/** More than a page of them. */
+async function many() {
+  const COUNT = 52
+  const labels = { dashboard: 'many' }
+  for (let number = 0; number < COUNT; number++) {
+    const { id } = await api('POST', '/sandbox', { name: `many-${String(number).padStart(2, '0')}`, labels, target: region })
+    await api('POST', `/sandbox/${id}/stop`)
+  }
+  const lists = (count, first) =>
+    page.waitForFunction(
+      (count, first) => document.querySelectorAll('tbody a').length === count && document.querySelector('tbody a').innerText === first,
+      PATIENCE,
+      count,
+      first,
+    )
+  await write('Label', 'dashboard=many')
+  await (await page.waitForSelector('::-p-aria(Order)', PATIENCE)).select('by name')
+  await lists(50, 'many-00')
+  await press('Next')
+  await lists(2, 'many-50')
+  await api('DELETE', '/sandbox/many-50')
+  await lists(1, 'many-51')
+  await press('Previous')
+  await lists(50, 'many-00')
+  await press('Choose all that fit')
+  await press('Delete 51')
+  await page.locator('::-p-aria([role="dialog"]) >>> ::-p-aria(Delete 51[role="button"])').click()
+  await shows('No sandbox fits.')
+  await page.reload()
+  await shows('by-hand-copy')
+}
+
 async function cleanUp() {
+  await api('DELETE', '/snapshots/by-hand-snapshot')
   await follow('Sandboxes')
   await write('Name begins with', 'by-hand')
   // Until the filter has been at work, rows move away under the mouse.
@@ -136,7 +203,7 @@ async function cleanUp() {
 }
 
 await play(async () => {
-  for (const part of [served, logIn, create, terminal, files, preview, copies, keys, theRest, cleanUp]) {
+  for (const part of [served, logIn, create, terminal, files, preview, copies, keys, theRest, byKeyboard, many, cleanUp]) {
     await part()
     console.log(part.name)
   }

@@ -7,6 +7,8 @@ import { type Sandbox, api, got, signedLink, toolbox } from '../../api/client'
 import { Failed, useAction } from '../../parts/notes'
 import { Copied, Moment } from '../../parts/values'
 import { useNodeNames } from '../nodes'
+import { Forks } from './Forks'
+import { Snapshots } from './Snapshots'
 
 /** For people who open a port or copy a command now. */
 const LINK_SECONDS = 3600
@@ -43,15 +45,16 @@ export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
           ))}
         </Table.Tbody>
       </Table>
-      {sandbox.state === 'started' ? (
-        <Stack>
-          <Ports sandbox={sandbox} />
-          <Ssh sandbox={sandbox} />
-          <Forks sandbox={sandbox} />
-        </Stack>
-      ) : (
+      <Stack>
+        {sandbox.state === 'started' ? (
+          <>
+            <Ports sandbox={sandbox} />
+            <Ssh sandbox={sandbox} />
+          </>
+        ) : null}
         <Forks sandbox={sandbox} />
-      )}
+        <Snapshots sandbox={sandbox} />
+      </Stack>
     </SimpleGrid>
   )
 }
@@ -140,22 +143,4 @@ function Ssh({ sandbox }: { sandbox: Sandbox }): ReactNode {
       )}
     </Stack>
   )
-}
-
-function Forks({ sandbox }: { sandbox: Sandbox }): ReactNode {
-  const { data } = useQuery({
-    queryKey: ['sandboxes', 'forks', sandbox.id],
-    queryFn: () => got(api.GET('/sandbox/{sandboxIdOrName}/forks', { params: { path: { sandboxIdOrName: sandbox.id } } })),
-  })
-  const forks = data ?? []
-  return forks.length ? (
-    <Stack gap="xs">
-      <Title order={3}>Copies</Title>
-      {forks.map((fork) => (
-        <Anchor key={fork.id} component={Link} to={`/sandboxes/${fork.id}`}>
-          {fork.name}
-        </Anchor>
-      ))}
-    </Stack>
-  ) : null
 }

@@ -1,0 +1,37 @@
+import { Anchor, Group, Stack, Text, Title } from '@mantine/core'
+import { useQuery } from '@tanstack/react-query'
+import type { ReactNode } from 'react'
+import { Link } from 'react-router'
+
+import { type Sandbox, api, got } from '../../api/client'
+import { Failed } from '../../parts/notes'
+import { Moment, State } from '../../parts/values'
+
+const SHOWN = 20
+
+/** The newest of those that were made of it. */
+export function Snapshots({ sandbox }: { sandbox: Sandbox }): ReactNode {
+  const query = { sourceSandboxId: sandbox.id, limit: SHOWN, sort: 'createdAt', order: 'desc' }
+  const { data, error } = useQuery({
+    queryKey: ['snapshots', query],
+    queryFn: () => got(api.GET('/snapshots', { params: { query } })),
+  })
+  if (!data?.items.length) return <Failed error={error} />
+  return (
+    <Stack gap="xs">
+      <Title order={3}>Snapshots of it</Title>
+      {data.items.map((snapshot) => (
+        <Group key={snapshot.id} gap="xs">
+          <Text size="sm">{snapshot.name}</Text>
+          <State state={snapshot.state} reason={snapshot.errorReason} />
+          <Moment at={snapshot.createdAt} />
+        </Group>
+      ))}
+      {data.total > SHOWN ? (
+        <Anchor component={Link} to="/snapshots">
+          {data.total - SHOWN} more
+        </Anchor>
+      ) : null}
+    </Stack>
+  )
+}

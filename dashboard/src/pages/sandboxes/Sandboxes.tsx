@@ -1,0 +1,202 @@
+// The sandboxes, a page at a time, so that ten thousand cost as much as fifty.
+
+import { Alert, Anchor, Button, Checkbox, Group, MultiSelect, NativeSelect, SimpleGrid, Text, TextInput, useMatches } from '@mantine/core'
+import { useDebouncedValue } from '@mantine/hooks'
+import { keepPreviousData, replaceEqualDeep, useQuery } from '@tanstack/react-query'
+import { type ReactNode, createContext, use, useCallback, useMemo, useState } from 'react'
+import { Link } from 'react-router'
+
+import type { SandboxListItem, SandboxState } from '../../api/client'
+import { type Column, Listing } from '../../parts/Listing'
+import { useAction } from '../../parts/notes'
+import { Moment, State } from '../../parts/values'
+import { useNodeNames, useRegions } from '../nodes'
+import { CreateSandbox } from './CreateSandbox'
+import { type Filter, NO_FILTER, ORDERS, type Page, allOf, pageOf } from './list'
+import { Orders } from './Orders'
+
+const PAGE = 50
+const STATES: SandboxState[] = ['started', 'stopped', 'paused', 'archived', 'error', 'build_failed']
+
+type Chosen = ReadonlyMap<string, SandboxListItem>
+
+const Choice = createContext<{ chosen: Chosen; choose: (rows: SandboxListItem[], is: boolean) => void } | null>(null)
+
+export function Sandboxes(): ReactNode {
+  // Another filter begins with none chosen, so that nothing is deleted that it hides.
+  const [{ typed, chosen }, setWish] = useState<{ typed: Filter; chosen: Chosen }>({ typed: NO_FILTER, chosen: new Map() })
+  const [filter] = useDebouncedValue(typed, 200)
+  // The cursors are those of the pages after the first, up to the one that is shown.
+  const [turned, setTurned] = useState<{ filter: Filter; cursors: string[] }>()
+  const cursors = turned?.filter === filter ? turned.cursors : []
+  const { data: page, error, isPlaceholderData } = useQuery({
+    queryKey: ['sandboxes', 'page', filter, cursors.at(-1)],
+    queryFn: () => pageOf(filter, cursors.at(-1), PAGE),
+    // Rows that still fit stay where they are while somebody types, also under a click.
+    placeholderData: keepPreviousData,
+    structuralSharing: (before, now) => withSameRows(before as Page | undefined, now as Page),
+  })
+  const rows = page?.items ?? []
+  const choose = useCallback(
+    (rows: SandboxListItem[], is: boolean): void =>
+      setWish((now) => {
+        if (now.typed !== typed) return now
+        const next = new Map(now.chosen)
+        for (const row of rows) {
+          if (is) next.set(row.id, row)
+          else next.delete(row.id)
+        }
+        return { typed, chosen: next }
+      }),
+    [typed],
+  )
+  const choice = useMemo(() => ({ chosen, choose }), [chosen, choose])
+  const chooseAll = useAction(async () => choose(await allOf(typed), true))
+  const turn = (cursors: string[]): void => setTurned({ filter, cursors })
+  const next = isPlaceholderData ? undefined : page?.nextCursor
+  const hasPages = cursors.length > 0 || page?.nextCursor !== undefined
+  const chosenHere = rows.filter((row) => chosen.has(row.id)).length
+  const columns = useColumns()
+  return (
+    <Choice value={choice}>
+      <Listing
+        title="Sandboxes"
+        about={
+          cursors.length
+            ? 'No more are here.'
+            : filter.name || filter.label || filter.region || filter.states.length
+              ? 'No sandbox fits.'
+              : 'No sandbox is here. Make one, or let an SDK make it: the page First steps has the lines for that.'
+        }
+        rows={page?.items}
+        error={error}
+        columns={columns}
+        minWidth={300}
+        idOf={(row) => row.id}
+        actions={<CreateSandbox />}
+      >
+        {page?.silent ? (
+          <Alert color="orange" title="Some sandboxes are not shown">
+            These regions do not answer now: {page.silent}
+          </Alert>
+        ) : null}
+        <Filters filter={typed} onChange={(typed) => setWish({ typed, chosen: new Map() })} />
+        <Group justify="space-between" mih={26}>
+          <Group gap="xs">
+            {rows.length ? (
+              <Checkbox
+                label={hasPages ? 'Choose this page' : 'Choose all'}
+                checked={chosenHere === rows.length}
+                indeterminate={chosenHere > 0 && chosenHere < rows.length}
+                onChange={(event) => choose(rows, event.currentTarget.checked)}
+              />
+            ) : null}
+            {hasPages ? (
+              <Button size="compact-sm" variant="subtle" loading={chooseAll.isPending} onClick={() => chooseAll.mutate()}>
+                Choose all that fit
+              </Button>
+            ) : null}
+            {chosen.size ? (
+              <Button size="compact-sm" variant="subtle" onClick={() => choose([...chosen.values()], false)}>
+                Choose none
+              </Button>
+            ) : null}
+            <Orders chosen={[...chosen.values()]} onDone={(done) => choose(done, false)} />
+          </Group>
+          {hasPages ? (
+            <Group gap="xs">
+              <Turn label="Previous" onClick={cursors.length ? () => turn(cursors.slice(0, -1)) : undefined} />
+              <Text size="sm" role="status">{`Page ${cursors.length + 1}`}</Text>
+              <Turn label="Next" onClick={next ? () => turn([...cursors, next]) : undefined} />
+            </Group>
+          ) : null}
+        </Group>
+      </Listing>
+    </Choice>
+  )
+}
+
+/** A sandbox that has not changed stays the same object, also where a new one has moved it down: its row is not drawn again. */
+function withSameRows(before: Page | undefined, now: Page): Page {
+  const known = new Map(before?.items.map((row) => [row.id, row]))
+  const items = now.items.map((row) => replaceEqualDeep(known.get(row.id), row))
+  // This is also asked about the page that stands in for one that loads. Another object each time would have it drawn without end.
+  return before && replaceEqualDeep(before, now) === before ? before : { ...now, items }
+}
+
+/** Never really disabled: that takes the keyboard away from it. */
+function Turn({ label, onClick }: { label: string; onClick?: () => void }): ReactNode {
+  return (
+    <Button size="compact-sm" variant="default" aria-disabled={!onClick} data-disabled={onClick ? undefined : true} onClick={onClick}>
+      {label}
+    </Button>
+  )
+}
+
+function Filters({ filter, onChange }: { filter: Filter; onChange: (filter: Filter) => void }): ReactNode {
+  const regions = useRegions()
+  const set = (part: Partial<Filter>): void => onChange({ ...filter, ...part })
+  return (
+    <SimpleGrid cols={{ base: 2, md: 5 }} verticalSpacing="xs">
+      <TextInput label="Name begins with" value={filter.name} onChange={(event) => set({ name: event.currentTarget.value })} />
+      <TextInput label="Label" placeholder="name=value" value={filter.label} onChange={(event) => set({ label: event.currentTarget.value })} />
+      <MultiSelect
+        label="States"
+        placeholder={filter.states.length ? '' : 'all'}
+        data={STATES}
+        value={filter.states}
+        onChange={(states) => set({ states })}
+        clearable
+      />
+      <NativeSelect
+        label="In region"
+        data={[{ value: '', label: 'any' }, ...regions]}
+        value={filter.region}
+        onChange={(event) => set({ region: event.currentTarget.value })}
+      />
+      <NativeSelect
+        label="Order"
+        data={Object.keys(ORDERS)}
+        value={filter.order}
+        onChange={(event) => set({ order: event.currentTarget.value as Filter['order'] })}
+      />
+    </SimpleGrid>
+  )
+}
+
+function useColumns(): Column<SandboxListItem>[] {
+  const nodeName = useNodeNames()
+  const isNarrow = useMatches({ base: true, md: false }, { getInitialValueInEffect: false })
+  return useMemo(() => {
+    const few: Column<SandboxListItem>[] = [
+      { name: '', hiddenName: 'Chosen', show: (row) => <Choose row={row} /> },
+      {
+        name: 'Name',
+        show: (row) => (
+          <Anchor component={Link} to={`/sandboxes/${row.id}`} title={row.id}>
+            {row.name === row.id ? `${row.id.slice(0, 13)}…` : row.name}
+          </Anchor>
+        ),
+      },
+      { name: 'State', show: (row) => <State state={row.state} reason={row.errorReason} /> },
+      { name: 'Where', show: (row) => [row.target, nodeName(row.runnerId ?? '')].filter(Boolean).join(' / ') },
+    ]
+    const more: Column<SandboxListItem>[] = [
+      { name: 'Size', show: (row) => `${row.cpu} CPU, ${row.memory} GiB, ${row.disk} GiB disk` },
+      { name: 'Snapshot', show: (row) => row.snapshot ?? '–' },
+      { name: 'Last used', show: (row) => <Moment at={row.lastActivityAt} /> },
+    ]
+    return isNarrow ? few : [...few, ...more]
+  }, [nodeName, isNarrow])
+}
+
+function Choose({ row }: { row: SandboxListItem }): ReactNode {
+  const choice = use(Choice)
+  return (
+    <Checkbox
+      aria-label={`Choose ${row.name}`}
+      checked={choice?.chosen.has(row.id)}
+      onChange={(event) => choice?.choose([row], event.currentTarget.checked)}
+    />
+  )
+}

@@ -1,0 +1,59 @@
+// Asks for the sandboxes that fit a filter. The nodes filter and sort: a page never holds more than it shows.
+
+import { type SandboxListItem, api } from '../../api/client'
+
+export interface Filter {
+  name: string
+  /** `name=value`, or a name whose value is still to be typed. */
+  label: string
+  states: string[]
+  region: string
+  order: keyof typeof ORDERS
+}
+
+export const ORDERS = {
+  'newest first': { sort: 'createdAt', order: 'desc' },
+  'oldest first': { sort: 'createdAt', order: 'asc' },
+  'by name': { sort: 'name', order: 'asc' },
+  'last used first': { sort: 'lastActivityAt', order: 'desc' },
+}
+
+export const NO_FILTER: Filter = { name: '', label: '', states: [], region: '', order: 'newest first' }
+
+/** The most that a node gives at once. */
+const LIMIT_MAX = 200
+
+export interface Page {
+  items: SandboxListItem[]
+  nextCursor?: string
+  /** Regions that do not answer. */
+  silent?: string
+}
+
+export async function pageOf(filter: Filter, cursor: string | undefined, limit: number): Promise<Page> {
+  const [label = '', ...value] = filter.label.split('=')
+  const query = {
+    ...ORDERS[filter.order],
+    limit,
+    cursor,
+    name: filter.name || undefined,
+    labels: label ? JSON.stringify({ [label]: value.join('=') }) : undefined,
+    states: filter.states.length ? filter.states : undefined,
+    regionIds: filter.region ? [filter.region] : undefined,
+  }
+  const { data, response } = await api.GET('/sandbox', { params: { query } })
+  const silent = response.headers.get('x-atoll-unreachable-regions') ?? undefined
+  return { items: data?.items ?? [], nextCursor: data?.nextCursor ?? undefined, silent }
+}
+
+/** Newest first, whatever the filter's order: that one does not change meanwhile, and what is made meanwhile is not among them. */
+export async function allOf(filter: Filter): Promise<SandboxListItem[]> {
+  const all: SandboxListItem[] = []
+  let cursor: string | undefined
+  do {
+    const page = await pageOf({ ...filter, order: 'newest first' }, cursor, LIMIT_MAX)
+    all.push(...page.items)
+    cursor = page.nextCursor
+  } while (cursor)
+  return all
+}
