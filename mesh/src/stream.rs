@@ -89,6 +89,10 @@ pub enum StreamHeader {
     Cause,
     /// What happens to sandboxes of the receiver's region, owned by `node`. Only to nodes that know it.
     Events,
+    /// When the receiver knows the sandboxes of its region to have been used, owned by `node`. Only to nodes that know it.
+    LastUses,
+    /// When the receiver has seen some API keys in use, owned by `node`. Only to nodes that know it.
+    KeyUses,
 }
 
 impl StreamHeader {
@@ -111,6 +115,8 @@ impl StreamHeader {
             | StreamHeader::Checkpoint
             | StreamHeader::Drain
             | StreamHeader::Events
+            | StreamHeader::LastUses
+            | StreamHeader::KeyUses
             | StreamHeader::Cause => StreamClass::Bulk,
         }
     }

@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::clock::now_ms;
-use crate::leader::duties::SUSPENDING_SINCE;
+use crate::leader::duties::{LOST_ARCHIVES_SINCE, SUSPENDING_SINCE};
 use crate::owner::buckets::SandboxBuckets;
 use crate::owner::captures::Captures;
 use crate::owner::idle::idle_wish;
@@ -61,17 +61,18 @@ pub struct Owner {
 impl Owner {
     /// Pauses, stops, archives or deletes sandboxes that have been idle for the interval set for that.
     pub async fn retire_idle(self: Arc<Self>, cancel: CancellationToken) {
-        // Uses before this process started are unknown, so the intervals of what runs start over.
-        let began_at_ms = now_ms();
         let mut tick = tokio::time::interval(IDLE_TICK);
         loop {
             tokio::select! {
                 _ = cancel.cancelled() => return,
                 _ = tick.tick() => {}
             }
+            // Earlier uses are unknown, so the intervals of what runs count from then.
+            let known_since_ms = self.activity.known_since_ms();
+            let archives_lost = self.cluster.read(ClusterState::command_version) >= LOST_ARCHIVES_SINCE;
             let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
                 let wish = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
-                    let unknown = (record.phase == Phase::Running).then_some(began_at_ms);
+                    let unknown = (record.phase == Phase::Running).then_some(known_since_ms);
                     let used_at_ms = self.activity.last_ms(sandbox_id).or(unknown);
                     Some((sandbox_id, idle_wish(record, used_at_ms, now_ms())?))
                 };
@@ -85,16 +86,25 @@ impl Owner {
                         nobodys.filter_map(|(id, record)| Some((*id, idle_wish(record, None, now_ms())?))),
                     );
                 }
-                // As for users, a sandbox with forks cannot be deleted.
-                idle.retain(|(id, desired)| {
-                    *desired != Desired::Deleted || state.forks(*id).next().is_none()
+                idle.retain(|(id, desired)| match (desired, state.sandboxes.get(id)) {
+                    // As for users, a sandbox with forks cannot be deleted.
+                    (Desired::Deleted, _) => state.forks(*id).next().is_none(),
+                    (Desired::Archived, Some(record)) if record.phase == Phase::Lost => {
+                        archives_lost && state.may_restart(record)
+                    }
+                    _ => true,
                 });
                 idle
             });
             let region = &self.region;
             let propose = |(sandbox_id, desired): (SandboxId, Desired)| async move {
                 info!(%sandbox_id, ?desired, "it is time for that");
-                let wish = RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None };
+                let is_lost =
+                    |record: &SandboxRecord| record.phase == Phase::Lost && desired == Desired::Archived;
+                let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));
+                let reason =
+                    (archives_lost && is_lost).then(|| "it is idle, and its node is lost".to_owned());
+                let wish = RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason };
                 if let Err(error) = region.propose(wish).await {
                     warn!(%sandbox_id, %error, "not proposed, it will be looked at again");
                 }

@@ -19,7 +19,7 @@ use crate::doors::events::afar::Told;
 use crate::images::blobs::BlobServer;
 use crate::images::build_logs::BuildLogs;
 use crate::images::copies::serve_hold;
-use crate::membership::heartbeat::{serve_heartbeat, serve_news};
+use crate::membership::heartbeat::{serve_heartbeat, serve_last_uses, serve_news};
 use crate::membership::peers::Peers;
 use crate::owner::causes::serve_cause;
 use crate::owner::claims::Claims;
@@ -89,6 +89,8 @@ impl Streams {
             StreamHeader::Locate => self.services()?.directory.serve_locate(stream).await,
             StreamHeader::Claim => self.services()?.claims.serve(stream).await,
             StreamHeader::Activity => serve_news(&self.services()?.sandboxes.activity, stream).await,
+            StreamHeader::LastUses => serve_last_uses(&self.services()?.sandboxes.activity, stream).await,
+            StreamHeader::KeyUses => self.services()?.directory.key_uses.serve(stream).await,
             StreamHeader::Status => serve_status(&self.services()?.control, stream).await,
             StreamHeader::Blob => self.services()?.blobs.serve(stream).await,
             StreamHeader::BuildLog => self.services()?.build_logs.serve(stream).await,

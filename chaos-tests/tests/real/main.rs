@@ -11,6 +11,7 @@ mod load;
 mod moves;
 mod scenarios;
 mod storm;
+mod timers;
 mod trust;
 mod witnesses;
 mod world;
@@ -44,6 +45,7 @@ const LONG: &[&str] = &[
     "the_larger_of_two_halves_goes_on_and_nothing_runs_in_both",
     "a_node_with_a_full_disk_says_so_and_works_again_when_there_is_room",
     "writes_go_on_when_the_leaders_disk_is_slow",
+    "timers_keep_their_time_when_the_owner_restarts",
     "two_faults_at_a_time_lose_nothing_and_start_nothing_twice",
 ];
 
@@ -59,6 +61,7 @@ fn main() -> ExitCode {
         (moves::ALL, Stage::Plain),
         (drills::ALL, Stage::Drill),
         (trust::ALL, Stage::Drill),
+        (timers::ALL, Stage::Drill),
         (links::OF_THREE, Stage::Breakable { nodes: 3 }),
         (links::OF_FIVE, Stage::Breakable { nodes: 5 }),
         (moves::OF_FIVE, Stage::Breakable { nodes: 5 }),

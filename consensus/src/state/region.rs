@@ -274,6 +274,10 @@ pub struct SandboxRecord {
     /// All access by signed previews until then is over.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub previews_revoked_at_ms: u64,
+    /// `updated_at_ms` from before it was lost or moved, as long as nothing else has changed it. Nothing in this state follows from it, so
+    /// replicas of releases without it decide the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub untouched_since_ms: Option<u64>,
     /// Set while no node has room for it. Its placement has the generation 0 then, and no meaning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<Waiting>,

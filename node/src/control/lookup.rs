@@ -111,7 +111,9 @@ impl RegionVerbs {
     }
 
     pub(super) fn last_use(&self) -> impl Fn(SandboxId, &SandboxRecord) -> u64 {
-        move |sandbox_id, record| record.updated_at_ms.max(self.activity.last_ms(sandbox_id).unwrap_or(0))
+        move |sandbox_id, record| {
+            record.changed_by_use_at_ms().max(self.activity.last_ms(sandbox_id).unwrap_or(0))
+        }
     }
 
     pub(super) async fn list(&self, caller: &Caller, list: ListSandboxes) -> Result<SandboxPage, VerbError> {

@@ -27,7 +27,7 @@ const RETRY_EVERY: Duration = Duration::from_millis(200);
 const JUDGE_EVERY: Duration = Duration::from_millis(500);
 /// The newest command version that this build understands. A leader proposes by itself only commands that the first release can read, whatever all
 /// nodes know: its nodes may join later, and read the log from its beginning.
-pub const COMMAND_VERSION: u32 = 16;
+pub const COMMAND_VERSION: u32 = 17;
 /// First version with warm pools.
 pub const WARM_POOLS_SINCE: u32 = 2;
 /// First version with registries, and with snapshots that belong to an organization.
@@ -78,8 +78,8 @@ pub const ISSUERS_SINCE: u32 = 13;
 pub const DEFAULT_QUOTA_SINCE: u32 = 13;
 /// First version that knows what each sandbox has used.
 pub const ITEMIZED_SINCE: u32 = 14;
-/// First version that knows when API keys were last used.
-pub const KEY_USES_SINCE: u32 = 13;
+/// First version whose nodes tell each other when API keys were last used, and a restarted one when sandboxes were.
+pub const LAST_USES_SINCE: u32 = 17;
 /// First version whose nodes tell other regions of events.
 pub const EVENTS_SINCE: u32 = 13;
 /// First version with sandboxes that wait for room.
@@ -106,6 +106,12 @@ pub const DOMAINS_SINCE: u32 = 15;
 pub const DOCKER_SINCE: u32 = 16;
 /// Snapshots whose sandboxes have a kernel of their own.
 pub const CLASSES_SINCE: u32 = 16;
+/// Lists of sandboxes by their class.
+pub const CLASS_FILTER_SINCE: u32 = 17;
+/// Idle sandboxes of a lost node are archived from their checkpoints.
+pub const LOST_ARCHIVES_SINCE: u32 = 17;
+/// Volumes that nobody mounts are handed to other nodes.
+pub const VOLUME_MOVES_SINCE: u32 = 17;
 
 pub struct Duties {
     pub me: NodeId,

@@ -14,15 +14,18 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::trace;
 
-use crate::leader::duties::ACTIVITY_SINCE;
+use crate::leader::duties::{ACTIVITY_SINCE, LAST_USES_SINCE};
 use crate::membership::peers::{Load, Peers};
-use crate::routing::activity::{Activity, News};
+use crate::routing::activity::{Activity, LastUses, News};
 
 const HEARTBEAT_BYTES_MAX: usize = 1024;
 const NEWS_BYTES_MAX: usize = 256 * 1024;
 const NEWS_DEADLINE: Duration = Duration::from_secs(2);
 /// How long urgent news waits, so that more of it fits into one message.
 const NEWS_AT_MOST_EVERY: Duration = Duration::from_millis(20);
+/// How many neighbours a node asks what was used before it started. One may have missed some news.
+const RECALLED_FROM: usize = 2;
+const RECALL_TRIES: u32 = 10;
 
 pub struct Heartbeats {
     pub home: RegionName,
@@ -37,6 +40,30 @@ pub struct Heartbeats {
 
 impl Heartbeats {
     pub async fn run(self, cancel: CancellationToken) {
+        tokio::join!(self.beat(&cancel), cancel.run_until_cancelled(self.recall()));
+    }
+
+    /// So that a restart does not begin the idle intervals of this node's sandboxes anew.
+    async fn recall(&self) {
+        for _ in 0..RECALL_TRIES {
+            let is_understood = self.cluster.read(|state| state.command_version()) >= LAST_USES_SINCE;
+            let silence_ms = self.peers.silence_ms();
+            let mut heard = self.neighbours();
+            heard.retain(|node_id| is_understood && silence_ms.contains_key(node_id));
+            let mut answers = 0;
+            for node_id in heard {
+                let asked: Result<LastUses, _> =
+                    call(self.link.as_ref(), node_id, StreamHeader::LastUses, &(), NEWS_DEADLINE).await;
+                answers += asked.map(|uses| self.activity.recall(uses)).map_or(0, |()| 1);
+                if answers == RECALLED_FROM {
+                    return;
+                }
+            }
+            tokio::time::sleep(self.every).await;
+        }
+    }
+
+    async fn beat(&self, cancel: &CancellationToken) {
         let mut tick = tokio::time::interval(self.every);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut sending = JoinSet::new();
@@ -117,4 +144,9 @@ pub async fn serve_news(activity: &Activity, mut stream: ByteStream) -> anyhow::
     let news: News = read_message(&mut stream, NEWS_BYTES_MAX).await?;
     activity.heard(news);
     Ok(answer(&mut stream, &()).await?)
+}
+
+pub async fn serve_last_uses(activity: &Activity, mut stream: ByteStream) -> anyhow::Result<()> {
+    read_message::<_, ()>(&mut stream, HEARTBEAT_BYTES_MAX).await?;
+    Ok(answer(&mut stream, &activity.last_uses()).await?)
 }

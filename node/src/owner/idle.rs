@@ -9,11 +9,13 @@ use atoll_reconciler::DISK_GONE;
 const MINUTE_MS: u64 = 60_000;
 /// Between two attempts to start a volume that has failed.
 const VOLUME_AGAIN_MS: u64 = 10_000;
+/// A node that is lost later than this after a stop has had time to save the disk.
+const SAVED_WITHIN_MS: u64 = 20_000;
 
 /// The desired state to propose now, if any. `used_at_ms` is the last use that this node knows of. A change of the
-/// record counts as use, too.
+/// record counts as use, too, but not the loss of its node or a move.
 pub fn idle_wish(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -> Option<Desired> {
-    let used_at_ms = used_at_ms.unwrap_or(0).max(record.updated_at_ms);
+    let used_at_ms = used_at_ms.unwrap_or(0).max(record.changed_by_use_at_ms());
     let idle_for = |minutes: u64| now_ms.saturating_sub(used_at_ms) >= minutes * MINUTE_MS;
     match (&record.phase, record.desired) {
         (Phase::Running, Desired::Running) => {
@@ -25,14 +27,15 @@ pub fn idle_wish(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -
                 (None, None) => None,
             }
         }
-        (Phase::Stopped, Desired::Stopped) => {
+        // The owner of a lost one may be away for long.
+        (Phase::Stopped | Phase::Lost, Desired::Stopped) => {
             let archive = u64::from(record.auto_archive_minutes);
-            let archive =
-                (archive > 0 && !record.is_ephemeral() && idle_for(archive)).then_some(Desired::Archived);
+            let has_disk = record.phase == Phase::Stopped || was_saved(record);
+            let archive = (archive > 0 && has_disk && !record.is_ephemeral() && idle_for(archive))
+                .then_some(Desired::Archived);
             to_delete(record, idle_for).or(archive)
         }
-        // The owner of a lost one may be away for long.
-        (Phase::Archived, Desired::Archived) | (Phase::Lost, Desired::Stopped) => to_delete(record, idle_for),
+        (Phase::Archived, Desired::Archived) => to_delete(record, idle_for),
         // Nobody else starts it again.
         (Phase::Failed { .. } | Phase::Stopped, Desired::Running) if record.is_volume() => {
             // It would begin empty.
@@ -42,6 +45,14 @@ pub fn idle_wish(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -
         }
         _ => None,
     }
+}
+
+/// Whether the checkpoint of a lost sandbox has what it had when it stopped. None is taken then if nothing has changed.
+fn was_saved(record: &SandboxRecord) -> bool {
+    let (Some(stopped_at_ms), Some(last)) = (record.untouched_since_ms, &record.checkpoint) else {
+        return false;
+    };
+    last.taken_at_ms >= stopped_at_ms || record.updated_at_ms >= stopped_at_ms + SAVED_WITHIN_MS
 }
 
 fn to_delete(record: &SandboxRecord, idle_for: impl Fn(u64) -> bool) -> Option<Desired> {
@@ -56,6 +67,7 @@ mod tests {
     use atoll_api::ids::{Generation, NodeId, OrganizationId};
     use atoll_api::sandbox::{Placement, Resources, SandboxSpec, Volumes};
     use atoll_api::tokens::TokenHash;
+    use atoll_consensus::state::region::Checkpoint;
 
     use super::*;
 
@@ -116,6 +128,7 @@ mod tests {
             request: None,
             public_ports: Default::default(),
             previews_revoked_at_ms: 0,
+            untouched_since_ms: None,
             waiting: None,
         }
     }
@@ -149,6 +162,22 @@ mod tests {
             Some(Desired::Deleted)
         );
         assert_eq!(idle_wish(&record(Phase::Lost, Desired::Running, 1, 2), None, u64::MAX), None);
+    }
+
+    #[test]
+    fn a_sandbox_of_a_lost_node_is_archived_unless_that_may_have_newer_files() {
+        let idle = |taken_at_ms, lost_at_ms| {
+            let mut sandbox = record(Phase::Lost, Desired::Stopped, 0, -1);
+            let (image, holders) = (String::new(), [NodeId(2)].into());
+            sandbox.checkpoint =
+                Some(Checkpoint { image, bytes: 1, taken_at_ms, holders, mark: 1, in_bucket: None });
+            (sandbox.auto_archive_minutes, sandbox.untouched_since_ms, sandbox.updated_at_ms) =
+                (1, Some(10), lost_at_ms);
+            idle_wish(&sandbox, None, 10 + MINUTE_MS)
+        };
+
+        assert_eq!([idle(11, 12), idle(9, 10 + SAVED_WITHIN_MS)], [Some(Desired::Archived); 2]);
+        assert_eq!(idle(9, 12), None);
     }
 
     #[test]

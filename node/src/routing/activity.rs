@@ -1,5 +1,5 @@
 //! When each sandbox was last used. Traffic counts, open connections do not. Each node sends the uses that it has
-//! recorded to the others of its region, so that all of them know. Nothing of this is in a Raft log.
+//! recorded to the others of its region, so that all of them know, and one that has restarted asks them. Nothing of this is in a Raft log.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
@@ -24,7 +24,14 @@ pub struct News {
     pub used_at_ms: Vec<(SandboxId, u64)>,
 }
 
-#[derive(Default)]
+/// All that a node knows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastUses {
+    /// A sandbox that is not listed was not used since then.
+    since_ms: u64,
+    used_at_ms: Vec<(SandboxId, u64)>,
+}
+
 pub struct Activity {
     seen: Mutex<Seen>,
     urgent: Notify,
@@ -32,6 +39,8 @@ pub struct Activity {
 
 #[derive(Default)]
 struct Seen {
+    /// See [`LastUses`].
+    since_ms: u64,
     last_ms: HashMap<SandboxId, u64>,
     /// Not sent yet.
     news: HashMap<SandboxId, u64>,
@@ -40,6 +49,19 @@ struct Seen {
 
 /// Callers that wait until the other nodes have the news. Dropping this wakes them.
 pub type Waiting = Vec<oneshot::Sender<()>>;
+
+impl Default for Activity {
+    fn default() -> Activity {
+        Activity { seen: Mutex::new(Seen { since_ms: now_ms(), ..Seen::default() }), urgent: Notify::new() }
+    }
+}
+
+impl Seen {
+    fn remember(&mut self, sandbox_id: SandboxId, at_ms: u64) {
+        let forgotten_until_ms = remember(&mut self.last_ms, sandbox_id, at_ms);
+        self.since_ms = self.since_ms.max(forgotten_until_ms);
+    }
+}
 
 impl Activity {
     pub fn touch(&self, sandbox_id: SandboxId) {
@@ -58,7 +80,7 @@ impl Activity {
     fn note(&self, sandbox_id: SandboxId) -> MutexGuard<'_, Seen> {
         let now_ms = now_ms();
         let mut seen = self.seen.lock().expect("no holder panics");
-        remember(&mut seen.last_ms, sandbox_id, now_ms);
+        seen.remember(sandbox_id, now_ms);
         remember(&mut seen.news, sandbox_id, now_ms);
         seen
     }
@@ -90,8 +112,28 @@ impl Activity {
         let now_ms = now_ms();
         let mut seen = self.seen.lock().expect("no holder panics");
         for (sandbox_id, at_ms) in news.used_at_ms {
-            remember(&mut seen.last_ms, sandbox_id, at_ms.min(now_ms));
+            seen.remember(sandbox_id, at_ms.min(now_ms));
         }
+    }
+
+    pub fn last_uses(&self) -> LastUses {
+        let seen = self.seen.lock().expect("no holder panics");
+        let used_at_ms = seen.last_ms.iter().map(|(sandbox_id, at_ms)| (*sandbox_id, *at_ms)).collect();
+        LastUses { since_ms: seen.since_ms, used_at_ms }
+    }
+
+    /// Takes in what another node knows of the time before this process.
+    pub fn recall(&self, LastUses { since_ms, used_at_ms }: LastUses) {
+        let (now_ms, mut seen) = (now_ms(), self.seen.lock().expect("no holder panics"));
+        seen.since_ms = seen.since_ms.min(since_ms);
+        for (sandbox_id, at_ms) in used_at_ms {
+            seen.remember(sandbox_id, at_ms.min(now_ms));
+        }
+    }
+
+    /// A sandbox without a last use was not used since then.
+    pub fn known_since_ms(&self) -> u64 {
+        self.seen.lock().expect("no holder panics").since_ms
     }
 
     pub fn last_ms(&self, sandbox_id: SandboxId) -> Option<u64> {
@@ -99,17 +141,18 @@ impl Activity {
     }
 }
 
-/// The time of the last use never goes back.
-fn remember(last_ms: &mut HashMap<SandboxId, u64>, sandbox_id: SandboxId, at_ms: u64) {
+/// The time of the last use never goes back. Returns the time of the newest use that was forgotten to make room, or 0.
+fn remember(last_ms: &mut HashMap<SandboxId, u64>, sandbox_id: SandboxId, at_ms: u64) -> u64 {
+    let mut median = 0;
     if last_ms.len() >= REMEMBERED_MAX && !last_ms.contains_key(&sandbox_id) {
         let mut times: Vec<u64> = last_ms.values().copied().collect();
         let middle = times.len() / 2;
-        let (_, median, _) = times.select_nth_unstable(middle);
-        let median = *median;
+        median = *times.select_nth_unstable(middle).1;
         last_ms.retain(|_, at| *at > median);
     }
     let last = last_ms.entry(sandbox_id).or_default();
     *last = at_ms.max(*last);
+    median
 }
 
 #[cfg(test)]
@@ -134,6 +177,18 @@ mod tests {
 
         assert_eq!(there.last_ms(sandbox(1)), here.last_ms(sandbox(1)));
         assert_eq!((here.news(), there.news()), (None, None), "it is said once, and not handed on");
+    }
+
+    #[test]
+    fn a_node_that_has_restarted_knows_as_much_as_its_neighbour() {
+        let (neighbour, restarted) = (Activity::default(), Activity::default());
+        neighbour.recall(LastUses { since_ms: 5, used_at_ms: vec![(sandbox(1), 7)] });
+        assert!(restarted.known_since_ms() > 7);
+
+        restarted.recall(neighbour.last_uses());
+
+        assert_eq!((restarted.known_since_ms(), restarted.last_ms(sandbox(1))), (5, Some(7)));
+        assert_eq!(restarted.news(), None);
     }
 
     #[test]

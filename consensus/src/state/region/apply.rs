@@ -245,6 +245,27 @@ impl SandboxRecord {
     /// The time of the last change never goes back, although proposers' clocks differ.
     pub(super) fn touch(&mut self, now_ms: u64) {
         self.updated_at_ms = self.updated_at_ms.max(now_ms);
+        self.untouched_since_ms = None;
+    }
+
+    /// It is lost or moved, which is no use of it.
+    pub(super) fn displace(&mut self, now_ms: u64) {
+        let since_ms = self.changed_by_use_at_ms();
+        self.touch(now_ms);
+        self.untouched_since_ms = Some(since_ms);
+    }
+
+    /// A step back to where it was. That is no use either, if it was displaced.
+    pub(super) fn recover(&mut self, now_ms: u64) {
+        match self.untouched_since_ms {
+            Some(_) => self.displace(now_ms),
+            None => self.touch(now_ms),
+        }
+    }
+
+    /// Its last change, but for those that come of the loss of a node or of a move. Idle intervals count from then at the earliest.
+    pub fn changed_by_use_at_ms(&self) -> u64 {
+        self.untouched_since_ms.unwrap_or(self.updated_at_ms)
     }
 }
 

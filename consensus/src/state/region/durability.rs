@@ -86,9 +86,24 @@ impl RegionState {
             record.checkpoint = Some(checkpoint);
             record.phase = Phase::Pending;
             record.memory = memory;
-            record.touch(now_ms);
+            record.displace(now_ms);
         });
         Ok(())
+    }
+
+    /// The checkpoint of a stopped sandbox whose node is lost becomes its archive.
+    pub(super) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) {
+        let last = self.sandboxes.get(&sandbox_id).and_then(|record| {
+            Some(self.best_without(record.placement.node_id, record.checkpoint.as_ref()?))
+        });
+        let Some(last) = last else { return };
+        self.revise(sandbox_id, |record| {
+            (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
+            record.desired_version = record.desired_version.saturating_add(1);
+            (record.disk, record.checkpoint) = (Disk::Checkpoint(last), None);
+            (record.memory, record.resized_from, record.archive_failure) = (None, None, None);
+            record.touch(now_ms);
+        });
     }
 
     /// Sandboxes of this node whose checkpoint no other node has any more.

@@ -114,6 +114,7 @@ impl RegionState {
             request,
             public_ports: BTreeSet::new(),
             previews_revoked_at_ms: 0,
+            untouched_since_ms: None,
             waiting,
         };
         self.count_use(organization_id, self.all_used_by(organization_id), now_ms);
@@ -200,7 +201,7 @@ impl RegionState {
             // It is created again with `spec.resources`, so no resize is pending.
             record.resized_from = None;
             record.phase = Phase::Pending;
-            record.touch(now_ms);
+            record.recover(now_ms);
         });
         self.end_linked(sandbox_id, now_ms);
         Ok(())
@@ -243,6 +244,13 @@ impl RegionState {
             return Err(record.why_no_disk());
         }
         match desired {
+            // Earlier releases give no reason for an archive, and refuse this one.
+            Desired::Archived
+                if reason.is_some() && record.desired == Desired::Stopped && self.may_restart(record) =>
+            {
+                self.archive_lost(sandbox_id, now_ms);
+                return Ok(());
+            }
             Desired::Running => {
                 let own = NodeUsage::of(record.spec.resources, record.desired);
                 let more = NodeUsage::of(record.spec.resources, desired).less(own);
@@ -321,7 +329,12 @@ impl RegionState {
                 if !matches!(record.phase, Phase::Starting | Phase::Resuming) {
                     record.memory = None;
                 }
-                record.touch(now_ms);
+                match (&record.phase, record.desired) {
+                    (Phase::Starting | Phase::Resuming | Phase::Running, Desired::Running)
+                    | (Phase::Stopped, Desired::Stopped)
+                    | (Phase::Paused, Desired::Paused) => record.recover(now_ms),
+                    _ => record.touch(now_ms),
+                }
             });
         }
         if has_ended {

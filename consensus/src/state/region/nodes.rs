@@ -86,17 +86,16 @@ impl RegionState {
                     record.phase = Phase::Archived;
                     record.touch(now_ms);
                 }),
-                Phase::Starting
-                | Phase::Running
-                | Phase::Stopping
-                | Phase::Stopped
-                | Phase::Pausing
-                | Phase::Paused
-                | Phase::Resuming
-                | Phase::Archiving => self.revise(sandbox_id, |record| {
+                Phase::Running | Phase::Stopped | Phase::Paused => self.revise(sandbox_id, |record| {
                     record.phase = Phase::Lost;
-                    record.touch(now_ms);
+                    record.displace(now_ms);
                 }),
+                Phase::Starting | Phase::Stopping | Phase::Pausing | Phase::Resuming | Phase::Archiving => {
+                    self.revise(sandbox_id, |record| {
+                        record.phase = Phase::Lost;
+                        record.recover(now_ms);
+                    })
+                }
                 Phase::Pending | Phase::Failed { .. } | Phase::Lost | Phase::Archived => {}
             }
         }

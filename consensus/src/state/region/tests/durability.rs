@@ -288,3 +288,52 @@ fn a_label_keeps_a_sandbox_with_its_node() {
 
     assert!(!world.state.may_restart(world.record(1)));
 }
+
+#[test]
+fn neither_the_loss_of_its_node_nor_its_start_elsewhere_is_a_use_of_a_sandbox() {
+    let mut world = World::with_nodes(2).running(1, 1);
+    let (sandbox_id, used_ms, later_ms) = (sandbox_id(1), world.record(1).updated_at_ms, NOW_MS + 60_000);
+    world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
+    let report = |world: &World, phase, now_ms| {
+        let (placement, desired_version) = (at(2, 2), world.record(1).desired_version);
+        RegionCommand::ReportPhase { sandbox_id, placement, desired_version, phase, now_ms, reason: None }
+    };
+
+    let node_id = atoll_api::ids::NodeId(1);
+    world.accept(RegionCommand::JudgeNode { node_id, health: NodeHealth::Down, now_ms: later_ms });
+    world.accept(RegionCommand::PlaceSandbox { sandbox_id, placement: at(2, 2), now_ms: later_ms + 1 });
+    world.accept(report(&world, Phase::Running, later_ms + 2));
+
+    assert_eq!(
+        (world.record(1).changed_by_use_at_ms(), world.record(1).updated_at_ms),
+        (used_ms, later_ms + 2)
+    );
+    world.accept(report(&world, Phase::Stopped, later_ms + 3));
+    assert_eq!(world.record(1).changed_by_use_at_ms(), later_ms + 3, "it is stopped from then on");
+}
+
+#[test]
+fn a_stopped_sandbox_of_a_lost_node_is_archived_from_its_copy() {
+    let mut world = World::with_nodes(3).stopped(1, 1);
+    let archive = |reason: Option<&str>| RegionCommand::SetDesired {
+        sandbox_id: sandbox_id(1),
+        desired: Desired::Archived,
+        now_ms: NOW_MS,
+        reason: reason.map(str::to_owned),
+    };
+    world.accept(promise(1));
+    world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
+    world.accept(judge(1, NodeHealth::Down));
+    world.refuse(archive(None), RegionRejection::NotStopped);
+
+    world.accept(archive(Some("it is idle")));
+
+    assert!(world.record(1).is_archived());
+    assert_eq!(world.state.assignments(atoll_api::ids::NodeId(1)).count(), 0);
+    world.accept(RegionCommand::RestoreSandbox {
+        sandbox_id: sandbox_id(1),
+        placement: at(3, 2),
+        now_ms: NOW_MS,
+    });
+    assert!(matches!(&world.record(1).disk, Disk::Checkpoint(last) if last.image == checkpoint(1).image));
+}

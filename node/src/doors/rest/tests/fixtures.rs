@@ -87,6 +87,7 @@ pub fn view() -> SandboxView {
             request: None,
             public_ports: Default::default(),
             previews_revoked_at_ms: 0,
+            untouched_since_ms: None,
             waiting: None,
         },
     }
