@@ -470,6 +470,9 @@ impl Layout {
     pub fn audit_dir(&self) -> PathBuf {
         self.root().join("audit")
     }
+    pub fn key_uses_file(&self) -> PathBuf {
+        self.root.join("key-uses.json")
+    }
     pub fn api_socket(&self) -> PathBuf {
         self.root.join("api.sock")
     }

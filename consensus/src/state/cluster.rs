@@ -318,7 +318,7 @@ pub enum ClusterCommand {
     RemoveApiKey {
         key_hash: TokenHash,
     },
-    /// When keys were last used, as a node has seen it. Proposed only if every node supports it.
+    /// When keys were last used, as a node has seen it. Only in logs of versions 13 to 16.
     NoteKeyUses {
         used: BTreeMap<TokenHash, u64>,
     },

@@ -130,7 +130,7 @@ impl Control {
         let Sandboxes { runner, store, builds, reach, activity, .. } = sandboxes;
         let forwarder = Arc::new(Forwarder { cluster: cluster.clone(), link: link.clone() });
         let local = LocalSandboxes { runner: runner.clone(), activity: activity.clone() };
-        let key_uses = Arc::new(KeyUses::default());
+        let key_uses = Arc::new(KeyUses::open(process.layout.key_uses_file()));
         let directory = Arc::new(MeshDirectory {
             home: config.region.clone(),
             cluster: cluster.clone(),
@@ -140,8 +140,8 @@ impl Control {
             logins: config.login.as_ref().map(|login| Logins::new(login, cluster.clone())).transpose()?,
             key_uses: key_uses.clone(),
         });
-        let (noting_in, stop) = (cluster.clone(), process.cancel.clone());
-        process.tasks.spawn(async move { key_uses.say(&noting_in, stop).await });
+        let (saved, of_cluster, stop) = (key_uses.clone(), cluster.clone(), process.cancel.clone());
+        process.tasks.spawn(async move { saved.keep_saved(&of_cluster, stop).await });
         let claims = Arc::new(Claims { region: region.clone(), runner: runner.clone(), link: link.clone() });
         let saving = Arc::new(Saving { runner: runner.clone(), link: link.clone() });
         let dial =
@@ -162,6 +162,7 @@ impl Control {
                 forwarder: forwarder.clone(),
                 link: link.clone(),
                 moves: replicas.streams.moves.clone(),
+                key_uses,
                 reach: webhooks_reach(config)?,
             },
             catalogue_verbs: CatalogueVerbs {

@@ -31,6 +31,7 @@ use crate::leader::webhooks::reach::Reach;
 use crate::membership::founding::hint;
 use crate::membership::secrets::Secrets;
 use crate::owner::moves::{MovesHere, move_next};
+use crate::routing::key_uses::KeyUses;
 
 const JOIN_TTL_S_MAX: u64 = 7 * 24 * 3600;
 const JOIN_USES_MAX: u32 = 1000;
@@ -65,6 +66,7 @@ pub struct ClusterVerbs {
     pub secrets: Arc<Secrets>,
     pub link: Arc<dyn Link>,
     pub moves: MovesHere,
+    pub key_uses: Arc<KeyUses>,
     /// Where collectors may be.
     pub reach: Arc<Reach>,
 }
@@ -153,7 +155,7 @@ impl ClusterVerbs {
                 self.administrator(caller)?;
                 ask::Suspend::reply(self.suspend(organization_id, suspension).await?)
             }
-            ClusterVerb::ListApiKeys(_) => ask::ListApiKeys::reply(self.list_api_keys(caller)),
+            ClusterVerb::ListApiKeys(_) => ask::ListApiKeys::reply(self.list_api_keys(caller).await),
             ClusterVerb::CreateApiKey(create) => {
                 ask::CreateApiKey::reply(self.create_api_key(caller, create).await?)
             }

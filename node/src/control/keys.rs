@@ -3,7 +3,7 @@
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::permissions::{Permission, Permissions, allow};
-use atoll_api::tokens::ApiKey;
+use atoll_api::tokens::{ApiKey, TokenHash};
 use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, ClusterState};
 use tracing::info;
 
@@ -17,8 +17,15 @@ use crate::membership::founding::hint;
 use crate::routing::logins::{LOGIN_NAME, is_login};
 
 impl ClusterVerbs {
-    pub(super) fn list_api_keys(&self, caller: &Caller) -> Vec<ApiKeyRecord> {
-        self.cluster.read(|state| shown_keys(state, caller.organization_id))
+    pub(super) async fn list_api_keys(&self, caller: &Caller) -> Vec<ApiKeyRecord> {
+        let keys = self.cluster.read(|state| shown_keys(state, caller.organization_id));
+        let hashes: Vec<TokenHash> = keys.iter().map(|(key_hash, _)| *key_hash).collect();
+        let used = self.key_uses.of_all_nodes(&self.cluster, self.link.as_ref(), &hashes).await;
+        let with_use = |(key_hash, key): (TokenHash, ApiKeyRecord)| ApiKeyRecord {
+            last_used_at_ms: key.last_used_at_ms.max(used.get(&key_hash).copied()),
+            ..key
+        };
+        keys.into_iter().map(with_use).collect()
     }
 
     pub(super) async fn create_api_key(
@@ -129,15 +136,16 @@ impl ClusterVerbs {
 }
 
 /// The valid ones of an organization, the oldest first, without those made for pushes.
-pub fn shown_keys(state: &ClusterState, organization_id: OrganizationId) -> Vec<ApiKeyRecord> {
+pub fn shown_keys(state: &ClusterState, organization_id: OrganizationId) -> Vec<(TokenHash, ApiKeyRecord)> {
     let now_ms = now_ms();
-    let is_shown = |key: &&ApiKeyRecord| {
+    let is_shown = |(_, key): &(&TokenHash, &ApiKeyRecord)| {
         key.organization_id == organization_id
             && key.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms)
             && !key.name.starts_with(PUSH_GRANT_NAME)
     };
-    let mut keys: Vec<ApiKeyRecord> = state.api_keys.values().filter(is_shown).cloned().collect();
-    keys.sort_by(|a, b| (a.created_at_ms, &a.name).cmp(&(b.created_at_ms, &b.name)));
+    let shown = state.api_keys.iter().filter(is_shown);
+    let mut keys: Vec<_> = shown.map(|(key_hash, key)| (*key_hash, key.clone())).collect();
+    keys.sort_by(|(_, a), (_, b)| (a.created_at_ms, &a.name).cmp(&(b.created_at_ms, &b.name)));
     keys
 }
 

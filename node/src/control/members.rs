@@ -246,7 +246,7 @@ fn members_of(state: &ClusterState, organization_id: OrganizationId) -> Vec<Memb
     };
     let mut all: BTreeMap<UserId, MemberView> =
         members.into_iter().flatten().filter_map(view).map(|member| (member.user_id, member)).collect();
-    for key in shown_keys(state, organization_id) {
+    for (_, key) in shown_keys(state, organization_id) {
         if state.users.contains_key(&key.user_id) {
             continue;
         }

@@ -1,113 +1,140 @@
-//! When API keys were last used. A node remembers that, and says it to the cluster for many keys at once, so that no request costs a write.
+//! When API keys were last used. Each node keeps what it has seen in a file, and whoever lists keys asks all nodes: no use of a key is in a Raft log.
 
 use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use atoll_api::tokens::TokenHash;
 use atoll_consensus::group::ClusterGroup;
-use atoll_consensus::state::cluster::{ClusterCommand, ClusterState};
-use tokio::time::timeout;
+use atoll_mesh::dial::ByteStream;
+use atoll_mesh::link::Link;
+use atoll_mesh::stream::{StreamHeader, answer, call, read_message};
+use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
+use tracing::warn;
 
 use crate::clock::now_ms;
-use crate::leader::duties::KEY_USES_SINCE;
+use crate::files::write_private;
+use crate::leader::duties::LAST_USES_SINCE;
 
-const SAY_EVERY: Duration = Duration::from_secs(20);
-/// A key that is used all the time is written at most so often.
-const NOTED_EVERY_MS: u64 = 60_000;
-/// Of one command. The others follow with the next.
-const SAID_MAX: usize = 1_000;
-/// For the last word of a node that stops.
-const PARTING_DEADLINE: Duration = Duration::from_secs(1);
+const SAVE_EVERY: Duration = Duration::from_secs(60);
+/// A list does not wait longer for a node that is away.
+const ANSWER_WITHIN: Duration = Duration::from_millis(500);
+const QUESTION_BYTES_MAX: usize = 4 << 20;
+
+type Uses = Vec<(TokenHash, u64)>;
 
 /// Only of keys that exist, so there are not many.
-#[derive(Default)]
-pub struct KeyUses(Mutex<BTreeMap<TokenHash, u64>>);
+pub struct KeyUses {
+    file: PathBuf,
+    used: Mutex<BTreeMap<TokenHash, u64>>,
+    is_unsaved: AtomicBool,
+}
 
 impl KeyUses {
-    pub fn note(&self, key_hash: TokenHash) {
-        self.used().insert(key_hash, now_ms());
-    }
-
-    pub async fn say(&self, cluster: &ClusterGroup, cancel: CancellationToken) {
-        while cancel.run_until_cancelled(tokio::time::sleep(SAY_EVERY)).await.is_some() {
-            self.say_once(cluster).await;
-        }
-        let _ = timeout(PARTING_DEADLINE, self.say_once(cluster)).await;
-    }
-
-    async fn say_once(&self, cluster: &ClusterGroup) {
-        let news = cluster.read(|state| {
-            let is_understood = state.command_version() >= KEY_USES_SINCE;
-            let news = news(state, &mut self.used());
-            if is_understood { news } else { BTreeMap::new() }
+    /// A file that cannot be read counts as empty: the other nodes know most of it.
+    pub fn open(file: PathBuf) -> KeyUses {
+        let read = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice::<Uses>(&bytes)?));
+        let used = read.unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                warn!(file = %file.display(), %error, "earlier uses of API keys are forgotten");
+            }
+            Uses::new()
         });
-        if news.is_empty() {
-            return;
+        KeyUses { file, used: Mutex::new(used.into_iter().collect()), is_unsaved: AtomicBool::new(false) }
+    }
+
+    pub fn note(&self, key_hash: TokenHash) {
+        self.learn([(key_hash, now_ms())]);
+    }
+
+    /// What all nodes that answer know of these keys. This node keeps that, so it outlasts the one that saw it.
+    pub async fn of_all_nodes(
+        &self,
+        cluster: &ClusterGroup,
+        link: &dyn Link,
+        keys: &[TokenHash],
+    ) -> BTreeMap<TokenHash, u64> {
+        let others: Vec<_> = cluster.read(|state| {
+            let is_understood = state.command_version() >= LAST_USES_SINCE;
+            state
+                .nodes
+                .keys()
+                .copied()
+                .filter(|node_id| is_understood && *node_id != link.local_node())
+                .collect()
+        });
+        let ask = |node_id| call::<_, Uses>(link, node_id, StreamHeader::KeyUses, keys, ANSWER_WITHIN);
+        self.learn(join_all(others.into_iter().map(ask)).await.into_iter().flatten().flatten());
+        self.of(keys).into_iter().collect()
+    }
+
+    pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
+        let keys: Vec<TokenHash> = read_message(&mut stream, QUESTION_BYTES_MAX).await?;
+        Ok(answer(&mut stream, &self.of(&keys)).await?)
+    }
+
+    /// Once more when the node stops.
+    pub async fn keep_saved(&self, cluster: &ClusterGroup, cancel: CancellationToken) {
+        loop {
+            let goes_on = cancel.run_until_cancelled(tokio::time::sleep(SAVE_EVERY)).await.is_some();
+            if self.is_unsaved.swap(false, Ordering::Relaxed) {
+                cluster.read(|state| self.used().retain(|key_hash, _| state.api_keys.contains_key(key_hash)));
+                if let Err(error) = self.save().await {
+                    warn!(%error, "uses of API keys are not saved");
+                }
+            }
+            if !goes_on {
+                return;
+            }
         }
-        if let Err(error) = cluster.propose(ClusterCommand::NoteKeyUses { used: news }).await {
-            debug!(%error, "uses of API keys are not noted, they will be said again");
+    }
+
+    async fn save(&self) -> io::Result<()> {
+        let bytes = serde_json::to_vec(&self.used().iter().collect::<Vec<_>>())?;
+        let file = self.file.clone();
+        tokio::task::spawn_blocking(move || write_private(&file, &bytes)).await?
+    }
+
+    fn learn(&self, uses: impl IntoIterator<Item = (TokenHash, u64)>) {
+        let mut used = self.used();
+        for (key_hash, at_ms) in uses {
+            let last_ms = used.entry(key_hash).or_default();
+            if *last_ms < at_ms {
+                *last_ms = at_ms;
+                self.is_unsaved.store(true, Ordering::Relaxed);
+            }
         }
+    }
+
+    fn of(&self, keys: &[TokenHash]) -> Uses {
+        let used = self.used();
+        keys.iter().filter_map(|key_hash| Some((*key_hash, *used.get(key_hash)?))).collect()
     }
 
     fn used(&self) -> MutexGuard<'_, BTreeMap<TokenHash, u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.used.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// What the cluster does not know yet. Forgets what it does, and keys that are gone.
-fn news(state: &ClusterState, used: &mut BTreeMap<TokenHash, u64>) -> BTreeMap<TokenHash, u64> {
-    let known =
-        |key_hash: &TokenHash| state.api_keys.get(key_hash).map(|key| key.last_used_at_ms.unwrap_or(0));
-    used.retain(|key_hash, at_ms| known(key_hash).is_some_and(|last_ms| last_ms < *at_ms));
-    let is_due = |(key_hash, at_ms): &(&TokenHash, &u64)| {
-        known(key_hash).is_some_and(|last_ms| **at_ms >= last_ms.saturating_add(NOTED_EVERY_MS))
-    };
-    used.iter().filter(is_due).take(SAID_MAX).map(|(key_hash, at_ms)| (*key_hash, *at_ms)).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use atoll_api::ids::{OrganizationId, UserId};
-    use atoll_consensus::state::cluster::ApiKeyRecord;
-    use uuid::Uuid;
-
     use super::*;
 
-    #[test]
-    fn a_key_is_spoken_of_once_in_a_while_and_only_if_there_is_one() {
-        let (key_hash, other) = (TokenHash::of("there"), TokenHash::of("gone"));
-        let key = ApiKeyRecord {
-            name: "ci".into(),
-            organization_id: OrganizationId(Uuid::nil()),
-            user_id: UserId(Uuid::nil()),
-            hint: String::new(),
-            may_administer: false,
-            created_at_ms: 1,
-            expires_at_ms: None,
-            permissions: None,
-            last_used_at_ms: None,
-        };
-        let mut state = ClusterState::default();
-        state.api_keys.insert(key_hash, key);
-        let mut said = |used: &mut BTreeMap<TokenHash, u64>| {
-            let news = news(&state, used);
-            for (key_hash, at_ms) in &news {
-                state.api_keys.get_mut(key_hash).unwrap().last_used_at_ms = Some(*at_ms);
-            }
-            news.into_iter().collect::<Vec<_>>()
-        };
-        let first_ms = 5 * NOTED_EVERY_MS;
-        let mut used = BTreeMap::from([(key_hash, first_ms), (other, first_ms)]);
+    #[tokio::test]
+    async fn the_latest_use_outlasts_the_process_and_a_damaged_file_stops_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("key-uses.json");
+        let keys = [TokenHash::of("used"), TokenHash::of("never")];
+        let uses = KeyUses::open(file.clone());
+        uses.learn([(keys[0], 7), (keys[0], 5)]);
+        uses.save().await.unwrap();
 
-        assert_eq!(said(&mut used), [(key_hash, first_ms)]);
-        assert_eq!(said(&mut used), []);
-        assert!(used.is_empty(), "nothing is left to say: {used:?}");
-        used.insert(key_hash, first_ms + NOTED_EVERY_MS - 1);
-        assert_eq!(said(&mut used), []);
-        used.insert(key_hash, first_ms + NOTED_EVERY_MS);
-        assert_eq!(said(&mut used), [(key_hash, first_ms + NOTED_EVERY_MS)]);
+        assert_eq!(KeyUses::open(file.clone()).of(&keys), [(keys[0], 7)]);
+        std::fs::write(&file, "[[").unwrap();
+        assert_eq!(KeyUses::open(file).of(&keys), []);
     }
 }

@@ -15,6 +15,7 @@ use super::account::key_record;
 use super::errors::ApiError;
 use super::input::{Body, Segments};
 use super::visitor::Visitor;
+use crate::clock::now_ms;
 use crate::control::verb::NewApiKey;
 use crate::control::verb::cluster as ask;
 
@@ -28,7 +29,7 @@ pub(super) async fn current(
     State(state): State<RestState>,
     visitor: Visitor,
 ) -> Result<Json<ApiKeyList>, ApiError> {
-    Ok(Json(listed(key_record(&state, &visitor)?)))
+    Ok(Json(listed(ApiKeyRecord { last_used_at_ms: Some(now_ms()), ..key_record(&state, &visitor)? })))
 }
 
 /// Lists the organization's keys, without those that have expired.
