@@ -2,7 +2,7 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use atoll_api::ids::RequestId;
 use axum::extract::{Request, State};
@@ -11,16 +11,16 @@ use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
-    ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS,
+    ACCESS_CONTROL_EXPOSE_HEADERS, ACCESS_CONTROL_MAX_AGE, ACCESS_CONTROL_REQUEST_HEADERS, AUTHORIZATION,
 };
-use http::{HeaderValue, Method};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tracing::Instrument;
 
 use super::audit::{DeedSlot, Noting};
 use super::door::Door;
 use super::errors::{self, ApiError};
 use super::service;
-use super::throttle::{self, Standing};
+use super::throttle::{self, Kind, Standing, Throttle};
 use super::{RestState, present};
 use crate::control::verb::VERB_DEADLINE_MS;
 
@@ -56,7 +56,9 @@ pub(super) async fn frame(State(state): State<RestState>, mut request: Request, 
         let standings = Arc::<OnceLock<_>>::default();
         let framed = Framed { request_id: request_id.clone(), door, deed, standings: standings.clone() };
         request.extensions_mut().insert(framed);
-        let mut response = answer_in_time(request, next).instrument(span.clone()).await;
+        let mut response = answer_within_limits(&state.throttle, &noting.headers, request, next)
+            .instrument(span.clone())
+            .await;
         if let Some(standings) = standings.get() {
             throttle::tell(standings, response.headers_mut());
         }
@@ -72,6 +74,30 @@ pub(super) async fn frame(State(state): State<RestState>, mut request: Request, 
     }
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
     headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(present::EXPOSED_HEADERS));
+    response
+}
+
+/// The limits for those who are nobody. Those of an organization apply once it is known.
+async fn answer_within_limits(
+    throttle: &Throttle,
+    headers: &HeaderMap,
+    request: Request,
+    next: Next,
+) -> Response {
+    let count = |kind| throttle.count_stranger(kind, headers, Instant::now());
+    let is_anonymous = !headers.contains_key(AUTHORIZATION);
+    let is_probe = request.uri().path().starts_with("/api/health");
+    let mut standings = if is_anonymous && !is_probe { count(Kind::Anonymous) } else { Vec::new() };
+    let answer = async {
+        throttle::judge(&standings)?;
+        let response = answer_in_time(request, next).await;
+        if !is_anonymous && response.status() == StatusCode::UNAUTHORIZED {
+            standings = count(Kind::FailedAuth);
+        }
+        throttle::judge(&standings).map(|()| response)
+    };
+    let mut response = answer.await.into_response();
+    throttle::tell(&standings, response.headers_mut());
     response
 }
 

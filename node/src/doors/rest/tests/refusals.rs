@@ -90,6 +90,33 @@ async fn who_asks_too_often_is_told_when_to_come_back_and_nobody_is_by_default()
 }
 
 #[tokio::test]
+async fn strangers_and_wrong_keys_have_limits_that_hold_up_no_valid_key() {
+    let once = std::num::NonZeroU32::new(1);
+    let world = World::with(
+        LISTENERS_MAX,
+        RateLimits { anonymous: once, failed_auth: once, ..RateLimits::default() },
+    );
+    let ask = async |path: &str, key: Option<&str>| {
+        let request = Request::get(path).header("x-forwarded-for", "192.0.2.1");
+        let request = key
+            .into_iter()
+            .fold(request, |request, key| request.header("authorization", format!("Bearer {key}")));
+        world.send(request.body(Body::empty()).unwrap()).await
+    };
+    assert_eq!(ask("/api/config", None).await.headers["x-ratelimit-remaining-anonymous"], "0");
+    assert!(refused(&ask("/api/config", None).await, 429, "RATE_LIMITED").contains("anonymous"));
+    assert_eq!(ask("/api/health", None).await.status, 200);
+
+    assert_eq!(ask("/api/sandbox/box", Some("wrong")).await.status, 401);
+    let answer = ask("/api/sandbox/box", Some("wrong")).await;
+    refused(&answer, 429, "RATE_LIMITED");
+    assert!(
+        answer.headers.contains_key("retry-after") && answer.headers.contains_key("retry-after-failed-auth")
+    );
+    assert_eq!(ask("/api/sandbox/box", Some(key().reveal())).await.status, 200);
+}
+
+#[tokio::test]
 async fn every_refusal_of_control_reaches_the_client_as_its_status() {
     for (error, status, code, retry) in [
         (VerbError::BadRequest("m".into()), 400, "BAD_REQUEST", None),
