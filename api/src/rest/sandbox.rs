@@ -546,9 +546,21 @@ pub struct CreateSandbox {
     /// are linked to it, where each is reached by name and by id, and is deleted when it stops. Only with `autoDeleteInterval` 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub linked_sandbox: Option<String>,
-    /// Not supported yet.
+    /// Each maps a variable to the name of a secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secrets: Option<Vec<BTreeMap<String, String>>>,
+    /// `restart` on another node (the default), or `keep`: it waits for its own. Sets the label `atoll/on-node-loss`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_node_loss: Option<String>,
+    /// `fence` (the default), or `keep-running` while its node is cut off. Sets the label `atoll/on-partition`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_partition: Option<String>,
+    /// Seconds between checkpoints of a disk that changes; 0: only when it stops. Sets the label `atoll/checkpoint-interval`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint_interval: Option<i64>,
+    /// How many other nodes keep its disk. Sets the label `atoll/copies`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copies: Option<i64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -4,7 +4,7 @@ mod mounts;
 
 use std::collections::BTreeMap;
 
-use atoll_api::durability::{Durability, wakes_on_request};
+use atoll_api::durability::{self, Durability, wakes_on_request};
 use atoll_api::egress;
 use atoll_api::isolation::Isolation;
 use atoll_api::rest::{CreateBuildInfo, CreateSandbox as Asked};
@@ -66,8 +66,21 @@ pub(super) fn parse(asked: Asked) -> Result<CreateSandbox, ApiError> {
         linked_sandbox,
         volumes,
         secrets,
+        on_node_loss,
+        on_partition,
+        checkpoint_interval,
+        copies,
         ..
     } = asked;
+    let mut labels = labels.unwrap_or_default();
+    for (label, value) in [
+        (durability::ON_NODE_LOSS, on_node_loss),
+        (durability::ON_PARTITION, on_partition),
+        (durability::CHECKPOINT_INTERVAL, checkpoint_interval.map(|seconds| seconds.to_string())),
+        (durability::COPIES, copies.map(|copies| copies.to_string())),
+    ] {
+        labels.extend(value.map(|value| (label.to_owned(), value)));
+    }
     let build = build_info.map(build_wish).transpose()?;
     if build.is_some() && given(snapshot.clone()).is_some() {
         return Err(ApiError::Invalid("give snapshot or buildInfo, not both".to_owned()));
@@ -89,7 +102,7 @@ pub(super) fn parse(asked: Asked) -> Result<CreateSandbox, ApiError> {
         build,
         user: given(user).map(user_name).transpose()?,
         env,
-        labels: self::labels(labels.unwrap_or_default())?,
+        labels: self::labels(labels)?,
         public: public.unwrap_or_default(),
         egress: egress::Change {
             block_all: network_block_all,
@@ -322,6 +335,17 @@ mod tests {
     }
 
     #[test]
+    fn fields_for_the_loss_of_a_node_become_labels() {
+        let body = json!({"onNodeLoss": "keep", "onPartition": "keep-running", "checkpointInterval": 0, "copies": 2});
+        let labels = parse(serde_json::from_value(body).unwrap()).unwrap().labels;
+
+        let (on_node_loss, on_partition) =
+            (durability::OnNodeLoss::Keep, durability::OnPartition::KeepRunning);
+        let wanted = Durability { on_node_loss, on_partition, checkpoint_interval_s: 0, copies: 2 };
+        assert_eq!(Durability::of_labels(&labels), Ok(wanted));
+    }
+
+    #[test]
     fn what_sdks_send_is_understood() {
         let body = json!({"name": "a.b_c-1", "env": {"A": "b"}, "labels": {"code-toolbox-language": "python"},
             "autoStopInterval": 30, "autoPauseInterval": 7, "autoArchiveInterval": 0, "autoDeleteInterval": -5, "volumes": [], "ttlMinutes": 90, "secrets": [{"KEY": "prod"}],
@@ -495,6 +519,8 @@ mod tests {
             (json!({"labels": {"a": "b".repeat(1025)}}), "labels"),
             (json!({"labels": many}), "labels"),
             (json!({"labels": {"atoll/on-node-loss": "move"}}), "labels"),
+            (json!({"onPartition": "split"}), "labels: atoll/on-partition"),
+            (json!({"copies": -1}), "labels: atoll/copies"),
             (json!({"labels": {"atoll/checkpoint-interval": "1"}}), "labels"),
             (json!({"labels": {"atoll/wake-on-request": "yes"}}), "labels"),
             (json!({"labels": {"atoll/isolation": "none"}}), "labels"),
