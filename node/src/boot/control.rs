@@ -197,6 +197,7 @@ impl Control {
                 activity: activity.clone(),
                 orders: Orders::default(),
                 audit: audit.clone(),
+                moves: replicas.streams.moves.clone(),
             },
             forwarder,
             tasks: process.tasks.clone(),

@@ -26,6 +26,7 @@ use crate::leader::duties::SANDBOX_TOKENS_SINCE;
 use crate::membership::peers::Peers;
 use crate::membership::secrets::Secrets;
 use crate::owner::claims::Claims;
+use crate::owner::moves::MovesHere;
 use crate::owner::saving::Saving;
 use crate::routing::activity::Activity;
 
@@ -48,6 +49,7 @@ pub struct RegionVerbs {
     pub activity: Arc<Activity>,
     pub orders: Orders,
     pub audit: AuditLog,
+    pub moves: MovesHere,
 }
 
 impl RegionVerbs {

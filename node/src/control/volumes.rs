@@ -21,7 +21,8 @@ use super::requirements::all_nodes_know;
 use super::verb::sandboxes::{CreateVolume, Volume, VolumesOfRegion};
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::VOLUMES_SINCE;
+use crate::leader::duties::{VOLUME_MOVES_SINCE, VOLUMES_SINCE};
+use crate::owner::moves::move_volume;
 
 /// Sandboxes' own names have no slash.
 const PREFIX: &str = "volume/";
@@ -221,21 +222,46 @@ impl RegionVerbs {
         caller: &Caller,
         wanted: &[VolumeWish],
     ) -> Result<Option<(Volumes, NodeId)>, VerbError> {
-        let (mut mounts, mut home) = (Vec::new(), None);
+        let mut mounts = Vec::new();
         for VolumeWish { volume, path, sub_path, read_only } in wanted {
             let view = self.disk_of(caller, volume).await?;
             let name = volume_name(&view.record).to_owned();
-            let node_id = view.record.placement.node_id;
-            if home.is_some_and(|home| home != node_id) {
-                return Err(VerbError::Conflict(format!(
-                    "volume {name} is on another node than the others, and a sandbox is on one: choose volumes of one node"
-                )));
-            }
-            home = Some(node_id);
             let (volume, path, sub_path) = (view.sandbox_id, path.clone(), sub_path.clone());
             mounts.push(VolumeMount { volume, name, path, sub_path, read_only: *read_only });
         }
-        Ok(home.map(|home| (Volumes::Mounted(mounts), home)))
+        Ok(self.gathered(&mounts).await?.map(|home| (Volumes::Mounted(mounts), home)))
+    }
+
+    /// Brings volumes to one node: that of one in use, which cannot move. Creates that ask at once choose the same.
+    async fn gathered(&self, mounts: &[VolumeMount]) -> Result<Option<NodeId>, VerbError> {
+        let look = |volume: SandboxId| {
+            self.group.read(|state| {
+                let is_free = state.users_of(volume).next().is_none();
+                Some((is_free, volume, state.sandboxes.get(&volume)?.placement.node_id))
+            })
+        };
+        let Some((.., home)) = mounts.iter().filter_map(|mount| look(mount.volume)).min() else {
+            return Ok(None);
+        };
+        let can_move = self.cluster.read(|state| state.command_version()) >= VOLUME_MOVES_SINCE;
+        for VolumeMount { volume, name, .. } in mounts {
+            let Some((is_free, _, from)) = look(*volume).filter(|(.., node_id)| *node_id != home) else {
+                continue;
+            };
+            if !is_free || !can_move {
+                return Err(VerbError::Conflict(format!(
+                    "volume {name} is on another node than the others, and a sandbox is on one: it follows them once no other sandbox mounts it"
+                )));
+            }
+            let moved = move_volume(&self.moves, self.claims.link.as_ref(), *volume, from, home).await;
+            self.linearize().await?;
+            if look(*volume).is_some_and(|(.., node_id)| node_id != home) {
+                let why = moved.err().unwrap_or_else(|| "it is busy".to_owned());
+                let message = format!("volume {name} is not on the node of the others yet: {why}");
+                return Err(VerbError::Unavailable { message, retry_after_s: 5 });
+            }
+        }
+        Ok(Some(home))
     }
 
     /// Where a sandbox that exists may go: beside its volumes, or preferably to `near`.

@@ -31,7 +31,7 @@ use tracing::{info, warn};
 use super::Owner;
 use crate::clock::now_ms;
 use crate::images::copies::Copies;
-use crate::leader::duties::SUSPENDING_SINCE;
+use crate::leader::duties::{SUSPENDING_SINCE, VOLUME_MOVES_SINCE};
 use crate::leader::queue::barred;
 use crate::membership::peers::Peers;
 
@@ -48,6 +48,9 @@ const QUESTION_BYTES_MAX: usize = 1024;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Question {
     dry_run: bool,
+    /// Instead of the next sandbox to any node. Only to nodes that know it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    only: Option<(SandboxId, NodeId)>,
 }
 
 /// One step of draining a node.
@@ -57,7 +60,7 @@ pub struct DrainStep {
     pub moved: Option<MovedSandbox>,
     /// Running sandboxes that can still be moved.
     pub left: u32,
-    /// Running sandboxes that cannot: linked ones, and members of warm pools.
+    /// Running sandboxes that cannot: linked ones, members of warm pools, and those with volumes.
     pub staying: u32,
     /// Sandboxes, running or not, of whose disk no other node has a copy, or none yet with the last changes.
     #[serde(default)]
@@ -92,11 +95,31 @@ pub async fn move_next(
     node_id: NodeId,
     dry_run: bool,
 ) -> Result<DrainStep, String> {
+    ask(here, link, node_id, Question { dry_run, only: None }).await
+}
+
+/// Moves a volume that nobody mounts. The error is for its user.
+pub async fn move_volume(
+    here: &MovesHere,
+    link: &dyn Link,
+    volume: SandboxId,
+    from: NodeId,
+    to: NodeId,
+) -> Result<(), String> {
+    ask(here, link, from, Question { dry_run: false, only: Some((volume, to)) }).await.map(drop)
+}
+
+async fn ask(
+    here: &MovesHere,
+    link: &dyn Link,
+    node_id: NodeId,
+    question: Question,
+) -> Result<DrainStep, String> {
     if node_id == link.local_node() {
-        return Moves::step(here, dry_run).await;
+        return Moves::step(here, question).await;
     }
     let asked: Result<Result<DrainStep, String>, _> =
-        call(link, node_id, StreamHeader::Drain, &Question { dry_run }, STEP_DEADLINE).await;
+        call(link, node_id, StreamHeader::Drain, &question, STEP_DEADLINE).await;
     asked.unwrap_or_else(|error| Err(format!("the node was not reached: {error}")))
 }
 
@@ -106,17 +129,18 @@ fn next_after(last: Option<SandboxId>, movable: &BTreeMap<SandboxId, SandboxReco
 }
 
 pub async fn serve_drain(here: &MovesHere, mut stream: ByteStream) -> anyhow::Result<()> {
-    let Question { dry_run } = read_message(&mut stream, QUESTION_BYTES_MAX).await?;
-    Ok(answer(&mut stream, &Moves::step(here, dry_run).await).await?)
+    let question = read_message(&mut stream, QUESTION_BYTES_MAX).await?;
+    Ok(answer(&mut stream, &Moves::step(here, question).await).await?)
 }
 
 impl Moves {
-    async fn step(here: &MovesHere, dry_run: bool) -> Result<DrainStep, String> {
+    async fn step(here: &MovesHere, Question { dry_run, only }: Question) -> Result<DrainStep, String> {
         let moves = here.get().ok_or("the node is still starting")?;
         let turn = tokio::time::timeout(STEP_DEADLINE, Arc::clone(&moves.turn).lock_owned());
         let mut turn = turn.await.map_err(|_| "another sandbox of the node is still being moved")?;
         let (mut movable, staying, mut only_here) = moves.sandboxes();
-        let next = if dry_run { None } else { next_after(*turn, &movable) };
+        let (wanted, to) = only.unzip();
+        let next = if dry_run { None } else { wanted.or_else(|| next_after(*turn, &movable)) };
         let next = next.and_then(|sandbox_id| movable.remove_entry(&sandbox_id));
         let left = movable.len() as u32;
         match next {
@@ -131,7 +155,7 @@ impl Moves {
                 let moves = Arc::clone(moves);
                 let handed = tokio::spawn(async move {
                     let _turn = turn;
-                    moves.hand_over(sandbox_id, &record).await
+                    moves.hand_over(sandbox_id, &record, to).await
                 });
                 let moved = match tokio::time::timeout(STEP_DEADLINE, handed).await {
                     Ok(Ok(moved)) => moved,
@@ -166,23 +190,30 @@ impl Moves {
 
     /// Those that can move now, how many others run here, and which would be lost with this node.
     fn sandboxes(&self) -> (BTreeMap<SandboxId, SandboxRecord>, u32, BTreeSet<SandboxId>) {
+        let moves_volumes = self.owner.cluster.read(ClusterState::command_version) >= VOLUME_MOVES_SINCE;
         self.owner.region.read(|state| {
             let running =
                 state.assignments(self.owner.me).filter(|(_, record)| record.phase == Phase::Running);
-            let (movable, staying): (Vec<_>, Vec<_>) =
-                running.partition(|(sandbox_id, record)| state.is_movable(*sandbox_id, record));
+            let (movable, staying): (Vec<_>, Vec<_>) = running.partition(|(sandbox_id, record)| {
+                state.is_movable(*sandbox_id, record) && (moves_volumes || !record.is_volume())
+            });
             let movable = movable.into_iter().map(|(sandbox_id, record)| (sandbox_id, record.clone()));
             let only_here = state.lost_with(self.owner.me).map(|(sandbox_id, _)| sandbox_id).collect();
             (movable.collect(), staying.len() as u32, only_here)
         })
     }
 
-    async fn hand_over(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Result<MovedSandbox, String> {
+    async fn hand_over(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+        to: Option<NodeId>,
+    ) -> Result<MovedSandbox, String> {
         let (from, runner) = (record.placement, &self.owner.runner);
         let silence = self.peers.silence_ms();
         let liveness: Liveness = silence.into_iter().map(|(node_id, ms)| (node_id, Some(ms))).collect();
         let barred = barred(&self.owner.cluster, &self.owner.region, &self.peers);
-        let to = self.owner.region.read(|state| next_owner(state, &liveness, &barred, record));
+        let to = to.or_else(|| self.owner.region.read(|state| next_owner(state, &liveness, &barred, record)));
         let to = to.ok_or("no other node has room for it")?;
         let wish = self.owner.checkpoint_wish(sandbox_id, record);
         let wish = wish.ok_or("some nodes do not know checkpoints yet")?;
@@ -191,7 +222,7 @@ impl Moves {
         }
 
         let can_remember = self.owner.cluster.read(ClusterState::command_version) >= SUSPENDING_SINCE;
-        let carried = match can_remember && !self.heavy().remove(&sandbox_id) {
+        let carried = match can_remember && !record.is_volume() && !self.heavy().remove(&sandbox_id) {
             true => Carried::DiskAndMemory,
             false => Carried::Disk,
         };

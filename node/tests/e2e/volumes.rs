@@ -13,6 +13,7 @@ use crate::world::{EU, Made, US, World};
 pub const RULES: &[Rule] = &[
     ("sandboxes_of_all_doors_share_a_volume_that_outlives_them", shared),
     ("what_mounts_a_volume_is_made_in_its_region", across_regions),
+    ("volumes_of_two_nodes_come_together_unless_both_are_in_use", together),
     ("a_volume_that_cannot_be_is_refused_in_words", refused),
     ("a_sandbox_that_stops_finds_its_volume_again", stopped),
     ("a_volume_and_its_sandboxes_go_on_when_their_node_is_killed", killed),
@@ -89,6 +90,29 @@ fn shared(world: &World) {
     }
 }
 
+fn together(world: &World) {
+    let node_of =
+        |volume: &Volume<'_>| world.get(0, &format!("/volumes/{}", volume.id)).json()["runnerId"].clone();
+    let first = Volume::new(world, 0, "one");
+    // The node that is asked makes it, unless it is much busier than another.
+    let mut tries = EU.into_iter().cycle().take(30).map(|door| Volume::new(world, door, "other"));
+    let second = tries.find(|second| node_of(second) != node_of(&first)).expect("there are three nodes");
+    let users = [&first, &second].map(|volume| world.create_with(0, volume.mounted(DATA, None)));
+    for (user, volume) in users.iter().zip([&first, &second]) {
+        assert_eq!(world.exec(1, user, &format!("sh -c 'echo {} > {DATA}/file'", volume.name)).0, 0);
+    }
+    let both = json!({ "volumes": [{ "volumeId": "other", "mountPath": "/b" }, { "volumeId": "one", "mountPath": "/a" }] });
+    let refused = world.api(1, Method::POST, "/sandbox", Some(both.clone())).expect(409).body;
+    assert!(refused.contains("once no other sandbox mounts it"), "{refused}");
+    let [stays, goes] = users;
+    drop(goes);
+
+    let sandbox = world.create_with(2, both);
+
+    assert_eq!((sandbox.owner, node_of(&second)), (stays.owner, node_of(&first)));
+    assert_eq!(world.exec(0, &sandbox, "cat /a/file /b/file").1, "one\nother\n");
+}
+
 fn across_regions(world: &World) {
     let volume = Volume::new(world, US, "far");
     let shown = world.get(0, "/volumes/by-name/far").expect(200).json();
@@ -119,6 +143,10 @@ fn refused(world: &World) {
         let body = answer.expect(status).body;
         assert!(body.contains(word), "{body}");
     }
+    let mut large = volume.mounted(DATA, None);
+    large["disk"] = json!(65_000);
+    let answer = world.api(1, Method::POST, "/sandbox", Some(large)).expect(409).body;
+    assert!(answer.contains("beside its volumes, and that node cannot take it"), "{answer}");
 
     let user = world.create_with(2, {
         let mut body = volume.mounted(DATA, None);

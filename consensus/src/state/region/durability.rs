@@ -46,7 +46,7 @@ impl RegionState {
         self.set_setting(sandbox_id, now_ms, |record| record.labels = labels)
     }
 
-    /// Whether its owner can hand it to another node now.
+    /// Whether its owner can hand it to another node now. A volume, if nobody mounts it.
     pub fn is_movable(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
         record.desired == Desired::Running
             && record.phase == Phase::Running
@@ -54,7 +54,8 @@ impl RegionState {
             && record.captures.is_empty()
             && record.resized_from.is_none()
             && record.spec.link.is_none()
-            && record.spec.volumes.is_none()
+            && record.spec.volumes.mounted().is_empty()
+            && self.users_of(sandbox_id).next().is_none()
             && self.linked_to(sandbox_id).next().is_none()
     }
 
