@@ -24,6 +24,24 @@ pub enum Isolation {
 }
 
 impl Isolation {
+    pub const ALL: [Isolation; 2] = [Isolation::SharedKernel, Isolation::Gvisor];
+
+    /// As the label has it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Isolation::SharedKernel => "shared-kernel",
+            Isolation::Gvisor => "gvisor",
+        }
+    }
+
+    /// What the public API calls sandboxes and snapshots of this level.
+    pub fn class(self) -> &'static str {
+        match self {
+            Isolation::SharedKernel => "container",
+            Isolation::Gvisor => "linux-vm",
+        }
+    }
+
     pub fn is_default(&self) -> bool {
         *self == Isolation::default()
     }

@@ -103,6 +103,9 @@ pub struct ClusterNode {
     pub version: u32,
     /// How many sandboxes are placed on it.
     pub sandboxes: u32,
+    /// The most that it can give a sandbox. Absent when its region cannot be asked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<crate::isolation::Isolation>,
     /// Base URLs as clients see them.
     pub http: String,
     #[schema(required = true)]

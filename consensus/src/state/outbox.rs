@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -72,6 +73,8 @@ pub struct SandboxChange {
     /// Its name in the state, if it is a volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<String>,
+    #[serde(default, skip_serializing_if = "Isolation::is_default")]
+    pub isolation: Isolation,
     pub created_at_ms: u64,
     /// `None`: it is new.
     pub before: Option<Stage>,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use atoll_api::ids::NodeId;
+use atoll_api::isolation::Isolation;
 use atoll_api::rest::{Cluster, DrainStep, MovedSandbox};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -149,11 +150,13 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
         node.map_or_else(|| id.to_string(), |node| node.name.clone())
     };
     say(Table::new(
-        ["NODE", "REGION", "ZONE", "HEALTH", "SANDBOXES", "ADDRESS"],
+        ["NODE", "REGION", "ZONE", "HEALTH", "SANDBOXES", "ADDRESS", "ISOLATION"],
         cluster.nodes.iter().map(|node| {
             let zone = node.zone.clone().unwrap_or_default();
             let sandboxes = node.sandboxes.to_string();
-            [node.name.clone(), node.region.clone(), zone, node.health.clone(), sandboxes, node.http.clone()]
+            let isolation = node.isolation.map_or("", Isolation::name).to_owned();
+            let (name, region, health) = (node.name.clone(), node.region.clone(), node.health.clone());
+            [name, region, zone, health, sandboxes, node.http.clone(), isolation]
         }),
     ));
     say("");

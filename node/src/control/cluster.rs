@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RegionName, WarmPoolId};
+use atoll_api::isolation::Isolation;
 use atoll_api::permissions::Permission;
 use atoll_api::tokens::{ApiKey, TokenHash};
 use atoll_certs::ca::CaCertificate;
@@ -80,6 +81,9 @@ pub struct RegionStatus {
     /// How many sandboxes of each warm pool wait to be claimed; pools without any have no entry.
     #[serde(default)]
     pub warm: BTreeMap<WarmPoolId, u32>,
+    /// The most that each node can give a sandbox.
+    #[serde(default)]
+    pub isolation: BTreeMap<NodeId, Isolation>,
 }
 
 impl ClusterVerbs {
@@ -303,7 +307,8 @@ impl ClusterVerbs {
         let others =
             regions.iter().filter(|region| **region != self.home).map(|region| self.status_of(region));
         for status in futures_util::future::join_all(others).await.into_iter().flatten() {
-            let RegionStatus { health, sandboxes, groups, warm: _ } = status;
+            let RegionStatus { health, sandboxes, groups, warm: _, isolation } = status;
+            all.isolation.extend(isolation);
             all.health.extend(health);
             all.sandboxes.extend(sandboxes);
             all.groups.extend(groups);
@@ -313,6 +318,7 @@ impl ClusterVerbs {
             record,
             health: all.health.get(&node_id).copied(),
             sandboxes: all.sandboxes.get(&node_id).copied().unwrap_or(0),
+            isolation: all.isolation.get(&node_id).copied(),
         });
         let nodes = nodes.collect();
         Ok(ClusterView { cluster_id, nodes, groups: all.groups, command_version, is_held, ca_awaits })
@@ -336,8 +342,17 @@ impl ClusterVerbs {
             let ready = |pool_id| (pool_id, state.ready_members(pool_id) as u32);
             (health, sandboxes, state.pools_with_members().map(ready).collect())
         });
+        let isolation = self
+            .region
+            .read(|state| state.nodes.iter().map(|(node_id, node)| (*node_id, node.isolation)).collect());
         let groups = self.consensus.statuses().into_iter().filter(|group| group.name != "cluster");
-        RegionStatus { health, sandboxes, groups: groups.map(GroupStatusView::from).collect(), warm }
+        RegionStatus {
+            health,
+            sandboxes,
+            groups: groups.map(GroupStatusView::from).collect(),
+            warm,
+            isolation,
+        }
     }
 
     pub(super) fn administrator(&self, caller: &Caller) -> Result<(), VerbError> {

@@ -49,6 +49,7 @@ impl<'a> Wanted<'a> {
             cpu,
             memory_gib,
             disk_gib,
+            isolation,
             public,
             recoverable,
             created_at_ms,
@@ -64,6 +65,7 @@ impl<'a> Wanted<'a> {
             && cpu.has(resources.cpu.into())
             && memory_gib.has(resources.memory_gib.into())
             && disk_gib.has(resources.disk_gib.into())
+            && isolation.is_none_or(|isolation| isolation == record.spec.isolation)
             && public.is_none_or(|public| public == record.public)
             && created_at_ms.has(record.created_at_ms)
             && is_within(destroy_at_ms, record.destroy_at_ms)

@@ -19,7 +19,7 @@ use super::requirements::{all_nodes_know, known_region};
 use super::verb::sandboxes::{self as ask, SandboxVerb};
 use super::verb::*;
 use crate::control::cursor::merge_pages;
-use crate::leader::duties::ORDERS_SINCE;
+use crate::leader::duties::{CLASS_FILTER_SINCE, ORDERS_SINCE};
 
 /// A region that takes longer to answer a list is reported as unreachable.
 const LIST_DEADLINE: Duration = Duration::from_secs(5);
@@ -38,9 +38,14 @@ impl ControlPlane {
         }
         let has_order = list.cursor.as_deref().is_some_and(OrderCursor::looks_like);
         let newest_first = list.sort == Sort::default() && list.page.is_none() && !list.bounds.with_warm;
-        let is_new = !newest_first || list.bounds != Bounds::default();
+        let is_new =
+            !newest_first || list.bounds != Bounds { isolation: list.bounds.isolation, ..Bounds::default() };
         if is_new {
             all_nodes_know(&self.cluster, ORDERS_SINCE, "cannot sort or filter so")?;
+        }
+        // Earlier nodes list all sandboxes as containers.
+        if list.bounds.isolation.is_some_and(|isolation| !isolation.is_default()) {
+            all_nodes_know(&self.cluster, CLASS_FILTER_SINCE, "cannot filter by class")?;
         }
         match newest_first && !has_order {
             true => self.newest(caller, request_id, list).await,

@@ -17,8 +17,6 @@ use super::volumes::name_given;
 
 /// The event of a message that somebody tries an endpoint with.
 pub const TEST: &str = "webhook.test";
-/// The only class of sandboxes.
-pub const SANDBOX_CLASS: &str = "container";
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct Payload {
@@ -89,7 +87,7 @@ fn sandbox(organization_id: OrganizationId, at: Timestamp, change: &SandboxChang
                 id: change.sandbox_id,
                 organization_id,
                 state: new_state,
-                sandbox_class: SANDBOX_CLASS.to_owned(),
+                sandbox_class: change.isolation.class().to_owned(),
                 created_at: Timestamp(change.created_at_ms),
             },
         );

@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use atoll_chaos_tests::dev::Runtime;
+use futures_util::{SinkExt, StreamExt};
 use reqwest::Method;
 use serde_json::{Value, json};
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use crate::Rule;
 use crate::organizations::Tenant;
@@ -20,6 +23,12 @@ pub const RULES: &[Rule] = &[
     ("a_fork_bomb_and_a_memory_bomb_stay_inside", bombs),
     ("the_files_api_acts_as_the_user", files_as_user),
 ];
+
+pub const ON_DOCKER: &[Rule] = &[("where_no_node_has_gvisor_the_answer_says_so", |world| {
+    let asked = json!({ "labels": { "atoll/isolation": "gvisor" } });
+    let refused = world.api(0, Method::POST, "/sandbox", Some(asked)).expect(400).body;
+    assert!(refused.contains("no node here has gVisor"), "{refused}");
+})];
 
 /// Where both kinds of sandboxes are.
 pub const KERNELS: &[Rule] = &[
@@ -40,6 +49,10 @@ fn own_kernel(world: &World) {
     let said = kernel(&sandbox);
     assert!(is_own(&said), "{said}");
     world.exec(1, &sandbox, "echo kept > note");
+    for sandbox in [&sandbox, &world.create(0)] {
+        let size = "sh -c 'nproc; grep -c ^processor /proc/cpuinfo; free -m | awk \"/^Mem/ {print \\$2}\"'";
+        assert_eq!(world.exec(1, sandbox, size).1, "1\n1\n1024\n");
+    }
     let metrics = world.send(world.toolbox(1, &sandbox, Method::GET, "/system/metrics")).expect(200).json();
     assert!(metrics["memUsed"].as_u64().unwrap() > 1 << 20, "{metrics}");
 
@@ -73,6 +86,12 @@ fn by_class(world: &World) {
     let sandbox = world.create_of_large(2, json!({ "snapshot": "walled" }));
 
     assert!(world.exec(1, &sandbox, "sudo dmesg").1.contains("gVisor"));
+    assert_eq!(world.get(0, &format!("/sandbox/{}", sandbox.id)).json()["sandboxClass"], "linux-vm");
+    let is_listed = |class| {
+        world.get(1, &format!("/sandbox?snapshots=walled&sandboxClasses={class}")).body.contains(&sandbox.id)
+    };
+    assert_eq!(["linux-vm", "container", "android"].map(is_listed), [true, false, false]);
+    assert_eq!(world.get(0, "/cluster").json()["nodes"][0]["isolation"], "gvisor");
     let less = json!({ "snapshot": "walled", "labels": { "atoll/isolation": "shared-kernel" } });
     assert!(world.api(0, Method::POST, "/sandbox", Some(less)).expect(400).body.contains("gVisor"));
     drop(sandbox);
@@ -130,6 +149,9 @@ fn pause_to_disk(world: &World) {
     let session = world.toolbox(1, &sandbox, Method::POST, "/process/session");
     world.send(session.json(&json!({ "sessionId": "memory" }))).expect(201);
     in_session("remembered=42");
+    let terminal = world.toolbox(1, &sandbox, Method::POST, "/process/pty");
+    world.send(terminal.json(&json!({ "id": "open" }))).expect(201);
+    type_into(world, &sandbox, "six=6; echo $six$six", "66");
     let path = format!("/sandbox/{}", sandbox.id);
     let resident = || {
         let found = std::fs::read_dir("/proc").unwrap().filter_map(|entry| {
@@ -150,9 +172,33 @@ fn pause_to_disk(world: &World) {
     let started = world.api(0, Method::POST, &format!("{path}/start"), None).expect(200).json();
     assert_eq!((&started["state"], &started["errorReason"]), (&json!("started"), &Value::Null));
     assert!(in_session("echo $remembered").contains("42"));
+    type_into(world, &sandbox, "echo =$((six * 7))", "=42");
     let token = world.preview_token(&sandbox, 7000);
     let page = world.preview(1, &format!("7000-{}", sandbox.id), Method::GET, "/");
     world.send(page.header("x-daytona-preview-token", token)).expect(200);
+}
+
+/// Connects to the terminal `open`, and waits until it has shown something.
+fn type_into(world: &World, sandbox: &Made<'_>, line: &str, shown: &str) {
+    let base = world.cluster.node(1).http.replace("http://", "ws://");
+    let mut request =
+        format!("{base}/toolbox/{}/process/pty/open/connect", sandbox.id).into_client_request().unwrap();
+    request
+        .headers_mut()
+        .insert("authorization", format!("Bearer {}", world.cluster.ready.api_key).parse().unwrap());
+    world.block_on(async {
+        let (mut socket, _) =
+            tokio_tungstenite::connect_async(request).await.expect("the upgrade is accepted");
+        socket.send(Message::binary(format!("{line}\n"))).await.unwrap();
+        let mut seen = String::new();
+        while !seen.contains(shown) {
+            let next = tokio::time::timeout(Duration::from_secs(30), socket.next()).await;
+            let Ok(Some(Ok(message))) = next else { panic!("{next:?} after {seen}") };
+            if let Message::Binary(bytes) = message {
+                seen.push_str(&String::from_utf8_lossy(&bytes));
+            }
+        }
+    });
 }
 
 /// One on gVisor, with a server and a shell session that remembers something.

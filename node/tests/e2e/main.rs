@@ -100,9 +100,15 @@ fn rules(runtime: Runtime) -> Vec<Rule> {
             rules.retain(|(name, _)| !NOT_ON_GVISOR.contains(name));
             rules
         }
-        Runtime::Docker => {
-            [&both[..], links::ON_DOCKER, volumes::ON_DOCKER, buckets::ON_DOCKER, secrets::ON_DOCKER].concat()
-        }
+        Runtime::Docker => [
+            &both[..],
+            isolation::ON_DOCKER,
+            links::ON_DOCKER,
+            volumes::ON_DOCKER,
+            buckets::ON_DOCKER,
+            secrets::ON_DOCKER,
+        ]
+        .concat(),
     }
 }
 

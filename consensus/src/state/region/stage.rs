@@ -129,7 +129,8 @@ impl RegionState {
             let at_ms = now.map_or(gone_at_ms, |record| record.updated_at_ms);
             // One of a warm pool begins anew when it is claimed.
             let created_at_ms = now.map_or(created_at_ms, |record| record.created_at_ms);
-            let change = SandboxChange { sandbox_id, volume, created_at_ms, before, after };
+            let isolation = now.map(|record| record.spec.isolation).unwrap_or_default();
+            let change = SandboxChange { sandbox_id, volume, isolation, created_at_ms, before, after };
             self.outbox.note(organization_id, at_ms, Event::Sandbox(change));
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::ids::{RegionName, SandboxId};
+use atoll_api::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +41,7 @@ pub struct Bounds {
     pub cpu: Between,
     pub memory_gib: Between,
     pub disk_gib: Between,
+    pub isolation: Option<Isolation>,
     pub public: Option<bool>,
     pub recoverable: Option<bool>,
     pub created_at_ms: Between,

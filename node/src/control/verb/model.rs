@@ -441,6 +441,9 @@ pub struct NodeView {
     /// As judged by the node's region; `None` if that region did not answer.
     pub health: Option<NodeHealth>,
     pub sandboxes: u32,
+    /// The most that it can give a sandbox; `None` if its region did not say.
+    #[serde(default)]
+    pub isolation: Option<Isolation>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

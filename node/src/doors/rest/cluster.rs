@@ -45,7 +45,7 @@ pub(super) async fn status(
 }
 
 fn node(view: NodeView, own: NodeId) -> ClusterNode {
-    let NodeView { node_id, record, health, sandboxes } = view;
+    let NodeView { node_id, record, health, sandboxes, isolation } = view;
     let health = match health {
         Some(NodeHealth::Ready) => "ready",
         Some(NodeHealth::Cordoned) => "cordoned",
@@ -60,6 +60,7 @@ fn node(view: NodeView, own: NodeId) -> ClusterNode {
         health: health.to_owned(),
         version: record.command_version,
         sandboxes,
+        isolation,
         http: record.addresses.http,
         https: record.addresses.https,
         ssh: record.addresses.ssh,

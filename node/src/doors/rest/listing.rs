@@ -1,5 +1,6 @@
 //! Lists of sandboxes, with all filters, sort orders and ways of paging that clients use.
 
+use atoll_api::isolation::Isolation;
 use atoll_api::rest::{ErrorBody, ListSandboxesResponse, PaginatedSandboxes, SandboxState};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
@@ -104,11 +105,13 @@ fn asked(queries: &Queries, by: By) -> Result<ListSandboxes, ApiError> {
     if let Some(unknown) = states.iter().find(|state| !SandboxState::NAMES.contains(&state.as_str())) {
         return Err(ApiError::Invalid(format!("states: there is no state {unknown:?}")));
     }
-    // All sandboxes have one class and no GPU. A filter for others becomes a state that none is ever in.
     let classes = queries.all("sandboxClasses")?;
-    let others_only = !classes.is_empty() && !classes.iter().any(|class| class == present::SANDBOX_CLASS);
+    let is_wanted =
+        |level: &Isolation| classes.is_empty() || classes.iter().any(|class| class == level.class());
+    let levels: Vec<Isolation> = Isolation::ALL.into_iter().filter(is_wanted).collect();
+    // No sandbox has another class, or a GPU. A filter for those becomes a state that none is ever in.
     let gpu = between(queries, "minGpu", "maxGpu")?;
-    if others_only || !gpu.has(0) {
+    if levels.is_empty() || !gpu.has(0) {
         states = vec!["unknown".to_owned()];
     }
     let regions = queries.all(if by == By::Cursor { "regionIds" } else { "regions" })?;
@@ -140,6 +143,7 @@ fn asked(queries: &Queries, by: By) -> Result<ListSandboxes, ApiError> {
         bounds: Bounds {
             id_part: parts.0,
             name_part: parts.1,
+            isolation: levels.first().copied().filter(|_| levels.len() == 1),
             cpu: between(queries, "minCpu", "maxCpu")?,
             memory_gib: between(queries, "minMemoryGiB", "maxMemoryGiB")?,
             disk_gib: between(queries, "minDiskGiB", "maxDiskGiB")?,

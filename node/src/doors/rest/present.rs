@@ -13,10 +13,6 @@ use http::HeaderValue;
 
 use super::door::Door;
 use crate::control::build::is_build;
-pub(super) use crate::control::payload::SANDBOX_CLASS;
-
-/// Of snapshots whose sandboxes run on gVisor.
-pub(super) const OWN_KERNEL_CLASS: &str = "linux-vm";
 use crate::control::public_state::{is_recoverable, state_of, volume_state};
 use crate::control::verb::{AnyVolume, BucketView, BuildView, SandboxView, VolumeView, WarmPoolView};
 use crate::control::volumes::volume_name;
@@ -115,7 +111,7 @@ pub(super) fn sandbox(view: SandboxView, door: &Door) -> Sandbox {
         created_at: Timestamp(record.created_at_ms),
         updated_at: Timestamp(record.updated_at_ms),
         last_activity_at: Timestamp(last_activity_at_ms.max(record.created_at_ms)),
-        sandbox_class: SANDBOX_CLASS.to_owned(),
+        sandbox_class: record.spec.isolation.class().to_owned(),
         runner_id: record.waiting.is_none().then(|| record.placement.node_id.to_string()),
         queue_timeout: record.waiting.map(|waiting| waiting.minutes),
         queue_timed_out_at: record.waiting.and_then(|waiting| waiting.timed_out_at_ms).map(Timestamp),
@@ -251,8 +247,7 @@ pub(super) fn snapshot(name: String, record: SnapshotRecord) -> SnapshotDto {
         initial_runner_id: record.worker.map(|node_id| node_id.to_string()),
         reference,
         source_sandbox_id,
-        sandbox_class: if record.isolation.is_default() { SANDBOX_CLASS } else { OWN_KERNEL_CLASS }
-            .to_owned(),
+        sandbox_class: record.isolation.class().to_owned(),
     }
 }
 

@@ -201,9 +201,11 @@ fn parse(asked: Asked) -> Result<NewSnapshot, ApiError> {
         return Err(ApiError::Unsupported("the field gpu".to_owned()));
     }
     let isolation = match given(sandbox_class).as_deref() {
-        None | Some(present::SANDBOX_CLASS) => Isolation::SharedKernel,
-        Some(present::OWN_KERNEL_CLASS) => Isolation::Gvisor,
-        Some(class) => return Err(ApiError::Unsupported(format!("the sandboxClass {class}"))),
+        None => Isolation::default(),
+        Some(class) => {
+            let level = Isolation::ALL.into_iter().find(|level| level.class() == class);
+            level.ok_or_else(|| ApiError::Unsupported(format!("the sandboxClass {class}")))?
+        }
     };
     let source = match (given(image_name), build_info) {
         (Some(name), None) if name.chars().count() > IMAGE_CHARS_MAX => {

@@ -207,12 +207,13 @@ pub fn cluster_view() -> ClusterView {
         cluster_id: uuid::Uuid::from_u128(4),
         nodes: vec![
             NodeView {
+                isolation: Some(atoll_api::isolation::Isolation::Gvisor),
                 node_id: NodeId(5),
                 record: record.clone(),
                 health: Some(NodeHealth::Ready),
                 sandboxes: 3,
             },
-            NodeView { node_id: NodeId(6), record, health: None, sandboxes: 0 },
+            NodeView { node_id: NodeId(6), record, health: None, sandboxes: 0, isolation: None },
         ],
         groups: vec![GroupStatusView {
             name: "region/eu".into(),

@@ -81,6 +81,7 @@ async fn every_route_asks_its_verb_and_answers_in_the_documented_shape() {
                     cpu: Between { from: Some(1), to: Some(4) },
                     memory_gib: Between { from: Some(2), to: None },
                     disk_gib: Between { from: None, to: Some(9) },
+                    isolation: Some(atoll_api::isolation::Isolation::SharedKernel),
                     public: Some(true),
                     recoverable: Some(false),
                     created_at_ms: Between { from: Some(1_001), to: None },

@@ -10,13 +10,14 @@ async fn the_cluster_is_shown_with_the_node_that_answers() {
         json!({"id": id, "name": "n1", "region": "eu", "zone": null, "health": health, "version": 1, "sandboxes": sandboxes,
             "http": "http://127.0.0.1:9100", "https": null, "ssh": "127.0.0.1:9102", "mesh": "127.0.0.1:9103", "self": is_self})
     };
-    let expected = json!({
+    let mut expected = json!({
         "clusterId": uuid::Uuid::from_u128(4),
         "nodes": [node("0000000000000005", "ready", 3, true), node("0000000000000006", "unknown", 0, false)],
         "groups": [{"name": "region/eu", "leader": "0000000000000005", "term": 2, "voters": ["0000000000000005"],
             "learners": ["0000000000000006"], "lastApplied": 40}],
         "version": 1, "held": false, "caAwaits": ["n1"],
     });
+    expected["nodes"][0]["isolation"] = json!("gvisor");
     assert_eq!(body, expected);
 }
 

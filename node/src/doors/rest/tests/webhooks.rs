@@ -22,7 +22,14 @@ fn each_event_is_sent_in_the_documented_shape() {
     let stopped = || Some(sandbox(|it| (it.desired, it.phase) = (Desired::Stopped, Phase::Stopped)).stage());
     let of_sandbox = |volume: Option<&str>, before, after| {
         let (sandbox_id, volume) = (sandbox_id(), volume.map(str::to_owned));
-        OutboxEvent::Sandbox(SandboxChange { sandbox_id, volume, created_at_ms: NOW_MS, before, after })
+        OutboxEvent::Sandbox(SandboxChange {
+            sandbox_id,
+            volume,
+            isolation: Default::default(),
+            created_at_ms: NOW_MS,
+            before,
+            after,
+        })
     };
     let of_snapshot = |before: Option<&str>, after: Option<&str>| {
         OutboxEvent::Snapshot(SnapshotChange {
@@ -73,6 +80,7 @@ fn a_change_that_the_public_api_has_no_word_for_is_no_event() {
     let starting = sandbox(|record| record.phase = Phase::Starting).stage();
     assert_ne!(pending, starting);
     let change = SandboxChange {
+        isolation: Default::default(),
         sandbox_id: sandbox_id(),
         volume: None,
         created_at_ms: NOW_MS,
