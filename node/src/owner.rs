@@ -151,13 +151,15 @@ impl Owner {
             now_ms: now_ms(),
             reason,
         };
+        // Replicas of earlier releases would not keep a reason, and differ from others.
+        let because = |phase, reason| {
+            let is_understood = self.cluster.read(ClusterState::command_version) >= SUSPENDING_SINCE;
+            in_phase(phase, Some(reason).filter(|_| is_understood))
+        };
         let command = match kind {
             ReportKind::Phase(phase) => in_phase(phase, None),
-            ReportKind::BeganAnew { reason } => {
-                // Replicas of earlier releases would not keep it, and differ from others.
-                let is_understood = self.cluster.read(ClusterState::command_version) >= SUSPENDING_SINCE;
-                in_phase(Phase::Running, Some(reason).filter(|_| is_understood))
-            }
+            ReportKind::BeganAnew { reason } => because(Phase::Running, reason),
+            ReportKind::OnlyFrozen { reason } => because(Phase::Paused, reason),
             ReportKind::Deleted => {
                 RegionCommand::ReportDeleted { sandbox_id, placement, now_ms: Some(now_ms()) }
             }

@@ -419,6 +419,7 @@ fn log_report(report: &Report) {
     let (sandbox_id, generation) = (report.sandbox_id, report.generation);
     match &report.kind {
         ReportKind::Phase(phase) => tracing::info!(%sandbox_id, %generation, ?phase, "phase"),
+        ReportKind::OnlyFrozen { reason } => tracing::info!(%sandbox_id, %generation, reason, "paused"),
         ReportKind::BeganAnew { reason } => tracing::warn!(%sandbox_id, %generation, reason, "began anew"),
         ReportKind::Interrupted { reason } => {
             tracing::info!(%sandbox_id, %generation, reason, "interrupted")

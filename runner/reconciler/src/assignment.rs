@@ -105,6 +105,10 @@ pub enum ReportKind {
     BeganAnew {
         reason: String,
     },
+    /// It is paused, but has kept the memory that it was to give back. The reason is for the user.
+    OnlyFrozen {
+        reason: String,
+    },
     /// Nothing of the sandbox is left on this node.
     Deleted,
     /// A restart of this machine ended the sandbox, which should stay stopped until somebody starts it. The reason is

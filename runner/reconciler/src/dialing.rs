@@ -237,9 +237,10 @@ impl From<RuntimeError> for RunnerDialError {
             RuntimeError::TimedOut(_) => RunnerDialError::TimedOut,
             RuntimeError::Unleased => RunnerDialError::Returning,
             RuntimeError::Overloaded => RunnerDialError::Overloaded,
-            RuntimeError::Spec(text) | RuntimeError::Host(text) | RuntimeError::MemoryLost(text) => {
-                RunnerDialError::Host(text)
-            }
+            RuntimeError::Spec(text)
+            | RuntimeError::Host(text)
+            | RuntimeError::MemoryLost(text)
+            | RuntimeError::MemoryKept(text) => RunnerDialError::Host(text),
         }
     }
 }

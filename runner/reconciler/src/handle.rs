@@ -269,7 +269,10 @@ impl RunnerHandle {
         };
         match with {
             Carried::Disk => self.runtime.pause(incarnation).await.map_err(text)?,
-            Carried::DiskAndMemory => self.runtime.suspend(incarnation).await.map_err(text)?,
+            Carried::DiskAndMemory => match self.runtime.suspend(incarnation).await {
+                Ok(()) | Err(RuntimeError::MemoryKept(_)) => {}
+                Err(error) => return Err(text(error)),
+            },
         }
         let taken = self.operations.checkpoint(incarnation, &ahead, Stillness::Already).await;
         let taken = taken.map_err(|error| format!("its disk could not be read: {error:?}"))?;

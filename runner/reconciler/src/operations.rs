@@ -567,6 +567,7 @@ impl From<RuntimeError> for OperationError {
             RuntimeError::Host(text) => OperationError::Passing(text),
             RuntimeError::TimedOut(text) => OperationError::Passing(format!("timed out: {text}")),
             RuntimeError::MemoryLost(text) => OperationError::MemoryLost(text),
+            RuntimeError::MemoryKept(text) => OperationError::MemoryKept(text),
             RuntimeError::NotRunning => OperationError::Passing("the sandbox stopped running".into()),
             RuntimeError::Unleased => OperationError::Unleased,
             RuntimeError::Refused | RuntimeError::Overloaded => OperationError::Passing(error.to_string()),

@@ -415,6 +415,11 @@ impl Reconciler {
                 slot.container = Container::Stopped;
                 slot.began_anew = Some(format!("{MEMORY_GONE}: {reason}"));
             }
+            Err(OperationError::MemoryKept(reason)) => {
+                slot.container = Container::Frozen;
+                slot.attempts = 0;
+                slot.only_frozen = Some(format!("it is frozen, and keeps its memory: {reason}"));
+            }
             Err(OperationError::Vanished) => {
                 slot.container = Container::Absent;
                 slot.fail(desired_version, DISK_GONE);

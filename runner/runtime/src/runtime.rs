@@ -104,7 +104,7 @@ pub trait Runtime: Send + Sync + 'static {
     /// Freezes all processes until [`Runtime::resume`]. Their memory stays. Does nothing if the sandbox is paused.
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError>;
     /// Like [`Runtime::pause`], for longer: where the runtime can, it writes the memory to disk and gives it back to the host. Connections
-    /// break then. Does nothing if the sandbox is paused.
+    /// break then. Does nothing if the sandbox is paused. One with a kernel of its own that is only frozen fails with [`RuntimeError::MemoryKept`].
     async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         self.pause(incarnation).await
     }
@@ -248,6 +248,9 @@ pub enum RuntimeError {
     /// What a suspended sandbox had in memory cannot be brought back. The text says why.
     #[error("{0}")]
     MemoryLost(String),
+    /// The sandbox is paused, but its memory could not be written to disk. The text says why.
+    #[error("{0}")]
+    MemoryKept(String),
     /// This node may not run sandboxes now: others may be about to start them.
     #[error("this node has lost touch with its region")]
     Unleased,

@@ -200,6 +200,7 @@ impl World {
         let phase = match &report.kind {
             ReportKind::Phase(phase) => Some(phase.clone()),
             ReportKind::BeganAnew { .. } => Some(Phase::Running),
+            ReportKind::OnlyFrozen { .. } => Some(Phase::Paused),
             _ => None,
         };
         if let Some(phase) = phase.filter(|_| assignment.desired_version == report.desired_version) {

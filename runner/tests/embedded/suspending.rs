@@ -210,7 +210,9 @@ fn is_frozen_instead(host: &Host) {
         counting(&mut world).await;
         let (before, first) = (count(&world.runner).await, host.first_process());
 
-        pause(&mut world).await;
+        world.wish(1, Desired::Paused);
+        let paused = world.until(1, |kind| matches!(kind, ReportKind::OnlyFrozen { .. })).await;
+        assert!(format!("{paused:?}").contains("gVisor"), "{paused:?}");
         assert_eq!(host.first_process(), first);
         world.wish(1, Desired::Running);
         world.until_running(1).await;

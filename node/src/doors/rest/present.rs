@@ -55,7 +55,7 @@ pub(super) fn sandbox(view: SandboxView, door: &Door) -> Sandbox {
     let backup_copies = last_backup.map(|last| u32::try_from(last.holders.len()).unwrap_or(u32::MAX));
     let backup_bytes = last_backup.map(|last| last.bytes);
     let (error_reason, recoverable) = match &record.phase {
-        Phase::Stopped | Phase::Running => (record.stop_reason.clone(), None),
+        Phase::Stopped | Phase::Running | Phase::Paused => (record.stop_reason.clone(), None),
         _ if !matches!(state, SandboxState::Error | SandboxState::BuildFailed) => (None, None),
         Phase::Lost => (
             Some(

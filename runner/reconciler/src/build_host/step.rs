@@ -239,6 +239,7 @@ async fn start(
                 | OperationError::ImageMissing
                 | OperationError::Unleased
                 | OperationError::MemoryLost(_)
+                | OperationError::MemoryKept(_)
                 | OperationError::Cancelled,
             ) => {
                 return Err(BuildError::Host("the step's sandbox has vanished; build again".into()));

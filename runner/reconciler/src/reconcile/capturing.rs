@@ -131,7 +131,8 @@ impl Reconciler {
             OperationError::Cancelled
             | OperationError::Unleased
             | OperationError::ImageMissing
-            | OperationError::MemoryLost(_) => {}
+            | OperationError::MemoryLost(_)
+            | OperationError::MemoryKept(_) => {}
             OperationError::Vanished => {
                 slot.container = Container::Absent;
                 slot.capturing.fail(DISK_GONE);

@@ -99,6 +99,8 @@ pub enum OperationError {
     Passing(String),
     /// The paused sandbox cannot go on, for this reason, and is stopped.
     MemoryLost(String),
+    /// The sandbox is paused, and has kept its memory for this reason.
+    MemoryKept(String),
     /// The container should exist but does not.
     Vanished,
     /// The image must be fetched before the create.

@@ -47,13 +47,14 @@ impl Reconciler {
                             ReportKind::Interrupted { reason: reason.clone() }
                         }
                         _ => {
-                            match (self.phase_of(assignment), slot.and_then(|slot| slot.began_anew.as_ref()))
-                            {
-                                // Once the record has the phase, it has the reason, too.
-                                (Phase::Running, Some(reason)) if assignment.phase != Phase::Running => {
-                                    ReportKind::BeganAnew { reason: reason.clone() }
-                                }
-                                (phase, _) => ReportKind::Phase(phase),
+                            let phase = self.phase_of(assignment);
+                            // Once the record has the phase, it has the reason, too.
+                            let slot = slot.filter(|_| phase != assignment.phase);
+                            let began_anew = slot.and_then(|slot| slot.began_anew.clone());
+                            match (phase, began_anew, slot.and_then(|slot| slot.only_frozen.clone())) {
+                                (Phase::Running, Some(reason), _) => ReportKind::BeganAnew { reason },
+                                (Phase::Paused, _, Some(reason)) => ReportKind::OnlyFrozen { reason },
+                                (phase, ..) => ReportKind::Phase(phase),
                             }
                         }
                     }

@@ -47,7 +47,8 @@ impl Resizing {
                 OperationError::ImageMissing
                 | OperationError::Unleased
                 | OperationError::Cancelled
-                | OperationError::MemoryLost(_),
+                | OperationError::MemoryLost(_)
+                | OperationError::MemoryKept(_),
             ) => None,
         };
     }

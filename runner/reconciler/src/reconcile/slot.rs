@@ -49,6 +49,8 @@ pub(super) struct Slot {
     pub(super) identity: Option<Identity>,
     /// Why its programs were started anew, though they were to go on. Until the next desired state.
     pub(super) began_anew: Option<String>,
+    /// Why its pause has not given its memory back. Until the next desired state.
+    pub(super) only_frozen: Option<String>,
     /// The state in which it was found, until a wanted list has it and decides what that means.
     pub(super) found: Option<FoundState>,
 }
@@ -185,6 +187,7 @@ impl Slot {
             resizing: Resizing::default(),
             identity: None,
             began_anew: None,
+            only_frozen: None,
             found: None,
         }
     }
@@ -231,6 +234,7 @@ impl Slot {
             self.attempts = 0;
             self.launch_since = None;
             self.began_anew = None;
+            self.only_frozen = None;
         }
         let Some(FoundState::Stopped { exit_code }) = self.found.take() else { return };
         let did_run = matches!(assignment.phase, Phase::Running | Phase::Paused | Phase::Resuming);

@@ -240,6 +240,7 @@ impl From<RuntimeError> for Said {
             RuntimeError::Host(text) => ("host", text),
             RuntimeError::TimedOut(text) => ("timed out", text),
             RuntimeError::MemoryLost(text) => ("memory lost", text),
+            RuntimeError::MemoryKept(text) => ("memory kept", text),
             RuntimeError::Unleased => ("unleased", error.to_string()),
             RuntimeError::Overloaded => ("overloaded", String::new()),
         };
@@ -256,6 +257,7 @@ pub(super) fn runtime_error(said: Said) -> RuntimeError {
         "spec" => RuntimeError::Spec(said.text),
         "timed out" => RuntimeError::TimedOut(said.text),
         "memory lost" => RuntimeError::MemoryLost(said.text),
+        "memory kept" => RuntimeError::MemoryKept(said.text),
         "unleased" => RuntimeError::Unleased,
         "overloaded" => RuntimeError::Overloaded,
         "host" => RuntimeError::Host(said.text),
@@ -335,6 +337,7 @@ mod tests {
             RuntimeError::Host("b".into()),
             RuntimeError::TimedOut("c".into()),
             RuntimeError::MemoryLost("d".into()),
+            RuntimeError::MemoryKept("e".into()),
             RuntimeError::Unleased,
             RuntimeError::Overloaded,
         ];
