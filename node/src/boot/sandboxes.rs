@@ -120,6 +120,7 @@ fn runner_config(config: &Config, roots: &WorldRoots) -> RunnerConfig {
     RunnerConfig {
         after_restart: config.runtime.after_restart,
         roots_pem: roots.pem.clone(),
+        probe_image: config.runtime.image.clone(),
         ..RunnerConfig::new(config.layout().runner_dir(), Bytes::from_static(runtimes::DAEMON))
     }
 }

@@ -296,7 +296,7 @@ impl Actor {
                     let performed = operations.perform(incarnation, operation);
                     let result = in_bounds(performed, deadline, &cancel, name).await;
                     if is_start || is_create && result.is_err() {
-                        operations.breaker.note(incarnation, &result, Instant::now().into_std());
+                        operations.breaker.note(incarnation, &result);
                     }
                     log_end(&result, began);
                     durations.note(name, &result, began.elapsed());

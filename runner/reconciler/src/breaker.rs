@@ -1,63 +1,48 @@
-//! Notices when sandboxes cannot be made on this machine, whatever the reason, so that others make them for a while.
+//! Notices when sandboxes cannot be made on this machine, whatever the reason, so that others make them until a probe succeeds.
 //!
 //! ```text
-//!  closed ──failures of several sandboxes, and no success──▶ open ──a growing time──▶ half open: the next one decides
+//!  closed ──failures of several sandboxes, and no success──▶ open ──a probe, or any sandbox, starts──▶ closed
 //! ```
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
 use atoll_runtime::Incarnation;
+use tokio::sync::watch;
 
 use crate::reconcile::OperationError;
 
 /// One bad image must not close a node, so so many different sandboxes must fail in a row.
 const FAILED_MAX: usize = 3;
-const OPEN_FIRST: Duration = Duration::from_secs(30);
-const OPEN_MAX: Duration = Duration::from_secs(600);
 
-/// Clones are the same breaker.
+/// Clones are the same breaker. It has the sandboxes that have failed since the last success.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Breaker(Arc<Mutex<State>>);
-
-#[derive(Debug, Default)]
-struct State {
-    failed: BTreeSet<Incarnation>,
-    open_until: Option<Instant>,
-    open_for: Duration,
-}
+pub(crate) struct Breaker(Arc<watch::Sender<BTreeSet<Incarnation>>>);
 
 impl Breaker {
     /// The end of a start, or a create that has failed.
-    pub(crate) fn note(&self, incarnation: Incarnation, result: &Result<(), OperationError>, now: Instant) {
-        let mut state = self.state();
+    pub(crate) fn note(&self, incarnation: Incarnation, result: &Result<(), OperationError>) {
         match result {
-            Ok(()) => *state = State::default(),
+            Ok(()) => self.close(),
             // This machine's fault, or unclear. The others are the sandbox's own.
             Err(OperationError::Passing(_)) => {
-                state.failed.insert(incarnation);
-                let was_open = state.open_until.is_some_and(|until| until <= now);
-                if state.failed.len() >= FAILED_MAX || was_open {
-                    state.open_for = (state.open_for * 2).clamp(OPEN_FIRST, OPEN_MAX);
-                    state.open_until = Some(now + state.open_for);
-                    state.failed.clear();
-                    tracing::warn!(
-                        seconds = state.open_for.as_secs(),
-                        "sandboxes fail here: others are to make them"
-                    );
-                }
+                self.0.send_if_modified(|failed| failed.len() < FAILED_MAX && failed.insert(incarnation));
             }
             Err(_) => {}
         }
     }
 
-    pub(crate) fn is_open(&self, now: Instant) -> bool {
-        self.state().open_until.is_some_and(|until| now < until)
+    pub(crate) fn close(&self) {
+        self.0.send_if_modified(|failed| !std::mem::take(failed).is_empty());
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn is_open(&self) -> bool {
+        self.0.borrow().len() >= FAILED_MAX
+    }
+
+    pub(crate) async fn opened(&self) {
+        // The sender is here, so the wait cannot fail.
+        let _ = self.0.subscribe().wait_for(|failed| failed.len() >= FAILED_MAX).await;
     }
 }
 
@@ -73,32 +58,19 @@ mod tests {
     }
 
     #[test]
-    fn a_node_where_nothing_starts_is_left_alone_for_longer_and_longer() {
-        let (breaker, start) = (Breaker::default(), Instant::now());
-        let fails =
-            |n, now| breaker.note(sandbox(n), &Err(OperationError::Passing("no loop device".into())), now);
-        for _ in 0..5 {
-            fails(1, start);
-        }
-        fails(2, start);
-        breaker.note(sandbox(9), &Err(OperationError::Final("it ended by itself".into())), start);
-        assert!(!breaker.is_open(start), "two sandboxes, and one that is to blame itself");
+    fn several_sandboxes_must_fail_in_a_row_and_not_by_their_own_fault() {
+        let breaker = Breaker::default();
+        let fails = |n| breaker.note(sandbox(n), &Err(OperationError::Passing("no loop device".into())));
+        (0..5).for_each(|_| fails(1));
+        fails(2);
+        breaker.note(sandbox(9), &Err(OperationError::Final("it ended by itself".into())));
+        assert!(!breaker.is_open(), "two sandboxes, and one that is to blame itself");
 
-        fails(3, start);
-        assert!(breaker.is_open(start + OPEN_FIRST / 2));
-        let later = start + OPEN_FIRST;
-        assert!(!breaker.is_open(later), "the next one decides");
-        fails(4, later);
-        assert!(breaker.is_open(later + OPEN_FIRST * 3 / 2));
-        let mut now = later;
-        for _ in 0..10 {
-            now += OPEN_MAX;
-            fails(5, now);
-        }
-        assert!(breaker.is_open(now + OPEN_MAX / 2) && !breaker.is_open(now + OPEN_MAX));
+        fails(3);
+        assert!(breaker.is_open());
 
-        breaker.note(sandbox(6), &Ok(()), now);
-        fails(7, now);
-        assert!(!breaker.is_open(now), "all is forgotten");
+        breaker.note(sandbox(6), &Ok(()));
+        fails(7);
+        assert!(!breaker.is_open(), "all is forgotten");
     }
 }

@@ -21,6 +21,7 @@ use crate::durations::Durations;
 use crate::last_boot::LastBoot;
 use crate::mount::Mounts;
 use crate::operations::Operations;
+use crate::probe::keep_probing;
 use crate::reconcile::{AfterRestart, Counts, PROVIDE_DEADLINE, Stillness};
 
 /// For preparing the host (engine, network, firewall rules), and again for listing its sandboxes.
@@ -47,6 +48,8 @@ pub struct RunnerConfig {
     pub after_restart: AfterRestart,
     /// Certificates of the authorities that the world trusts. Sandboxes with secrets get them if their image has none.
     pub roots_pem: Arc<str>,
+    /// Of the sandbox that tries whether this machine works again, after several have failed.
+    pub probe_image: String,
 }
 
 impl RunnerConfig {
@@ -59,6 +62,7 @@ impl RunnerConfig {
             dial_deadline: Duration::from_secs(10),
             after_restart: AfterRestart::default(),
             roots_pem: "".into(),
+            probe_image: String::new(),
         }
     }
 }
@@ -170,6 +174,10 @@ impl Runner {
         );
         let last_boot = LastBoot::look(config.data_dir.join("boot-id"));
         tasks.spawn(actor.run(mounts.clone(), last_boot, config.after_restart));
+        let (probing, folders, stop) = (operations.clone(), mounts.clone(), stopping.clone());
+        tasks.spawn(async move {
+            stop.run_until_cancelled(keep_probing(&probing, folders, &config.probe_image)).await
+        });
         Ok(RunnerHandle {
             runtime,
             operations,
@@ -229,9 +237,9 @@ impl RunnerHandle {
         *self.fenced.borrow()
     }
 
-    /// Whether creates and starts have failed here again and again.
+    /// Whether creates and starts have failed here again and again, and no probe has succeeded since.
     pub fn is_failing(&self) -> bool {
-        self.operations.breaker.is_open(std::time::Instant::now())
+        self.operations.breaker.is_open()
     }
 
     /// How long operations on sandboxes have taken since this process started.

@@ -19,6 +19,7 @@ mod identity;
 mod last_boot;
 mod mount;
 mod operations;
+mod probe;
 mod recall;
 mod reconcile;
 

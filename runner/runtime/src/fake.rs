@@ -326,7 +326,7 @@ impl Runtime for FakeRuntime {
 
     async fn start(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         self.enter(FakeVerb::Start, Some(incarnation)).await?;
-        let (daemon, config, socket) = {
+        let (daemon, config, run) = {
             let mut host = self.host();
             let daemon = host.daemon.clone();
             let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
@@ -340,7 +340,7 @@ impl Runtime for FakeRuntime {
                 .ok_or_else(|| RuntimeError::Host("the mount holds no configuration".into()))?;
             sandbox.config = Some(config.clone());
             sandbox.changes.send_modify(|count| *count += 1);
-            (daemon, config, run.join("hello.sock"))
+            (daemon, config, run)
         };
         let secret = match daemon {
             FakeDaemon::SaysHello => config.secret,
@@ -355,7 +355,10 @@ impl Runtime for FakeRuntime {
         let mut line = serde_json::to_vec(&hello).expect("strings are always JSON");
         line.push(b'\n');
         let said = async {
-            let mut stream = tokio::net::UnixStream::connect(&socket).await?;
+            // The path of a socket may have 108 bytes.
+            let run = std::fs::File::open(run)?;
+            let socket = format!("/proc/self/fd/{}/hello.sock", std::os::fd::AsRawFd::as_raw_fd(&run));
+            let mut stream = tokio::net::UnixStream::connect(socket).await?;
             stream.write_all(&line).await
         };
         said.await.map_err(|error| RuntimeError::Host(format!("cannot say hello: {error}")))

@@ -87,6 +87,33 @@ async fn a_dial_that_hangs_ends_at_its_deadline() {
 }
 
 #[tokio::test]
+async fn a_machine_where_nothing_starts_is_failing_until_a_probe_does() {
+    let (fake, folder) = (FakeRuntime::new(), Folder::new());
+    let config = RunnerConfig { probe_image: "image".into(), ..folder.config(DAEMON) };
+    let mut world = World::start(config, through(Arc::new(fake.clone()), &folder)).await.unwrap();
+    fake.set_fault(FakeVerb::Start, Some(Fault::Error(RuntimeError::Host("no loop device".into()))));
+    (1..=3).for_each(|number| world.place(number, a_spec()));
+    eventually("it is failing", async || world.runner.is_failing()).await;
+    for number in 1..=3 {
+        world.wish(number, Desired::Deleted);
+        world.until_deleted(number).await;
+    }
+    let probed = async || {
+        let starts = fake.calls(FakeVerb::Start);
+        while fake.calls(FakeVerb::Start) == starts || !fake.existing().is_empty() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+
+    tokio::time::timeout(Duration::from_secs(60), probed()).await.expect("a probe");
+    assert!(world.runner.is_failing(), "time alone mends nothing");
+    fake.set_fault(FakeVerb::Start, None);
+    tokio::time::timeout(Duration::from_secs(60), probed()).await.expect("another probe");
+
+    eventually("it takes sandboxes again", async || !world.runner.is_failing()).await;
+}
+
+#[tokio::test]
 async fn stop_start_and_delete_leave_nothing() {
     let (fake, folder) = (FakeRuntime::new(), Folder::new());
     let mut world = world(&fake, &folder).await;

@@ -1,0 +1,88 @@
+//! Tries whether sandboxes start again on a machine whose breaker is open, with one that is nobody's.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::sandbox::{Egress, Resources, SandboxSpec};
+use atoll_runtime::{Incarnation, blocking};
+use tokio::time::{sleep, timeout};
+
+use crate::mount::Mounts;
+use crate::operations::Operations;
+use crate::reconcile::{Operation, OperationError};
+
+const AFTER_FIRST: Duration = Duration::from_secs(10);
+const AFTER_MAX: Duration = Duration::from_secs(300);
+const STEP_DEADLINE: Duration = Duration::from_secs(60);
+
+/// Always the same, so that each probe removes what an earlier one has left.
+fn incarnation() -> Incarnation {
+    Incarnation::of_build([0; 14])
+}
+
+/// Never returns. `image` is not one that users choose: theirs may be what fails.
+pub(crate) async fn keep_probing(operations: &Operations, mounts: Mounts, image: &str) {
+    if blocking(move || mounts.list()).await.is_ok_and(|left| left.contains(&incarnation())) {
+        let _ = step(operations, Operation::Remove).await;
+    }
+    let breaker = &operations.breaker;
+    loop {
+        breaker.opened().await;
+        tracing::warn!("sandboxes fail here: others are to make them until a probe starts");
+        let mut pause = AFTER_FIRST;
+        while breaker.is_open() {
+            sleep(pause).await;
+            match probe(operations, image).await {
+                Err(OperationError::Passing(reason)) => tracing::warn!(reason, "the probe has failed"),
+                // If the image is missing or to blame, the next creates have to tell.
+                result => {
+                    tracing::info!(?result, "this node takes sandboxes again");
+                    breaker.close();
+                }
+            }
+            pause = (pause * 2).min(AFTER_MAX);
+        }
+    }
+}
+
+async fn probe(operations: &Operations, image: &str) -> Result<(), OperationError> {
+    let spec = Arc::new(spec(image));
+    let started = async {
+        step(operations, Operation::Remove).await?;
+        // A node may lack that image, and have no way to get it.
+        step(operations, Operation::Provide(spec.clone())).await.map_err(|_| OperationError::ImageMissing)?;
+        step(operations, Operation::Create(spec.clone())).await?;
+        step(operations, Operation::Start(spec)).await
+    };
+    let started = started.await;
+    started.and(step(operations, Operation::Remove).await)
+}
+
+async fn step(operations: &Operations, operation: Operation) -> Result<(), OperationError> {
+    let done = timeout(STEP_DEADLINE, operations.perform(incarnation(), operation)).await;
+    match done.unwrap_or_else(|_| Err(OperationError::Passing("it takes too long".into()))) {
+        // It says nothing about this machine, and passes.
+        Err(OperationError::Unleased) => Err(OperationError::Passing("this node has no lease".into())),
+        done => done,
+    }
+}
+
+fn spec(image: &str) -> SandboxSpec {
+    SandboxSpec {
+        snapshot: "probe".to_owned(),
+        image: image.to_owned(),
+        user: "root".to_owned(),
+        env: BTreeMap::new(),
+        entrypoint: Vec::new(),
+        resources: Resources { cpu: 1, memory_gib: 1, disk_gib: 1 },
+        egress: Egress { block_all: true, ..Egress::default() },
+        allow_sudo: false,
+        link: None,
+        volumes: Default::default(),
+        secrets: Default::default(),
+        buckets: Default::default(),
+        isolation: Default::default(),
+        docker: false,
+    }
+}
