@@ -74,6 +74,7 @@ impl Alone {
             state_dir: dir.path().join("state"),
             layers_dir: parts.work_dir.join("layers"),
             layers_budget_bytes: LAYERS_BYTES,
+            idle_after: Duration::from_secs(60),
             zygote: vec![program.into_os_string(), ZYGOTE.into()],
             daemon_binary: daemon.clone(),
             uid_base: FIRST_UID + u32::from(index) * (u32::from(SLOTS_MAX) << 16),

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use atoll_api::ids::NodeId;
@@ -65,6 +66,7 @@ pub fn open_in(
                 parked: runtime.parked,
                 gvisor: runtime.gvisor(),
                 layers_budget_bytes: config.layers_budget_bytes(),
+                idle_after: Duration::from_secs(60),
             };
             Ok(Arc::new(EmbeddedRuntime::open(embedded)?))
         }

@@ -36,6 +36,7 @@ mod mounts;
 mod node_files;
 mod pool;
 mod pressure;
+mod reclaim;
 mod record;
 mod room;
 mod runtime;

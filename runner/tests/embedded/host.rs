@@ -79,6 +79,7 @@ impl Host {
             parked: 2,
             gvisor,
             layers_budget_bytes: 1 << 30,
+            idle_after: Duration::from_secs(60),
         };
         let images = Arc::new(Busybox::make(folder.path()));
         let tokio =

@@ -17,6 +17,7 @@ mod builds;
 mod checkpoints;
 mod gvisor;
 mod host;
+mod idle;
 mod images;
 mod isolation;
 mod life;
@@ -78,6 +79,7 @@ fn main() -> ExitCode {
         refused::RULES,
         volumes::RULES,
         buckets::RULES,
+        idle::RULES,
         images::RULES,
         neighbours::RULES,
         node::RULES,

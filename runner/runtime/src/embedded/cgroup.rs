@@ -150,6 +150,26 @@ impl Cgroup {
         fs::read_to_string(self.memory.join(file))?.trim().parse().map_err(io::Error::other)
     }
 
+    /// The CPU time of its processes so far. With cgroup v1, of those that there are now and of the children that they have waited for.
+    pub fn cpu_time(&self) -> io::Result<Duration> {
+        if self.version == Version::Two {
+            let stat = fs::read_to_string(self.cpu.join("cpu.stat"))?;
+            let micros = stat.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
+            return micros
+                .map(Duration::from_micros)
+                .ok_or_else(|| io::Error::other("cpu.stat has no usage"));
+        }
+        // Fields 14 to 17 in proc_pid_stat(5). The second is a name in brackets, which may have anything in it.
+        let ticks_of = |pid: &str| {
+            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+            let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4);
+            times.map(|ticks| ticks.parse::<u64>().ok()).sum::<Option<u64>>()
+        };
+        let ticks: u64 =
+            fs::read_to_string(self.cpu.join("cgroup.procs"))?.lines().filter_map(ticks_of).sum();
+        Ok(Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()))
+    }
+
     /// What its processes have written to files and the kernel not yet to a disk.
     pub fn unwritten_bytes(&self) -> io::Result<u64> {
         let names = match self.version {
@@ -363,6 +383,20 @@ mod tests {
         assert_eq!(fs::read_to_string(root.path().join("cgroup.freeze")).unwrap(), "1");
         cgroup.thaw().unwrap();
         assert_eq!(fs::read_to_string(root.path().join("cgroup.freeze")).unwrap(), "0");
+    }
+
+    #[test]
+    fn cpu_time_is_the_groups_in_version_two_and_that_of_its_processes_in_version_one() {
+        let root = tempfile::tempdir().unwrap();
+        let (two, one) = (fake(root.path(), Version::Two), fake(root.path(), Version::One));
+        fs::write(root.path().join("cpu.stat"), "usage_usec 1500\nuser_usec 1000\n").unwrap();
+        assert_eq!(two.cpu_time().unwrap(), Duration::from_micros(1500));
+
+        fs::write(root.path().join("cpu/cgroup.procs"), format!("{}\n0\n", std::process::id())).unwrap();
+        let (before, began) = (one.cpu_time().unwrap(), Instant::now());
+        while one.cpu_time().unwrap() == before {
+            assert!(began.elapsed() < Duration::from_secs(30), "this process works");
+        }
     }
 
     #[test]

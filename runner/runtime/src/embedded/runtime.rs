@@ -1,12 +1,15 @@
 //! The embedded implementation of [`Runtime`].
 
+mod runs;
+mod upkeep;
+
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -15,11 +18,12 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Egress, Resources, SandboxSpec, VolumeMount, Volumes};
 use bytes::Bytes;
 use ipnet::IpNet;
-use rustix::process::Signal;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::runs::{end, forget, release, steady, watch};
+use self::upkeep::{keep_reclaiming, watch_room};
 use super::gvisor::{Beginning, GvisorConfig};
 use super::home::Home;
 use super::layers::LayerStore;
@@ -27,12 +31,9 @@ use super::live::Live;
 use super::memory;
 use super::network::NetworkConfig;
 use super::record::{LastExit, MountPlace, Record};
-use super::room::Room;
 use super::sandbox::{Holding, Sandbox};
-use super::start;
 use super::timings::StartTimings;
 use super::turns::Turns;
-use super::words::LastWords;
 use crate::blocking::blocking;
 use crate::image::{Digest, Image};
 use crate::mount_dir::MountDir;
@@ -40,12 +41,8 @@ use crate::runtime::{
     Changes, Exit, Finding, Found, FoundState, Incarnation, LayerTar, Outgoing, Runtime, RuntimeError,
 };
 
-/// How long a sandbox may take to end after SIGKILL. With many processes the kernel needs a moment.
 /// For sandboxes that mount a volume to end what they are at before it is read, and for it to be read before they stop.
 const STEADY_WITHIN: Duration = Duration::from_secs(5);
-const KILL_DEADLINE: Duration = Duration::from_secs(10);
-const NO_WALLS: &str =
-    "the rules of the sandboxes' network are not in place (`atoll doctor` says what this machine lacks)";
 
 #[derive(Debug, Clone)]
 pub struct EmbeddedConfig {
@@ -79,6 +76,8 @@ pub struct EmbeddedConfig {
     pub gvisor: Option<GvisorConfig>,
     /// While unpacked layers take more than this, those that no sandbox needs are removed, least recently used first.
     pub layers_budget_bytes: u64,
+    /// The cache of a sandbox's files is dropped when it has been idle for this long, or twice that.
+    pub idle_after: Duration,
 }
 
 /// Cheap to clone.
@@ -112,6 +111,10 @@ impl Shared {
         self.sandboxes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn all(&self) -> Vec<(Incarnation, Arc<Sandbox>)> {
+        self.sandboxes().iter().map(|(of, sandbox)| (*of, sandbox.clone())).collect()
+    }
+
     /// The volumes that a sandbox mounts, in that order.
     fn volumes_of(&self, sandbox: &Sandbox) -> Result<Vec<Arc<Sandbox>>, RuntimeError> {
         let (spec, all) = (sandbox.record().spec, self.sandboxes());
@@ -122,67 +125,6 @@ impl Shared {
                 .ok_or_else(|| RuntimeError::Host(format!("the volume {} is not on this node", wanted.name)))
         };
         spec.volumes.mounted().iter().map(find).collect()
-    }
-
-    /// The caller must hold the sandbox's verb lock.
-    async fn begin(
-        &self,
-        sandbox: &Arc<Sandbox>,
-        incarnation: Incarnation,
-        beginning: Beginning,
-    ) -> Result<Arc<Live>, RuntimeError> {
-        if !self.walls_stand.load(Ordering::Acquire) {
-            return Err(RuntimeError::Host(NO_WALLS.into()));
-        }
-        let volumes = self.volumes_of(sandbox)?;
-        let _steady = steady(&volumes).await;
-        let live = start::start(&self.home, sandbox, incarnation, volumes, beginning).await?;
-        tokio::spawn(watch(self.home.clone(), sandbox.clone(), live.clone()));
-        Ok(live)
-    }
-
-    /// Writes a sandbox's memory to disk and ends it. The caller must hold its verb lock.
-    async fn write_memory(&self, sandbox: &Arc<Sandbox>, live: &Arc<Live>) -> Result<(), RuntimeError> {
-        // No volume that it mounts is to be read meanwhile, for which it would be frozen.
-        let volumes = self.volumes_of(sandbox)?;
-        let _steady = steady(&volumes).await;
-        let (home, held, running) = (self.home.clone(), sandbox.clone(), live.clone());
-        blocking(move || {
-            memory::write(&home, &held, &running).map_err(host("write a sandbox's memory to disk"))
-        })
-        .await?;
-        // From here on, what is on disk counts, even if ending it fails: see `Home::find_sandboxes`.
-        if let Err(error) = end(sandbox, Duration::ZERO).await {
-            tracing::error!(%error, "the memory of a suspended sandbox is not free yet");
-        }
-        Ok(())
-    }
-
-    /// Goes on from the memory on disk. The caller must hold the sandbox's verb lock.
-    async fn wake(&self, sandbox: &Arc<Sandbox>, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        // What has written it may still be ending.
-        end(sandbox, Duration::ZERO).await?;
-        let (home, held) = (self.home.clone(), sandbox.clone());
-        let fits = blocking(move || {
-            let gvisor = home.gvisor.as_ref();
-            let gvisor =
-                gvisor.ok_or_else(|| RuntimeError::Host("this node has no gVisor any more".into()))?;
-            Ok(memory::ensure_fits(gvisor, held.record().programs.as_ref()))
-        });
-        let lost = match fits.await? {
-            Err(reason) => reason.to_string(),
-            Ok(()) => {
-                // If this fails, the host lacks something, and the next attempt may find it.
-                let live = self.begin(sandbox, incarnation, Beginning::Memory).await?;
-                if memory::is_awake(&self.home, &live).await {
-                    return forget(sandbox).await;
-                }
-                end(sandbox, Duration::ZERO).await?;
-                "gVisor could not read it back".to_owned()
-            }
-        };
-        forget(sandbox).await?;
-        Err(RuntimeError::MemoryLost(lost))
     }
 }
 
@@ -305,6 +247,9 @@ impl EmbeddedRuntime {
         self.shared.tasks.spawn(home.blanks.clone().keep_full(closing.clone()));
         let (network, stop) = (home.network.clone(), closing.clone());
         self.shared.tasks.spawn(async move { stop.run_until_cancelled(network.follow_ways()).await });
+        let (shared, stop) = (Arc::downgrade(&self.shared), closing.clone());
+        let reclaiming = keep_reclaiming(shared, home.config.idle_after);
+        self.shared.tasks.spawn(async move { stop.run_until_cancelled(reclaiming).await });
         // Where disks have no limit, their sandboxes hear themselves that the host's is full.
         if home.disks.unbounded().is_none() {
             let (shared, stop) = (Arc::downgrade(&self.shared), closing.clone());
@@ -319,84 +264,6 @@ impl EmbeddedRuntime {
         let (home, used) = (self.shared.home.clone(), used.collect());
         blocking(move || home.collect_layers(&used)).await
     }
-}
-
-/// Ends with the runtime.
-async fn watch_room(shared: Weak<Shared>) {
-    const AFTER_FAILURE: Duration = Duration::from_secs(1);
-    let room = Arc::new(Mutex::new(Room::default()));
-    while let Some(shared) = shared.upgrade() {
-        let (home, room) = (shared.home.clone(), room.clone());
-        let all: Vec<_> = shared.sandboxes().iter().map(|(of, sandbox)| (*of, sandbox.clone())).collect();
-        drop(shared);
-        let looked = blocking(move || {
-            let mut room = room.lock().unwrap_or_else(PoisonError::into_inner);
-            room.look(&home.config.state_dir, &all).map_err(host("see how full the disk is"))
-        });
-        let pause = looked.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "sandboxes that write are not held when it is full");
-            AFTER_FAILURE
-        });
-        tokio::time::sleep(pause).await;
-    }
-}
-
-async fn end(sandbox: &Sandbox, grace: Duration) -> Result<(), RuntimeError> {
-    let Some(live) = sandbox.live() else { return Ok(()) };
-    // Programs that are held cannot do anything before they end.
-    let grace = if live.holds_programs() { Duration::ZERO } else { grace };
-    if grace.is_zero() {
-        // Before it is thawed: it may run on another node by now, and must not go on here for even a moment.
-        live.cgroup.kill().map_err(host("kill a sandbox"))?;
-    }
-    // Frozen processes do not handle SIGTERM, and in cgroup v1 not even SIGKILL.
-    live.cgroup.thaw().map_err(host("thaw a sandbox"))?;
-    if !grace.is_zero() {
-        let asked = live.clone();
-        blocking(move || {
-            asked.ask_to_end();
-            Ok(())
-        })
-        .await?;
-        if live.ended_within(grace).await {
-            return Ok(());
-        }
-    }
-    live.signal(Signal::KILL);
-    match live.ended_within(KILL_DEADLINE).await {
-        true => Ok(()),
-        false => Err(RuntimeError::TimedOut("the kernel does not end a sandbox's processes".into())),
-    }
-}
-
-/// Waits until the sandbox has ended, then records how it ended and releases what it held.
-async fn watch(home: Arc<Home>, sandbox: Arc<Sandbox>, live: Arc<Live>) {
-    let exit = match live.process_end().await {
-        Ok(exit) => exit,
-        Err(error) => {
-            tracing::error!(%error, "cannot watch a sandbox's first process");
-            Exit { code: None, out_of_memory: false }
-        }
-    };
-    // Not when somebody has ended it.
-    if exit.code.is_some_and(|code| code > 0 && code <= 128)
-        && let Some(Ok(words)) = live.words.as_ref().map(LastWords::read)
-        && !words.is_empty()
-    {
-        tracing::warn!(dir = %sandbox.dir.display(), ?exit, words, "a sandbox's first process has failed");
-    }
-    let last = LastExit { code: exit.code, out_of_memory: exit.out_of_memory };
-    let (ended, volume) = (live.clone(), sandbox.clone());
-    let noted =
-        blocking(move || sandbox.has_ended(&ended, last).map_err(host("note that a sandbox has ended")));
-    if let Err(error) = noted.await {
-        tracing::error!(%error, "the record of a sandbox that has ended is out of date");
-    }
-    if let Err(error) = release(&volume).await {
-        tracing::error!(%error, "sandboxes may stand still, as the volume that they mount has ended");
-    }
-    home.pool.release(live.run.slot).await;
-    live.ended.send_replace(Some(exit));
 }
 
 #[async_trait]
@@ -537,16 +404,16 @@ impl Runtime for EmbeddedRuntime {
                     tracing::warn!(sandbox_id = %incarnation.sandbox_id, %reason, "a paused sandbox keeps its memory");
                     // At once, so that nothing of it goes on before the pause below.
                     blocking(move || live.pause().map_err(host("freeze a sandbox"))).await?;
-                    Ok(false)
+                    Err(RuntimeError::MemoryKept(reason.to_string()))
                 }
             }
         });
         let suspended = suspending.await;
-        match suspended
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause broke off: {error}"))))?
+        match suspended.unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause broke off: {error}"))))
         {
-            true => Ok(()),
-            false => self.pause(incarnation).await,
+            Ok(false) => self.pause(incarnation).await,
+            Err(kept @ RuntimeError::MemoryKept(_)) => self.pause(incarnation).await.and(Err(kept)),
+            written => written.map(drop),
         }
     }
 
@@ -784,41 +651,6 @@ impl Runtime for EmbeddedRuntime {
             blocking(move || home.teardown().map_err(host("remove what the runtime made on this host")))
                 .await;
         network.and(rest)
-    }
-}
-
-/// Waits until none of the volumes is being read, and keeps them from it. In the same order for everybody, or two would wait for each other.
-async fn steady(volumes: &[Arc<Sandbox>]) -> Vec<tokio::sync::OwnedRwLockReadGuard<()>> {
-    let mut volumes: Vec<&Arc<Sandbox>> = volumes.iter().collect();
-    volumes.sort_by_key(|volume| &volume.dir);
-    volumes.dedup_by_key(|volume| &volume.dir);
-    let mut steady = Vec::with_capacity(volumes.len());
-    for volume in volumes {
-        steady.push(volume.steady.clone().read_owned().await);
-    }
-    steady
-}
-
-async fn forget(sandbox: &Arc<Sandbox>) -> Result<(), RuntimeError> {
-    if !sandbox.record().is_suspended {
-        return Ok(());
-    }
-    let sandbox = sandbox.clone();
-    blocking(move || memory::forget(&sandbox).map_err(host("remove what a sandbox had in memory"))).await
-}
-
-/// Lets those that mount this volume go on.
-async fn release(volume: &Sandbox) -> Result<(), RuntimeError> {
-    let holding = volume.holding().take();
-    match holding {
-        None => Ok(()),
-        Some(holding) => {
-            blocking(move || {
-                drop(holding);
-                Ok(())
-            })
-            .await
-        }
     }
 }
 
