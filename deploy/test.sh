@@ -63,12 +63,12 @@ install_both_sdks() {
   mkdir "$1/node" && (cd "$1/node" && npm init --yes >/dev/null && npm install --silent --no-audit --no-fund "${@:3}")
 }
 
-# The programs without the service, which would begin to run.
-install_prometheus() (
+# A package's programs without its service, which would begin to run, and outside of the search path.
+unpack_package() (
   cd "$1"
-  apt-get -qq download prometheus 2>/dev/null || { apt-get -qq update && apt-get -qq download prometheus; }
-  dpkg-deb -x prometheus_*.deb .
-  rm prometheus_*.deb
+  apt-get -qq download "$2" 2>/dev/null || { apt-get -qq update && apt-get -qq download "$2"; }
+  dpkg-deb -x "$2"_*.deb .
+  rm "$2"_*.deb
 )
 
 install_sdks() {
@@ -97,7 +97,8 @@ install_sdks() {
   install_once "$folder" install_python "$SCHEMATHESIS" & pids+=($!)
   schemathesis=$folder/python/bin/schemathesis
   folder=$(kept prometheus debian)
-  install_once "$folder" install_prometheus prometheus & pids+=($!)
+  old_gvisor=$(kept runsc debian)
+  { install_once "$folder" unpack_package prometheus && install_once "$old_gvisor" unpack_package runsc; } & pids+=($!)
   prometheus=$folder/usr/bin
   gvisor=$(kept gvisor "$(sha256sum < deploy/gvisor.sh)")
   install_once "$gvisor" deploy/gvisor.sh gVisor & pids+=($!)
@@ -117,6 +118,7 @@ run_tests() {
   export ATOLL_TESTS_REQUIRE_ALL=1 ATOLL_PYTHON=$sdks/python/bin/python ATOLL_NODE_MODULES=$sdks/node/node_modules
   export ATOLL_SECOND_PYTHONS="${second_pythons[*]}" ATOLL_OLDER_PYTHONS="${older_pythons[*]}"
   export ATOLL_SCHEMATHESIS=$schemathesis ATOLL_PROMETHEUS=$prometheus ATOLL_PEBBLE=$pebble PATH=$gvisor:$PATH
+  export ATOLL_OLD_RUNSC=$old_gvisor/usr/bin/runsc
   # Twice what they take. One that hangs has said by then that it "has been running for over 60 seconds".
   timeout --verbose --kill-after=30s "$minutes"m cargo test --workspace --locked --no-fail-fast 2>&1 | tee "$log"
   if [ -n "${ATOLL_TESTS_ALL:-}" ]; then cargo test --workspace --locked --test sim -- --ignored 2>&1 | tee -a "$log"; fi

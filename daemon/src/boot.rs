@@ -64,7 +64,7 @@ impl Source {
         match text.strip_prefix("fd:") {
             None => Ok(Source::Path(text.into())),
             Some(number) => match number.parse() {
-                Ok(number @ 3..) => Ok(Source::Inherited(number)),
+                Ok(number @ (0 | 1 | 3..)) => Ok(Source::Inherited(number)),
                 _ => Err(format!("not a descriptor that can be left to us: {text}")),
             },
         }
@@ -360,7 +360,7 @@ mod tests {
     #[test]
     fn a_flag_without_value_or_meaning_is_refused() {
         assert!(parse(&["--config"]).is_err());
-        assert!(parse(&["--config", "fd:1"]).is_err());
+        assert!(parse(&["--config", "fd:2"]).is_err());
         assert!(parse(&["--config", "fd:x"]).is_err());
         assert!(parse(&["--frobnicate", "1"]).is_err());
         assert!(parse(&["--listen", "nowhere"]).is_err());

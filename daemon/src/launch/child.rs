@@ -67,7 +67,8 @@ fn become_user(becoming: &Becoming) -> io::Result<()> {
         .thread_set_mask()
         .map_err(|errno| io::Error::from_raw_os_error(errno as i32))?;
     reset_signals();
-    rustix::process::setsid()?;
+    // Not by rustix, which relies on a result that is not 0: older releases of gVisor return that.
+    nix::unistd::setsid()?;
     if becoming.terminal == Terminal::Controlling {
         // SAFETY: descriptor 0 is the terminal, open until exec and beyond; nothing here closes it.
         rustix::process::ioctl_tiocsctty(unsafe { BorrowedFd::borrow_raw(0) })?;

@@ -3,9 +3,11 @@
 use std::path::Path;
 
 use atoll_api::isolation::Isolation;
-use atoll_api::sandbox::{Desired, SandboxSpec};
+use atoll_api::sandbox::{Desired, Phase, SandboxSpec};
+use atoll_reconciler::ReportKind;
 use atoll_runtime::embedded::gvisor::{GvisorConfig, installed_runsc};
 use atoll_runtime::embedded::zygote::IDS_PER_SANDBOX;
+use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 
 use crate::Rule;
 use crate::host::{Host, IMAGE, run};
@@ -79,6 +81,38 @@ fn has_its_own_kernel(host: &Host) {
         assert!(own.output.contains("gVisor"), "{own:?}");
         assert!(!own.output.contains(release.trim()), "{own:?}");
         assert!(shared.output.starts_with(&release), "{shared:?}");
+    });
+}
+
+fn old_release(host: &Host) {
+    let Some(runsc) = std::env::var_os("ATOLL_OLD_RUNSC") else {
+        assert!(
+            std::env::var_os("ATOLL_TESTS_REQUIRE_ALL").is_none(),
+            "ATOLL_OLD_RUNSC is to name Debian's runsc"
+        );
+        return eprintln!("SKIPPED: ATOLL_OLD_RUNSC is to name Debian's runsc");
+    };
+    let gvisor = Some(GvisorConfig { runsc: runsc.into(), always: true });
+    host.tokio.block_on(async {
+        let runtime = EmbeddedRuntime::open(EmbeddedConfig { gvisor, ..host.config.clone() }).unwrap();
+        let mut world = host.world(std::sync::Arc::new(runtime)).await;
+        world.place(1, spec(IMAGE));
+        world.until_running(1).await;
+        let said = run(&world.runner, 1, "dmesg | head -n 1; echo kept > /root/note").await.output;
+        assert!(said.contains("gVisor"), "{said}");
+
+        world.wish(1, Desired::Paused);
+        world
+            .until(1, |kind| matches!(kind, ReportKind::OnlyFrozen { .. } | ReportKind::Phase(Phase::Paused)))
+            .await;
+        world.wish(1, Desired::Running);
+        world.until_running(1).await;
+        world.wish(1, Desired::Stopped);
+        world.until_stopped(1).await;
+        world.wish(1, Desired::Running);
+        world.until_running(1).await;
+
+        assert_eq!(run(&world.runner, 1, "cat /root/note").await.output, "kept\n");
     });
 }
 

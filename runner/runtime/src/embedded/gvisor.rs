@@ -38,9 +38,12 @@ pub(super) const SCRATCH: &str = "/machine/scratch";
 const CONTAINER: &str = "sandbox";
 pub(super) const TRUSTED: [&str; 8] = ["proc", "dev", "tmp", SANDBOX, PROGRAMS, BUNDLE, MACHINE, STATE];
 
-/// Needed: descriptors are handed to the daemon by it. Releases have it since 2023.
+/// Descriptors are handed to the daemon by it. Releases have it since 2023; earlier ones get them as standard streams.
 const PASS_FD: &str = "pass-fd";
-const INSTALL: &str = "install a release of 2023 or later: https://gvisor.dev/docs/user_guide/install";
+/// Every release that can be used has it. Debian 12 has one of the first.
+const OLDEST_FLAG: &str = "overlay2";
+const INSTALL: &str = "install a newer release: https://gvisor.dev/docs/user_guide/install";
+const ALLOW_SUID: &str = "allow-suid";
 /// As gVisor calls it.
 const KERNEL_PROCESS: &str = "runsc-sandbox";
 /// Newer releases consist of several programs.
@@ -109,6 +112,10 @@ impl Gvisor {
         Ok(self.flags.get_or_init(|| found))
     }
 
+    pub(super) fn passes_descriptors(&self) -> bool {
+        self.flags().is_ok_and(|flags| flags.contains(PASS_FD))
+    }
+
     /// The folder and the name of `runsc`.
     fn place(&self) -> io::Result<(PathBuf, String)> {
         let runsc = self.config.runsc.canonicalize()?;
@@ -136,18 +143,27 @@ impl Gvisor {
         beginning: Beginning,
     ) -> io::Result<(OwnKernel, OwnedFd)> {
         let flags = self.flags().map_err(io::Error::other)?;
+        if program.docker && !flags.contains(PASS_FD) {
+            return Err(io::Error::other(format!("this gVisor is too old for Docker: {INSTALL}")));
+        }
         let (dir, name) = self.place()?;
         let has_companions = dir.join(COMPANIONS).is_dir();
         let network = if program.docker { &OWN_NETWORK[..] } else { &HOSTS_NETWORK };
         let arguments = arguments(&name, flags, network, has_companions, beginning);
         let spec = spec(program, root).to_string();
-        Ok((OwnKernel { program: format!("/{PROGRAMS}/{name}"), arguments, spec }, mounts::read_only(&dir)?))
+        let (program, by_standard_streams) = (format!("/{PROGRAMS}/{name}"), !flags.contains(PASS_FD));
+        Ok((OwnKernel { program, arguments, spec, by_standard_streams }, mounts::read_only(&dir)?))
     }
 
     pub(super) fn check(&self) -> Option<Finding> {
         if let Err(reason) = self.flags() {
             let text = format!("no sandbox can have a kernel of its own (gVisor): {reason}");
             return Some(if self.config.always { Finding::Fault(text) } else { Finding::Limitation(text) });
+        }
+        if !self.flags().is_ok_and(|flags| flags.contains(ALLOW_SUID)) {
+            return Some(Finding::Limitation(format!(
+                "this release of gVisor is old: sudo does not work on it, it is slow, and paused sandboxes keep their memory; {INSTALL}"
+            )));
         }
         let keeps = self.release().is_ok_and(|release| release.brings_back);
         let text = "this release of gVisor cannot bring back memory from disk, so paused sandboxes keep theirs: install one of August 2026 or later";
@@ -166,10 +182,11 @@ fn flags_of(runsc: &Path) -> Result<BTreeSet<String>, String> {
         let names = text.lines().filter_map(|line| line.trim_start().strip_prefix('-'));
         names.filter_map(|line| line.split_whitespace().next().map(str::to_owned)).collect::<BTreeSet<_>>()
     };
-    if !flags(asked(&["help", "run"])?).contains(PASS_FD) {
-        return Err(format!("{} is too old; {INSTALL}", runsc.display()));
+    let flags = flags(asked(&["help", "run"])? + &asked(&["flags"])?);
+    match flags.contains(OLDEST_FLAG) {
+        true => Ok(flags),
+        false => Err(format!("{} is too old; {INSTALL}", runsc.display())),
     }
-    Ok(flags(asked(&["flags"])?))
 }
 
 fn arguments(
@@ -194,7 +211,7 @@ fn arguments(
     set("file-access", "shared");
     set("file-access-mounts", "shared");
     // Sudo.
-    set("allow-suid", "true");
+    set(ALLOW_SUID, "true");
     set("host-settings", "ignore");
     // As on Linux, nothing inside ends the daemon.
     set("signal-unkillable-policy", "linux");
@@ -207,7 +224,9 @@ fn arguments(
     match beginning {
         Beginning::Afresh => {
             arguments.extend(["run".to_owned(), bundle]);
-            arguments.extend([CONFIG_FD, HELLO_FD].map(|fd| format!("--{PASS_FD}={fd}:{fd}")));
+            if known.contains(PASS_FD) {
+                arguments.extend([CONFIG_FD, HELLO_FD].map(|fd| format!("--{PASS_FD}={fd}:{fd}")));
+            }
         }
         Beginning::Memory => {
             arguments.extend([
@@ -308,10 +327,13 @@ pub(super) fn kernel_below(first: i32) -> Option<OwnedFd> {
     is_kernel(&found).then_some(opened)
 }
 
-/// The first in the search path that is new enough; else the first, of which `atoll doctor` says what is wrong.
+/// The first in the search path that is of 2023 or later; else the first, of which `atoll doctor` says what it lacks.
 pub fn installed_runsc() -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let places = std::env::split_paths(&path).chain(["/usr/local/bin".into(), "/usr/bin".into()]);
+    best_runsc(std::env::split_paths(&path).chain(["/usr/local/bin".into(), "/usr/bin".into()]))
+}
+
+fn best_runsc(places: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
     let places = places.filter(|place| place.is_absolute()).map(|place| place.join("runsc"));
     let runs = |path: &PathBuf| {
         std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
@@ -319,7 +341,10 @@ pub fn installed_runsc() -> Option<PathBuf> {
     let mut found: Vec<PathBuf> = places.filter(runs).collect();
     let mut seen = BTreeSet::new();
     found.retain(|path| seen.insert(path.canonicalize().ok()));
-    let usable = found.iter().filter(|_| found.len() > 1).find(|runsc| flags_of(runsc).is_ok());
+    let usable = found
+        .iter()
+        .filter(|_| found.len() > 1)
+        .find(|runsc| flags_of(runsc).is_ok_and(|flags| flags.contains(PASS_FD)));
     usable.or(found.first()).cloned()
 }
 
@@ -328,8 +353,39 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_newer_release_is_preferred_and_an_older_one_is_said_to_be_so() {
+        let root = tempfile::tempdir().unwrap();
+        let release = |name: &str, flags: &str| {
+            let runsc = root.path().join(name).join("runsc");
+            // Written by another process: one that this has open for writing cannot be run while a fork has it, too.
+            let write = r#"mkdir "${1%/*}" && printf '#!/bin/sh\nprintf " -%%s\\n" %s\n' "$2" > "$1" && chmod 755 "$1""#;
+            assert!(
+                Command::new("sh")
+                    .args(["-c", write, "sh"])
+                    .arg(&runsc)
+                    .arg(flags)
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+            runsc
+        };
+        let (ancient, old, new) =
+            (release("a", "root"), release("b", "overlay2"), release("c", "overlay2 pass-fd"));
+        let best = |names: &[&str]| best_runsc(names.iter().map(|name| root.path().join(name)));
+        assert_eq!(
+            (best(&["b", "c"]), best(&["none", "b"]), best(&["none"])),
+            (Some(new), Some(old.clone()), None)
+        );
+
+        let said = |runsc| format!("{:?}", Gvisor::new(GvisorConfig { runsc, always: false }).check());
+        assert!(said(old).contains("sudo does not work"));
+        assert!(said(ancient).contains("no sandbox can have a kernel of its own"));
+    }
+
+    #[test]
     fn only_options_are_given_that_this_release_knows() {
-        let known = ["root", "network", "overlay2", COMPANIONS_POLICY].map(str::to_owned).into();
+        let known = ["root", "network", "overlay2", PASS_FD, COMPANIONS_POLICY].map(str::to_owned).into();
 
         let alone = arguments("runsc", &known, &HOSTS_NETWORK, false, Beginning::Afresh);
         assert_eq!(alone[..4], ["runsc", "--root=/run", "--network=host", "--overlay2=none"]);

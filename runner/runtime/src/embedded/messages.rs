@@ -71,6 +71,9 @@ pub struct OwnKernel {
     pub arguments: Vec<String>,
     /// The configuration of an OCI runtime.
     pub spec: String,
+    /// The daemon gets its configuration as standard input, and says hello on standard output.
+    #[serde(default)]
+    pub by_standard_streams: bool,
 }
 
 /// Init → runner, only after a failure. On success the exec closes the socket.

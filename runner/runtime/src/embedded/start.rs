@@ -173,6 +173,8 @@ fn settle(
         None => None,
     };
     let words = LastWords::new().map_err(host("make a sandbox's log"))?;
+    let passes_descriptors = kernel.is_none_or(Gvisor::passes_descriptors);
+    let (config_fd, hello_fd) = if passes_descriptors { (CONFIG_FD, HELLO_FD) } else { (0, 1) };
     let mut wish = Become {
         hostname,
         env: environment(&record.image, &limits),
@@ -180,9 +182,9 @@ fn settle(
         arguments: [
             "atoll-daemon",
             "--config",
-            &format!("fd:{CONFIG_FD}"),
+            &format!("fd:{config_fd}"),
             "--hello",
-            &format!("fd:{HELLO_FD}"),
+            &format!("fd:{hello_fd}"),
         ]
         .map(str::to_owned)
         .to_vec(),
