@@ -395,3 +395,32 @@ fn a_linked_sandbox_waits_for_the_node_of_the_other_one() {
 
     assert_eq!(plan(&world.state, &heard(&[(1, 60_000), (2, 0)]), &Cordoned::new(), NOW_MS, &CONFIG), []);
 }
+
+#[test]
+fn a_sandbox_on_gvisor_goes_only_to_a_node_that_has_it() {
+    use atoll_api::isolation::Isolation;
+    let mut world = World::with_nodes(3);
+    let mut sandbox = new_sandbox("walled", 1);
+    sandbox.spec.isolation = Isolation::Gvisor;
+    let install = |world: &mut World, node| {
+        let mut offer = offer(node);
+        if let RegionCommand::OfferNode { isolation, .. } = &mut offer {
+            *isolation = Some(Isolation::Gvisor);
+        }
+        world.accept(offer);
+    };
+    install(&mut world, 1);
+    world.accept(create(1, sandbox));
+    world.accept(judge(1, NodeHealth::Down));
+    let planned = |world: &World| {
+        plan(&world.state, &heard(&[(1, 9_000), (2, 0), (3, 0)]), &Cordoned::new(), NOW_MS, &CONFIG)
+    };
+    assert_eq!(planned(&world), [], "both others share their kernels");
+
+    install(&mut world, 3);
+
+    assert_eq!(
+        planned(&world),
+        [RegionCommand::PlaceSandbox { sandbox_id: sandbox_id(1), placement: at(3, 2), now_ms: NOW_MS }]
+    );
+}

@@ -4,7 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use atoll_api::sandbox::{Resources, SandboxSpec};
+use atoll_api::isolation::Isolation;
+use atoll_api::sandbox::{Desired, Resources, SandboxSpec};
 use atoll_reconciler::RunnerHandle;
 use atoll_runtime::{Finding, Runtime};
 use rustix::fs::FallocateFlags;
@@ -21,6 +22,9 @@ pub const RULES: &[Rule] = &[
     ("who_writes_waits_while_the_hosts_disk_is_nearly_full_and_loses_nothing", full_host),
     ("a_sandbox_that_ends_for_lack_of_memory_says_so", out_of_memory),
 ];
+
+/// On gVisor, where whoever reaches a limit may end their whole sandbox.
+pub const ON_GVISOR: &[Rule] = &[("bombs_on_their_own_kernel_hurt_nobody_else", explode_on_gvisor)];
 
 struct Bomb {
     name: &'static str,
@@ -104,6 +108,30 @@ fn explode(host: &Host, bombs: &'static [Bomb]) {
                 answered.push(blow_up(&world.runner, bomb).await);
             }
             assert!(answered.last().unwrap().is_prompt(), "{}: {answered:?}", bomb.name);
+        }
+    });
+}
+
+fn explode_on_gvisor(host: &Host) {
+    host.tokio.block_on(async {
+        let mut world = host.world(host.runtime()).await;
+        world.place(1, small());
+        world.until_running(1).await;
+        for (number, Bomb { name, script, .. }) in (2..).zip([&PROCESSES[0], &MEMORY[0], &FILES[0]]) {
+            world.place(number, SandboxSpec { isolation: Isolation::Gvisor, ..small() });
+            world.until_running(number).await;
+            let runner = world.runner.clone();
+            let bursting = tokio::spawn(async move { try_run(&runner, number, script).await });
+
+            let began = Instant::now();
+            while !bursting.is_finished() && began.elapsed() < Duration::from_secs(8) {
+                asked(&world.runner, 1).await;
+            }
+
+            assert!(began.elapsed() > Duration::from_millis(400), "{name} never went off");
+            world.wish(number, Desired::Deleted);
+            world.until_deleted(number).await;
+            asked(&world.runner, 1).await;
         }
     });
 }

@@ -16,6 +16,8 @@ use crate::world::spec;
 pub const RULES: &[Rule] = &[
     ("who_asks_for_it_has_a_kernel_of_their_own", has_its_own_kernel),
     ("what_their_own_kernel_allows_changes_nothing_of_the_hosts", changes_nothing_outside),
+    ("debians_old_release_runs_sandboxes_too", old_release),
+    ("on_their_own_kernel_no_file_socket_or_descriptor_is_the_hosts", has_nothing_of_the_host),
     ("gvisors_processes_are_nobody_on_the_host_and_filtered", is_confined),
     ("its_programs_are_asked_to_end_before_they_are_ended", ends_gently),
 ];
@@ -133,6 +135,30 @@ fn changes_nothing_outside(host: &Host) {
         let tried = run(&world.runner, 1, attempts).await;
         assert!(tried.output.contains("mounted") || tried.output.contains("OK"), "nothing was tried: {tried:?}");
         assert_eq!((settings(), mounts()), (before, 0), "{tried:?}");
+    });
+}
+
+fn has_nothing_of_the_host(host: &Host) {
+    let marker = host.folder.path().join("host-file");
+    std::fs::write(&marker, "secret").unwrap();
+    host.tokio.block_on(async {
+        let mut world = host.world(host.runtime()).await;
+        world.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
+        world.until_running(1).await;
+        // Also by way of every descriptor, root and working directory that there is inside. What gVisor works with is beside the sandbox's root.
+        let script = format!(
+            "touch /mine; for way in / /proc/*/root /proc/*/cwd /proc/*/fd/*; do for up in . .. ../../../../../../..; do \
+             ls -d $way/$up/mine $way/$up/bundle/config.json $way/$up{}; done; done 2>/dev/null; \
+             find / -type s -not -path '/proc/*' 2>/dev/null; cat /proc/self/cgroup /proc/self/mountinfo",
+            marker.display()
+        );
+        let found = run(&world.runner, 1, &script).await.output;
+
+        assert!(found.contains("/proc/self/root/./mine\n"), "nothing was tried: {found}");
+        let (node, folder) = (host.config.node_id.to_string(), host.folder.path().display().to_string());
+        for of_host in ["config.json", ".sock", &node, &folder] {
+            assert!(!found.contains(of_host), "{of_host}: {found}");
+        }
     });
 }
 

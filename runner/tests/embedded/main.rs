@@ -88,7 +88,7 @@ fn main() -> ExitCode {
     .concat();
     let on_gvisor = shared.iter().filter(|(name, _)| !gvisor::DIFFERENT.contains(name));
     let on_gvisor = on_gvisor.map(|(name, rule)| (format!("gvisor::{name}"), Kernel::OwnForAll, *rule));
-    let asked = [gvisor::RULES, suspending::RULES].concat();
+    let asked = [gvisor::RULES, bombs::ON_GVISOR, suspending::RULES].concat();
     let asked = asked.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::OwnIfAsked, *rule));
     let rules = shared.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::Shared, *rule));
     let trials = rules.chain(asked).chain(on_gvisor).map(|(name, kernel, rule)| {
