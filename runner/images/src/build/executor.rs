@@ -32,7 +32,7 @@ pub struct BuildRequest {
     pub build_args: BTreeMap<String, String>,
     /// Uncompressed tars. Files in later ones replace those in earlier ones.
     pub contexts: Vec<File>,
-    /// Whose build it is. The caches of its RUNs are not shared with other owners.
+    /// Whose build it is. Neither its steps nor the caches of its RUNs are shared with other owners.
     pub owner: String,
     /// Of the sandboxes that run its commands.
     pub isolation: Isolation,
@@ -164,7 +164,12 @@ impl Executor<'_> {
                 .ok_or_else(|| BuildError::at(line, "a stage that was not built")),
             Base::Scratch => {
                 let layers = Vec::new();
-                Ok(Built { config: StageConfig::default(), chain: Key::base(&layers), layers, tree: None })
+                Ok(Built {
+                    config: StageConfig::default(),
+                    chain: Key::base(&self.owner, &layers),
+                    layers,
+                    tree: None,
+                })
             }
             Base::Image(reference) => {
                 if let Some(known) = self.images.get(reference) {
@@ -175,7 +180,7 @@ impl Executor<'_> {
                     BuildError::Host(reason) => BuildError::at(line, format!("{reference}: {reason}")),
                     error => error,
                 })?;
-                let chain = Key::base(&image.layers);
+                let chain = Key::base(&self.owner, &image.layers);
                 let built = Built { config, layers: image.layers, chain, tree: None };
                 self.images.insert(reference.clone(), built.clone());
                 Ok(built)
@@ -400,7 +405,7 @@ impl Executor<'_> {
             return Ok((Key::seen_in(&from.chain, &mount.source), Some(Source::Built(Box::new(from)))));
         }
         if mount.kind != MountKind::Bind {
-            return Ok((Key::seen_in(&Key::base(&[]), ""), None));
+            return Ok((Key::seen_in(&Key::base(&self.owner, &[]), ""), None));
         }
         let (tree, shown) = (self.context().await?, mount.clone());
         let context = tree.clone();

@@ -22,9 +22,10 @@ impl Key {
         key
     }
 
-    /// The key of the layers that a stage starts from.
-    pub fn base(layers: &[Layer]) -> Digest {
+    /// The key of the layers that a stage starts from, and so of all its steps. Owners share none: they would learn what others have built.
+    pub fn base(owner: &str, layers: &[Layer]) -> Digest {
         let mut key = Key::new("base");
+        key.field(owner.as_bytes());
         for layer in layers {
             key.field(layer.diff_id.to_string().as_bytes());
         }

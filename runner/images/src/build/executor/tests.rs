@@ -356,6 +356,18 @@ async fn a_cache_is_kept_for_the_next_command_of_its_owner() {
 }
 
 #[tokio::test]
+async fn nobody_learns_from_the_cache_what_another_has_built() {
+    let mut world = World::new(&BASE);
+    let text = "FROM base\nRUN write a 1\nFROM scratch\nCOPY a.txt /x/\nCOPY --from=0 a /y";
+    world.build(text, &CONTEXT).await.0.unwrap();
+    assert_eq!(world.build(text, &CONTEXT).await.1.matches("Using cache").count(), 3);
+
+    world.owner = "two".into();
+
+    assert_eq!(world.build(text, &CONTEXT).await.1.matches("Using cache").count(), 0);
+}
+
+#[tokio::test]
 async fn a_url_is_fetched_checked_and_not_unpacked() {
     let mut world = World::new(&BASE);
     world.pages.insert("http://x/a/f.tar?q".into(), "page".into());
