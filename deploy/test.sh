@@ -135,7 +135,7 @@ need_root
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 timed packages install_packages "${BUILD_PACKAGES[@]}" "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" jq openssh-client openssh-sftp-server busybox-static python3-venv python3-matplotlib fuse3 \
-  skopeo docker-registry apache2-utils python3-pylsp node-typescript procps chromium
+  skopeo docker-registry apache2-utils python3-pylsp node-typescript procps chromium default-jre-headless
 command -v node >/dev/null || install_packages nodejs npm
 install_npm
 timed "desktop packages" install_packages $(cat deploy/base/desktop.txt)

@@ -62,3 +62,25 @@ fn certificates(pem: &str) -> Vec<Vec<u8>> {
     let encoded = encoded.map(|block| block.chars().filter(|c| !c.is_whitespace()).collect::<String>());
     encoded.filter_map(|block| STANDARD.decode(block).ok()).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn java_itself_reads_every_certificate_of_the_store() {
+        let authorities = std::fs::read_to_string("/etc/ssl/certs/ca-certificates.crt").unwrap();
+        let store = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&store, store_of(&authorities)).unwrap();
+
+        let mut keytool = std::process::Command::new("keytool");
+        keytool.args(["-list", "-storetype", "jks", "-storepass", PASSWORD, "-keystore"]).arg(store.path());
+        let Ok(listed) = keytool.output() else {
+            assert!(std::env::var_os("ATOLL_TESTS_REQUIRE_ALL").is_none(), "this needs Java");
+            return eprintln!("SKIPPED: this needs Java");
+        };
+
+        let count = String::from_utf8_lossy(&listed.stdout).matches("trustedCertEntry").count();
+        assert!(count > 0 && count == authorities.matches("BEGIN CERTIFICATE").count(), "{listed:?}");
+    }
+}

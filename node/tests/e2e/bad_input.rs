@@ -23,9 +23,9 @@ pub const RULES: &[Rule] = &[
 const EXAMPLES_MAX: [&str; 2] = ["4", "15"];
 /// What of the second interface is tried; the systematic part takes 40 s.
 const PHASES: [&str; 2] = ["fuzzing", "coverage,fuzzing"];
-/// A volume may be asked for that is larger than any node.
+/// A volume or a sandbox may be asked for that is larger than any node.
 const NO_ROOM: &str = "[[operations]]
-include-operation-id = 'createVolume'
+include-operation-id = ['createVolume', 'createSandbox', 'resizeSandbox']
 checks.not_a_server_error.expected-statuses = ['2xx', '3xx', '4xx', '503']
 ";
 const REQUEST_DEADLINE_S: &str = "30";
@@ -63,22 +63,45 @@ fn of_the_toolbox(world: &World) {
 }
 
 fn of_the_first_interface(world: &World) {
-    /// The others would make the node call hosts whose names are made up, or are for administrators.
-    const TRIED: &str = "^/(sandbox|secret|volumes|api-keys|audit|users|regions)";
-    const NOT_TRIED: &str = "^(createSandbox|forkSandbox|deleteSandbox|createSandboxSnapshot|setTtl|setAutoDeleteInterval|deleteApiKey.*)$";
+    /// Most others would make the node call hosts whose names are made up, so they are only read and deleted. The rest is for administrators.
+    const TRIED: &str = "^/(sandbox|secret|volumes|api-keys|audit|users|regions|warm-pools|organization|invitations|domains|config)";
+    const NOT_TRIED: &str = "^(deleteSandbox|createSandboxSnapshot|setTtl|setAutoDeleteInterval|deleteApiKey.*|deleteOrganization|leaveOrganization|updateOrganizationOtelConfig)$";
     let Some(schemathesis) = crate::sdk::provided("ATOLL_SCHEMATHESIS") else { return };
     let tenant = Tenant::new(world, "made-up-first");
     let base = world.cluster.api(EU[1]);
     let document = tenant.send(Method::GET, format!("{base}/openapi.json"), None).expect(200).json();
     let made = tenant.send(Method::POST, format!("{base}/sandbox"), Some(json!({}))).expect(200).json();
     let id = made["id"].as_str().expect("an id");
+    let organization = tenant.id();
+    // So that it cannot fill the nodes.
+    let quota = json!({ "totalCpuQuota": 3 });
+    world
+        .api(EU[1], Method::PATCH, &format!("/organizations/{organization}/quota/eu"), Some(quota))
+        .expect(204);
     let config = format!(
-        "{NO_ROOM}[[operations]]\ninclude-path-regex = '^/sandbox/.sandboxIdOrName.'\nparameters = {{ 'path.sandboxIdOrName' = '{id}' }}\n"
+        "{NO_ROOM}[[operations]]\ninclude-path-regex = '^/sandbox/.sandboxIdOrName.'\nparameters = {{ 'path.sandboxIdOrName' = '{id}' }}\n\
+         [[operations]]\ninclude-path-regex = '^/organizations?/.organizationId.'\nparameters = {{ 'path.organizationId' = '{organization}' }}\n"
     );
-    let mut run = Command::new(schemathesis);
+    let mut run = Command::new(&schemathesis);
     run.args(["run", "openapi.json", "--url", &base, "--include-path-regex", TRIED]);
     run.args(["--exclude-operation-id-regex", NOT_TRIED, "--phases", PHASES[usize::from(all_are_wanted())]]);
     answered(&mut run, &document, &config, &tenant.key);
+    let mut reads = Command::new(&schemathesis);
+    reads.args([
+        "run",
+        "openapi.json",
+        "--url",
+        &base,
+        "--include-path-regex",
+        "^/(snapshots|docker-registry|webhooks)",
+    ]);
+    reads.args([
+        "--exclude-method-regex",
+        "POST|PUT|PATCH",
+        "--phases",
+        PHASES[usize::from(all_are_wanted())],
+    ]);
+    answered(&mut reads, &document, &config, &tenant.key);
 
     tenant.send(Method::GET, format!("{base}/sandbox/{id}"), None).expect(200);
 }

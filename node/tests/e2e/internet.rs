@@ -52,6 +52,7 @@ impl Internet {
             openssl req $new -subj /CN={HOST} -keyout host.key -out host.csr
             printf 'basicConstraints=CA:FALSE\\nsubjectAltName=DNS:{HOST},DNS:{OTHER_HOST}' > host.ext
             openssl x509 -req -in host.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 9 -extfile host.ext -out host.pem
+            openssl pkey -in host.key -pubout -outform der | openssl dgst -sha256 -binary | base64 > host.pin
             cat {SYSTEM_AUTHORITIES} ca.pem > authorities.pem",
             dir.path().display()
         ));
@@ -79,6 +80,11 @@ impl Internet {
 
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
+    }
+
+    /// The hash of the host's key, as clients pin it.
+    pub fn pin(&self) -> String {
+        fs::read_to_string(self.path("host.pin")).expect("it was made").trim().to_owned()
     }
 
     /// How many datagrams have come for ports on which nothing listens.

@@ -91,6 +91,7 @@ fn rules(runtime: Runtime) -> Vec<Rule> {
             volumes::RULES,
             sdk::VOLUMES,
             sdk::SECRETS,
+            sdk::SNAPSHOTS,
             sdk::SECOND,
             sdk::AGENTS,
         ]

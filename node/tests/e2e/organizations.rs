@@ -1,7 +1,9 @@
 //! Two organizations on one cluster.
 
+mod apart;
+
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use atoll_chaos_tests::host_sandboxes;
 use reqwest::Method;
@@ -11,7 +13,8 @@ use crate::Rule;
 use crate::world::{Answer, EU, US, World};
 
 pub const RULES: &[Rule] = &[
-    ("an_organization_sees_and_reaches_nothing_of_another", apart),
+    ("an_organization_sees_and_reaches_nothing_of_another", apart::apart),
+    ("a_key_ends_on_every_node_within_a_second_when_it_is_deleted_or_expires", ended_keys),
     ("an_administrator_makes_users_where_nobody_logs_in", made_user),
     ("only_administrators_reach_other_organizations", administrators_only),
     ("a_deleted_organization_takes_its_keys_and_sandboxes_along", deleted),
@@ -24,7 +27,7 @@ pub const RULES: &[Rule] = &[
 
 const DELETED_WITHIN: Duration = Duration::from_secs(20);
 const REVOKED_WITHIN: Duration = Duration::from_secs(5);
-const NOTED_WITHIN: Duration = Duration::from_secs(60);
+const KEY_ENDS_WITHIN: Duration = Duration::from_secs(1);
 
 /// Made and deleted with the command that operators use.
 pub struct Tenant<'w> {
@@ -84,65 +87,32 @@ fn made_user(world: &World) {
     create().expect("the address is free again");
 }
 
-fn apart(world: &World) {
-    let name = format!("both-{}", world.cluster.runtime.name());
-    let theirs = world.create_with(EU[0], json!({ "name": name, "public": false }));
-    let secret = json!({ "name": name, "value": "hidden", "hosts": ["example.com"] });
-    let secret = world.api(EU[0], Method::POST, "/secret", Some(secret)).expect(201).json();
-    let own = world.get(EU[0], "/organizations").expect(200).json()[0]["id"].as_str().unwrap().to_owned();
-    let tenant = Tenant::new(world, "apart");
+fn ended_keys(world: &World) {
+    let tenant = Tenant::new(world, "ended-keys");
+    let key = |body: Value| {
+        let made = tenant.ask(EU[0], Method::POST, "/api-keys", Some(body)).expect(201).json();
+        made["value"].as_str().unwrap().to_owned()
+    };
+    let statuses = |key: &str| {
+        let ask =
+            |node| world.http.get(format!("{}/api-keys/current", world.cluster.api(node))).bearer_auth(key);
+        [EU[0], EU[1], EU[2], US].map(|node| world.send(ask(node)).status)
+    };
+    let (ends_at, ends_at_ms) = (Instant::now() + REVOKED_WITHIN, SystemTime::now() + REVOKED_WITHIN);
+    let ends_at_ms = ends_at_ms.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
+    let expiring = key(json!({ "name": "expiring", "expiresAt": atoll_api::rest::Timestamp(ends_at_ms) }));
+    let found = statuses(&expiring);
+    assert!(found == [200; 4] || Instant::now() >= ends_at, "{found:?}");
+    let deleted = key(json!({ "name": "deleted" }));
+    assert_eq!(statuses(&deleted), [200; 4]);
+    let used = tenant.ask(EU[1], Method::GET, "/api-keys/deleted", None).expect(200).json();
+    assert!(used["lastUsedAt"].is_string(), "{used}");
 
-    for node in [EU[0], EU[2], US] {
-        for list in ["/volumes", "/secret", "/docker-registry", "/warm-pools"] {
-            assert_eq!(tenant.ask(node, Method::GET, list, None).expect(200).json(), json!([]), "{list}");
-        }
-        let listed = tenant.ask(node, Method::GET, "/sandbox", None).expect(200).json();
-        assert_eq!(listed["items"], json!([]));
-        let keys = tenant.ask(node, Method::GET, "/api-keys", None).expect(200).json();
-        assert_eq!(keys.as_array().unwrap().len(), 1, "{keys}");
-        let organizations = tenant.ask(node, Method::GET, "/organizations", None).expect(200).json();
-        assert_eq!(organizations.as_array().unwrap().len(), 1, "{organizations}");
-        tenant.ask(node, Method::GET, &format!("/organizations/{own}"), None).expect(403);
-
-        // Whether there is one cannot be told from the answer.
-        let nobodys = format!("{}{}", &theirs.id[..theirs.id.len() - 4], "0000");
-        for (method, path) in [
-            (Method::GET, ""),
-            (Method::POST, "/stop"),
-            (Method::POST, "/ssh-access"),
-            (Method::GET, "/ports/3000/preview-url"),
-            (Method::GET, "/signing-key"),
-            (Method::DELETE, ""),
-        ] {
-            let [of_theirs, of_nobodys] = [&theirs.id, &nobodys].map(|id| {
-                let answer = tenant.ask(node, method.clone(), &format!("/sandbox/{id}{path}"), None);
-                (answer.status, answer.json()["message"].as_str().unwrap().replace(id.as_str(), "ID"))
-            });
-            assert_eq!((of_theirs.0, &of_theirs), (404, &of_nobodys), "{method} {path}");
-            tenant.ask(node, method, &format!("/sandbox/{name}{path}"), None).expect(404);
-        }
-        let toolbox = |id: &str| {
-            let url = format!("{}/toolbox/{id}/process/execute", world.cluster.node(node).http);
-            tenant.send(Method::POST, url, Some(json!({ "command": "id" }))).status
-        };
-        assert_eq!(toolbox(&theirs.id), toolbox(&nobodys));
-        assert!(toolbox(&theirs.id) >= 400);
-        let preview = world.preview(node, &format!("3000-{}", theirs.id), Method::GET, "/");
-        assert!(world.send(preview.bearer_auth(&tenant.key)).status >= 400);
-    }
-    let with_secret = json!({ "secrets": [{ "KEY": name }] });
-    let refused = tenant.ask(EU[0], Method::POST, "/sandbox", Some(with_secret));
-    assert!((400..500).contains(&refused.status), "{}", refused.body);
-    tenant.ask(EU[0], Method::POST, "/organizations", Some(json!({ "name": "another" }))).expect(403);
-    tenant.ask(EU[0], Method::POST, "/cluster/tokens", Some(json!({}))).expect(403);
-
-    // The name is free, and means each organization's own.
-    let made = tenant.ask(EU[0], Method::POST, "/sandbox", Some(json!({ "name": name }))).expect(200).json();
-    assert_eq!(tenant.ask(US, Method::GET, &format!("/sandbox/{name}"), None).json()["id"], made["id"]);
-    assert_eq!(world.get(US, &format!("/sandbox/{name}")).json()["id"], theirs.id);
-    tenant.ask(EU[0], Method::DELETE, &format!("/sandbox/{name}"), None).expect(200);
-    let path = format!("/secret/{}", secret["id"].as_str().unwrap());
-    world.api(EU[0], Method::DELETE, &path, None).expect(204);
+    tenant.ask(EU[0], Method::DELETE, "/api-keys/deleted", None).expect(204);
+    std::thread::sleep(KEY_ENDS_WITHIN);
+    assert_eq!(statuses(&deleted), [401; 4]);
+    std::thread::sleep((ends_at + KEY_ENDS_WITHIN).saturating_duration_since(Instant::now()));
+    assert_eq!(statuses(&expiring), [401; 4]);
 }
 
 fn administrators_only(world: &World) {
@@ -205,8 +175,8 @@ fn members(world: &World) {
             (status == 403, status)
         });
     }
-    // Both have used theirs. Any node knows it soon, and nobody has to write it for each request.
-    world.eventually(NOTED_WITHIN, || {
+    // Both have used theirs. Any node knows it, also one that neither was shown to.
+    world.eventually(REVOKED_WITHIN, || {
         let keys = tenant.ask(US, Method::GET, "/api-keys", None).expect(200).json();
         let used = |key: &Value| key["lastUsedAt"].is_string();
         (keys.as_array().is_some_and(|keys| keys.len() >= 2 && keys.iter().all(used)), keys)

@@ -29,10 +29,11 @@ pub const METHODS: &[Rule] = &[
 pub const VOLUMES: &[Rule] =
     &[("volumes_work_from_every_python_sdk", python_volumes), ("volumes_work_from_the_npm_sdk", npm_volumes)];
 
-/// With what else only the embedded runtime has: snapshots that are built.
-pub const SECRETS: &[Rule] = &[
-    ("secrets_work_from_the_python_sdk", python_secrets),
-    ("secrets_work_from_the_npm_sdk", npm_secrets),
+pub const SECRETS: &[Rule] =
+    &[("secrets_work_from_the_python_sdk", python_secrets), ("secrets_work_from_the_npm_sdk", npm_secrets)];
+
+/// Only the embedded runtime builds them.
+pub const SNAPSHOTS: &[Rule] = &[
     ("snapshots_and_warm_pools_work_from_the_python_sdk", python_snapshots),
     ("snapshots_and_warm_pools_work_from_the_npm_sdk", npm_snapshots),
 ];

@@ -45,6 +45,14 @@ fn play(internet: &Internet) {
 
     assert_eq!(run(&world, &sandbox, "echo $KEY"), format!("{placeholder}\n"));
     every_program_can_use_it(internet, &world, &sandbox);
+    let walled = world
+        .create_with(0, json!({ "secrets": [{ "KEY": "prod" }], "labels": { "atoll/isolation": "gvisor" } }));
+    find_hosts(&world, &walled);
+    every_program_can_use_it(internet, &world, &walled);
+    let pinned = format!("curl -sS --pinnedpubkey sha256//{} https://{HOST}", internet.pin());
+    let (code, said) = world.exec(0, &sandbox, &pinned);
+    assert!(code == 90 && said.contains("pinned public key"), "{code}: {said}");
+    run(&world, &sandbox, &pinned.replace(HOST, OTHER_HOST).replace("-sS", "-sSk"));
     // Nobody else gets it, who can prove his name as well.
     run(&world, &sandbox, &format!("curl -sSk https://{OTHER_HOST} -H \"X-Key: $KEY\""));
     assert_eq!(internet.last_seen()["headers"]["X-Key"], placeholder);

@@ -157,16 +157,51 @@ fn needed(operation: &str) -> &'static [Permission] {
     }
 }
 
+fn needed_in_second(operation: &str) -> &'static [Permission] {
+    const TABLE: &[(&[Permission], &str)] = &[
+        (
+            &[WriteSandboxes],
+            "createSandbox createSandboxFromSnapshot startSandbox stopSandbox pauseSandbox resumeSandbox restartSandbox forkSandbox setLabels \
+             getSandboxLogs captureImage createSnapshot updateLifecyclePolicy resetIdleTimer setNetworkPolicy getSandboxSecrets setSandboxSecrets \
+             grantAccess signFileUrl rotateSigningKey revokeSignedPreviewUrls setPort unexposePort createPreviewUrl createSignedPreviewUrl",
+        ),
+        (&[DeleteSandboxes], "deleteSandbox"),
+        (&[WriteSnapshots], "createImage nameImage createBuildContext completeBuildContext"),
+        (&[DeleteSnapshots], "deleteSnapshot deleteImage"),
+        (&[ReadVolumes], "listVolumes searchVolumes getVolume"),
+        (&[WriteVolumes], "createVolume"),
+        (&[DeleteVolumes], "deleteVolume"),
+        (&[ManageSecrets], "listSecrets searchSecrets getSecret setSecret deleteSecret"),
+        (&[WriteRegistries], "setRegistry"),
+        (&[DeleteRegistries], "deleteRegistry"),
+        (
+            &[],
+            "listSandboxes searchSandboxes getSandbox waitForSandboxes getNetworkPolicy listPorts getPort listSnapshots searchSnapshots \
+             getSnapshot listImages searchImages getImage listImageBuilds getImageBuildLogsUrl getSandboxBuildLogsUrl readBuildLogs \
+             listRegistries getRegistry createEventTicket getCurrentKey exchangeToken",
+        ),
+    ];
+    let row =
+        TABLE.iter().find(|(_, operations)| operations.split_whitespace().any(|name| name == operation));
+    row.unwrap_or_else(|| panic!("say here who may use {operation}")).0
+}
+
 #[tokio::test]
 async fn a_key_does_what_its_permissions_allow_and_nothing_else() {
+    each_permission_on_each_route("/api", needed).await;
+    each_permission_on_each_route("/api/v2", needed_in_second).await;
+}
+
+async fn each_permission_on_each_route(base: &str, needed: fn(&str) -> &'static [Permission]) {
     let world = World::new();
-    let document = world.ask("GET", "/api/openapi.json", Value::Null).await.body;
+    let document = world.ask("GET", &format!("{base}/openapi.json"), Value::Null).await.body;
+    let mut tried = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
         for (method, operation) in
             item.as_object().unwrap().iter().filter(|(_, route)| route["security"].is_array())
         {
             let operation = operation["operationId"].as_str().unwrap();
-            let path: String = format!("/api{path}").replace(['{', '}'], "");
+            let path: String = format!("{base}{path}").replace(['{', '}'], "");
             for permission in Permission::ALL {
                 let key = key_with(*permission);
                 let request = Request::builder()
@@ -186,8 +221,10 @@ async fn a_key_does_what_its_permissions_allow_and_nothing_else() {
                     answer.status
                 );
             }
+            tried += 1;
         }
     }
+    assert!(tried > 50, "{tried} routes of {base} ask for a key");
 }
 
 #[tokio::test]
