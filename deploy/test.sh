@@ -122,6 +122,7 @@ run_tests() {
   # Twice what they take. One that hangs has said by then that it "has been running for over 60 seconds".
   timeout --verbose --kill-after=30s "$minutes"m cargo test --workspace --locked --no-fail-fast 2>&1 | tee "$log"
   if [ -n "${ATOLL_TESTS_ALL:-}" ]; then cargo test --workspace --locked --test sim -- --ignored 2>&1 | tee -a "$log"; fi
+  if [ -n "${ATOLL_TESTS_ALL:-}" ]; then deploy/upgrade.sh 2>&1 | tee -a "$log"; fi
 }
 
 count_tests() {

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 use crate::links::{Cut, all_well};
 use crate::load::Load;
 use crate::scenarios::{Scenario, ended};
+use crate::trust::expire;
 use crate::witnesses::Witnesses;
 use crate::world::{World, eventually};
 
@@ -35,6 +36,8 @@ const SLOW_SYNC_MS: std::ops::Range<u64> = 100..1_000;
 enum Fault {
     Killed,
     Stopped,
+    /// Killed, and its certificate has expired when it is started again.
+    Expired,
     Frozen,
     RunnerKilled,
     Cut(Cut),
@@ -60,9 +63,10 @@ struct Strike {
 }
 
 impl Fault {
-    const ALL: [Fault; 9] = [
+    const ALL: [Fault; 10] = [
         Fault::Killed,
         Fault::Stopped,
+        Fault::Expired,
         Fault::Frozen,
         Fault::RunnerKilled,
         Fault::Cut(Cut::HearsNobody),
@@ -74,7 +78,7 @@ impl Fault {
 
     fn part(self) -> Part {
         match self {
-            Fault::Killed | Fault::Stopped | Fault::Frozen => Part::Process,
+            Fault::Killed | Fault::Stopped | Fault::Expired | Fault::Frozen => Part::Process,
             Fault::RunnerKilled => Part::Runner,
             Fault::Cut(_) => Part::Network,
             Fault::SlowDisk | Fault::FullDisk => Part::Disk,
@@ -96,7 +100,12 @@ impl Strike {
         let first = Strike::any(random, nodes, 0);
         loop {
             let second = Strike::any(random, nodes, APART_MS_MAX);
-            if (first.node, first.fault.part()) != (second.node, second.fault.part()) {
+            // An old certificate cannot be put on a disk that is full.
+            let is_impossible = matches!(
+                (first.fault, second.fault),
+                (Fault::Expired, Fault::FullDisk) | (Fault::FullDisk, Fault::Expired)
+            );
+            if first.node != second.node || (first.fault.part() != second.fault.part() && !is_impossible) {
                 return [first, second];
             }
         }
@@ -134,7 +143,7 @@ impl Strike {
         sleep(after).await;
         match fault {
             // A node whose disk is full may have ended already.
-            Fault::Killed | Fault::Stopped | Fault::Frozen if cluster.is_gone(node) => {}
+            Fault::Killed | Fault::Stopped | Fault::Expired | Fault::Frozen if cluster.is_gone(node) => {}
             // Who has ended is started again when both faults are over.
             Fault::Killed => {
                 world.kill(&[node]).await?;
@@ -143,6 +152,15 @@ impl Strike {
             Fault::Stopped => {
                 world.stop(node).await?;
                 sleep(lasts).await;
+            }
+            Fault::Expired => {
+                world.kill(&[node]).await?;
+                let dir = cluster.node(node).data_dir.clone();
+                tokio::task::spawn_blocking(move || expire(&dir)).await??;
+                // While the other fault lasts, which may keep it from getting another one.
+                cluster.restart(node)?;
+                sleep(lasts).await;
+                world.set_live(node, true);
             }
             Fault::Frozen => {
                 cluster.freeze(node)?;

@@ -176,7 +176,7 @@ async fn expired(world: Arc<World>) -> Result<()> {
 }
 
 /// Gives a node that is off the certificate that it would have had long ago.
-fn expire(dir: &Path) -> Result<SystemTime> {
+pub fn expire(dir: &Path) -> Result<SystemTime> {
     let (folder, now) = (dir.join("identity"), SystemTime::now());
     let owner = fs::metadata(&folder)?;
     let secret = ClusterSecret::load(&folder.join("cluster.secret"))?.context("the secret")?;

@@ -46,7 +46,9 @@ fn with_file<'w>(world: &'w World, name: &str) -> Made<'w> {
 
 /// Both of its processes, as an operator does it.
 fn replace(world: &World, node: usize, program: &Path) {
-    world.cluster.kill(node).unwrap();
+    if !world.cluster.is_gone(node) {
+        world.cluster.kill(node).unwrap();
+    }
     world.cluster.kill_runner(node).unwrap();
     world.cluster.restart_runner_as(node, program).unwrap();
     world.cluster.restart_as(node, program).unwrap();
@@ -117,6 +119,14 @@ fn upgrade(world: &World, released: &OsStr) {
             replace(world, node, Path::new(released));
             assert_eq!(world.exec(node, &running, "cat /srv/file"), (0, WRITTEN.to_owned()));
             replace(world, node, this);
+        }
+        if node == EU[1] {
+            // The last node of the earlier release dies, and one of this release stands still meanwhile.
+            world.cluster.freeze(EU[0]).unwrap();
+            world.cluster.kill(EU[2]).unwrap();
+            std::thread::sleep(Duration::from_secs(2));
+            world.cluster.thaw(EU[0]).unwrap();
+            replace(world, EU[2], Path::new(released));
         }
         // Older and newer nodes side by side.
         for door in EU {
