@@ -17,7 +17,7 @@ use rmcp::{ErrorData, RoleServer, ServerHandler, ServiceExt};
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Cluster, Ways};
-use crate::tools::{self, Arguments};
+use crate::tools;
 
 const INSTRUCTIONS: &str = "Sandboxes are small Linux machines for code that should not run here. Make one with create_sandbox, use it by its id or name, \
                             and delete it with destroy_sandbox when it is no longer needed. Files outlive a stop, running programs do not. For a desktop, make the sandbox \
@@ -86,7 +86,7 @@ impl ServerHandler for Server {
         let tool = tools::find(&call.name)
             .ok_or_else(|| ErrorData::invalid_params(format!("there is no tool {}", call.name), None))?;
         let cluster = self.caller.cluster(&context)?;
-        let arguments = Arguments(call.arguments.unwrap_or_default());
+        let arguments = tool.read(call.arguments.unwrap_or_default());
         let done = tokio_util::future::FutureExt::with_cancellation_token(
             tool.call(&cluster, &arguments),
             &context.ct,

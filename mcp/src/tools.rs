@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 
 use crate::cluster::{Cluster, Failure, Reply, Sends, escaped};
 
+mod background;
 mod desktop;
 mod own;
 
@@ -43,6 +44,8 @@ enum Kind {
     Number,
     Flag,
     Texts,
+    Object,
+    Objects,
 }
 
 impl Kind {
@@ -53,6 +56,8 @@ impl Kind {
             Kind::Number => json!({ "type": "number" }),
             Kind::Flag => json!({ "type": "boolean" }),
             Kind::Texts => json!({ "type": "array", "items": { "type": "string" } }),
+            Kind::Object => json!({ "type": "object" }),
+            Kind::Objects => json!({ "type": "array", "items": { "type": "object" } }),
         }
     }
 
@@ -62,6 +67,8 @@ impl Kind {
         let read = match self {
             Kind::Text => (given.is_number() || given.is_boolean()).then(|| given.to_string().into()),
             Kind::Texts => None,
+            Kind::Object => parsed().filter(Value::is_object),
+            Kind::Objects => parsed().filter(Value::is_array),
             Kind::Flag => parsed().filter(Value::is_boolean),
             Kind::Number => parsed().filter(Value::is_number),
             Kind::Integer => {
@@ -91,7 +98,7 @@ enum In {
     Path,
 }
 
-pub struct Arguments(pub JsonObject);
+pub struct Arguments(JsonObject);
 
 impl Arguments {
     fn text(&self, name: &str) -> Result<&str, Failure> {
@@ -125,7 +132,7 @@ const fn needed(name: &'static str, kind: Kind, about: &'static str, sent_as: &'
 const SANDBOX: Argument = needed("id", Kind::Text, "The sandbox, by its id or name", "");
 
 pub fn all() -> impl Iterator<Item = &'static Tool> {
-    own::TOOLS.iter().chain(FILES).chain(desktop::TOOLS)
+    own::TOOLS.iter().chain(background::TOOLS).chain(FILES).chain(desktop::TOOLS)
 }
 
 pub fn find(name: &str) -> Option<&'static Tool> {
@@ -153,6 +160,16 @@ impl Tool {
             .with_annotations(ToolAnnotations::new().read_only(self.only_looks))
     }
 
+    /// `file_path` is taken for `filePath`, as models mix them up. Names that the tool does not have are left out.
+    pub fn read(&self, given: JsonObject) -> Arguments {
+        let letters = |name: &str| name.replace('_', "").to_lowercase();
+        let named = |(name, value): (String, Value)| {
+            let argument = self.arguments.iter().find(|argument| letters(argument.name) == letters(&name))?;
+            Some((argument.name.to_owned(), argument.kind.read(&value)))
+        };
+        Arguments(given.into_iter().filter_map(named).collect())
+    }
+
     pub async fn call(&self, cluster: &Cluster, arguments: &Arguments) -> Result<Vec<ContentBlock>, Failure> {
         let is_there =
             |argument: &&Argument| arguments.0.get(argument.name).is_some_and(|given| !given.is_null());
@@ -167,7 +184,7 @@ impl Tool {
                 let sent = self.arguments.iter().filter(|argument| !argument.sent_as.is_empty());
                 let sent = sent
                     .filter(is_there)
-                    .map(|argument| (argument.sent_as, argument.kind.read(&arguments.0[argument.name])));
+                    .map(|argument| (argument.sent_as, arguments.0[argument.name].clone()));
                 let mut path = (*path).to_owned();
                 let sends = match place {
                     In::Path => {
@@ -240,9 +257,8 @@ fn image_of(bytes: &[u8]) -> ContentBlock {
 
 const PATH: Argument = needed("path", Kind::Text, "Absolute, or within the sandbox's working folder", "path");
 const FILE_PATH: Argument =
-    needed("file_path", Kind::Text, "Absolute, or within the sandbox's working folder", "path");
+    needed("filePath", Kind::Text, "Absolute, or within the sandbox's working folder", "path");
 
-/// Files and git.
 const FILES: &[Tool] = &[
     Tool {
         name: "create_folder",
@@ -250,7 +266,7 @@ const FILES: &[Tool] = &[
         only_looks: false,
         arguments: &[
             SANDBOX,
-            needed("folder_path", Kind::Text, "Of the new folder", "path"),
+            needed("folderPath", Kind::Text, "Of the new folder", "path"),
             argument("mode", Kind::Text, "Its permissions; 0755 when left out", "mode"),
         ],
         way: Way::Asks(Method::POST, "/files/folder", In::Query),
@@ -289,8 +305,8 @@ const FILES: &[Tool] = &[
         only_looks: false,
         arguments: &[
             SANDBOX,
-            needed("source_path", Kind::Text, "What is moved", "source"),
-            needed("dest_path", Kind::Text, "Where to, with its new name", "destination"),
+            needed("sourcePath", Kind::Text, "What is moved", "source"),
+            needed("destPath", Kind::Text, "Where to, with its new name", "destination"),
         ],
         way: Way::Asks(Method::POST, "/files/move", In::Query),
     },
@@ -309,24 +325,9 @@ const FILES: &[Tool] = &[
             SANDBOX,
             needed("files", Kind::Texts, "Paths of the files", "files"),
             needed("pattern", Kind::Text, "The text to replace", "pattern"),
-            needed("new_value", Kind::Text, "What stands there then", "newValue"),
+            needed("newValue", Kind::Text, "What stands there then", "newValue"),
         ],
         way: Way::Asks(Method::POST, "/files/replace", In::Body),
-    },
-    Tool {
-        name: "git_clone",
-        about: "Clones a git repository into a sandbox",
-        only_looks: false,
-        arguments: &[
-            SANDBOX,
-            needed("url", Kind::Text, "Of the repository", "url"),
-            needed("path", Kind::Text, "The folder to make for it", "path"),
-            argument("branch", Kind::Text, "Its usual one when left out", "branch"),
-            argument("commit_id", Kind::Text, "A commit to check out", "commit_id"),
-            argument("username", Kind::Text, "For a private repository", "username"),
-            argument("password", Kind::Text, "Or a token, for a private repository", "password"),
-        ],
-        way: Way::Asks(Method::POST, "/git/clone", In::Body),
     },
 ];
 

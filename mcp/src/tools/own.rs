@@ -32,13 +32,44 @@ pub const TOOLS: &[Tool] = &[
             argument("name", Kind::Text, "Its id when left out", ""),
             argument("target", Kind::Text, "The region", ""),
             argument("snapshot", Kind::Text, "What it is made of", ""),
+            argument("id", Kind::Text, "Of a sandbox that is to be used instead, if it is still there", ""),
+            argument("buildInfo", Kind::Object, "Instead of a snapshot: { dockerfileContent }", ""),
+            argument("user", Kind::Text, "Who runs its commands", ""),
+            argument("env", Kind::Object, "Its environment variables", ""),
+            argument("labels", Kind::Object, "To find it by", ""),
+            argument("public", Kind::Flag, "Whether anybody may open its previews", ""),
+            argument("cpu", Kind::Integer, "Processors", ""),
+            argument("gpu", Kind::Integer, "Only 0", ""),
+            argument("memory", Kind::Integer, "In GiB", ""),
+            argument("disk", Kind::Integer, "In GiB", ""),
+            argument("volumes", Kind::Objects, "Each { volumeId, mountPath }", ""),
+            argument("networkBlockAll", Kind::Flag, "Whether it has no network", ""),
             argument(
-                "auto_stop_interval",
+                "networkAllowList",
+                Kind::Text,
+                "The only networks that it reaches, with commas between them",
+                "",
+            ),
+            argument(
+                "autoStopInterval",
                 Kind::Integer,
                 "Minutes without use after which it stops; 0 for never",
                 "",
             ),
-            argument("auto_archive_interval", Kind::Integer, "Minutes after a stop until it is archived", ""),
+            argument(
+                "autoPauseInterval",
+                Kind::Integer,
+                "Minutes without use after which it pauses; 0 for never",
+                "",
+            ),
+            argument("autoArchiveInterval", Kind::Integer, "Minutes after a stop until it is archived", ""),
+            argument(
+                "autoDeleteInterval",
+                Kind::Integer,
+                "Minutes after a stop until it is deleted; negative for never",
+                "",
+            ),
+            argument("ttlMinutes", Kind::Integer, "Minutes until it is deleted, whatever it does", ""),
         ],
         way: Way::Own(|cluster, arguments| Box::pin(create(cluster, arguments))),
     },
@@ -72,7 +103,7 @@ pub const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "execute_command",
-        about: "Runs a shell command in a sandbox and returns what it prints. What it starts in the background goes on: have long work write to a file, and look there",
+        about: "Runs a shell command in a sandbox and returns what it prints. For what takes longer than some minutes, use start_command",
         only_looks: false,
         arguments: &[
             SANDBOX,
@@ -120,33 +151,57 @@ pub const TOOLS: &[Tool] = &[
         way: Way::Own(|cluster, arguments| Box::pin(download(cluster, arguments))),
     },
     Tool {
+        name: "git_clone",
+        about: "Clones a git repository into a sandbox",
+        only_looks: false,
+        arguments: &[
+            SANDBOX,
+            needed("url", Kind::Text, "Of the repository", ""),
+            argument(
+                "path",
+                Kind::Text,
+                "The folder to make for it; the repository's name when left out",
+                "",
+            ),
+            argument("branch", Kind::Text, "Its usual one when left out", ""),
+            argument("commitId", Kind::Text, "A commit to check out", ""),
+            argument("username", Kind::Text, "For a private repository", ""),
+            argument("password", Kind::Text, "Or a token, for a private repository", ""),
+        ],
+        way: Way::Own(|cluster, arguments| Box::pin(clone(cluster, arguments))),
+    },
+    Tool {
         name: "preview_link",
         about: "Makes a link with which anybody can open a port of a sandbox in a browser for an hour",
         only_looks: false,
         arguments: &[
             SANDBOX,
             needed("port", Kind::Integer, "Where a program in the sandbox listens", ""),
-            argument("check_server", Kind::Flag, "Whether to make sure first that one does", ""),
+            argument("checkServer", Kind::Flag, "Whether to make sure first that one does", ""),
             argument("description", Kind::Text, "For the person who gets the link", ""),
         ],
         way: Way::Own(|cluster, arguments| Box::pin(link(cluster, arguments))),
     },
 ];
 
-type Said = Result<Vec<ContentBlock>, Failure>;
+pub(super) type Said = Result<Vec<ContentBlock>, Failure>;
 
-fn said(words: impl Into<String>) -> Said {
+pub(super) fn said(words: impl Into<String>) -> Said {
     Ok(vec![text(words.into())])
 }
 
 async fn create(cluster: &Cluster, arguments: &Arguments) -> Said {
-    let body = json!({
-        "name": arguments.optional("name"),
-        "target": arguments.optional("target"),
-        "snapshot": arguments.optional("snapshot"),
-        "autoStopInterval": arguments.integer("auto_stop_interval")?,
-        "autoArchiveInterval": arguments.integer("auto_archive_interval")?,
-    });
+    if let Some(sandbox) = arguments.optional("id") {
+        match cluster.api(Method::GET, &format!("/sandbox/{}", escaped(sandbox)), Sends::Nothing).await {
+            Ok(found) => return state_of(&found),
+            Err(Failure::NotFound(_)) => {}
+            Err(other) => return Err(other),
+        }
+    }
+    // The API calls them the same.
+    let mut body = arguments.0.clone();
+    body.remove("id");
+    let body = body.into();
     state_of(&cluster.api(Method::POST, "/sandbox", Sends::Json(body)).await?)
 }
 
@@ -226,7 +281,7 @@ fn printed(answer: &Value) -> ContentBlock {
 
 async fn upload(cluster: &Cluster, arguments: &Arguments) -> Said {
     let (sandbox, path, content) =
-        (arguments.text("id")?, arguments.text("file_path")?, arguments.text("content")?);
+        (arguments.text("id")?, arguments.text("filePath")?, arguments.text("content")?);
     let bytes = match arguments.optional("encoding") {
         Some("base64") => STANDARD
             .decode(content)
@@ -250,7 +305,7 @@ async fn upload(cluster: &Cluster, arguments: &Arguments) -> Said {
 }
 
 async fn download(cluster: &Cluster, arguments: &Arguments) -> Said {
-    let query = vec![("path".to_owned(), arguments.text("file_path")?.to_owned())];
+    let query = vec![("path".to_owned(), arguments.text("filePath")?.to_owned())];
     let file =
         cluster.toolbox(arguments.text("id")?, Method::GET, "/files/download", Sends::Query(query)).await?;
     const PICTURES: [&[u8]; 2] = [b"\x89PNG\r\n", b"\xff\xd8\xff"];
@@ -269,10 +324,27 @@ async fn download(cluster: &Cluster, arguments: &Arguments) -> Said {
     }
 }
 
+async fn clone(cluster: &Cluster, arguments: &Arguments) -> Said {
+    let url = arguments.text("url")?;
+    let name =
+        url.trim_end_matches('/').trim_end_matches(".git").rsplit(['/', ':']).next().unwrap_or_default();
+    let path = arguments.optional("path").unwrap_or(name);
+    let body = json!({
+        "url": url,
+        "path": path,
+        "branch": arguments.optional("branch"),
+        "commit_id": arguments.optional("commitId"),
+        "username": arguments.optional("username"),
+        "password": arguments.optional("password"),
+    });
+    cluster.toolbox(arguments.text("id")?, Method::POST, "/git/clone", Sends::Json(body)).await?;
+    said(format!("it is in {path}"))
+}
+
 async fn link(cluster: &Cluster, arguments: &Arguments) -> Said {
     let sandbox = arguments.text("id")?;
     let port = arguments.integer("port")?.ok_or_else(|| Failure::Other("port is missing".to_owned()))?;
-    if arguments.flag("check_server") {
+    if arguments.flag("checkServer") {
         let open = cluster.toolbox(sandbox, Method::GET, "/port", Sends::Nothing).await?.json()?;
         if !open["ports"].as_array().into_iter().flatten().any(|open| open == port) {
             return Err(Failure::Other(format!("no program in the sandbox listens on port {port}")));

@@ -36,22 +36,36 @@ async function story(client, name) {
   }
   const { tools } = await client.listTools()
   assert.ok(tools.length >= 39, `${tools.length} tools`)
-  assert.match((await well('create_sandbox', { name })).text, /^sandbox [0-9a-f-]{36} is started$/)
+  assert.match((await well('create_sandbox', { name, env: { SIX: '6' }, autoStopInterval: '5' })).text, /^sandbox [0-9a-f-]{36} is started$/)
   assert.match((await well('list_sandboxes')).text, new RegExp(name))
 
+  assert.match((await well('create_sandbox')).text, /is started$/, 'the one that is there')
+
+  // Taken for filePath.
   const file_path = 'a folder/a&b.txt'
-  await well('create_folder', { folder_path: 'a folder' })
+  await well('create_folder', { folderPath: 'a folder' })
   await well('file_upload', { file_path, content: 'one\n' })
   assert.match((await use(client, 'file_upload', { id: name, file_path, content: 'two' })).text, /there already/)
   await well('file_upload', { file_path, content: Buffer.from('two\n').toString('base64'), encoding: 'base64', overwrite: true })
   assert.equal((await well('file_download', { file_path })).text, 'two\n')
   assert.match((await well('search_files', { path: 'a folder', pattern: 'two' })).text, /a&b\.txt/)
-  await well('move_file', { source_path: file_path, dest_path: 'moved.txt' })
+  await well('move_file', { sourcePath: file_path, destPath: 'moved.txt' })
   assert.match((await well('list_files', {})).text, /moved\.txt/)
   await well('delete_file', { file_path: 'moved.txt' })
 
-  assert.equal((await well('execute_command', { command: 'echo $((6 * 7))' })).text, '42\n')
+  assert.equal((await well('execute_command', { command: 'echo $((SIX * 7))' })).text, '42\n')
   assert.match((await well('execute_command', { command: 'echo no; exit 3' })).text, /^exit code 3\nno/)
+  await well('start_command', { name: 'long', command: 'echo begun; until [ -e go ]; do sleep 0.1; done; echo ended; (exit 4)' })
+  const logged = async (wanted) => {
+    const deadline = Date.now() + 60_000
+    while ((await well('command_logs', { name: 'long' })).text !== wanted) assert.ok(Date.now() < deadline, wanted)
+  }
+  await logged('it still runs\nbegun\n')
+  await well('execute_command', { command: 'touch go; git init -q made.git && git -C made.git -c user.name=a -c user.email=a@example.org commit -qm a --allow-empty' })
+  await logged('exit code 4\nbegun\nended\n')
+  await well('stop_command', { name: 'long' })
+  assert.equal((await use(client, 'command_logs', { id: name, name: 'long' })).isError, true)
+  assert.equal((await well('git_clone', { url: 'file:///home/daytona/made.git' })).text, 'it is in made')
   const drawn = await well('run_code', { code: 'print("begun", flush=True)\nimport matplotlib.pyplot as plt\nplt.plot([1, 2])\nplt.show()' })
   assert.match(drawn.text, /begun/)
   // The snapshot that clusters start with has only Python itself.
@@ -59,7 +73,7 @@ async function story(client, name) {
 
   assert.match((await use(client, 'preview_link', { id: name, port: 8000, check_server: true })).text, /no program/)
   await well('execute_command', { command: `(python3 -m http.server 8000 >/dev/null 2>&1 &); until (: </dev/tcp/127.0.0.1/8000) 2>/dev/null; do sleep 0.1; done`, timeout: 60 })
-  const link = (await well('preview_link', { port: 8000, check_server: true, description: 'files' })).text
+  const link = (await well('preview_link', { port: 8000, checkServer: true, description: 'files' })).text
   assert.match(link, /^files: http:\/\/8000-/)
   assert.equal(new URL(link.slice('files: '.length)).port, new URL(base).port)
 

@@ -1,0 +1,78 @@
+//! Commands that go on while the agent does something else. Each has a shell session of its own, whose name stands for it.
+
+use http::Method;
+use serde_json::json;
+
+use super::own::{Said, said};
+use super::{Argument, Arguments, Kind, SANDBOX, Tool, Way, needed, text};
+use crate::cluster::{Cluster, Failure, Sends, escaped};
+
+const NAME: Argument = needed("name", Kind::Text, "That the command was started under", "");
+
+pub const TOOLS: &[Tool] = &[
+    Tool {
+        name: "start_command",
+        about: "Starts a shell command that takes long or never ends, such as a build or a server, and returns at once",
+        only_looks: false,
+        arguments: &[
+            SANDBOX,
+            needed(
+                "name",
+                Kind::Text,
+                "For command_logs and stop_command. It is free again after stop_command",
+                "",
+            ),
+            needed("command", Kind::Text, "For the sandbox's shell", ""),
+        ],
+        way: Way::Own(|cluster, arguments| Box::pin(start(cluster, arguments))),
+    },
+    Tool {
+        name: "command_logs",
+        about: "Says whether a command of start_command still runs, and what it has printed so far",
+        only_looks: true,
+        arguments: &[SANDBOX, NAME],
+        way: Way::Own(|cluster, arguments| Box::pin(logs(cluster, arguments))),
+    },
+    Tool {
+        name: "stop_command",
+        about: "Ends a command of start_command, and forgets what it has printed",
+        only_looks: false,
+        arguments: &[SANDBOX, NAME],
+        way: Way::Own(|cluster, arguments| Box::pin(stop(cluster, arguments))),
+    },
+];
+
+fn session(arguments: &Arguments) -> Result<String, Failure> {
+    Ok(format!("/process/session/{}", escaped(arguments.text("name")?)))
+}
+
+async fn start(cluster: &Cluster, arguments: &Arguments) -> Said {
+    let (sandbox, name) = (arguments.text("id")?, arguments.text("name")?);
+    let command = json!({ "command": arguments.text("command")?, "runAsync": true });
+    cluster
+        .toolbox(sandbox, Method::POST, "/process/session", Sends::Json(json!({ "sessionId": name })))
+        .await?;
+    cluster
+        .toolbox(sandbox, Method::POST, &format!("{}/exec", session(arguments)?), Sends::Json(command))
+        .await?;
+    said(format!("{name} is started"))
+}
+
+async fn logs(cluster: &Cluster, arguments: &Arguments) -> Said {
+    let (sandbox, session) = (arguments.text("id")?, session(arguments)?);
+    // First, so that the output is whole if it has ended.
+    let found = cluster.toolbox(sandbox, Method::GET, &session, Sends::Nothing).await?.json()?;
+    let command = &found["commands"][0];
+    let id =
+        command["id"].as_str().ok_or_else(|| Failure::NotFound("no command has that name".to_owned()))?;
+    let path = format!("{session}/command/{}/logs", escaped(id));
+    let output = cluster.toolbox(sandbox, Method::GET, &path, Sends::Nothing).await?.bytes;
+    let state =
+        command["exitCode"].as_i64().map_or("it still runs".to_owned(), |code| format!("exit code {code}"));
+    Ok(vec![text(format!("{state}\n{}", String::from_utf8_lossy(&output)))])
+}
+
+async fn stop(cluster: &Cluster, arguments: &Arguments) -> Said {
+    cluster.toolbox(arguments.text("id")?, Method::DELETE, &session(arguments)?, Sends::Nothing).await?;
+    said("it has ended")
+}
