@@ -75,21 +75,24 @@ pub async fn run_detached(name: &str, like: &Like) -> Result<()> {
     run(name, like, &[], &["sleep", "infinity"]).await
 }
 
+pub const ON_RUNSC: [&str; 2] = ["--runtime", "runsc"];
+
 /// Whether `dockerd` was told of gVisor.
 pub async fn has_runsc() -> Result<bool> {
     Ok(docker(&["info", "--format", "{{json .Runtimes}}"]).await?.contains("\"runsc\""))
 }
 
 pub async fn run_on_runsc(name: &str, like: &Like) -> Result<()> {
-    run(name, like, &["--runtime", "runsc"], &["sleep", "infinity"]).await
+    run(name, like, &ON_RUNSC, &["sleep", "infinity"]).await
 }
 
 /// This very program's server in a container like the sandbox's. Answers its address on Docker's own bridge.
-pub async fn run_server(name: &str, like: &Like, port: u16) -> Result<String> {
+pub async fn run_server(name: &str, like: &Like, options: &[&str], port: u16) -> Result<String> {
     let program = std::env::current_exe().context("find this program")?;
     let mount = format!("type=bind,source={},target=/atoll-bench,readonly", program.display());
     let port = port.to_string();
-    run(name, like, &["--mount", &mount], &["/atoll-bench", "serve", "--port", &port]).await?;
+    run(name, like, &[&["--mount", &mount], options].concat(), &["/atoll-bench", "serve", "--port", &port])
+        .await?;
     let address = docker(&["inspect", "--format", "{{.NetworkSettings.IPAddress}}", name]).await?;
     Ok(address.trim().to_owned())
 }

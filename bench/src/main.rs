@@ -253,7 +253,7 @@ async fn run(args: RunArgs) -> Result<()> {
             Measurement::Commit => commit::measure(&cluster, &work_dir, effort, &mut report).await,
             Measurement::Preview => preview::measure(&cluster, image, &work_dir, effort, &mut report).await,
             Measurement::Connections => connections::measure(&cluster, effort, &mut report).await,
-            Measurement::Gvisor => gvisor::measure(&cluster, image, effort, &mut report).await,
+            Measurement::Gvisor => gvisor::measure(&cluster, image, &work_dir, effort, &mut report).await,
             Measurement::Month => month::measure(&cluster, effort, &mut report).await,
             Measurement::Ssh => ssh::measure(&cluster, &work_dir, effort, &mut report).await,
             Measurement::Checkpoints => checkpoints::measure(&cluster, effort, &mut report).await,

@@ -51,19 +51,12 @@ async fn compare(
     report: &mut Report,
 ) -> Result<()> {
     serve_in(cluster, sandbox).await?;
-    let address = docker::run_server(container, like, SERVER_PORT).await?;
-    until_listening(&address, SERVER_PORT).await?;
-    let nginx = Nginx::start(work_dir, &format!("{address}:{SERVER_PORT}")).await?;
-
-    let host = host_of(cluster, sandbox);
+    let (_nginx, to_container) =
+        Way::by_nginx(container, like, &[], work_dir, host_of(cluster, sandbox)).await?;
     let ways = [
         Way::through(cluster, sandbox.owner, sandbox)?,
         Way::through(cluster, cluster.another_than(sandbox.owner), sandbox)?,
-        Way {
-            url: nginx.url.clone(),
-            host,
-            processes: nginx.server.process()?.children_with("nginx: worker process")?,
-        },
+        to_container,
     ];
     for (path, size) in [("/", "128 byte"), ("/large", "64 KiB")] {
         let measured = in_turn(&ways, path, effort).await?;
@@ -153,6 +146,22 @@ impl Way {
         })
     }
 
+    /// To the same server in a new container, which the caller removes. The way lasts as long as its nginx.
+    pub async fn by_nginx(
+        container: &str,
+        like: &Like,
+        options: &[&str],
+        work_dir: &Path,
+        host: String,
+    ) -> Result<(Nginx, Way)> {
+        let address = docker::run_server(container, like, options, SERVER_PORT).await?;
+        until_listening(&address, SERVER_PORT).await?;
+        let nginx = Nginx::start(work_dir, &format!("{address}:{SERVER_PORT}")).await?;
+        let processes = nginx.server.process()?.children_with("nginx: worker process")?;
+        let way = Way { url: nginx.url.clone(), host, processes };
+        Ok((nginx, way))
+    }
+
     fn cpu_time(&self) -> Result<Duration> {
         self.processes.iter().map(|process| process.cpu_time()).sum()
     }
@@ -182,7 +191,7 @@ fn parse_wrk(said: &str) -> Result<f64> {
     Ok(rate)
 }
 
-struct Nginx {
+pub struct Nginx {
     url: String,
     /// Before the folder, so that it ends before that goes.
     server: Background,
