@@ -17,8 +17,12 @@ use crate::trust::expire;
 use crate::witnesses::Witnesses;
 use crate::world::{World, eventually};
 
-pub const ALL: &[(&str, Scenario)] =
-    &[("two_faults_at_a_time_lose_nothing_and_start_nothing_twice", |world| Box::pin(storm(world)))];
+pub const ALL: &[(&str, Scenario)] = &[
+    ("two_faults_at_a_time_lose_nothing_and_start_nothing_twice", |world| Box::pin(storm(world, None))),
+    ("an_expired_certificate_is_renewed_through_another_fault", |world| {
+        Box::pin(storm(world, Some(Fault::Expired)))
+    }),
+];
 
 /// Some may be started again one after the other.
 const ALL_SERVE_WITHIN: Duration = Duration::from_secs(45);
@@ -96,8 +100,9 @@ impl Strike {
         }
     }
 
-    fn two(random: &mut StdRng, nodes: usize) -> [Strike; 2] {
+    fn two(random: &mut StdRng, nodes: usize, always: Option<Fault>) -> [Strike; 2] {
         let first = Strike::any(random, nodes, 0);
+        let first = Strike { fault: always.unwrap_or(first.fault), ..first };
         loop {
             let second = Strike::any(random, nodes, APART_MS_MAX);
             // An old certificate cannot be put on a disk that is full.
@@ -112,7 +117,8 @@ impl Strike {
     }
 }
 
-async fn storm(world: Arc<World>) -> Result<()> {
+/// `always`: the first of each pair.
+async fn storm(world: Arc<World>, always: Option<Fault>) -> Result<()> {
     let rounds = match std::env::var("ATOLL_CHAOS_ROUNDS") {
         Ok(rounds) => rounds.parse().context("ATOLL_CHAOS_ROUNDS is a whole number")?,
         Err(_) => ROUNDS,
@@ -121,7 +127,7 @@ async fn storm(world: Arc<World>) -> Result<()> {
     let load = Load::begin(&world).await?;
     for round in 1..=rounds {
         witnesses.save().await?;
-        let strikes = world.random(|random| Strike::two(random, world.nodes().len()));
+        let strikes = world.random(|random| Strike::two(random, world.nodes().len(), always));
         world.say(&format!("round {round}: {}", strikes.map(|strike| strike.to_string()).join(", ")));
         let mut struck = JoinSet::new();
         for strike in strikes {
