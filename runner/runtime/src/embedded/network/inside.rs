@@ -1,8 +1,8 @@
 //! Configures the sandbox's end of its veth pair, from inside its network namespace.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::{AsFd, BorrowedFd};
-use std::{fs, io};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::address::{AddressAttribute, AddressMessage, AddressScope};
@@ -12,6 +12,7 @@ use netlink_packet_route::route::{
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::fs::{CWD, Mode, OFlags, openat};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::layout::Layout;
@@ -24,10 +25,10 @@ pub(super) const LOOPBACK_INDEX: u32 = 1;
 const SYSCTLS: [(&str, &str); 3] = [
     // No IPv6 address and no neighbour discovery on eth0. `lo` is older than this setting, so programs that insist on
     // ::1 still have it.
-    ("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1"),
-    ("/proc/sys/net/ipv6/conf/eth0/disable_ipv6", "1"),
+    ("sys/net/ipv6/conf/default/disable_ipv6", "1"),
+    ("sys/net/ipv6/conf/eth0/disable_ipv6", "1"),
     // Any user may bind ports below 1024, as no user in the sandbox is one of the host's.
-    ("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"),
+    ("sys/net/ipv4/ip_unprivileged_port_start", "0"),
 ];
 
 pub(super) fn configure(layout: &Layout, address: Ipv4Addr, netns: BorrowedFd<'_>) -> Result<(), LinkError> {
@@ -55,9 +56,12 @@ pub(super) fn within(
 }
 
 fn configure_here(layout: &Layout, address: Ipv4Addr) -> Result<(), LinkError> {
+    let folder = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let proc = step("open /proc", own_proc().or_else(|_| openat(CWD, "/proc", folder, Mode::empty())))?;
     for (path, value) in SYSCTLS {
-        match fs::write(path, value) {
-            Ok(()) => {}
+        let file = openat(&proc, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
+        match file.and_then(|file| rustix::io::write(file, value.as_bytes())).map_err(io::Error::from) {
+            Ok(_) => {}
             // The kernel has no IPv6.
             Err(error) if error.kind() == io::ErrorKind::NotFound && path.contains("/ipv6/") => {}
             Err(error) => return Err(LinkError::Kernel("write a sandbox's network settings", error)),
@@ -72,6 +76,13 @@ fn configure_here(layout: &Layout, address: Ipv4Addr) -> Result<(), LinkError> {
         route_everything(layout.gateway()),
     ];
     step("set up eth0 in a sandbox", here.perform(requests))
+}
+
+/// In the host's, the kernel keeps the names of every namespace's settings in one list, and a lookup takes longer with each sandbox.
+fn own_proc() -> rustix::io::Result<OwnedFd> {
+    let context = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())
 }
 
 fn up_loopback() -> Request {
