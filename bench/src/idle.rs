@@ -15,6 +15,8 @@ use crate::traces::Traces;
 const WARM_UPS: usize = 6;
 /// Until what a create or a delete leaves to do is done.
 const SETTLE: Duration = Duration::from_secs(3);
+/// Until new sandboxes have had their first checkpoints, and are idle. The first tenth is made before any is due.
+const AT_REST: Duration = Duration::from_secs(20);
 
 pub async fn measure(cluster: &Cluster, many: usize, effort: Effort, report: &mut Report) -> Result<()> {
     for number in 0..WARM_UPS {
@@ -38,7 +40,11 @@ async fn fill(
     tokio::time::sleep(SETTLE).await;
     let (ours_before, available_before) = (held(cluster)?, memory_available()?);
     let mut latencies = Vec::new();
+    let decile = (many / 10).max(1);
     for number in 0..many {
+        if number == many - decile {
+            tokio::time::sleep(AT_REST).await;
+        }
         let (took, sandbox) = timed(cluster.create(number % cluster.nodes().len()))
             .await
             .with_context(|| format!("create number {} of {many}", number + 1))?;
@@ -66,13 +72,23 @@ async fn fill(
     let host = (available_before - available_after) / many as f64;
     report.figure("memory that the host has less, per idle sandbox", &one(host)?, "–");
 
-    let decile = (many / 10).max(1);
-    let (first, last) = (&latencies[..decile], &latencies[many - decile..]);
-    let (first, last) =
-        (Samples::of_latencies(first.iter().copied())?, Samples::of_latencies(last.iter().copied())?);
-    report.compare(&format!("create, the last tenth of {many}"), &last, "the first tenth", &first);
+    let tenth = |from: usize| Samples::of_latencies(latencies[from..from + decile].iter().copied());
+    let first = tenth(0)?;
+    let (last, before) = (tenth(many - decile)?, tenth(many.saturating_sub(2 * decile))?);
+    report.compare(
+        &format!("create, the last tenth of {many}, beside idle ones"),
+        &last,
+        "the first tenth",
+        &first,
+    );
+    report.compare(
+        "… the tenth before it, beside the first checkpoints of the others",
+        &before,
+        "the first tenth",
+        &first,
+    );
     report.note(format!(
-        "Idle: {many} sandboxes one after the other through the nodes in turn, all kept, nothing run in them. Target: the last \
+        "Idle: {many} sandboxes one after the other through the nodes in turn, all kept, nothing run in them; {AT_REST:?} without a create before the last tenth. Target: the last \
          create ≤ 1.3 × the first. Runner, zygote (with parked inits) and node: what the processes of all nodes hold more than \
          before, shared pages divided, by sandbox. The host has less: `MemAvailable`, so with what the kernel needs for \
          them. Between before and after: {available_before:.0} → {available_after:.0} MiB."
