@@ -364,12 +364,12 @@ RUN {cached} ls ~/.cache; cat ~/linked; stat -c '%U %h' ~/linked
             assert!(log.contains(expected), "{expected}\n---\n{log}");
         }
 
-        // Another owner has neither the caches nor the layers that came of them.
+        // Another owner has neither the caches nor any step.
         let others = BuildRequest { owner: "another".into(), ..request(&dockerfile, &context) };
         let mut states = site.builds.start("others", others).unwrap();
         states.wait_for(BuildState::is_final).await.unwrap();
         let log = site.log("others");
-        assert!(log.contains("Using cache\n") && log.contains("seen': No such file or directory\n"), "{log}");
+        assert!(!log.contains("Using cache") && log.contains("seen': No such file or directory\n"), "{log}");
         let paths = site.paths(&image);
         assert!(!paths.iter().any(|path| path.contains(".cache") || path.contains("srv/new")), "{paths:?}");
 
