@@ -26,6 +26,8 @@ const PUBLIC_CLI: &str = "ATOLL_PUBLIC_CLI";
 
 type Rule = (&'static str, fn(&People));
 
+const RULES: &[Rule] = &[("people_come_by_a_provider_or_an_invitation", play)];
+
 pub fn trials() -> Vec<Trial> {
     let trial = |(name, rule): Rule| {
         Trial::test(format!("logins::{name}"), move || match provided(NODE_MODULES) {
@@ -33,11 +35,9 @@ pub fn trials() -> Vec<Trial> {
             None => Ok(()),
         })
     };
-    vec![
-        trial(("people_come_by_a_provider_or_an_invitation", play)),
-        trial(("every_command_of_the_public_cli_works", public_cli))
-            .with_ignored_flag(std::env::var_os(PUBLIC_CLI).is_none()),
-    ]
+    let with_cli = trial(("every_command_of_the_public_cli_works", public_cli));
+    let with_cli = with_cli.with_ignored_flag(std::env::var_os(PUBLIC_CLI).is_none());
+    RULES.iter().copied().map(trial).chain([with_cli]).collect()
 }
 
 /// Here, because its commands for organizations need a login.
