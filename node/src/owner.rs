@@ -22,7 +22,7 @@ use atoll_api::ids::{NodeId, RegionName, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::ClusterState;
-use atoll_consensus::state::region::{RegionCommand, RegionOutcome, SandboxRecord};
+use atoll_consensus::state::region::{NodeHealth, RegionCommand, RegionOutcome, SandboxRecord};
 use atoll_reconciler::{Report, ReportKind, RunnerHandle};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
@@ -61,6 +61,7 @@ pub struct Owner {
 impl Owner {
     /// Pauses, stops, archives or deletes sandboxes that have been idle for the interval set for that.
     pub async fn retire_idle(self: Arc<Self>, cancel: CancellationToken) {
+        let began_at_ms = now_ms();
         let mut tick = tokio::time::interval(IDLE_TICK);
         loop {
             tokio::select! {
@@ -74,6 +75,9 @@ impl Owner {
                 let wish = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
                     let unknown = (record.phase == Phase::Running).then_some(known_since_ms);
                     let used_at_ms = self.activity.last_ms(sandbox_id).or(unknown);
+                    // It may have been used while no other node could hear of that.
+                    let alone = unknown.filter(|_| assignments::is_spared(record)).map(|_| began_at_ms);
+                    let used_at_ms = used_at_ms.max(alone);
                     Some((sandbox_id, idle_wish(record, used_at_ms, now_ms())?))
                 };
                 let mut idle: Vec<_> = state.assignments(self.me).filter_map(wish).collect();
@@ -90,7 +94,12 @@ impl Owner {
                     // As for users, a sandbox with forks cannot be deleted.
                     (Desired::Deleted, _) => state.forks(*id).next().is_none(),
                     (Desired::Archived, Some(record)) if record.phase == Phase::Lost => {
-                        archives_lost && state.may_restart(record)
+                        // Not from the bucket, whose copy may be older.
+                        let is_up = |holder| {
+                            state.nodes.get(holder).is_some_and(|node| node.health != NodeHealth::Down)
+                        };
+                        let is_held = record.checkpoint.iter().flat_map(|last| &last.holders).any(is_up);
+                        archives_lost && is_held && state.may_restart(record)
                     }
                     _ => true,
                 });

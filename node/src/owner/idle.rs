@@ -9,8 +9,6 @@ use atoll_reconciler::DISK_GONE;
 const MINUTE_MS: u64 = 60_000;
 /// Between two attempts to start a volume that has failed.
 const VOLUME_AGAIN_MS: u64 = 10_000;
-/// A node that is lost later than this after a stop has had time to save the disk.
-const SAVED_WITHIN_MS: u64 = 20_000;
 
 /// The desired state to propose now, if any. `used_at_ms` is the last use that this node knows of. A change of the
 /// record counts as use, too, but not the loss of its node or a move.
@@ -47,12 +45,12 @@ pub fn idle_wish(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -
     }
 }
 
-/// Whether the checkpoint of a lost sandbox has what it had when it stopped. None is taken then if nothing has changed.
+/// Whether the checkpoint of a lost sandbox was taken after it stopped. Of an earlier one, only its node knows whether it has everything.
 fn was_saved(record: &SandboxRecord) -> bool {
     let (Some(stopped_at_ms), Some(last)) = (record.untouched_since_ms, &record.checkpoint) else {
         return false;
     };
-    last.taken_at_ms >= stopped_at_ms || record.updated_at_ms >= stopped_at_ms + SAVED_WITHIN_MS
+    last.taken_at_ms >= stopped_at_ms
 }
 
 fn to_delete(record: &SandboxRecord, idle_for: impl Fn(u64) -> bool) -> Option<Desired> {
@@ -176,8 +174,8 @@ mod tests {
             idle_wish(&sandbox, None, 10 + MINUTE_MS)
         };
 
-        assert_eq!([idle(11, 12), idle(9, 10 + SAVED_WITHIN_MS)], [Some(Desired::Archived); 2]);
-        assert_eq!(idle(9, 12), None);
+        assert_eq!(idle(11, 12), Some(Desired::Archived));
+        assert_eq!([idle(9, 12), idle(9, MINUTE_MS)], [None; 2]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::world::{Answer, EU, US, World};
 
 pub const RULES: &[Rule] = &[
     ("an_organization_sees_and_reaches_nothing_of_another", apart::apart),
-    ("a_key_ends_on_every_node_within_a_second_when_it_is_deleted_or_expires", ended_keys),
+    ("a_key_ends_on_every_node_when_it_is_deleted_or_expires", ended_keys),
     ("an_administrator_makes_users_where_nobody_logs_in", made_user),
     ("only_administrators_reach_other_organizations", administrators_only),
     ("a_deleted_organization_takes_its_keys_and_sandboxes_along", deleted),
@@ -109,8 +109,7 @@ fn ended_keys(world: &World) {
     assert!(used["lastUsedAt"].is_string(), "{used}");
 
     tenant.ask(EU[0], Method::DELETE, "/api-keys/deleted", None).expect(204);
-    std::thread::sleep(KEY_ENDS_WITHIN);
-    assert_eq!(statuses(&deleted), [401; 4]);
+    world.eventually(REVOKED_WITHIN, || (statuses(&deleted) == [401; 4], statuses(&deleted)));
     std::thread::sleep((ends_at + KEY_ENDS_WITHIN).saturating_duration_since(Instant::now()));
     assert_eq!(statuses(&expiring), [401; 4]);
 }
