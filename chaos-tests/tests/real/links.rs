@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use atoll_chaos_tests::network::Link;
 use rand::Rng;
 use rand::seq::SliceRandom;
+use reqwest::Method;
 
 use crate::load::Load;
 use crate::scenarios::Scenario;
@@ -16,6 +17,7 @@ use crate::world::{REGION, Sandbox, World, eventually};
 pub const OF_THREE: &[(&str, Scenario)] = &[
     ("a_sandbox_moves_once_when_its_node_hears_nobody_or_is_heard_by_nobody", |world| Box::pin(owner(world))),
     ("writes_go_on_when_the_leader_hears_nobody_or_is_heard_by_nobody", |world| Box::pin(leader(world))),
+    ("a_node_that_was_cut_off_learns_what_was_used_meanwhile", |world| Box::pin(missed_use(world))),
 ];
 
 pub const OF_FIVE: &[(&str, Scenario)] =
@@ -26,6 +28,7 @@ const WRITES_BETWEEN: usize = 10;
 const DECIDED_WITHIN: Duration = Duration::from_secs(30);
 /// For a node that was cut off, to be one of them again.
 const BACK_WITHIN: Duration = Duration::from_secs(20);
+const NEWS_GIVEN_UP_AFTER: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone, Copy)]
 pub enum Cut {
@@ -84,6 +87,28 @@ async fn leader(world: Arc<World>) -> Result<()> {
     world.links.mend(&world.cluster, &links)?;
     all_well(&world).await?;
     load.end().await
+}
+
+async fn missed_use(world: Arc<World>) -> Result<()> {
+    let leader = world.leader(REGION).await?;
+    let sandbox = world.create_started(leader).await?;
+    let away = world.others(leader).into_iter().find(|node| *node != sandbox.owner).expect("there are three");
+    let links = Cut::Both.links(away, &world.others(away));
+    let path = format!("/sandbox/{}", sandbox.id);
+    let used_at = async |node| {
+        Some(world.api(node, Method::GET, &path, None).await.ok()?.body["lastActivityAt"].clone())
+    };
+    world.links.cut(&world.cluster, &links)?;
+
+    world.exec(leader, &sandbox.id, "true").await?;
+    tokio::time::sleep(NEWS_GIVEN_UP_AFTER).await;
+    world.links.mend(&world.cluster, &links)?;
+
+    all_well(&world).await?;
+    let known = used_at(leader).await;
+    ensure!(known.as_ref().is_some_and(|at| at.is_string()), "its last use is {known:?}");
+    eventually(BACK_WITHIN, "it knows of that use", || async { (used_at(away).await == known).then_some(()) })
+        .await
 }
 
 async fn halves(world: Arc<World>) -> Result<()> {

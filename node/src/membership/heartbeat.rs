@@ -1,5 +1,6 @@
 //! Exchanges heartbeats within the region: who is alive, how busy each node is, and which sandboxes are in use.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,17 +16,17 @@ use tokio_util::sync::CancellationToken;
 use tracing::trace;
 
 use crate::leader::duties::{ACTIVITY_SINCE, LAST_USES_SINCE};
-use crate::membership::peers::{Load, Peers};
+use crate::membership::peers::{GAP, Load, Peers};
 use crate::routing::activity::{Activity, LastUses, News};
 
 const HEARTBEAT_BYTES_MAX: usize = 1024;
 const NEWS_BYTES_MAX: usize = 256 * 1024;
-const NEWS_DEADLINE: Duration = Duration::from_secs(2);
+/// So whoever has missed news knows of that.
+const NEWS_DEADLINE: Duration = GAP;
 /// How long urgent news waits, so that more of it fits into one message.
 const NEWS_AT_MOST_EVERY: Duration = Duration::from_millis(20);
-/// How many neighbours a node asks what was used before it started. One may have missed some news.
+/// How many neighbours a node asks what it has missed. One of them may have missed it, too.
 const RECALLED_FROM: usize = 2;
-const RECALL_TRIES: u32 = 10;
 
 pub struct Heartbeats {
     pub home: RegionName,
@@ -43,23 +44,30 @@ impl Heartbeats {
         tokio::join!(self.beat(&cancel), cancel.run_until_cancelled(self.recall()));
     }
 
-    /// So that a restart does not begin the idle intervals of this node's sandboxes anew.
+    /// Asks neighbours what was used while this node could not hear of it: before it started, and while it was cut off. Else a restart would begin idle
+    /// intervals anew, and a sandbox that moves here could be stopped early.
     async fn recall(&self) {
-        for _ in 0..RECALL_TRIES {
-            let is_understood = self.cluster.read(|state| state.command_version()) >= LAST_USES_SINCE;
-            let silence_ms = self.peers.silence_ms();
-            let mut heard = self.neighbours();
-            heard.retain(|node_id| is_understood && silence_ms.contains_key(node_id));
-            let mut answers = 0;
-            for node_id in heard {
+        let mut recalled: BTreeMap<NodeId, u32> = BTreeMap::new();
+        loop {
+            tokio::time::sleep(self.every).await;
+            let mut due = self.peers.in_touch();
+            due.retain(|node_id, gaps| recalled.get(node_id) != Some(gaps));
+            if due.is_empty() || self.cluster.read(|state| state.command_version()) < LAST_USES_SINCE {
+                continue;
+            }
+            let mut answers = Vec::new();
+            for node_id in due.keys() {
                 let asked: Result<LastUses, _> =
-                    call(self.link.as_ref(), node_id, StreamHeader::LastUses, &(), NEWS_DEADLINE).await;
-                answers += asked.map(|uses| self.activity.recall(uses)).map_or(0, |()| 1);
-                if answers == RECALLED_FROM {
-                    return;
+                    call(self.link.as_ref(), *node_id, StreamHeader::LastUses, &(), NEWS_DEADLINE).await;
+                answers.extend(asked);
+                if answers.len() == RECALLED_FROM {
+                    break;
                 }
             }
-            tokio::time::sleep(self.every).await;
+            if answers.len() == RECALLED_FROM.min(due.len()) {
+                recalled.extend(due);
+            }
+            self.activity.recall(answers);
         }
     }
 
@@ -89,7 +97,7 @@ impl Heartbeats {
         }
     }
 
-    /// Lost news is not sent again: the owner has its own record, and a sandbox in use is soon reported again.
+    /// Lost news is not sent again: who has missed it asks, see [`Heartbeats::recall`].
     fn tell_news(&self, sending: &mut JoinSet<()>) {
         let waiting = Arc::new(self.activity.waiting());
         if self.cluster.read(|state| state.command_version()) < ACTIVITY_SINCE {

@@ -9,6 +9,9 @@ use atoll_api::ids::NodeId;
 use atoll_consensus::place::{NodeLoadView, SILENT_AFTER_MS};
 use serde::{Deserialize, Serialize};
 
+/// After a silence this long, messages may have been given up.
+pub const GAP: Duration = Duration::from_secs(2);
+
 /// What a node reports about itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
@@ -35,6 +38,8 @@ struct Heard {
     at: Instant,
     load: Load,
     steadiness: Steadiness,
+    /// How often it was silent for [`GAP`] or longer.
+    gaps: u32,
 }
 
 /// A node that comes and goes gets no new sandboxes for a time that grows with each return.
@@ -79,13 +84,25 @@ impl Peers {
     }
 
     pub fn heard_from(&self, node_id: NodeId, load: Load) {
-        let (now, mut heard) = (Instant::now(), self.heard.lock().expect("no holder panics"));
+        self.heard_at(node_id, load, Instant::now());
+    }
+
+    fn heard_at(&self, node_id: NodeId, load: Load, now: Instant) {
+        let mut heard = self.heard.lock().expect("no holder panics");
         let before = heard.get(&node_id);
         let mut steadiness = before.map(|before| before.steadiness).unwrap_or_default();
         if before.is_some_and(|before| now - before.at > Duration::from_millis(SILENT_AFTER_MS)) {
             steadiness = steadiness.returned(now);
         }
-        heard.insert(node_id, Heard { at: now, load, steadiness });
+        let gaps = before.map_or(0, |before| before.gaps.wrapping_add((now - before.at >= GAP).into()));
+        heard.insert(node_id, Heard { at: now, load, steadiness, gaps });
+    }
+
+    /// The other nodes that are heard now, each with a number that changes whenever it is heard again after a [`GAP`].
+    pub fn in_touch(&self) -> BTreeMap<NodeId, u32> {
+        let heard = self.heard.lock().expect("no holder panics");
+        let lately = heard.iter().filter(|(node_id, heard)| **node_id != self.me && heard.at.elapsed() < GAP);
+        lately.map(|(node_id, heard)| (*node_id, heard.gaps)).collect()
     }
 
     /// Milliseconds since each node was last heard from.
@@ -123,6 +140,19 @@ impl Peers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_that_is_heard_again_after_a_gap_has_another_number() {
+        let (peers, now) = (Peers::new(NodeId(1)), Instant::now());
+        let heard = |node, after: Duration| {
+            peers.heard_at(NodeId(node), Load::default(), now + after);
+            peers.in_touch().into_iter().collect::<Vec<_>>()
+        };
+        assert_eq!(heard(1, Duration::ZERO), []);
+        assert_eq!(heard(2, Duration::ZERO), [(NodeId(2), 0)]);
+        assert_eq!(heard(2, GAP / 2), [(NodeId(2), 0)]);
+        assert_eq!(heard(2, GAP * 2), [(NodeId(2), 1)]);
+    }
 
     #[test]
     fn a_node_that_comes_and_goes_is_shunned_for_longer_and_longer() {

@@ -1,5 +1,5 @@
 //! When each sandbox was last used. Traffic counts, open connections do not. Each node sends the uses that it has
-//! recorded to the others of its region, so that all of them know, and one that has restarted asks them. Nothing of this is in a Raft log.
+//! recorded to the others of its region, so that all of them know, and one that has restarted or was cut off asks them. Nothing of this is in a Raft log.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
@@ -122,11 +122,11 @@ impl Activity {
         LastUses { since_ms: seen.since_ms, used_at_ms }
     }
 
-    /// Takes in what another node knows of the time before this process.
-    pub fn recall(&self, LastUses { since_ms, used_at_ms }: LastUses) {
+    /// Takes in what other nodes know, all at once: by the word of one alone, a sandbox may seem to be idle.
+    pub fn recall(&self, answers: Vec<LastUses>) {
         let (now_ms, mut seen) = (now_ms(), self.seen.lock().expect("no holder panics"));
-        seen.since_ms = seen.since_ms.min(since_ms);
-        for (sandbox_id, at_ms) in used_at_ms {
+        seen.since_ms = answers.iter().map(|uses| uses.since_ms).fold(seen.since_ms, u64::min);
+        for (sandbox_id, at_ms) in answers.into_iter().flat_map(|uses| uses.used_at_ms) {
             seen.remember(sandbox_id, at_ms.min(now_ms));
         }
     }
@@ -182,10 +182,10 @@ mod tests {
     #[test]
     fn a_node_that_has_restarted_knows_as_much_as_its_neighbour() {
         let (neighbour, restarted) = (Activity::default(), Activity::default());
-        neighbour.recall(LastUses { since_ms: 5, used_at_ms: vec![(sandbox(1), 7)] });
+        neighbour.recall(vec![LastUses { since_ms: 5, used_at_ms: vec![(sandbox(1), 7)] }]);
         assert!(restarted.known_since_ms() > 7);
 
-        restarted.recall(neighbour.last_uses());
+        restarted.recall(vec![neighbour.last_uses()]);
 
         assert_eq!((restarted.known_since_ms(), restarted.last_ms(sandbox(1))), (5, Some(7)));
         assert_eq!(restarted.news(), None);
