@@ -108,12 +108,14 @@ impl Owner {
             let region = &self.region;
             let propose = |(sandbox_id, desired): (SandboxId, Desired)| async move {
                 info!(%sandbox_id, ?desired, "it is time for that");
-                let is_lost =
-                    |record: &SandboxRecord| record.phase == Phase::Lost && desired == Desired::Archived;
+                let is_lost = |record: &SandboxRecord| record.phase == Phase::Lost;
                 let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));
-                let reason =
-                    (archives_lost && is_lost).then(|| "it is idle, and its node is lost".to_owned());
-                let wish = RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason };
+                let wish = match desired {
+                    Desired::Archived if is_lost && archives_lost => {
+                        RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }
+                    }
+                    _ => RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None },
+                };
                 if let Err(error) = region.propose(wish).await {
                     warn!(%sandbox_id, %error, "not proposed, it will be looked at again");
                 }

@@ -25,9 +25,9 @@ use crate::membership::peers::Peers;
 
 const RETRY_EVERY: Duration = Duration::from_millis(200);
 const JUDGE_EVERY: Duration = Duration::from_millis(500);
-/// The newest command version that this build understands. A leader proposes by itself only commands that the first release can read, whatever all
-/// nodes know: its nodes may join later, and read the log from its beginning.
-pub const COMMAND_VERSION: u32 = 17;
+/// The newest command version that this build understands. While no node is lost, a leader proposes by itself only commands that the first release can read,
+/// whatever all nodes know: its nodes may join later, and read the log from its beginning.
+pub const COMMAND_VERSION: u32 = 18;
 /// First version with warm pools.
 pub const WARM_POOLS_SINCE: u32 = 2;
 /// First version with registries, and with snapshots that belong to an organization.
@@ -109,7 +109,7 @@ pub const CLASSES_SINCE: u32 = 16;
 /// Lists of sandboxes by their class.
 pub const CLASS_FILTER_SINCE: u32 = 17;
 /// Idle sandboxes of a lost node are archived from their checkpoints.
-pub const LOST_ARCHIVES_SINCE: u32 = 17;
+pub const LOST_ARCHIVES_SINCE: u32 = 18;
 /// Volumes that nobody mounts are handed to other nodes.
 pub const VOLUME_MOVES_SINCE: u32 = 17;
 

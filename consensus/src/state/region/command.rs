@@ -91,6 +91,11 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
     },
+    /// The checkpoint of a stopped sandbox whose node is lost becomes its archive. Only of one that could start elsewhere.
+    ArchiveLost {
+        sandbox_id: SandboxId,
+        now_ms: u64,
+    },
     /// The owner's report. Rejected with `StaleGeneration` unless node and generation are the record's own, and with
     /// `StaleReport` unless `desired_version` is the newest: the owner will see the newer desired state and report
     /// again.

@@ -92,12 +92,11 @@ impl RegionState {
         Ok(())
     }
 
-    /// The checkpoint of a stopped sandbox whose node is lost becomes its archive.
-    pub(super) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) {
-        let last = self.sandboxes.get(&sandbox_id).and_then(|record| {
-            Some(self.best_without(record.placement.node_id, record.checkpoint.as_ref()?))
-        });
-        let Some(last) = last else { return };
+    pub(super) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) -> Judged {
+        let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
+        let may = record.desired == Desired::Stopped && self.may_restart(record);
+        let last = record.checkpoint.as_ref().filter(|_| may).ok_or(RegionRejection::NotStopped)?;
+        let last = self.best_without(record.placement.node_id, last);
         self.revise(sandbox_id, |record| {
             (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
             record.desired_version = record.desired_version.saturating_add(1);
@@ -105,6 +104,7 @@ impl RegionState {
             (record.memory, record.resized_from, record.archive_failure) = (None, None, None);
             record.touch(now_ms);
         });
+        Ok(())
     }
 
     /// Sandboxes of this node whose checkpoint no other node has any more.

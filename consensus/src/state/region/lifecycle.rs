@@ -244,13 +244,6 @@ impl RegionState {
             return Err(record.why_no_disk());
         }
         match desired {
-            // Earlier releases give no reason for an archive, and refuse this one.
-            Desired::Archived
-                if reason.is_some() && record.desired == Desired::Stopped && self.may_restart(record) =>
-            {
-                self.archive_lost(sandbox_id, now_ms);
-                return Ok(());
-            }
             Desired::Running => {
                 let own = NodeUsage::of(record.spec.resources, record.desired);
                 let more = NodeUsage::of(record.spec.resources, desired).less(own);

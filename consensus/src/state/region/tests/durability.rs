@@ -315,18 +315,14 @@ fn neither_the_loss_of_its_node_nor_its_start_elsewhere_is_a_use_of_a_sandbox() 
 #[test]
 fn a_stopped_sandbox_of_a_lost_node_is_archived_from_its_copy() {
     let mut world = World::with_nodes(3).stopped(1, 1);
-    let archive = |reason: Option<&str>| RegionCommand::SetDesired {
-        sandbox_id: sandbox_id(1),
-        desired: Desired::Archived,
-        now_ms: NOW_MS,
-        reason: reason.map(str::to_owned),
-    };
+    let archive = || RegionCommand::ArchiveLost { sandbox_id: sandbox_id(1), now_ms: NOW_MS };
     world.accept(promise(1));
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
+    world.refuse(archive(), RegionRejection::NotStopped);
     world.accept(judge(1, NodeHealth::Down));
-    world.refuse(archive(None), RegionRejection::NotStopped);
+    world.refuse(world.wish(1, Desired::Archived), RegionRejection::NotStopped);
 
-    world.accept(archive(Some("it is idle")));
+    world.accept(archive());
 
     assert!(world.record(1).is_archived());
     assert_eq!(world.state.assignments(atoll_api::ids::NodeId(1)).count(), 0);
