@@ -5,6 +5,7 @@ pub mod buckets;
 pub mod captures;
 pub mod causes;
 pub mod claims;
+mod confirming;
 mod idle;
 pub mod lease;
 pub mod moves;

@@ -54,11 +54,19 @@ async fn timed(world: Arc<World>, returns: bool) -> Result<()> {
         ("archive", json!({ "autoArchiveInterval": 1 }), RESTS, Some("archived")),
         ("delete", json!({ "autoDeleteInterval": 1 }), RESTS, None),
     ] {
-        let asked = Instant::now();
+        let mut asked = Instant::now();
         let made = world.api(owner, Method::POST, "/sandbox", Some(body)).await?.body;
         let id = made["id"].as_str().with_context(|| made.to_string())?.to_owned();
         if before == RESTS {
             world.exec(owner, &id, "sh -c 'echo kept > ~/file'").await?;
+            // So the stop finds nothing new to save.
+            world.api(owner, Method::POST, &format!("/sandbox/{id}/backup"), None).await?;
+            let is_saved = || async {
+                let shown = world.api(owner, Method::GET, &format!("/sandbox/{id}"), None).await.ok()?.body;
+                shown["backupCreatedAt"].is_string().then_some(())
+            };
+            eventually(LATE_MAX, "it is saved", is_saved).await?;
+            asked = Instant::now();
             world.api(owner, Method::POST, &format!("/sandbox/{id}/stop"), None).await?;
             let is_stopped = || async { (state(&world, owner, &id).await? == "stopped").then_some(()) };
             eventually(LATE_MAX, "it stops", is_stopped).await?;

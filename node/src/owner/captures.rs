@@ -115,7 +115,12 @@ impl Captures {
         }
     }
 
-    async fn report_checkpoint(&self, sandbox_id: SandboxId, generation: Generation, checkpoint: Checkpoint) {
+    pub(super) async fn report_checkpoint(
+        &self,
+        sandbox_id: SandboxId,
+        generation: Generation,
+        checkpoint: Checkpoint,
+    ) {
         let placement = Placement { node_id: self.me, generation };
         let report = RegionCommand::ReportCapture {
             sandbox_id,

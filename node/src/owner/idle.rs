@@ -45,7 +45,7 @@ pub fn idle_wish(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -
     }
 }
 
-/// Whether the checkpoint of a lost sandbox was taken after it stopped. Of an earlier one, only its node knows whether it has everything.
+/// Whether the checkpoint of a lost sandbox was taken, or [confirmed](super::confirming), after it stopped.
 fn was_saved(record: &SandboxRecord) -> bool {
     let (Some(stopped_at_ms), Some(last)) = (record.untouched_since_ms, &record.checkpoint) else {
         return false;
