@@ -146,6 +146,20 @@ pub fn place(
     }
 }
 
+/// Whether nothing speaks against this node.
+pub fn can_take(
+    region: &RegionState,
+    loads: &BTreeMap<NodeId, NodeLoadView>,
+    node_id: NodeId,
+    needs: Needs,
+) -> bool {
+    let load = loads.get(&node_id).copied().unwrap_or_default();
+    region
+        .nodes
+        .get(&node_id)
+        .is_some_and(|node| why_not(node, region.usage(node_id), &load, needs).is_none())
+}
+
 fn place_well(
     cluster: &ClusterState,
     region: &RegionState,

@@ -7,7 +7,7 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RegionOrdinal, SandboxId};
 use atoll_api::isolation::{DOCKER, DOCKER_DATA, ISOLATION, Isolation, wants_docker};
 use atoll_api::rest::BuildProgress;
-use atoll_api::sandbox::{Desired, Link, Phase, Resources, SandboxSpec, Volumes};
+use atoll_api::sandbox::{Desired, Link, Phase, Resources, SandboxSpec, VolumeMount, Volumes};
 use atoll_api::tokens::PreviewToken;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::place::{Needs, PassedOver, PlaceRequest, Reason, WhyNot, place};
@@ -126,12 +126,13 @@ impl RegionVerbs {
         let patience = self.patience(caller, &create);
         let unbuilt = (snapshot.state != SnapshotState::Active).then_some(snapshot.id);
         let mut spec = spec_of(&create, snapshot_name, snapshot);
-        let at = match (&linked_to, &mounts) {
+        let home = self.gathered(&mounts, Needs { resources: spec.resources, isolation }).await?;
+        let at = match (&linked_to, home) {
             // Such a node can put in secrets, too.
             (None, None) if !create.buckets.is_empty() => Where::WithBuckets(self.peers.me()),
             (None, None) if !secrets.is_empty() => Where::WithSecrets(self.peers.me()),
             (None, None) => Where::Near(self.peers.me()),
-            (None, Some((_, home))) => Where::Beside(*home, BESIDE_VOLUMES),
+            (None, Some(home)) => Where::Beside(home, BESIDE_VOLUMES),
             (Some(view), _) => Where::Beside(view.record.placement.node_id, "the one that it is linked to"),
         };
         if let Where::Beside(node_id, what) = at
@@ -142,8 +143,8 @@ impl RegionVerbs {
                 format!("the node of {what} has no rclone, which mounts buckets (`apt install rclone`)");
             return Err(VerbError::BadRequest(message));
         }
-        if let Some((volumes, _)) = mounts {
-            spec.volumes = volumes;
+        if !mounts.is_empty() {
+            spec.volumes = Volumes::Mounted(mounts);
         }
         spec.secrets = secrets;
         spec.isolation = isolation;
@@ -413,8 +414,7 @@ pub(super) fn has_docker(create: &CreateSandbox) -> bool {
 /// What there is already and a new sandbox is to work with.
 pub(super) struct Surroundings {
     linked_to: Option<SandboxView>,
-    /// With the node that has them.
-    mounts: Option<(Volumes, NodeId)>,
+    mounts: Vec<VolumeMount>,
     /// The ids, by variable.
     secrets: BTreeMap<String, Uuid>,
 }

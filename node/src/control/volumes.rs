@@ -7,7 +7,7 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RegionName, RequestId, SandboxId};
 use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec, VolumeMount, Volumes};
 use atoll_api::tokens::PreviewToken;
-use atoll_consensus::place::Needs;
+use atoll_consensus::place::{Needs, can_take};
 use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, SandboxRecord, Tie};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -216,12 +216,12 @@ impl RegionVerbs {
         self.wish(view.sandbox_id, Desired::Deleted).await
     }
 
-    /// What a new sandbox mounts, and the node that has all of it.
+    /// What a new sandbox mounts.
     pub(super) async fn mounts(
         &self,
         caller: &Caller,
         wanted: &[VolumeWish],
-    ) -> Result<Option<(Volumes, NodeId)>, VerbError> {
+    ) -> Result<Vec<VolumeMount>, VerbError> {
         let mut mounts = Vec::new();
         for VolumeWish { volume, path, sub_path, read_only } in wanted {
             let view = self.disk_of(caller, volume).await?;
@@ -229,18 +229,27 @@ impl RegionVerbs {
             let (volume, path, sub_path) = (view.sandbox_id, path.clone(), sub_path.clone());
             mounts.push(VolumeMount { volume, name, path, sub_path, read_only: *read_only });
         }
-        Ok(self.gathered(&mounts).await?.map(|home| (Volumes::Mounted(mounts), home)))
+        Ok(mounts)
     }
 
-    /// Brings volumes to one node: that of one in use, which cannot move. Creates that ask at once choose the same.
-    async fn gathered(&self, mounts: &[VolumeMount]) -> Result<Option<NodeId>, VerbError> {
+    /// Brings volumes to one node: that of one in use, which cannot move, or else one that can take the sandbox. Creates that ask at once choose the same.
+    pub(super) async fn gathered(
+        &self,
+        mounts: &[VolumeMount],
+        needs: Needs,
+    ) -> Result<Option<NodeId>, VerbError> {
         let look = |volume: SandboxId| {
             self.group.read(|state| {
                 let is_free = state.users_of(volume).next().is_none();
                 Some((is_free, volume, state.sandboxes.get(&volume)?.placement.node_id))
             })
         };
-        let Some((.., home)) = mounts.iter().filter_map(|mount| look(mount.volume)).min() else {
+        let loads = self.peers.loads();
+        let rank = |(is_free, volume, node_id)| {
+            let can_take = self.group.read(|state| can_take(state, &loads, node_id, needs));
+            (is_free, !can_take, volume, node_id)
+        };
+        let Some((.., home)) = mounts.iter().filter_map(|mount| look(mount.volume)).map(rank).min() else {
             return Ok(None);
         };
         let can_move = self.cluster.read(|state| state.command_version()) >= VOLUME_MOVES_SINCE;

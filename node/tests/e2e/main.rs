@@ -137,11 +137,11 @@ const OF_ANY_RUNTIME: [&[Rule]; 8] = [
 ];
 
 /// Those that only hold while no other trial changes the host's network, as one does that starts a cluster of its own: Chromium gives up
-/// whatever it is loading then.
-fn rules_alone(runtime: Runtime) -> &'static [Rule] {
+/// whatever it is loading then. And those that cordon a node.
+fn rules_alone(runtime: Runtime) -> Vec<Rule> {
     match runtime {
-        Runtime::Embedded => sdk::BROWSER,
-        Runtime::Gvisor | Runtime::Docker => &[],
+        Runtime::Embedded => [sdk::BROWSER, volumes::ALONE].concat(),
+        Runtime::Gvisor | Runtime::Docker => Vec::new(),
     }
 }
 
@@ -189,7 +189,7 @@ fn play(arguments: &Arguments, runtime: Runtime) -> bool {
         together.extend(long.map(|trial| trial.with_ignored_flag(!all_are_wanted())));
     }
     let one_by_one = Arguments { test_threads: Some(1), ..arguments.clone() };
-    let has_failed = run(arguments, together) | run(&one_by_one, trials(rules_alone(runtime)));
+    let has_failed = run(arguments, together) | run(&one_by_one, trials(&rules_alone(runtime)));
     let started = cluster.world.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let (Some(Ok(world)), true) = (&started, has_failed) {
         eprintln!("{}", world.cluster.logs());

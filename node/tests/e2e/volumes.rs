@@ -19,6 +19,8 @@ pub const RULES: &[Rule] = &[
     ("a_volume_and_its_sandboxes_go_on_when_their_node_is_killed", killed),
 ];
 
+pub const ALONE: &[Rule] = &[("volumes_come_together_on_a_node_that_takes_sandboxes", away_from_cordon)];
+
 pub const ON_DOCKER: &[Rule] = &[("docker_has_no_volumes_and_says_so", no_volumes)];
 
 const DATA: &str = "/home/daytona/data";
@@ -38,6 +40,16 @@ impl<'w> Volume<'w> {
             world.api(door, Method::POST, "/volumes", Some(json!({ "name": name }))).expect(200).json();
         assert_eq!((&made["name"], &made["state"]), (&json!(name), &json!("ready")), "{made}");
         Volume { world, id: made["id"].as_str().expect("an id").to_owned(), name }
+    }
+
+    /// The node that is asked makes it, unless it is much busier than another.
+    fn on_another_node(&self, name: &'static str) -> Volume<'w> {
+        let mut tries = EU.into_iter().cycle().take(30).map(|door| Volume::new(self.world, door, name));
+        tries.find(|other| other.node() != self.node()).expect("there are three nodes")
+    }
+
+    fn node(&self) -> Value {
+        self.world.get(0, &format!("/volumes/{}", self.id)).json()["runnerId"].clone()
     }
 
     fn mounted(&self, path: &str, sub_path: Option<&str>) -> Value {
@@ -91,12 +103,8 @@ fn shared(world: &World) {
 }
 
 fn together(world: &World) {
-    let node_of =
-        |volume: &Volume<'_>| world.get(0, &format!("/volumes/{}", volume.id)).json()["runnerId"].clone();
     let first = Volume::new(world, 0, "one");
-    // The node that is asked makes it, unless it is much busier than another.
-    let mut tries = EU.into_iter().cycle().take(30).map(|door| Volume::new(world, door, "other"));
-    let second = tries.find(|second| node_of(second) != node_of(&first)).expect("there are three nodes");
+    let second = first.on_another_node("other");
     let users = [&first, &second].map(|volume| world.create_with(0, volume.mounted(DATA, None)));
     for (user, volume) in users.iter().zip([&first, &second]) {
         assert_eq!(world.exec(1, user, &format!("sh -c 'echo {} > {DATA}/file'", volume.name)).0, 0);
@@ -109,8 +117,24 @@ fn together(world: &World) {
 
     let sandbox = world.create_with(2, both);
 
-    assert_eq!((sandbox.owner, node_of(&second)), (stays.owner, node_of(&first)));
+    assert_eq!((sandbox.owner, second.node()), (stays.owner, first.node()));
     assert_eq!(world.exec(0, &sandbox, "cat /a/file /b/file").1, "one\nother\n");
+}
+
+fn away_from_cordon(world: &World) {
+    let first = Volume::new(world, 0, "left");
+    let second = first.on_another_node("right");
+    // Of volumes that nobody mounts, this one would stay.
+    let lowest = [&first, &second].into_iter().min_by_key(|volume| &volume.id).unwrap();
+    let cordoned = lowest.node();
+    let cordon = format!("/cluster/nodes/{}/cordon", cordoned.as_str().unwrap());
+    world.api(0, Method::PUT, &cordon, None).expect(204);
+    let both = json!({ "volumes": [{ "volumeId": first.id, "mountPath": "/a" }, { "volumeId": second.id, "mountPath": "/b" }] });
+    let made = world.api(0, Method::POST, "/sandbox", Some(both));
+    world.api(0, Method::DELETE, &cordon, None).expect(204);
+    let made = made.expect(200).json();
+    world.api(0, Method::DELETE, &format!("/sandbox/{}", made["id"].as_str().unwrap()), None).expect(200);
+    assert_ne!(made["runnerId"], cordoned);
 }
 
 fn across_regions(world: &World) {
