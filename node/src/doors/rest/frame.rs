@@ -56,7 +56,7 @@ pub(super) async fn frame(State(state): State<RestState>, mut request: Request, 
         let standings = Arc::<OnceLock<_>>::default();
         let framed = Framed { request_id: request_id.clone(), door, deed, standings: standings.clone() };
         request.extensions_mut().insert(framed);
-        let mut response = answer_within_limits(&state.throttle, &noting.headers, request, next)
+        let mut response = answer_within_limits(&state.throttle, &noting.headers, &standings, request, next)
             .instrument(span.clone())
             .await;
         if let Some(standings) = standings.get() {
@@ -81,6 +81,7 @@ pub(super) async fn frame(State(state): State<RestState>, mut request: Request, 
 async fn answer_within_limits(
     throttle: &Throttle,
     headers: &HeaderMap,
+    of_organization: &OnceLock<Vec<Standing>>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -93,6 +94,14 @@ async fn answer_within_limits(
         let response = answer_in_time(request, next).await;
         if !is_anonymous && response.status() == StatusCode::UNAUTHORIZED {
             standings = count(Kind::FailedAuth);
+        } else if !is_anonymous
+            && !is_probe
+            && of_organization.get().is_none()
+            && response.status() != StatusCode::FORBIDDEN
+            && !response.status().is_server_error()
+        {
+            // The route has not looked at the credential.
+            standings = count(Kind::Anonymous);
         }
         throttle::judge(&standings).map(|()| response)
     };

@@ -106,6 +106,9 @@ async fn strangers_and_wrong_keys_have_limits_that_hold_up_no_valid_key() {
     assert_eq!(ask("/api/config", None).await.headers["x-ratelimit-remaining-anonymous"], "0");
     assert!(refused(&ask("/api/config", None).await, 429, "RATE_LIMITED").contains("anonymous"));
     assert_eq!(ask("/api/health", None).await.status, 200);
+    for needs_no_key in ["/api/config", "/api/openapi.json", "/api/nothing"] {
+        assert!(refused(&ask(needs_no_key, Some("any")).await, 429, "RATE_LIMITED").contains("anonymous"));
+    }
 
     assert_eq!(ask("/api/sandbox/box", Some("wrong")).await.status, 401);
     let answer = ask("/api/sandbox/box", Some("wrong")).await;
