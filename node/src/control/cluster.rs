@@ -360,7 +360,7 @@ impl ClusterVerbs {
         if may {
             Ok(())
         } else {
-            Err(VerbError::Forbidden("this API key may not administer the cluster".into()))
+            Err(VerbError::Forbidden("that takes an API key that may administer the cluster".into()))
         }
     }
 

@@ -31,7 +31,7 @@ pub(super) enum ApiError {
     Unauthorized(&'static str),
     #[error("{0}")]
     Forbidden(&'static str),
-    #[error("the API key needs the permission {0}")]
+    #[error("that needs the permission {0}, which your API key or your roles lack")]
     Lacking(String),
     #[error("{0}")]
     NotFound(String),

@@ -53,5 +53,5 @@ pub(super) fn administrator(state: &RestState, visitor: &Visitor) -> Result<(), 
     if state.facts.may_administer(&visitor.caller) {
         return Ok(());
     }
-    Err(ApiError::Forbidden("this API key may not administer the cluster"))
+    Err(ApiError::Forbidden("that takes an API key that may administer the cluster"))
 }
