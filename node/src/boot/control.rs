@@ -337,13 +337,14 @@ impl Control {
 
     fn make_snapshots(&self, process: &Process, replicas: &Replicas, sandboxes: &Sandboxes) {
         let Process { config, tasks, cancel, .. } = process;
-        let Sandboxes { store, passwords, builds, .. } = sandboxes;
+        let Sandboxes { store, passwords, builds, reach, peer_stores, .. } = sandboxes;
+        let own = crate::images::names::OwnImages { reach: reach.clone(), peers: peer_stores.clone() };
         let catalogue = Arc::new(Catalogue {
             me: replicas.me,
             home: config.region.clone(),
             cluster: replicas.cluster.clone(),
             region: replicas.region.clone(),
-            puller: Puller { store: store.clone(), passwords: passwords.clone() },
+            puller: Puller { store: store.clone(), passwords: passwords.clone(), own: own.clone() },
             builder: Builder {
                 builds: builds.as_ref().map(|images| images.builds.clone()),
                 store: store.clone(),
@@ -351,6 +352,7 @@ impl Control {
                 copies: self.copies.clone(),
                 cluster: replicas.cluster.clone(),
                 passwords: passwords.clone(),
+                own,
             },
         });
         tasks.spawn(catalogue.run(cancel.clone()));

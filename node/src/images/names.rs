@@ -1,9 +1,28 @@
 //! What an image's name means to an organization: one of its own images, pushed to any node, or one of an external
 //! registry. It cannot see other organizations' images.
 
+use std::sync::Arc;
+
 use atoll_api::ids::OrganizationId;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_images::store::{LOCAL_HOST, Reference, Store, StoreError};
+
+use super::blobs::{PeerStores, Reach};
+
+#[derive(Clone)]
+pub struct OwnImages {
+    pub reach: Arc<Reach>,
+    pub peers: PeerStores,
+}
+
+impl OwnImages {
+    /// The store finds a digest under any name. So one in a name of the organization's must be of an image that it has.
+    pub async fn check(&self, organization_id: OrganizationId, name: &Reference) -> Result<(), StoreError> {
+        let Some(digest) = name.digest().filter(|_| name.is_local()) else { return Ok(()) };
+        let reached = self.reach.anywhere(&self.peers, organization_id, digest).await?;
+        reached.map_err(|_| StoreError::NotFound(format!("no node knows the image {name}: push it first")))
+    }
+}
 
 /// # Errors
 /// The reason, for whoever wrote the name. It does not reveal whether another organization has such an image.

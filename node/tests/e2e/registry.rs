@@ -8,15 +8,17 @@ use atoll_chaos_tests::dev::{DevCluster, Runtime};
 use atoll_images::store::{ConfigChange, Registries, Store, StoreConfig};
 use atoll_runtime::{Digest, ImageConfig};
 use reqwest::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::Rule;
+use crate::organizations::Tenant;
 use crate::world::{Answer, EU, US, World};
 
 pub const RULES: &[Rule] = &[
     ("an_image_pushed_to_one_node_is_pulled_from_all_others", everywhere),
     ("what_docker_saved_is_pushed_and_listed_and_deleted", saved),
     ("the_registry_asks_for_a_key_and_takes_no_other", keys),
+    ("the_digest_of_anothers_image_gives_nothing", foreign_digest),
     ("a_large_blob_streams_in_and_out_and_in_parts", large),
     ("a_granted_push_access_pushes_and_ends", push_access),
     ("an_image_that_only_a_dead_node_has_is_not_waited_for", dead_node),
@@ -227,6 +229,39 @@ fn keys(world: &World) {
     assert_eq!(code(&world.send(upload)), (401, "UNAUTHORIZED".to_owned()));
     let no_host = world.preview(1, "v2", Method::GET, "/v2/");
     assert!(world.send(no_host).status >= 400, "no name below the preview domain leads here");
+}
+
+fn foreign_digest(world: &World) {
+    let (archive, door) = (Archive::new(world, 1000), Door::of(&world.cluster, EU[0]));
+    door.push(&archive.oci(), "private:v1");
+    let tenant = Tenant::new(world, "digests");
+    let ends = |key: &str, name: &str, mut body: Value| {
+        let url = format!("{}/snapshots", world.cluster.api(EU[1]));
+        body["name"] = json!(name);
+        world.send(world.http.post(&url).bearer_auth(key).json(&body)).expect(200);
+        let url = format!("{url}/{name}");
+        let shown = world.eventually(Duration::from_secs(60), || {
+            let shown = world.send(world.http.get(&url).bearer_auth(key)).json();
+            (!["pending", "pulling", "building"].contains(&shown["state"].as_str().unwrap()), shown)
+        });
+        world.send(world.http.delete(&url).bearer_auth(key));
+        shown
+    };
+    let image = format!("{}/private@{}", door.host, archive.digest);
+
+    let mut ways = vec![("pulled", json!({ "imageName": image }))];
+    if world.cluster.runtime != Runtime::Docker {
+        ways.push(("built", json!({ "buildInfo": { "dockerfileContent": format!("FROM {image}") } })));
+    }
+    for (name, body) in ways {
+        let refused = ends(&tenant.key, name, body);
+        assert!(
+            refused["errorReason"].as_str().is_some_and(|why| why.contains("no node knows")),
+            "{refused}"
+        );
+    }
+    let own = ends(&world.cluster.ready.api_key, "by-digest", json!({ "imageName": image }));
+    assert_eq!(own["state"], "active", "{own}");
 }
 
 fn large(world: &World) {

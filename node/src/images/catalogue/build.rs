@@ -26,6 +26,7 @@ pub struct Builder {
     pub copies: Copies,
     pub cluster: ClusterGroup,
     pub passwords: RegistryPasswords,
+    pub own: names::OwnImages,
 }
 
 impl Builder {
@@ -88,6 +89,7 @@ impl Builder {
             cluster: self.cluster.clone(),
             passwords: self.passwords.clone(),
             store: self.store.clone(),
+            own: self.own.clone(),
         };
         Ok(BuildRequest {
             dockerfile: dockerfile.to_owned(),
@@ -145,6 +147,7 @@ struct OrganizationImages {
     cluster: ClusterGroup,
     passwords: RegistryPasswords,
     store: Store,
+    own: names::OwnImages,
 }
 
 impl std::fmt::Debug for OrganizationImages {
@@ -164,6 +167,7 @@ impl BaseAccess for OrganizationImages {
             return Ok(Admitted { reference, identities: Vec::new() });
         }
         let image = self.cluster.read(|state| names::of(state, self.organization_id, reference))?;
+        self.own.check(self.organization_id, &image).await.map_err(|error| error.to_string())?;
         if let Some(imported) = names::imported(&self.store, self.organization_id, &image).await {
             return Ok(Admitted { reference: imported.to_string(), identities: Vec::new() });
         }

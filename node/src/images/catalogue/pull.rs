@@ -21,6 +21,7 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 pub struct Puller {
     pub store: Store,
     pub passwords: RegistryPasswords,
+    pub own: names::OwnImages,
 }
 
 impl Puller {
@@ -35,6 +36,7 @@ impl Puller {
 
     async fn try_often(&self, organization_id: OrganizationId, image: &str) -> Result<Pulled, StoreError> {
         let reference: Reference = image.parse()?;
+        self.own.check(organization_id, &reference).await?;
         if let Some(imported) = names::imported(&self.store, organization_id, &reference).await {
             return self.store.pull(&imported.to_string(), None, Progress::default()).await;
         }
