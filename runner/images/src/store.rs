@@ -23,6 +23,7 @@ mod layout;
 mod manifest;
 mod names;
 mod naming;
+mod proof;
 mod reach;
 mod reference;
 mod registry;

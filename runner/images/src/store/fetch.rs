@@ -1,6 +1,6 @@
 //! The store's handle. Finds an image's parts wherever they are, and fetches each once for all concurrent callers.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::fs::File;
 use std::path::PathBuf;
@@ -27,7 +27,7 @@ use crate::source::ImageSource;
 /// Concurrent downloads of all images together.
 const DOWNLOADS_MAX: usize = 6;
 /// Concurrent downloads per image.
-const LAYERS_AT_ONCE: usize = 3;
+pub(super) const LAYERS_AT_ONCE: usize = 3;
 /// Blobs for which we remember where they can be fetched.
 const PLACES_MAX: usize = 20_000;
 /// Longer than the implementation of [`Peers`] waits before it tries the next node.
@@ -125,6 +125,8 @@ struct Inner {
     peers: OnceLock<Arc<dyn Peers>>,
     flights: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
     places: Mutex<HashMap<Digest, (Place, u64)>>,
+    /// Which hosts have lately sent which blobs.
+    sent: Mutex<HashSet<(String, Digest)>>,
     downloads: Semaphore,
 }
 
@@ -150,6 +152,7 @@ impl Store {
             peers: OnceLock::new(),
             flights: Mutex::default(),
             places: Mutex::default(),
+            sent: Mutex::default(),
             downloads: Semaphore::new(DOWNLOADS_MAX),
         })))
     }
@@ -177,6 +180,10 @@ impl Store {
     /// Adds credentials to try for images that are requested by digest. Only the first call has an effect.
     pub fn set_known_credentials(&self, known: Arc<dyn KnownCredentials>) {
         self.0.registry.set_known(known);
+    }
+
+    pub(super) fn registry(&self) -> &RegistryClient {
+        &self.0.registry
     }
 
     pub(super) fn blobs(&self) -> &Blobs {
@@ -274,6 +281,7 @@ impl Store {
             (Version::Tag(_), None, None) => (None, self.find_name(&name, None).await?),
             (_, None, Some(place)) => {
                 let json = self.0.registry.manifest(&place, &name.version).await?;
+                self.prove(&name, &place, &json, &progress).await?;
                 let digest = self.put_bytes(&json).await?;
                 (Some(place), digest)
             }
@@ -383,13 +391,58 @@ impl Store {
         let (Some(place), Some(bytes)) = (place, bytes) else {
             return Err(StoreError::NotFound(format!("no node has {digest}: pull or push the image again")));
         };
+        self.download(&place, digest, bytes, progress).await?;
+        self.open_here(&digest).ok_or_else(|| StoreError::NotFound(format!("{digest} was removed at once")))
+    }
+
+    /// Downloads a blob even if it is here, unless that host has just sent it for somebody else.
+    pub(super) async fn download_once(
+        &self,
+        place: &Place,
+        digest: Digest,
+        bytes: u64,
+        progress: &Progress,
+    ) -> Result<(), StoreError> {
+        let flight = self.0.flight(digest);
+        let downloaded = async {
+            let _alone = flight.lock().await;
+            if self
+                .0
+                .sent
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .contains(&(place.host.clone(), digest))
+            {
+                return Ok(());
+            }
+            let _permit = self.0.downloads.acquire().await;
+            self.download(place, digest, bytes, progress).await
+        };
+        let downloaded = downloaded.await;
+        drop(flight);
+        self.0.land(digest);
+        downloaded
+    }
+
+    async fn download(
+        &self,
+        place: &Place,
+        digest: Digest,
+        bytes: u64,
+        progress: &Progress,
+    ) -> Result<(), StoreError> {
         if bytes > BLOB_BYTES_MAX {
             return Err(StoreError::Bad(format!("a layer is larger than {BLOB_BYTES_MAX} bytes")));
         }
         let mut writer = self.0.blobs.continue_writing(&digest, bytes).await?;
-        self.0.registry.blob(&place, &digest, bytes, &mut writer, progress).await?;
+        self.0.registry.blob(place, &digest, bytes, &mut writer, progress).await?;
         writer.finish(Some(&digest)).await?;
-        self.open_here(&digest).ok_or_else(|| StoreError::NotFound(format!("{digest} was removed at once")))
+        let mut sent = self.0.sent.lock().unwrap_or_else(PoisonError::into_inner);
+        if sent.len() >= PLACES_MAX {
+            sent.clear();
+        }
+        sent.insert((place.host.clone(), digest));
+        Ok(())
     }
 
     /// Continues where an earlier fetch from any source was interrupted.

@@ -62,7 +62,7 @@ fn name(text: &str) -> Reference {
 struct ForeignRegistry {
     process: Child,
     port: u16,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 const USER: &str = "someone";
@@ -87,7 +87,7 @@ impl ForeignRegistry {
             .stderr(Stdio::null())
             .spawn()
             .expect("docker-registry must be installed");
-        let registry = ForeignRegistry { process, port, _dir: dir };
+        let registry = ForeignRegistry { process, port, dir };
         let answers = async {
             while TcpStream::connect(("127.0.0.1", port)).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -184,6 +184,33 @@ async fn a_private_image_is_pulled_with_credentials_only_and_never_from_anothers
     let missing =
         store.pull(&format!("{}/team/nothing", registry.host()), credentials(), Progress::default()).await;
     assert!(matches!(missing, Err(StoreError::NotFound(_))), "{missing:?}");
+}
+
+#[tokio::test]
+async fn a_registry_gets_nobody_a_layer_by_naming_its_digest() {
+    let dir = tempfile::tempdir().unwrap();
+    let registry = ForeignRegistry::start().await;
+    let store = store_at(&dir.path().join("store"));
+    let (digest, made) = image(&store, &[("theirs", &noise(1_000))], "A=1").await;
+    export(&store, digest, &dir.path().join("image.tar")).await;
+    let reference = format!("{}/thief:1", registry.host());
+    registry.push(&dir.path().join("image.tar"), &reference);
+    let hex = made.layers[0].blob.hex();
+    let blob =
+        registry.dir.path().join(format!("data/docker/registry/v2/blobs/sha256/{}/{hex}/data", &hex[..2]));
+    let real = fs::read(&blob).unwrap();
+
+    fs::write(&blob, vec![0; real.len()]).unwrap();
+    let pulled = store.pull(&reference, credentials(), Progress::default()).await;
+    assert!(matches!(pulled, Err(StoreError::Bad(_))), "{pulled:?}");
+
+    fs::write(&blob, &real).unwrap();
+    assert_eq!(store.pull(&reference, credentials(), Progress::default()).await.unwrap().digest, digest);
+    // Once is enough, also for the next process and another repository.
+    let other = format!("{}/other:1", registry.host());
+    registry.push(&dir.path().join("image.tar"), &other);
+    fs::write(&blob, vec![0; real.len()]).unwrap();
+    store_at(&dir.path().join("store")).pull(&other, credentials(), Progress::default()).await.unwrap();
 }
 
 /// What organizations have given.

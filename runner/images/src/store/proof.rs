@@ -1,0 +1,61 @@
+//! Makes a registry send what its manifests name. The store has each blob once, whoever brought it, so anybody with a registry of their own could else name
+//! the digest of another's layer and get that. What a host has sent once it need not send again.
+
+use std::collections::BTreeSet;
+
+use atoll_runtime::Digest;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+
+use super::fetch::{LAYERS_AT_ONCE, Progress, Store};
+use super::manifest::Parsed;
+use super::reference::{Reference, Version};
+use super::registry::Place;
+use super::{CONFIG_BYTES_MAX, StoreError};
+
+impl Store {
+    /// `json` is the manifest or index that the registry has sent for `name`.
+    pub(super) async fn prove(
+        &self,
+        name: &Reference,
+        place: &Place,
+        json: &[u8],
+        progress: &Progress,
+    ) -> Result<(), StoreError> {
+        let top = Parsed::read(json)?;
+        let digest = match &top {
+            Parsed::Manifest(_) => Digest::of(json),
+            Parsed::Index(index) => index.here()?.digest,
+        };
+        // Some node has pulled just this from there.
+        if self.latest_name(&name.pinned(digest)).await.is_some() {
+            return Ok(());
+        }
+        let parsed = match top {
+            Parsed::Index(_) => {
+                let json = self.registry().manifest(place, &Version::Digest(digest)).await?;
+                if self.put_bytes(&json).await? != digest {
+                    return Err(StoreError::Bad(format!("{} gives a damaged {digest}", name.host)));
+                }
+                Parsed::read(&json)?
+            }
+            manifest => manifest,
+        };
+        // Whoever reads the image next says what is wrong with it.
+        let Parsed::Manifest(manifest) = parsed else { return Ok(()) };
+        if manifest.config.size > CONFIG_BYTES_MAX {
+            return Ok(());
+        }
+        let (store, prefix) = (self.clone(), format!("{}/", name.host));
+        let sent = tokio::task::spawn_blocking(move || store.digests_below(&prefix));
+        let sent: BTreeSet<Digest> = sent.await.map_err(std::io::Error::other)??;
+        let is_everybodys =
+            |digest: &Digest| self.seeds().iter().any(|seed| seed.open_blob(digest).is_some());
+        let parts =
+            std::iter::once(&manifest.config).chain(&manifest.layers).map(|part| (part.digest, part.size));
+        let unproven: Vec<_> =
+            parts.filter(|(digest, _)| !sent.contains(digest) && !is_everybodys(digest)).collect();
+        let downloads =
+            stream::iter(unproven).map(|(digest, bytes)| self.download_once(place, digest, bytes, progress));
+        downloads.buffer_unordered(LAYERS_AT_ONCE).try_collect().await
+    }
+}
