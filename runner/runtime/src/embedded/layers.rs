@@ -6,6 +6,7 @@
 //!     <hex of diff_id>/      complete as soon as it has this name
 //!         root/              the lower layer as overlayfs wants it; ids as in the image
 //!         about.json         its size on disk; modified when the layer was last used
+//!         blobs/<hex>        one for each compressed blob that was seen to have this content; no folder if an older version unpacked it
 //!         unlisted           folders that exist only as parents of entries; absent if an older version unpacked it
 //!     <hex of a stack>/      the same for the top of a stack of layers, see unlisted.rs; root/ only if it needs one
 //!     .<hex>.partial/        being unpacked, or left by a process that died
@@ -16,7 +17,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Seek, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -49,6 +50,7 @@ const HOLDER_MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// once: the folder may be visible to that process only, which then renews its claims.
 const HOMELESS_MAX_AGE: Duration = Duration::from_secs(3600);
 const HOME: &str = "home ";
+const BLOBS: &str = "blobs";
 const UNLISTED: &str = "unlisted";
 /// Maximum size of a tar beyond the content of its files.
 const OVERHEAD_BYTES_MAX: u64 = 8 << 30;
@@ -100,8 +102,15 @@ impl LayerStore {
     /// The blobs that [`LayerStore::add`] needs before `image` is complete, each once.
     pub fn missing(&self, image: &Image) -> Vec<Digest> {
         let mut seen = BTreeSet::new();
-        let lacking = image.layers.iter().filter(|layer| self.path(&layer.diff_id).is_none());
-        lacking.filter(|layer| seen.insert(layer.diff_id)).map(|layer| layer.blob).collect()
+        let lacking =
+            image.layers.iter().filter(|layer| self.path(&layer.diff_id).is_none() || !self.is_proven(layer));
+        lacking.map(|layer| layer.blob).filter(|blob| seen.insert(*blob)).collect()
+    }
+
+    /// Whether the layer's blob has the content that the image claims. Else an image could have another's layer by naming its digest.
+    fn is_proven(&self, layer: &Layer) -> bool {
+        let blobs = self.dir.join(layer.diff_id.hex()).join(BLOBS);
+        layer.blob == layer.diff_id || blobs.join(layer.blob.hex()).exists() || !blobs.exists()
     }
 
     /// The folders that a sandbox of `image` is stacked from, lowest first; `None` while a layer is missing. They are
@@ -129,9 +138,21 @@ impl LayerStore {
         layers.into_iter().chain(top).collect()
     }
 
-    /// Unpacks `blob`, open at its beginning, unless the layer exists. Waits if somebody else is unpacking it.
-    pub fn add(&self, layer: &Layer, blob: File) -> Result<(), LayerError> {
-        self.make(&layer.diff_id, |partial| self.unpack(layer, blob, partial))
+    /// Unpacks `blob`, or only checks it if the layer exists. Waits if somebody else is unpacking it.
+    pub fn add(&self, layer: &Layer, mut blob: File) -> Result<(), LayerError> {
+        blob.rewind()?;
+        self.make(&layer.diff_id, |partial| self.unpack(layer, blob.try_clone()?, partial))?;
+        if self.is_proven(layer) {
+            return Ok(());
+        }
+        let mut content = self.reader(layer, blob)?;
+        TarReader::new(&mut content).drain()?;
+        note_blob(layer, content.digest(), &self.dir.join(layer.diff_id.hex()))
+    }
+
+    fn reader(&self, layer: &Layer, blob: File) -> Result<BlobReader, LayerError> {
+        let bytes_max = self.limits.bytes.saturating_add(OVERHEAD_BYTES_MAX);
+        Ok(BlobReader::new(blob, layer.compression, bytes_max)?)
     }
 
     fn make(
@@ -211,15 +232,12 @@ impl LayerStore {
         let root = File::open(&root_path)?;
         // The mode given to `create` is subject to the umask.
         root.set_permissions(fs::Permissions::from_mode(0o755))?;
-        let bytes_max = self.limits.bytes.saturating_add(OVERHEAD_BYTES_MAX);
-        let mut blob = BlobReader::new(blob, layer.compression, bytes_max)?;
+        let mut blob = self.reader(layer, blob)?;
         let mut tar = TarReader::new(&mut blob);
         let unpacked = unpack::unpack(&mut tar, root.as_fd(), self.limits)?;
         tar.drain()?;
-        let found = blob.digest();
-        if found != layer.diff_id {
-            return Err(LayerError::Bad(format!("its content is {found}, and should be {}", layer.diff_id)));
-        }
+        fs::create_dir(partial.join(BLOBS))?;
+        note_blob(layer, blob.digest(), partial)?;
         unlisted::write(&partial.join(UNLISTED), &unpacked.unlisted)?;
         describe(partial, About { disk_bytes: unpacked.disk_bytes, entries: unpacked.entries })?;
         // One sync for the whole file system. Syncing each file would take minutes.
@@ -398,6 +416,17 @@ impl LayerStore {
         }
         Ok(())
     }
+}
+
+/// Notes in the layer's folder that its blob has the right content, or fails.
+fn note_blob(layer: &Layer, found: Digest, dir: &Path) -> Result<(), LayerError> {
+    if found != layer.diff_id {
+        return Err(LayerError::Bad(format!("its content is {found}, and should be {}", layer.diff_id)));
+    }
+    if layer.blob != layer.diff_id {
+        File::create(dir.join(BLOBS).join(layer.blob.hex()))?;
+    }
+    Ok(())
 }
 
 /// The layers' digests, lowest first. One that is listed more than once keeps its uppermost place.

@@ -300,10 +300,13 @@ impl Runtime for EmbeddedRuntime {
         let (home, image) = (self.shared.home.clone(), image.clone());
         blocking(move || {
             for (blob, file) in blobs {
-                let layer = image.layers.iter().find(|layer| layer.blob == blob);
-                let layer =
-                    layer.ok_or_else(|| RuntimeError::Spec(format!("{blob} is no layer of the image")))?;
-                home.layers.add(layer, file)?;
+                let mut layers = image.layers.iter().filter(|layer| layer.blob == blob).peekable();
+                layers
+                    .peek()
+                    .ok_or_else(|| RuntimeError::Spec(format!("{blob} is no layer of the image")))?;
+                for layer in layers {
+                    home.layers.add(layer, file.try_clone().map_err(crate::layer_tar::LayerError::Io)?)?;
+                }
             }
             Ok(())
         })

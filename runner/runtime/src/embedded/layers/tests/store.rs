@@ -1,0 +1,243 @@
+//! Layers together: stacks, limits, sharing and collection.
+
+use super::*;
+
+fn image_of(tars: &[&Vec<u8>]) -> Image {
+    let layers = tars.iter().map(|tar| layer_of(tar)).collect();
+    Image { reference: String::new(), id: None, layers, config: ImageConfig::default() }
+}
+
+/// As containerd and Docker unpack them: a folder that a layer does not list is as it was below.
+#[test]
+fn a_folder_that_a_layer_does_not_list_looks_as_it_does_below() {
+    let world = World::new();
+    let from = world.sub("from");
+    for (path, mode, owner) in [
+        ("tmp", 0o1777, 0),
+        ("home", 0o711, 7),
+        ("home/user", 0o700, 1000),
+        ("gone", 0o700, 1000),
+        ("emptied", 0o700, 1000),
+        ("deleted", 0o700, 1000),
+        ("changed", 0o700, 1000),
+    ] {
+        fs::create_dir(from.join(path)).unwrap();
+        chown(from.join(path), Some(owner), Some(owner)).unwrap();
+        fs::set_permissions(from.join(path), fs::Permissions::from_mode(mode)).unwrap();
+        fs::write(from.join(path).join("old"), "").unwrap();
+    }
+    lsetxattr(from.join("home/user"), "user.note", b"kept", XattrFlags::empty()).unwrap();
+    let base = diff_of(&from);
+    let unlisted = Tar::new()
+        .file("tmp/new", b"")
+        .file("home/user/.config/new", b"")
+        .file("gone/new", b"")
+        .file("emptied/.wh..wh..opq", b"")
+        .file("emptied/new", b"")
+        .file("deleted/new", b"")
+        .file(".wh.deleted", b"")
+        .file("changed/new", b"")
+        .file("nowhere/new", b"")
+        .end();
+    let listed = Tar::new()
+        .entry(EntryType::Directory, b"changed", b"", b"", 5)
+        .file(".wh.gone", b"")
+        .file("nowhere/newer", b"")
+        .file("home/user/newer", b"")
+        .end();
+    for tar in [&base, &unlisted, &listed] {
+        world.add(tar).unwrap();
+    }
+    let look = |image: &Image| {
+        let stack = world.store.stack(image).unwrap().unwrap();
+        let merged = world.sub("merged");
+        let _overlay = Overlay::mount(&merged, &stack, None);
+        let about = |path: &str| {
+            let about = fs::metadata(merged.join(path)).ok()?;
+            let names = fs::read_dir(merged.join(path)).unwrap().count();
+            Some(format!("{:o} {} {names}", about.mode() & 0o7777, about.uid()))
+        };
+        let note = lgetxattr(merged.join("home/user"), "user.note", &mut [0; 9]);
+        assert_eq!(note, Ok(4));
+        ["tmp", "home", "home/user", "home/user/.config", "gone", "emptied", "deleted", "changed", "nowhere"]
+            .map(|path| about(path).unwrap_or_default())
+    };
+
+    let image = image_of(&[&base, &unlisted, &listed]);
+    let expected =
+        ["1777 0 2", "711 7 2", "700 1000 3", "755 0 1", "", "700 1000 1", "755 0 1", "644 5 2", "755 0 2"];
+    assert_eq!(look(&image), expected);
+    // The layer below is the same for whom it is uppermost.
+    assert_eq!(look(&image_of(&[&base, &unlisted]))[4], "700 1000 2");
+
+    // What an older version has left: layers without the list, and no top.
+    for entry in fs::read_dir(world.dir.path().join("layers")).unwrap().map(|entry| entry.unwrap().path()) {
+        match entry.join("unlisted").exists() {
+            true => fs::remove_file(entry.join("unlisted")).unwrap(),
+            false if entry.join("about.json").exists() => fs::remove_dir_all(entry).unwrap(),
+            false => {}
+        }
+    }
+    assert_eq!(look(&image), expected, "unpacked by an older version");
+}
+
+#[test]
+fn a_stack_has_each_layer_once_and_a_top_only_where_it_needs_one() {
+    let world = World::new();
+    let (one, two) = (Tar::new().file("a", b"1").end(), Tar::new().file("a", b"2").end());
+    let below = Tar::new().file("d/x", b"").end();
+    let empty = Tar::new().end();
+    let paths = [&one, &two, &empty, &below].map(|tar| world.add(tar).unwrap());
+    let stack = |tars: &[&Vec<u8>]| world.store.stack(&image_of(tars)).unwrap().unwrap();
+
+    assert_eq!(
+        stack(&[&one, &empty, &two, &empty, &one, &empty]),
+        [&paths[1], &paths[0], &paths[2]].map(Clone::clone)
+    );
+    // Nobody below has the folder.
+    assert_eq!(stack(&[&one, &below]), [&paths[0], &paths[3]].map(Clone::clone));
+    assert!(world.store.stack(&image_of(&[&one, &Tar::new().file("b", b"").end()])).unwrap().is_none());
+}
+
+#[test]
+fn a_layer_beyond_the_limits_is_refused() {
+    let bomb = {
+        let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        let noise: Vec<u8> = (0..3_000_000u32).map(|at| at as u8 | 1).collect();
+        gzip.write_all(&Tar::new().file("a", &noise).end()).unwrap();
+        gzip.finish().unwrap()
+    };
+    let world = World::new();
+    let limits = Limits { entries: 3, bytes: 1_000_000, file_bytes: 4_000_000 };
+    let store = world.store.clone().with_limits(limits);
+
+    let layer = Layer { compression: Compression::Gzip, ..layer_of(b"") };
+    assert!(matches!(store.add(&layer, file_of(&bomb)), Err(LayerError::Bad(_))));
+    let many = Tar::new().file("a/b/c/d", b"").end();
+    assert!(matches!(store.add(&layer_of(&many), file_of(&many)), Err(LayerError::Bad(_))));
+}
+
+#[test]
+fn many_who_want_one_layer_get_it_once() {
+    let world = World::new();
+    let tar = Tar::new().file("hello", &[7; 300_000]).end();
+    let layer = layer_of(&tar);
+
+    let inodes: BTreeSet<u64> = std::thread::scope(|scope| {
+        let adders: Vec<_> = (0..8)
+            .map(|_| {
+                scope.spawn(|| {
+                    let store = LayerStore::open(&world.dir.path().join("layers")).unwrap();
+                    store.add(&layer, file_of(&tar)).unwrap();
+                    fs::metadata(store.path(&layer.diff_id).unwrap().join("hello")).unwrap().ino()
+                })
+            })
+            .collect();
+        adders.into_iter().map(|adder| adder.join().unwrap()).collect()
+    });
+
+    assert_eq!(inodes.len(), 1);
+    assert_eq!(fs::metadata(world.dir.path().join("layers")).unwrap().mode() & 0o777, 0o700);
+}
+
+#[test]
+fn only_what_nobody_needs_and_nobody_used_lately_is_collected() {
+    let world = World::new();
+    let tars: Vec<_> = (0..4u8).map(|at| Tar::new().file("x", &[at + 1; 100_000]).end()).collect();
+    let ids: Vec<_> = tars.iter().map(|tar| layer_of(tar).diff_id).collect();
+    for tar in &tars {
+        world.add(tar).unwrap();
+    }
+    let age = |id: &Digest, minutes: u64| {
+        let about = world.dir.path().join("layers").join(id.hex()).join("about.json");
+        let then = SystemTime::now() - Duration::from_secs(60 * minutes);
+        File::open(about).unwrap().set_times(fs::FileTimes::new().set_modified(then)).unwrap();
+    };
+    for (id, minutes) in ids[..3].iter().zip([30, 40, 50]) {
+        age(id, minutes);
+    }
+
+    let (home, gone) = (world.sub("home"), world.dir.path().join("gone"));
+    let mine = BTreeSet::from([ids[0]]);
+    let others = BTreeSet::from([ids[1]]);
+    world.store.collect("other", &gone, &others, u64::MAX).unwrap();
+    let freed = world.store.collect("me", &home, &mine, 0).unwrap();
+
+    // 0 is mine, 1 is the other's, 3 was used a moment ago.
+    let left: Vec<_> = ids.iter().map(|id| world.dir.path().join("layers").join(id.hex()).exists()).collect();
+    assert_eq!(left, [true, true, false, true]);
+    assert!(freed >= 100_000);
+    assert_eq!(world.store.collect("me", &home, &mine, u64::MAX).unwrap(), 0);
+
+    // Another cluster was killed and its folder removed; a third one has taken itself down.
+    world.store.collect("third", &home, &others, u64::MAX).unwrap();
+    let holder = |name: &str| world.dir.path().join("layers/holders").join(hex::encode(name));
+    let long_ago = SystemTime::now() - Duration::from_secs(2 * 3600);
+    File::open(holder("other")).unwrap().set_modified(long_ago).unwrap();
+    assert_eq!(world.store.collect("me", &home, &mine, 0).unwrap(), 0);
+    assert!(!holder("other").exists());
+    world.store.release("third").unwrap();
+    assert!(world.store.collect("me", &home, &mine, 0).unwrap() >= 100_000);
+}
+
+#[test]
+fn sudo_is_found_as_the_stack_shows_it() {
+    let world = World::new();
+    let with_mode = |path: &str, mode: u32| {
+        let dir = world.sub("sudo-from");
+        fs::remove_dir_all(&dir).unwrap();
+        let file = dir.join(path);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(&file, "sudo").unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
+        diff_of(&dir)
+    };
+    let real = with_mode("usr/bin/sudo", 0o4755);
+    let plain = with_mode("usr/bin/sudo", 0o755);
+    let elsewhere = with_mode("usr/lib/cargo/bin/sudo", 0o4755);
+    let linked = Tar::new()
+        .link(EntryType::Symlink, "usr/bin/sudo", "/etc/alternatives/sudo")
+        .link(EntryType::Symlink, "etc/alternatives/sudo", "../../usr/lib/cargo/bin/sudo")
+        .end();
+    let deleted = Tar::new().file("usr/bin/.wh.sudo", b"").end();
+    let emptied = Tar::new().file("usr/bin/.wh..wh..opq", b"").end();
+    let image = |tars: &[&Vec<u8>]| {
+        tars.iter().for_each(|tar| drop(world.add(tar).unwrap()));
+        image_of(tars)
+    };
+
+    for (expected, layers) in [
+        (true, vec![&real]),
+        (false, vec![&plain]),
+        (false, vec![&real, &plain]),
+        (false, vec![&real, &deleted]),
+        (false, vec![&real, &emptied]),
+        (true, vec![&emptied, &real]),
+        (true, vec![&elsewhere, &linked]),
+        (false, vec![&linked]),
+    ] {
+        assert_eq!(world.store.has_sudo(&image(&layers)).unwrap(), expected, "{}", layers.len());
+    }
+}
+
+#[test]
+fn no_image_gets_a_layer_by_claiming_its_digest() {
+    let world = World::new();
+    let (theirs, own) = (Tar::new().file("secret", b"1").end(), Tar::new().file("own", b"2").end());
+    let compressed = |tar: &[u8], claimed: &[u8]| {
+        let blob = zstd::encode_all(Cursor::new(tar), 3).unwrap();
+        let layer =
+            Layer { diff_id: layer_of(claimed).diff_id, compression: Compression::Zstd, ..layer_of(&blob) };
+        (Image { layers: vec![layer], ..image_of(&[]) }, layer, file_of(&blob))
+    };
+    world.add(&theirs).unwrap();
+
+    let (image, layer, blob) = compressed(&own, &theirs);
+    assert_eq!(world.store.missing(&image), [layer.blob]);
+    assert!(matches!(world.store.add(&layer, blob), Err(LayerError::Bad(_))));
+    assert_eq!(world.store.missing(&image), [layer.blob]);
+
+    let (image, layer, blob) = compressed(&theirs, &theirs);
+    world.store.add(&layer, blob).unwrap();
+    assert_eq!(world.store.missing(&image), []);
+}
