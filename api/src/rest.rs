@@ -47,8 +47,8 @@ pub use sandbox::{
 };
 pub use secret::{CreateSecret, ListSecretsResponse, Secret, UpdateSecret};
 pub use service::{
-    Announcement, Cluster, ClusterGroup, ClusterNode, CreateJoinToken, DaytonaConfiguration, DrainNode,
-    DrainStep, Health, HealthIndicator, JoinToken, MovedSandbox, OidcConfig,
+    Allocation, Announcement, Cluster, ClusterGroup, ClusterNode, CreateJoinToken, DaytonaConfiguration,
+    DrainNode, DrainStep, Health, HealthIndicator, JoinToken, MovedSandbox, NodeLoad, OidcConfig,
 };
 pub use usage::{AggregatedUsage, SandboxUsage, UsagePeriod};
 pub use volume::{BucketOfVolume, CreateVolume, VolumeBucket, VolumeDto, VolumeState};

@@ -41,6 +41,19 @@ pub struct NodeLoadView {
     pub is_unsteady: bool,
 }
 
+impl NodeLoadView {
+    /// What is wrong with the node, whatever it is asked for.
+    pub fn fault(&self) -> Option<Reason> {
+        match self.heard_ms_ago {
+            None => Some(Reason::NeverHeardFrom),
+            Some(ms) if ms > SILENT_AFTER_MS => Some(Reason::NotHeardFrom { ms }),
+            Some(_) if self.cannot_run => Some(Reason::CannotRun),
+            Some(_) if self.is_failing => Some(Reason::Failing),
+            Some(_) => self.is_unsteady.then_some(Reason::Unsteady),
+        }
+    }
+}
+
 /// As if nothing spoke against nodes but what might have passed by now. `None` if that changes nothing.
 pub(crate) fn given_a_chance(
     loads: &BTreeMap<NodeId, NodeLoadView>,
@@ -222,22 +235,12 @@ pub(crate) fn why_not(
         }
         NodeHealth::Down => return Some(Reason::Down),
     }
-    match load.heard_ms_ago {
-        None => return Some(Reason::NeverHeardFrom),
-        Some(ms) if ms > SILENT_AFTER_MS => return Some(Reason::NotHeardFrom { ms }),
-        Some(_) => {}
-    }
-    if load.cannot_run {
-        return Some(Reason::CannotRun);
-    }
-    if needs.isolation > node.isolation {
-        return Some(Reason::NoGvisor);
-    }
-    if load.is_failing {
-        return Some(Reason::Failing);
-    }
-    if load.is_unsteady {
-        return Some(Reason::Unsteady);
+    match load.fault() {
+        None | Some(Reason::Failing | Reason::Unsteady) if needs.isolation > node.isolation => {
+            return Some(Reason::NoGvisor);
+        }
+        Some(fault) => return Some(fault),
+        None => {}
     }
     let free = node.free(usage);
     let total = node.total;
@@ -257,8 +260,8 @@ pub(crate) fn why_not(
     }
 }
 
-/// The node's burden once the sandbox is there, in thousandths: the share of its scarcest resource or the current CPU
-/// load, whichever is higher, plus the creates in progress.
+/// The node's burden once the sandbox is there, in thousandths: the share of its scarcest resource, half of its CPU
+/// load, and the creates in progress.
 pub(crate) fn burden(node: &RegionNode, usage: NodeUsage, load: &NodeLoadView, resources: Resources) -> u64 {
     let after = usage.plus(NodeUsage::of(resources, Desired::Running));
     let share = |used: u64, total: u32| used.saturating_mul(1_000) / u64::from(total).max(1);
@@ -268,8 +271,10 @@ pub(crate) fn burden(node: &RegionNode, usage: NodeUsage, load: &NodeLoadView, r
         share(after.disk_gib, node.total.disk_gib),
         share(after.sandboxes, node.sandboxes_max),
     ];
-    let scarcest = promised.into_iter().fold(u64::from(load.cpu_busy_permille), u64::max);
-    scarcest.saturating_add(u64::from(load.creates_in_flight) * CREATE_BURDEN)
+    let scarcest = promised.into_iter().fold(0, u64::max);
+    scarcest.saturating_add(
+        u64::from(load.cpu_busy_permille) / 2 + u64::from(load.creates_in_flight) * CREATE_BURDEN,
+    )
 }
 
 impl fmt::Display for WhyNot {

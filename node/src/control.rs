@@ -39,6 +39,7 @@ pub mod requirements;
 mod resources;
 mod secrets;
 mod settings;
+pub mod status;
 mod trust;
 mod users;
 pub mod verb;

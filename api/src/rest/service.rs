@@ -106,6 +106,9 @@ pub struct ClusterNode {
     /// The most that it can give a sandbox. Absent when its region cannot be asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<crate::isolation::Isolation>,
+    /// For administrators. Absent when its region cannot be asked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<NodeLoad>,
     /// Base URLs as clients see them.
     pub http: String,
     #[schema(required = true)]
@@ -117,6 +120,26 @@ pub struct ClusterNode {
     /// Whether it is the node that answers.
     #[serde(rename = "self")]
     pub is_self: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeLoad {
+    pub cpu: Allocation,
+    pub memory_gib: Allocation,
+    pub disk_gib: Allocation,
+    /// The host's load average of a minute, in percent of its CPUs and at most 100.
+    pub busy_percent: u32,
+    /// Why it gets no new sandboxes although it is `ready`.
+    #[schema(required = true)]
+    pub fault: Option<String>,
+}
+
+/// How much of what a node offers is promised to sandboxes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Allocation {
+    pub allocated: u64,
+    pub total: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -163,6 +163,7 @@ impl Control {
                 link: link.clone(),
                 moves: replicas.streams.moves.clone(),
                 key_uses,
+                peers: replicas.peers.clone(),
                 reach: webhooks_reach(config)?,
             },
             catalogue_verbs: CatalogueVerbs {

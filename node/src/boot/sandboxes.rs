@@ -140,11 +140,22 @@ fn load_of(runner: RunnerHandle, runtime: RuntimeKind) -> Box<dyn Fn() -> Load +
         let counts = status.counts;
         Load {
             creates_in_flight: counts.operations_waiting as u32 + counts.operations_running as u32,
-            cpu_busy_permille: 0,
+            cpu_busy_permille: cpu_busy_permille(),
             cannot_run: status.obstacle().is_some(),
             cannot_link: runtime == RuntimeKind::Docker,
             mounts_buckets: runtime != RuntimeKind::Docker && buckets::is_client_installed(),
             is_failing: runner.is_failing(),
         }
     })
+}
+
+fn cpu_busy_permille() -> u32 {
+    // The average is the whole host's, whichever CPUs this process may use.
+    static CPUS: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {
+        let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+        stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count().max(1)
+    });
+    let averages = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let of_a_minute = averages.split(' ').next().and_then(|average| average.parse::<f64>().ok());
+    (of_a_minute.unwrap_or(0.0) * 1000.0 / *CPUS as f64).min(1000.0) as u32
 }

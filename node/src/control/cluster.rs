@@ -1,12 +1,10 @@
 //! Verbs on the cluster itself: nodes, join tokens and credentials for pushes.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::access::Caller;
-use atoll_api::ids::{NodeId, RegionName, WarmPoolId};
-use atoll_api::isolation::Isolation;
+use atoll_api::ids::{NodeId, RegionName};
 use atoll_api::permissions::Permission;
 use atoll_api::tokens::{ApiKey, TokenHash};
 use atoll_certs::ca::CaCertificate;
@@ -18,8 +16,6 @@ use atoll_consensus::state::cluster::{
 use atoll_consensus::state::region::NodeHealth;
 use atoll_consensus::{Consensus, RegionGroup};
 use atoll_mesh::link::Link;
-use atoll_mesh::stream::StreamHeader;
-use serde::{Deserialize, Serialize};
 
 use super::forward::Forwarder;
 use super::region::unavailable;
@@ -30,6 +26,7 @@ use crate::clock::now_ms;
 use crate::leader::duties::{CHECKPOINTS_SINCE, CORDONS_SINCE};
 use crate::leader::webhooks::reach::Reach;
 use crate::membership::founding::hint;
+use crate::membership::peers::Peers;
 use crate::membership::secrets::Secrets;
 use crate::owner::moves::{MovesHere, move_next};
 use crate::routing::key_uses::KeyUses;
@@ -48,9 +45,6 @@ pub fn only_pushes(caller: &Caller) -> bool {
     caller.key_name.starts_with(PUSH_GRANT_NAME)
 }
 
-/// Nodes of a region that does not report its status within this are shown with unknown health.
-const STATUS_DEADLINE: Duration = Duration::from_secs(2);
-
 /// How long a region's leader may take to carry out a cordon. It looks every half second.
 const CORDON_DEADLINE: Duration = Duration::from_secs(5);
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
@@ -68,28 +62,22 @@ pub struct ClusterVerbs {
     pub link: Arc<dyn Link>,
     pub moves: MovesHere,
     pub key_uses: Arc<KeyUses>,
+    pub peers: Arc<Peers>,
     /// Where collectors may be.
     pub reach: Arc<Reach>,
-}
-
-/// The status of a region, sent to nodes of other regions on a `Status` stream.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct RegionStatus {
-    pub health: BTreeMap<NodeId, NodeHealth>,
-    pub sandboxes: BTreeMap<NodeId, u32>,
-    pub groups: Vec<GroupStatusView>,
-    /// How many sandboxes of each warm pool wait to be claimed; pools without any have no entry.
-    #[serde(default)]
-    pub warm: BTreeMap<WarmPoolId, u32>,
-    /// The most that each node can give a sandbox.
-    #[serde(default)]
-    pub isolation: BTreeMap<NodeId, Isolation>,
 }
 
 impl ClusterVerbs {
     pub async fn perform(&self, caller: &Caller, verb: ClusterVerb) -> Result<VerbAnswer, VerbError> {
         Ok(match verb {
-            ClusterVerb::ClusterStatus(_) => ask::ClusterStatus::reply(self.status().await?),
+            ClusterVerb::ClusterStatus(_) => {
+                let mut view = self.status().await?;
+                // It would tell of what other organizations do.
+                if self.administrator(caller).is_err() {
+                    view.nodes.iter_mut().for_each(|node| node.load = None);
+                }
+                ask::ClusterStatus::reply(view)
+            }
             ClusterVerb::GrantPush(_) => ask::GrantPush::reply(self.grant_push(caller).await?),
             ClusterVerb::CreateJoinToken(ask::CreateJoinToken { ttl_s, uses }) => {
                 self.administrator(caller)?;
@@ -289,70 +277,6 @@ impl ClusterVerbs {
         };
         self.propose(ClusterCommand::PutApiKey { key_hash: key.hash(), key: record }).await?;
         Ok(PushGrant { secret: key.reveal().to_owned(), expires_at_ms })
-    }
-
-    async fn status(&self) -> Result<ClusterView, VerbError> {
-        let (cluster_id, nodes, regions, command_version, is_held, ca_awaits) = self.cluster.read(|state| {
-            let id = state.identity.as_ref().map(|identity| identity.cluster_id);
-            let regions: Vec<RegionName> = state.regions.keys().cloned().collect();
-            let (version, is_held) = (state.command_version(), state.held_version.is_some());
-            (id, state.nodes.clone(), regions, version, is_held, state.ca_awaits())
-        });
-        let cluster_id = cluster_id.ok_or_else(|| VerbError::Unavailable {
-            message: "the cluster is being founded".into(),
-            retry_after_s: 1,
-        })?;
-        let mut all = self.own_status();
-        all.groups.insert(0, self.cluster.status().into());
-        let others =
-            regions.iter().filter(|region| **region != self.home).map(|region| self.status_of(region));
-        for status in futures_util::future::join_all(others).await.into_iter().flatten() {
-            let RegionStatus { health, sandboxes, groups, warm: _, isolation } = status;
-            all.isolation.extend(isolation);
-            all.health.extend(health);
-            all.sandboxes.extend(sandboxes);
-            all.groups.extend(groups);
-        }
-        let nodes = nodes.into_iter().map(|(node_id, record)| NodeView {
-            node_id,
-            record,
-            health: all.health.get(&node_id).copied(),
-            sandboxes: all.sandboxes.get(&node_id).copied().unwrap_or(0),
-            isolation: all.isolation.get(&node_id).copied(),
-        });
-        let nodes = nodes.collect();
-        Ok(ClusterView { cluster_id, nodes, groups: all.groups, command_version, is_held, ca_awaits })
-    }
-
-    /// `None` if no node of the region answers in time.
-    pub(super) async fn status_of(&self, region: &RegionName) -> Option<RegionStatus> {
-        let asked = self.forwarder.ask_region(region, StreamHeader::Status, &(), STATUS_DEADLINE);
-        tokio::time::timeout(STATUS_DEADLINE, asked).await.ok()?.ok()?
-    }
-
-    /// The status of this node's region, from the local replica.
-    pub fn own_status(&self) -> RegionStatus {
-        let (health, sandboxes, warm) = self.region.read(|state| {
-            let health = state.nodes.iter().map(|(node_id, node)| (*node_id, node.health)).collect();
-            let sandboxes = state
-                .nodes
-                .keys()
-                .map(|node_id| (*node_id, state.usage(*node_id).sandboxes as u32))
-                .collect();
-            let ready = |pool_id| (pool_id, state.ready_members(pool_id) as u32);
-            (health, sandboxes, state.pools_with_members().map(ready).collect())
-        });
-        let isolation = self
-            .region
-            .read(|state| state.nodes.iter().map(|(node_id, node)| (*node_id, node.isolation)).collect());
-        let groups = self.consensus.statuses().into_iter().filter(|group| group.name != "cluster");
-        RegionStatus {
-            health,
-            sandboxes,
-            groups: groups.map(GroupStatusView::from).collect(),
-            warm,
-            isolation,
-        }
     }
 
     pub(super) fn administrator(&self, caller: &Caller) -> Result<(), VerbError> {

@@ -17,7 +17,7 @@ pub const GAP: Duration = Duration::from_secs(2);
 pub struct Load {
     /// Sandboxes that are being created or started.
     pub creates_in_flight: u32,
-    /// How busy the host's CPUs are, in thousandths of all of them. Not measured yet: nodes send 0.
+    /// The host's load average of a minute, in thousandths of its CPUs and at most 1,000. Earlier releases send 0.
     #[serde(default)]
     pub cpu_busy_permille: u32,
     /// The node cannot run sandboxes now: its runner does not answer, or the host lacks something.

@@ -444,6 +444,9 @@ pub struct NodeView {
     /// The most that it can give a sandbox; `None` if its region did not say.
     #[serde(default)]
     pub isolation: Option<Isolation>,
+    /// `None` if its region did not say.
+    #[serde(default)]
+    pub load: Option<atoll_api::rest::NodeLoad>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

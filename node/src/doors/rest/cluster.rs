@@ -45,7 +45,7 @@ pub(super) async fn status(
 }
 
 fn node(view: NodeView, own: NodeId) -> ClusterNode {
-    let NodeView { node_id, record, health, sandboxes, isolation } = view;
+    let NodeView { node_id, record, health, sandboxes, isolation, load } = view;
     let health = match health {
         Some(NodeHealth::Ready) => "ready",
         Some(NodeHealth::Cordoned) => "cordoned",
@@ -61,6 +61,7 @@ fn node(view: NodeView, own: NodeId) -> ClusterNode {
         version: record.command_version,
         sandboxes,
         isolation,
+        load,
         http: record.addresses.http,
         https: record.addresses.https,
         ssh: record.addresses.ssh,

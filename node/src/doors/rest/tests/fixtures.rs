@@ -212,8 +212,9 @@ pub fn cluster_view() -> ClusterView {
                 record: record.clone(),
                 health: Some(NodeHealth::Ready),
                 sandboxes: 3,
+                load: None,
             },
-            NodeView { node_id: NodeId(6), record, health: None, sandboxes: 0, isolation: None },
+            NodeView { node_id: NodeId(6), record, health: None, sandboxes: 0, isolation: None, load: None },
         ],
         groups: vec![GroupStatusView {
             name: "region/eu".into(),
