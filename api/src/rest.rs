@@ -11,6 +11,7 @@ mod catalogue;
 mod domain;
 mod member;
 mod object_storage;
+mod runner;
 mod sandbox;
 mod secret;
 mod service;
@@ -38,6 +39,7 @@ pub use member::{
     UpdateOrganizationMemberAccess, UpdateOrganizationQuota, UpdateOrganizationRegionQuota,
 };
 pub use object_storage::StorageAccessDto;
+pub use runner::{Runner, RunnerScheduling, RunnerState};
 pub use sandbox::{
     BuildProgress, CreateBuildInfo, CreateSandbox, CreateSandboxSnapshot, ForkSandbox, ListSandboxesResponse,
     MetricDataPoint, MetricSeries, MetricsResponse, PaginatedSandboxes, PortPreviewUrl, ResizeSandbox,

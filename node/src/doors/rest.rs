@@ -36,6 +36,7 @@ mod push_access;
 mod quotas;
 mod regions;
 mod registries;
+mod runners;
 mod sandbox;
 mod secrets;
 mod serve;
@@ -62,7 +63,7 @@ use atoll_api::rest::{
 use atoll_mesh::dial::Directory;
 use axum::Router;
 use axum::response::IntoResponse;
-use axum::routing::get;
+use axum::routing::{get, post};
 use http::Method;
 use tokio::sync::{Semaphore, broadcast};
 use tokio_util::sync::CancellationToken;
@@ -186,8 +187,11 @@ pub fn router(state: RestState) -> Router {
     let api = routes
         .route("/openapi.json", document)
         .route("/socket.io/", get(events::listen))
-        // Else it would be taken for a sandbox's name.
+        // Else these would be taken for names.
         .route("/sandbox/for-runner", get(errors::no_such_path))
+        .route("/runners/me", get(errors::no_such_path))
+        .route("/runners/by-snapshot-ref", get(errors::no_such_path))
+        .route("/runners/healthcheck", post(errors::no_such_path))
         .method_not_allowed_fallback(errors::no_such_method)
         .fallback(errors::no_such_path);
     let s3 = objects::router(state.objects.clone());
@@ -343,6 +347,9 @@ fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi) {
         .routes(routes!(webhooks::messages))
         .routes(routes!(webhooks::dead_letters))
         .routes(routes!(webhooks::resend))
+        .routes(routes!(runners::list))
+        .routes(routes!(runners::read, runners::remove))
+        .routes(routes!(runners::set_scheduling))
         .routes(routes!(cluster::status))
         .routes(routes!(cluster::create_token))
         .routes(routes!(cluster::remove_node))

@@ -18,9 +18,16 @@ pub const RULES: &[Rule] = &[("every_operation_of_the_api_is_answered_as_its_pag
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/COVERAGE.md");
 const WRITE: &str = "ATOLL_WRITE_COVERAGE";
-/// The public dashboard's, for runners and proxies, which the mesh replaces, and for its vendor's logins.
-const REPLACED: [&str; 5] =
-    ["/runners", "/regions", "/users/account-providers", "/users/linked-accounts", "/users/mfa"];
+/// The public dashboard's: for the addresses and keys of runners and proxies, which the mesh replaces, and for its vendor's logins.
+const REPLACED: [&str; 7] = [
+    "POST /runners",
+    "POST /regions",
+    "PATCH /regions",
+    "DELETE /regions",
+    "GET /users/account-providers",
+    "DELETE /users/linked-accounts",
+    "POST /users/mfa",
+];
 
 #[derive(Deserialize)]
 struct Operation {
@@ -40,7 +47,7 @@ impl Operation {
     }
 
     fn must_be_served(&self) -> bool {
-        let is_replaced = REPLACED.iter().any(|path| self.path.starts_with(path));
+        let is_replaced = REPLACED.iter().any(|name| self.name().starts_with(name));
         self.by
             .iter()
             .any(|client| client == "SDKs" || client == "CLI" || (client == "dashboard" && !is_replaced))

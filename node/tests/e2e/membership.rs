@@ -83,6 +83,14 @@ fn member(world: &World, name: &str) -> String {
     found.expect("it was waited for")
 }
 
+/// The id of a new node that never runs.
+pub fn admitted(world: &World, base_port: u16) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    let joined = join(world, &token(world, 60, 1), &dir.path().join("data"), base_port);
+    assert!(joined.status.success(), "{}", complaint(&joined));
+    member(world, &format!("joiner-{base_port}"))
+}
+
 fn used_up(world: &World) {
     let token = token(world, 60, 1);
     let dir = tempfile::tempdir().unwrap();

@@ -170,7 +170,7 @@ fn subject(method: &Method, route: &str) -> (String, String) {
         ("warm-pools", _) => ("warm_pool", 1),
         ("webhooks", _) if words.get(2) == Some(&"endpoints") => ("webhook", 3),
         ("webhooks", _) => ("webhook", 2),
-        ("cluster", _) => ("runner", 1),
+        ("cluster" | "runners", _) => ("runner", 1),
         _ => ("other", 0),
     };
     let by_method = match *method {

@@ -184,7 +184,7 @@ pub(super) async fn drain_node(
     Ok(Json(DrainStep { moved, left: step.left, staying: step.staying, only_here: step.only_here }))
 }
 
-fn node_id(path: &Segments) -> Result<NodeId, ApiError> {
+pub(super) fn node_id(path: &Segments) -> Result<NodeId, ApiError> {
     path.text("id")?.parse::<NodeId>().map_err(|error| ApiError::Invalid(error.to_string()))
 }
 

@@ -8,8 +8,8 @@ const INSTEAD: &[(&str, &str)] = &[
     ("preview/*", "each node judges previews itself"),
     ("regions", "a region begins with its first node: atoll node join --region NAME"),
     ("regions/*", "a region begins with its first node, and needs no keys: atoll node join --region NAME"),
-    ("runners", "nodes run the sandboxes: see /api/cluster, and atoll node join"),
-    ("runners/*", "nodes run the sandboxes: see /api/cluster, and atoll node join"),
+    ("runners", "a machine becomes a node by a token: atoll node join"),
+    ("runners/*", "nodes share what they know by Raft: see /api/cluster, and atoll node drain"),
     ("sandbox/for-runner", "nodes share what they know by Raft"),
     (
         "sandbox/*/telemetry/logs",

@@ -4,12 +4,13 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::walk::Walk;
-use crate::world::US;
+use crate::world::{EU, US};
 
 const GUEST: &str = "walker@example.org";
 
 pub fn all(walk: &mut Walk<'_>) {
     let administrator = walk.key.clone();
+    runners(walk);
     let organization = walk.send("POST /organizations", json!({ "name": "walked" }));
     walk.set("organizationId", organization["id"].clone());
     walk.set("regionId", "eu");
@@ -27,6 +28,16 @@ pub fn all(walk: &mut Walk<'_>) {
     walk.ask_below("GET /audit", "scenarios organizations/{organizationId}");
     walk.key = administrator;
     walk.ask("DELETE /organizations/{organizationId}");
+}
+
+fn runners(walk: &mut Walk<'_>) {
+    let listed = walk.ask("GET /runners?regionId=eu");
+    assert!(listed.as_array().unwrap().iter().all(|runner| runner["region"] == "eu"), "{listed}");
+    walk.set("id", walk.world.cluster.node(EU[0]).id.to_string());
+    assert!(walk.ask("GET /runners/{id}")["currentAllocatedCpu"].is_u64());
+    walk.send("PATCH /runners/{id}/scheduling", json!({ "unschedulable": false }));
+    walk.set("id", crate::membership::admitted(walk.world, 40_060));
+    walk.ask("DELETE /runners/{id}");
 }
 
 fn settings(walk: &mut Walk<'_>) {

@@ -298,8 +298,8 @@ async fn what_is_not_served_says_so() {
     assert_eq!(world.ask("GET", "/", Value::Null).await.body["openapi"], "/api/openapi.json");
 
     for (method, path, instead) in [
-        ("GET", "/api/runners", "/api/cluster"),
-        ("PATCH", "/api/runners/1/scheduling", "/api/cluster"),
+        ("GET", "/api/runners/me", "/api/cluster"),
+        ("PATCH", "/api/runners/1/draining", "/api/cluster"),
         ("POST", "/api/regions", "atoll node join"),
         ("PUT", "/api/sandbox/box/state", "Raft"),
         ("GET", "/api/sandbox/box/secrets", "never shown"),

@@ -1,0 +1,51 @@
+//! Nodes, as the public API shows the machines that run sandboxes.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::Timestamp;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Runner {
+    pub id: String,
+    pub name: String,
+    pub region: String,
+    pub state: RunnerState,
+    /// It is cordoned.
+    pub unschedulable: bool,
+    pub api_url: String,
+    /// What it offers; memory and disk in GiB.
+    pub cpu: u32,
+    pub memory: u32,
+    pub disk: u32,
+    /// These four are null when its region cannot be asked.
+    pub current_cpu_usage_percentage: Option<u32>,
+    pub current_allocated_cpu: Option<u64>,
+    #[serde(rename = "currentAllocatedMemoryGiB")]
+    pub current_allocated_memory_gib: Option<u64>,
+    #[serde(rename = "currentAllocatedDiskGiB")]
+    pub current_allocated_disk_gib: Option<u64>,
+    /// Its zone, if it has one.
+    pub tags: Vec<String>,
+    /// Both are when it joined.
+    pub created_at: Timestamp,
+    pub updated_at: Timestamp,
+    /// Both are the `version` of a node of `/cluster`.
+    pub version: String,
+    pub api_version: String,
+    /// Always `container`.
+    pub runner_class: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum RunnerState {
+    Ready,
+    Unresponsive,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RunnerScheduling {
+    pub unschedulable: bool,
+}
