@@ -141,6 +141,26 @@ async function theRest() {
   }
 }
 
+async function mesh() {
+  await follow('Mesh')
+  await shows('GiB')
+  const nodes = (await api('GET', '/cluster')).nodes
+  const home = nodes.find((node) => nodes.some((other) => other !== node && other.region === node.region)).region
+  const { id, runnerId } = await api('POST', '/sandbox', { name: 'wanderer', target: home })
+  const owner = nodes.find((node) => node.id === runnerId).name
+  await page.waitForSelector(`section[aria-label="${owner}"] ::-p-text(wanderer)`, PATIENCE)
+  const cordon = `/cluster/nodes/${runnerId}/cordon`
+  await api('PUT', cordon)
+  try {
+    await shows(`${owner} is cordoned`)
+    while ((await api('GET', `/sandbox/${id}`)).runnerId === runnerId) await api('POST', `/cluster/nodes/${runnerId}/drain`, {})
+    await shows(`wanderer has moved from ${owner} to`)
+  } finally {
+    await api('DELETE', cordon)
+    await api('DELETE', `/sandbox/${id}`)
+  }
+}
+
 async function byKeyboard() {
   const focused = () => page.evaluate(() => document.activeElement.innerText)
   await page.goto(`${base}/dashboard/sandboxes`, PATIENCE)
@@ -203,7 +223,7 @@ async function cleanUp() {
 }
 
 await play(async () => {
-  for (const part of [served, logIn, create, terminal, files, preview, copies, keys, theRest, byKeyboard, many, cleanUp]) {
+  for (const part of [served, logIn, create, terminal, files, preview, copies, keys, theRest, mesh, byKeyboard, many, cleanUp]) {
     await part()
     console.log(part.name)
   }

@@ -1,14 +1,28 @@
-import { Badge, Card, Group, SimpleGrid, Stack, Table, Text, Title, Tooltip } from '@mantine/core'
+import { Group, SimpleGrid, Stack, Table, Text, Title, Tooltip } from '@mantine/core'
+import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import type { Cluster, ClusterNode } from '../api/client'
-import { Failed } from '../parts/notes'
-import { State } from '../parts/values'
-import { useCluster } from './nodes'
+import type { Cluster, SandboxListItem } from '../../api/client'
+import { Failed } from '../../parts/notes'
+import { Moment, State } from '../../parts/values'
+import { useCluster } from '../nodes'
+import { NO_FILTER, pageOf } from '../sandboxes/list'
+import { type Change, useChanges } from './changes'
+import { NodeCard } from './NodeCard'
+
+/** Of the organization's sandboxes, those that were used last. */
+const FOLLOWED = 100
 
 /** Regions with their nodes, as they are now, and who decides for them. */
 export function Mesh(): ReactNode {
   const { data: cluster, error } = useCluster()
+  const { data: page } = useQuery({
+    queryKey: ['sandboxes', 'mesh'],
+    queryFn: () => pageOf({ ...NO_FILTER, order: 'last used first' }, undefined, FOLLOWED),
+    // A planned move changes no state, so no event tells of it.
+    refetchInterval: 2_000,
+  })
+  const changes = useChanges(cluster, page?.items)
   const regions = [...new Set(cluster?.nodes.map((node) => node.region))].sort()
   return (
     <Stack>
@@ -18,11 +32,12 @@ export function Mesh(): ReactNode {
         <>
           <Text c="dimmed">
             Any node answers for all of them. Each region decides for itself, by a group of nodes that agree; one more group decides what concerns
-            all regions.
+            all regions. Each node shows those of your last {FOLLOWED} sandboxes that it has.
           </Text>
           {regions.map((region) => (
-            <Region key={region} region={region} cluster={cluster} />
+            <Region key={region} region={region} cluster={cluster} sandboxes={page?.items ?? []} />
           ))}
+          <Changes changes={changes} />
           <Groups cluster={cluster} />
         </>
       ) : null}
@@ -30,7 +45,7 @@ export function Mesh(): ReactNode {
   )
 }
 
-function Region({ region, cluster }: { region: string; cluster: Cluster }): ReactNode {
+function Region({ region, cluster, sandboxes }: { region: string; cluster: Cluster; sandboxes: SandboxListItem[] }): ReactNode {
   const nodes = cluster.nodes.filter((node) => node.region === region).sort((a, b) => a.name.localeCompare(b.name))
   const group = cluster.groups.find((group) => group.name === `region/${region}`)
   return (
@@ -38,30 +53,33 @@ function Region({ region, cluster }: { region: string; cluster: Cluster }): Reac
       <Title order={3}>{region}</Title>
       <SimpleGrid cols={{ base: 1, sm: 2, lg: 3 }}>
         {nodes.map((node) => (
-          <NodeCard key={node.id} node={node} leads={group?.leader === node.id} votes={group?.voters.includes(node.id)} />
+          <NodeCard
+            key={node.id}
+            node={node}
+            leads={group?.leader === node.id}
+            votes={group?.voters.includes(node.id)}
+            sandboxes={sandboxes.filter((sandbox) => sandbox.runnerId === node.id && sandbox.state !== 'archived')}
+          />
         ))}
       </SimpleGrid>
     </Stack>
   )
 }
 
-function NodeCard({ node, leads, votes }: { node: ClusterNode; leads: boolean; votes?: boolean }): ReactNode {
+function Changes({ changes }: { changes: Change[] }): ReactNode {
   return (
-    <Card withBorder padding="sm">
-      <Group justify="space-between">
-        <Text fw={600}>{node.name}</Text>
-        <Group gap={6}>
-          {leads ? <Badge tt="none">leads</Badge> : votes ? <Badge variant="light" tt="none">votes</Badge> : null}
-          <State state={node.health} />
-        </Group>
-      </Group>
-      <Text size="xl" mt={4}>
-        {node.sandboxes} <Text component="span" size="sm">{node.sandboxes === 1 ? 'sandbox' : 'sandboxes'}</Text>
-      </Text>
-      <Text size="sm" c="dimmed">
-        {[node.zone, node.http, `ssh ${node.ssh}`, node.self ? 'answers you now' : null].filter(Boolean).join(' · ')}
-      </Text>
-    </Card>
+    <Stack gap="xs">
+      <Title order={3}>Since you opened this page</Title>
+      {changes.length ? null : <Text c="dimmed">No node has come or gone, no leader has changed, and none of these sandboxes has moved.</Text>}
+      <Stack gap={4} role="log">
+        {changes.map(({ number, at, text }) => (
+          <Group key={number} justify="space-between" wrap="nowrap">
+            <Text size="sm">{text}</Text>
+            <Moment at={at} />
+          </Group>
+        ))}
+      </Stack>
+    </Stack>
   )
 }
 
