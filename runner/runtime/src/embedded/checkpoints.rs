@@ -32,6 +32,8 @@ const STILL_BYTES_MAX: u64 = 8 << 20;
 const SMALL_BYTES_MIN: u64 = STILL_BYTES_MAX;
 /// Or this part of the stack, so that a large disk does not have more layers than a small one.
 const SMALL_SHARE: u64 = 16;
+/// Some hundred files.
+const SMALL_INDEX_BYTES: u64 = 16 << 10;
 const LAYERS_MAX: usize = 48;
 /// The stack may take twice what the disk has, and this.
 const SPARE_BYTES: u64 = 64 << 20;
@@ -75,6 +77,14 @@ struct Span {
 /// Whether something has changed since the checkpoint. If so, it is on disk when this returns. The disk must be mounted. Blocks.
 pub(super) fn has_changed(sandbox: &Sandbox, since: Option<u64>) -> io::Result<bool> {
     let place = fs_dir(&sandbox.dir);
+    // A look at few files is much cheaper than a sync, which reaches the host's disk even if nothing was written.
+    let is_small = |mark: &u64| {
+        fs::metadata(path(&sandbox.dir, *mark)).is_ok_and(|file| file.len() <= SMALL_INDEX_BYTES)
+    };
+    let small = since.filter(is_small).and_then(|mark| Stored::load(&sandbox.dir, mark));
+    if small.is_some_and(|stored| is_as_in(&place.join("upper"), &stored.index)) {
+        return Ok(false);
+    }
     let has_device = writes(&place)?.is_some();
     if has_device {
         // What is not written yet, a name for instance, the device's counter would not show.
