@@ -3,7 +3,7 @@
 //! The anchor is a bridge that never gets a port. It is a bridge only because every kernel that can do the rest has
 //! those. Its address makes the gateway local, and its route for the whole range absorbs packets to unused slots.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::{fs, io};
@@ -15,6 +15,8 @@ use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, L
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
+use rustix::net::netdevice::index_to_name;
+use rustix::net::{AddressFamily as SocketFamily, SocketType, socket};
 
 use super::layout::{DEVICE_PREFIX, Layout};
 use super::link::{self, LinkError, index_of, step, up};
@@ -96,16 +98,9 @@ fn with_address(index: u32, layout: &Layout) -> Request {
 
 pub(super) fn routes() -> io::Result<Vec<Route>> {
     let mut host = Rtnetlink::open()?;
-    let mut names = BTreeMap::new();
-    for message in host.dump(RouteNetlinkMessage::GetLink(LinkMessage::default()))? {
-        if let RouteNetlinkMessage::NewLink(link) = message {
-            let name = link.attributes.into_iter().find_map(|attribute| match attribute {
-                LinkAttribute::IfName(name) => Some(name),
-                _ => None,
-            });
-            names.insert(link.header.index, name.unwrap_or_default());
-        }
-    }
+    // A list of all devices would hold the kernel's lock for networks, which every create needs, for as long as it takes.
+    let any = socket(SocketFamily::INET, SocketType::DGRAM, None)?;
+    let name_of = |index| index_to_name(&any, index).ok();
     let mut question = RouteMessage::default();
     question.header.address_family = AddressFamily::Inet;
     let found = host.dump(RouteNetlinkMessage::GetRoute(question))?;
@@ -113,11 +108,11 @@ pub(super) fn routes() -> io::Result<Vec<Route>> {
         RouteNetlinkMessage::NewRoute(route) => Some(route),
         _ => None,
     });
-    Ok(routes.flat_map(|route| parse(&route, &names)).collect())
+    Ok(routes.flat_map(|route| parse(&route, name_of)).collect())
 }
 
 /// Returns one route for each next hop, and none for other tables or kinds of routes.
-fn parse(route: &RouteMessage, names: &BTreeMap<u32, String>) -> Vec<Route> {
+fn parse(route: &RouteMessage, name_of: impl Fn(u32) -> Option<String>) -> Vec<Route> {
     if route.header.table != RouteHeader::RT_TABLE_MAIN || route.header.kind != RouteType::Unicast {
         return Vec::new();
     }
@@ -136,8 +131,8 @@ fn parse(route: &RouteMessage, names: &BTreeMap<u32, String>) -> Vec<Route> {
         }
     }
     let Ok(to) = Ipv4Net::new(to, route.header.destination_prefix_length) else { return Vec::new() };
-    let devices = hops.into_iter().filter_map(|index| names.get(&index));
-    devices.map(|device| Route { to, device: device.clone(), has_gateway }).collect()
+    let devices = hops.into_iter().filter_map(name_of);
+    devices.map(|device| Route { to, device, has_gateway }).collect()
 }
 
 /// The devices that lead beyond this host and its own virtual networks.
