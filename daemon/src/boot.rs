@@ -192,6 +192,8 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
     let web_terminal = listen_for_web_terminal(options.listen.ip(), &daemon).await;
     if config.docker {
         start_docker(&daemon, &accounts, &variables).await?;
+    } else if std::process::id() == 1 {
+        tokio::spawn(crate::docker::explain_absence());
     }
     if !config.entrypoint.is_empty() {
         daemon.start_entrypoint(&config.entrypoint).await;

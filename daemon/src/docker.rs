@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
@@ -23,6 +24,9 @@ const SOCKET: &str = "/var/run/docker.sock";
 const START: &str = include_str!("docker/start.sh");
 const TOLD_WITHIN: Duration = Duration::from_secs(1);
 const NO_ENGINE: &str = "dockerd does not start in this sandbox: see /var/log/dockerd.log";
+const NOT_ASKED_FOR: &str =
+    "Docker needs the isolation level gvisor: create the sandbox with the label atoll/docker=true";
+const ENGINES: [&str; 3] = ["/usr/bin/dockerd", "/usr/sbin/dockerd", "/usr/local/bin/dockerd"];
 
 pub struct Docker {
     socket: UnixListener,
@@ -35,10 +39,7 @@ pub struct Docker {
 impl Docker {
     /// Everybody in the sandbox may use it.
     pub fn listen(as_root: Launcher, env: Variables) -> io::Result<Docker> {
-        fs::create_dir_all("/var/run")?;
-        let _ = fs::remove_file(SOCKET);
-        let socket = UnixListener::bind(SOCKET)?;
-        fs::set_permissions(SOCKET, Permissions::from_mode(0o666))?;
+        let socket = bind()?;
         let clients = polled::descriptor(socket.try_clone()?.into())?;
         Ok(Docker { socket, clients, as_root, env })
     }
@@ -70,9 +71,31 @@ impl Docker {
             ready.clear_ready();
         }
         while let Ok((client, _)) = self.socket.set_nonblocking(true).and_then(|()| self.socket.accept()) {
-            let _ = timeout(TOLD_WITHIN, refuse(client)).await;
+            let _ = timeout(TOLD_WITHIN, refuse(client, NO_ENGINE)).await;
         }
     }
+}
+
+/// In a sandbox that was not made for Docker, and whose image has it: tells clients what to do.
+pub async fn explain_absence() -> io::Result<()> {
+    if !ENGINES.iter().any(|engine| Path::new(engine).exists()) {
+        return Ok(());
+    }
+    let socket = bind()?;
+    socket.set_nonblocking(true)?;
+    let socket = tokio::net::UnixListener::from_std(socket)?;
+    loop {
+        let (client, _) = socket.accept().await?;
+        let _ = timeout(TOLD_WITHIN, refuse(client.into_std()?, NOT_ASKED_FOR)).await;
+    }
+}
+
+fn bind() -> io::Result<UnixListener> {
+    fs::create_dir_all("/var/run")?;
+    let _ = fs::remove_file(SOCKET);
+    let socket = UnixListener::bind(SOCKET)?;
+    fs::set_permissions(SOCKET, Permissions::from_mode(0o666))?;
+    Ok(socket)
 }
 
 /// From which packets leave. None is sent for this.
@@ -83,14 +106,14 @@ fn own_address() -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-async fn refuse(client: std::os::unix::net::UnixStream) -> io::Result<()> {
+async fn refuse(client: std::os::unix::net::UnixStream, why: &str) -> io::Result<()> {
     client.set_nonblocking(true)?;
     let mut client = UnixStream::from_std(client)?;
     // An answer that comes before the request is nobody's.
     let _ = client.read(&mut [0; 4096]).await?;
-    let length = NO_ENGINE.len();
+    let length = why.len();
     let answer = format!(
-        "HTTP/1.1 503 Service Unavailable\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{NO_ENGINE}"
+        "HTTP/1.1 503 Service Unavailable\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{why}"
     );
     client.write_all(answer.as_bytes()).await
 }

@@ -47,6 +47,12 @@ fn play(internet: &Internet) {
         "curl -sS --unix-socket /var/run/docker.sock http://docker/_ping; cat /var/log/dockerd.log",
     );
     assert!(said.contains("does not start") && said.contains("has no dockerd"), "{said}");
+    let unlabelled = world.create_of_large(0, json!({ "snapshot": "atoll-docker" }));
+    let (code, said) = world.exec(0, &unlabelled, "docker ps");
+    assert!(
+        code != 0 && said.contains("gvisor: create the sandbox with the label atoll/docker=true"),
+        "{said}"
+    );
 }
 
 #[track_caller]
