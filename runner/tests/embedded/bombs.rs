@@ -117,18 +117,24 @@ fn explode_on_gvisor(host: &Host) {
         let mut world = host.world(host.runtime()).await;
         world.place(1, small());
         world.until_running(1).await;
-        for (number, Bomb { name, script, .. }) in (2..).zip([&PROCESSES[0], &MEMORY[0], &FILES[0]]) {
+        let bombs = [(&PROCESSES[0], "fork"), (&MEMORY[0], MEMORY[0].limit), (&FILES[0], FILES[0].limit)];
+        for (number, (Bomb { name, script, .. }, limit)) in (2..).zip(bombs) {
             world.place(number, SandboxSpec { isolation: Isolation::Gvisor, ..small() });
             world.until_running(number).await;
+            assert_eq!(run(&world.runner, number, "echo armed").await.output, "armed\n");
             let runner = world.runner.clone();
             let bursting = tokio::spawn(async move { try_run(&runner, number, script).await });
 
             let began = Instant::now();
-            while !bursting.is_finished() && began.elapsed() < Duration::from_secs(8) {
+            while !bursting.is_finished() && began.elapsed() < Duration::from_secs(120) {
                 asked(&world.runner, 1).await;
             }
 
-            println!("{name}: its command has ended: {}", bursting.is_finished());
+            // It has met its limit, or has taken its own sandbox down.
+            assert!(bursting.is_finished(), "{name} has not gone off");
+            let said = bursting.await.unwrap();
+            println!("{name}: {}", format!("{said:?}").chars().take(200).collect::<String>());
+            assert!(said.as_ref().map_or(true, |done| done.output.contains(limit)), "{name}: {said:?}");
             world.wish(number, Desired::Deleted);
             world.until_deleted(number).await;
             asked(&world.runner, 1).await;
