@@ -45,6 +45,7 @@ fn play(internet: &Internet) {
 
     assert_eq!(run(&world, &sandbox, "echo $KEY"), format!("{placeholder}\n"));
     every_program_can_use_it(internet, &world, &sandbox);
+    a_program_in_go_can_use_it(internet, &world, &sandbox);
     let walled = world
         .create_with(0, json!({ "secrets": [{ "KEY": "prod" }], "labels": { "atoll/isolation": "gvisor" } }));
     find_hosts(&world, &walled);
@@ -110,6 +111,15 @@ fn every_program_can_use_it(internet: &Internet, world: &World, sandbox: &Made<'
             "{program}: {repeated}"
         );
     }
+}
+
+fn a_program_in_go_can_use_it(internet: &Internet, world: &World, sandbox: &Made<'_>) {
+    let upload = world.toolbox(sandbox.owner, sandbox, Method::POST, "/files/upload-v2?path=/tmp/rclone");
+    world.send(upload.body(std::fs::read("/usr/bin/rclone").expect("rclone is installed"))).expect(200);
+    let ask = format!("/tmp/rclone copyurl --stdout --header \"X-Go: $KEY\" https://{HOST}/");
+    // Without variables, too.
+    run(world, sandbox, &format!("chmod +x /tmp/rclone && {ask} && sudo {ask} && rm /tmp/rclone"));
+    assert_eq!(internet.last_seen()["headers"]["X-Go"], VALUE);
 }
 
 fn one_that_runs_gets_and_loses_secrets(internet: &Internet, world: &World, placeholder: &str) {
