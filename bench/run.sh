@@ -13,7 +13,7 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
 need_root
-ALL=(create starts warm burst delete exec files live idle commit month preview connections ssh secrets checkpoints loss records)
+ALL=(create starts warm burst delete exec files live idle commit month preview connections ssh secrets keys checkpoints loss records)
 [ $# -gt 0 ] || set -- "${ALL[@]}"
 ulimit -n "$(ulimit -Hn)"
 results=$root/bench/RESULTS.md

@@ -26,6 +26,7 @@ mod exec;
 mod files;
 mod gvisor;
 mod idle;
+mod keys;
 mod live;
 mod loss;
 mod month;
@@ -142,6 +143,8 @@ enum Measurement {
     Ssh,
     /// What the proxy costs that puts in their values.
     Secrets,
+    /// How soon a deleted one is refused.
+    Keys,
     /// What they cost.
     Checkpoints,
     /// Nodes that are killed or drained.
@@ -257,6 +260,7 @@ async fn run(args: RunArgs) -> Result<()> {
             Measurement::Month => month::measure(&cluster, effort, &mut report).await,
             Measurement::Ssh => ssh::measure(&cluster, &work_dir, effort, &mut report).await,
             Measurement::Checkpoints => checkpoints::measure(&cluster, effort, &mut report).await,
+            Measurement::Keys => keys::measure(&cluster, effort, &mut report).await,
             Measurement::Secrets => secrets::measure(effort, &mut report).await,
             Measurement::Loss => loss::measure(&cluster, &mut processes, effort, &mut report).await,
             Measurement::Records => {
