@@ -11,6 +11,18 @@ use seccompiler::{
 };
 
 use super::sys;
+#[cfg(target_arch = "aarch64")]
+use arm64::{SYS_getrlimit, SYS_renameat, SYS_setrlimit, SYS_sync_file_range};
+
+/// Calls that arm64 has and the crate `libc` does not name there. From the kernel's `asm-generic/unistd.h`.
+#[cfg(target_arch = "aarch64")]
+#[allow(non_upper_case_globals)]
+mod arm64 {
+    pub const SYS_renameat: i64 = 38;
+    pub const SYS_sync_file_range: i64 = 84;
+    pub const SYS_getrlimit: i64 = 163;
+    pub const SYS_setrlimit: i64 = 164;
+}
 
 /// In the order of installation. If both refuse a call, the kernel reports the error of the later one.
 pub struct Filters {

@@ -203,7 +203,8 @@ impl<W: Write> Walk<'_, W> {
             return Ok(());
         };
         if stat.st_nlink > 1 {
-            let links = Links { first: full.to_vec(), written: 1, all: stat.st_nlink };
+            #[allow(clippy::useless_conversion, reason = "it has 32 bits on arm64")]
+            let links = Links { first: full.to_vec(), written: 1, all: stat.st_nlink.into() };
             self.links.insert((stat.st_dev, stat.st_ino), links);
         }
         match self.reading {
