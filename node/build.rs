@@ -1,6 +1,6 @@
 //! Builds the in-sandbox daemon as a static binary and tells the compiler where it is, so that one `cargo build`
 //! makes the whole product. It has a target folder of its own: cargo would wait for itself in a shared one.
-//! Takes the dashboard as `deploy/dashboard.sh` has made it, if it has, and makes the manual's pages of `docs/`.
+//! Takes the dashboard as `deploy/dashboard.sh` has made it, or else makes it, and makes the manual's pages of `docs/`.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -11,6 +11,8 @@ use std::{env, fs};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
+#[path = "build/dashboard.rs"]
+mod dashboard;
 #[path = "build/manual.rs"]
 mod manual;
 
@@ -34,25 +36,11 @@ fn main() {
         None => build_daemon(&workspace),
     };
     println!("cargo::rustc-env=ATOLL_DAEMON_BINARY={}", binary.display());
-    embed("dashboard", dashboard(&workspace.join("dashboard/dist")));
+    embed("dashboard", dashboard::files(&workspace.join("dashboard")));
     println!("cargo::rerun-if-changed={}", manifest_dir.join("build").display());
     let docs = workspace.join("docs");
     println!("cargo::rerun-if-changed={}", docs.display());
     embed("manual", manual::pages(&docs));
-}
-
-fn dashboard(dist: &Path) -> Vec<File> {
-    // Cargo would run this each time for the sake of a folder that is not there.
-    fs::create_dir_all(dist).expect("make the dashboard's folder");
-    println!("cargo::rerun-if-changed={}", dist.display());
-    let mut paths = Vec::new();
-    list(dist, dist, &mut paths);
-    paths.sort();
-    let read = |path: String| {
-        let content = fs::read(dist.join(&path)).expect("read a file of the dashboard");
-        File { media_type: media_type(&path), path, content }
-    };
-    paths.into_iter().map(read).collect()
 }
 
 /// Writes `NAME.rs`, which has a list of the files, and the files, compressed.
@@ -75,29 +63,10 @@ fn embed(name: &str, files: Vec<File>) {
     fs::write(out_dir.join(format!("{name}.rs")), source).expect("write the list of files");
 }
 
-/// Relative paths of all files, without those that begin with a dot.
-fn list(root: &Path, folder: &Path, files: &mut Vec<String>) {
-    for entry in fs::read_dir(folder).expect("list the dashboard's files") {
-        let path = entry.expect("list the dashboard's files").path();
-        let relative =
-            path.strip_prefix(root).expect("it is in there").to_str().expect("our own names").to_owned();
-        if path.is_dir() {
-            list(root, &path, files);
-        } else if !relative.starts_with('.') {
-            files.push(relative);
-        }
-    }
-}
-
-fn media_type(path: &str) -> &'static str {
-    match path.rsplit('.').next() {
-        Some("html") => "text/html; charset=utf-8",
-        Some("js") => "text/javascript; charset=utf-8",
-        Some("css") => "text/css; charset=utf-8",
-        Some("svg") => "image/svg+xml",
-        Some(other) => panic!("what is a .{other} file for a browser? Say it in node/build.rs"),
-        None => panic!("{path} has no extension"),
-    }
+/// A folder beside cargo's own that all profiles share. OUT_DIR is <target>/<profile>/build/<crate>/out.
+fn shared_dir(name: &str) -> PathBuf {
+    let out_dir = PathBuf::from(env::var("OUT_DIR").expect("cargo sets it"));
+    out_dir.ancestors().nth(4).expect("OUT_DIR is four deep").join(name)
 }
 
 fn build_daemon(workspace: &Path) -> PathBuf {
@@ -105,9 +74,7 @@ fn build_daemon(workspace: &Path) -> PathBuf {
         let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
         if is_release { "daemon" } else { "daemon-dev" }.to_owned()
     });
-    // OUT_DIR is <target>/<profile>/build/<crate>/out: the folder is shared by all profiles.
-    let out_dir = PathBuf::from(env::var("OUT_DIR").expect("cargo sets it"));
-    let target_dir = out_dir.ancestors().nth(4).expect("OUT_DIR is four deep").join("daemon-static");
+    let target_dir = shared_dir("daemon-static");
     let arch = env::var("CARGO_CFG_TARGET_ARCH").expect("cargo sets it");
     let triple = format!("{arch}-unknown-linux-gnu");
     let status = Command::new(env::var("CARGO").expect("cargo sets it"))

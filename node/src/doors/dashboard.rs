@@ -57,7 +57,7 @@ fn serve(path: &str, headers: &HeaderMap, policy: HeaderValue) -> Response {
 
 fn not_here() -> Response {
     let words = if FILES.is_empty() {
-        "This program was built without the dashboard: run deploy/dashboard.sh in its sources, and build it again.\n"
+        "This program was built without the dashboard: that needs Node.js 18 or newer, npm and its registry. Build it again with these, and without ATOLL_DASHBOARD=skip.\n"
     } else {
         "There is no such file.\n"
     };
