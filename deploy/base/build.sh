@@ -82,6 +82,9 @@ import_into_docker() {
 }
 
 mkdir -p "$cache" && chmod 0755 "$(cache_dir)" "$cache"
+# Two clusters that start at once both ask for it.
+exec 9<"$cache"
+flock --nonblock 9 || { say "waiting for another run that makes a snapshot in $cache"; flock 9; }
 [ -s "${layers[0]}" ] || "$here/rootfs.sh" "$suite" "${layers[0]}" "${layers[0]%.tar}.log"
 [ $variant = base ] || [ -s "${layers[1]}" ] || "$here/layer.sh" "$here/$variant.txt" "${layers[0]}" "${layers[1]}" "${layers[1]%.tar}.log"
 [ -e "$layout/index.json" ] || build_layout

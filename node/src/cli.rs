@@ -218,7 +218,7 @@ pub struct MakeConfigArgs {
     pub image: String,
     #[arg(long, default_value_t = crate::config::default_preview_domain())]
     pub preview_domain: String,
-    /// Where `deploy/base/build.sh` has left the base snapshot.
+    /// Where `atoll image make` has left the base snapshot.
     #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = crate::config::CACHE_DIR)]
     pub cache_dir: PathBuf,
     /// What runs the sandboxes.
@@ -404,7 +404,7 @@ pub struct DevArgs {
     pub ready_file: Option<PathBuf>,
     #[arg(long, default_value_t = crate::config::default_image())]
     pub image: String,
-    /// Where `deploy/base/build.sh` has left the base snapshot.
+    /// Where the base snapshot is. It is made there if it is missing.
     #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = crate::config::CACHE_DIR)]
     pub cache_dir: PathBuf,
     /// Address all nodes listen on.
@@ -444,7 +444,7 @@ pub struct DoctorArgs {
     pub runtime: crate::config::RuntimeKind,
     #[arg(long, default_value_t = crate::config::default_image())]
     pub image: String,
-    /// Without a configuration: where `deploy/base/build.sh` has left the base snapshot.
+    /// Without a configuration: where `atoll image make` has left the base snapshot.
     #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = crate::config::CACHE_DIR)]
     pub cache_dir: PathBuf,
 }
@@ -460,6 +460,15 @@ pub enum ImageCommand {
         name: Option<String>,
         #[command(flatten)]
         api: ApiArgs,
+    },
+    /// Make the image of a snapshot that comes with Atoll, on this machine, from Debian's packages. Takes some minutes, as root, with
+    /// debootstrap and npm. A cluster that is founded afterwards has the snapshot.
+    Make {
+        #[arg(default_value = "base", value_parser = ["base", "desktop", "docker"])]
+        which: String,
+        /// Where nodes look for it.
+        #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = crate::config::CACHE_DIR)]
+        cache_dir: PathBuf,
     },
     /// The organization's images that have a tag, with their digests.
     List(ShowArgs),

@@ -2,6 +2,7 @@
 //! what operators do with nodes and whole clusters.
 
 pub mod backup;
+mod base_snapshot;
 mod build_context;
 pub mod client;
 pub mod dev;

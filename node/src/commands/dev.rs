@@ -1,7 +1,7 @@
 //! `atoll dev`: a throwaway cluster on this machine, whose nodes have processes of their own. Tools outside the project
 //! rely on the exact format of the ready file.
 //!
-//!   configure ─▶ runners ─▶ found n1 ─▶ start n1 ─▶ token ─▶ join all others at once ─▶ voters settled ─▶ ready file
+//!   base snapshot ─▶ configure ─▶ runners ─▶ found n1 ─▶ start n1 ─▶ token ─▶ join all others at once ─▶ voters settled ─▶ ready file
 //!   SIGTERM ─▶ stop every node, even one that was restarted by hand ─▶ remove every sandbox ─▶ stop every runner ─▶
 //!              remove the data, if the folder is a temporary one
 //!   `dev` is killed ─▶ its processes end by themselves, and the sandboxes with them
@@ -19,9 +19,11 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::{ApiArgs, DevArgs};
+use crate::commands::base_snapshot;
 use crate::commands::client::Client;
 use crate::commands::host_ranges::HostRanges;
 use crate::commands::login;
+use crate::config::{RuntimeKind, default_image};
 use crate::membership::founding;
 use member::Member;
 
@@ -68,6 +70,10 @@ pub async fn run(args: DevArgs, cancel: CancellationToken) -> Result<()> {
     let (root, _temporary) = data_dir(&args)?;
     if let Some(path) = &args.ready_file {
         remove_leftover(path)?;
+    }
+    // Docker keeps its own images, and another image may come from a registry.
+    if args.runtime != RuntimeKind::Docker && args.image == default_image() {
+        base_snapshot::provide(&args.cache_dir, &cancel).await?;
     }
     let mut nodes = configure(&args, &root)?;
     let mut is_ready = false;

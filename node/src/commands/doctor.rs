@@ -149,7 +149,7 @@ fn base_image(config: &RuntimeConfig) -> Option<Finding> {
     (!is_there).then(|| {
         let seeds: Vec<String> = config.seeds.iter().map(|seed| seed.display().to_string()).collect();
         Finding::Fault(format!(
-            "the base snapshot is not at {}: make it with deploy/base/build.sh, or let runtime.seeds name its folder",
+            "the base snapshot is not at {}: install the package atoll-base, make it by `atoll image make`, or let runtime.seeds name its folder",
             seeds.join(" or ")
         ))
     })

@@ -11,16 +11,21 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::cli::{ApiArgs, ImageCommand, Output, ShowArgs};
+use crate::commands::base_snapshot;
 use crate::commands::client::Client;
 use crate::commands::output::{Table, say, show};
 use crate::commands::progress::during;
 use crate::images::names::{imported_path, of_imported_path};
+use crate::process::signals;
 
 const PAGE: usize = 1_000;
 
 pub async fn run(command: ImageCommand) -> Result<()> {
     match command {
         ImageCommand::Import { file, name, api } => import(&file, name.as_deref(), &Door::new(&api)?).await,
+        ImageCommand::Make { which, cache_dir } => {
+            base_snapshot::make(&which, &cache_dir, &signals::stop_requested()?).await
+        }
         ImageCommand::List(ShowArgs { output, api }) => list(&Door::new(&api)?, output).await,
         ImageCommand::Remove { name, api } => {
             let name: Reference = name.parse()?;
