@@ -27,6 +27,7 @@ if [ -n "${ATOLL_TESTS_ALL:-}" ]; then
 fi
 # What runs TypeScript in the daemon's tests, what leads a browser in the nodes', an agent's side of MCP, and whom people log in by and get mail from.
 NODE_TOOLS=(ts-node@10.9.2 typescript@5.9.3 puppeteer-core@24.10.0 @modelcontextprotocol/sdk@1.29.0 oidc-provider@8.8.1 smtp-server@3.21.7)
+INSPECTOR=@modelcontextprotocol/inspector@2.12.0
 SCHEMATHESIS=schemathesis==4.32.5
 CARGO_DENY=0.20.2
 cache=$(cache_dir)
@@ -58,9 +59,10 @@ install_python() {
   python3 -m venv "$1/python"
   "$1/python/bin/pip" install --quiet --disable-pip-version-check "${@:2}"
 }
+install_node() { mkdir "$1/node" && (cd "$1/node" && npm init --yes >/dev/null && npm install --silent --no-audit --no-fund "${@:2}"); }
 install_both_sdks() {
   install_python "$1" "$2"
-  mkdir "$1/node" && (cd "$1/node" && npm init --yes >/dev/null && npm install --silent --no-audit --no-fund "${@:3}")
+  install_node "$1" "${@:3}"
 }
 
 # A package's programs without its service, which would begin to run, and outside of the search path.
@@ -93,6 +95,13 @@ install_sdks() {
     install_once "$folder" install_python "$sdk" & pids+=($!)
     second_pythons+=("$folder/python/bin/python")
   done
+  if [ "$(node --print 'parseInt(process.versions.node)')" -ge 20 ]; then
+    folder=$(kept inspector "$INSPECTOR")
+    install_once "$folder" install_node "$INSPECTOR" & pids+=($!)
+    export ATOLL_INSPECTOR=$folder/node/node_modules/.bin/mcp-inspector
+  else
+    note "SKIPPED: this Node.js is too old for $INSPECTOR"
+  fi
   folder=$(kept schemathesis "$SCHEMATHESIS")
   install_once "$folder" install_python "$SCHEMATHESIS" & pids+=($!)
   schemathesis=$folder/python/bin/schemathesis

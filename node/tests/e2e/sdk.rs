@@ -45,7 +45,10 @@ pub const SECOND: &[Rule] = &[
     ("the_python_sdk_2_speaks_both_interfaces_in_one_program", both),
 ];
 
-pub const AGENTS: &[Rule] = &[("an_agents_client_uses_a_sandbox_by_tools", agent)];
+pub const AGENTS: &[Rule] = &[
+    ("an_agents_client_uses_a_sandbox_by_tools", agent),
+    ("the_mcp_inspector_uses_a_sandbox_by_tools", inspector),
+];
 
 pub const BROWSER: &[Rule] = &[
     ("a_browser_shows_the_web_terminal_and_a_desktop", browser),
@@ -223,11 +226,22 @@ fn browser(world: &World) {
 }
 
 fn agent(world: &World) {
-    if provided("ATOLL_NODE_MODULES").is_none() {
-        return;
+    if provided("ATOLL_NODE_MODULES").is_some() {
+        with_tools(world, "agent.mjs");
     }
+}
+
+/// Not required: `deploy/test.sh` leaves it out where Node.js is too old for it.
+fn inspector(world: &World) {
+    match std::env::var_os("ATOLL_INSPECTOR") {
+        Some(_) => with_tools(world, "inspector.mjs"),
+        None => eprintln!("SKIPPED: ATOLL_INSPECTOR is not set; run deploy/test.sh with Node.js 20 or newer"),
+    }
+}
+
+fn with_tools(world: &World, script: &str) {
     let mut command = in_time("node");
-    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/agent.mjs"));
+    command.arg(Path::new(SCRIPTS).join(script));
     let node = &world.cluster.node(US).http;
     command.args([&world.cluster.ready.api_key, node]).arg(env!("CARGO_BIN_EXE_atoll"));
     played(&mut command).unwrap_or_else(|why| panic!("{why}"));
