@@ -31,7 +31,7 @@ need_root() {
 
 # install_packages NAME…: those that are missing, and nothing when none is.
 install_packages() {
-  local missing=()
+  local missing=() package
   for package in "$@"; do
     dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'install ok installed' || missing+=("$package")
   done
@@ -39,6 +39,19 @@ install_packages() {
   say "installing ${missing[*]}"
   [ -n "$(find /var/lib/apt/lists -name '*_Packages*' -mtime -1 2>/dev/null | head -n 1)" ] || apt-get -qq update >&2
   DEBIAN_FRONTEND=noninteractive apt-get -qq -o Dpkg::Use-Pty=0 install -y --no-install-recommends "${missing[@]}" >&2
+}
+
+# provide PROGRAM PACKAGE: whether it is in the search path afterwards. For what Debian does not have: from conda-forge.
+provide() {
+  local folder
+  command -v "$1" >/dev/null && return
+  folder=$(cache_dir)/${2/=/-}
+  if [ ! -x "$folder/bin/$1" ]; then
+    command -v micromamba >/dev/null || { note "SKIPPED: there is no $1, and no micromamba to get it"; return 1; }
+    rm -rf "$folder"
+    micromamba create --quiet --yes --prefix "$folder" --override-channels --channel conda-forge "$2" >&2 || die "could not install $2"
+  fi
+  PATH=$folder/bin:$PATH
 }
 
 # npm fetches the language server that Debian does not have, for the base snapshot. Other sources of Node.js bring their own.
@@ -64,6 +77,61 @@ rustup_by_its_installer() {
   chmod +x "$folder/rustup-init"
   "$folder/rustup-init" -y --quiet --no-modify-path --profile minimal --default-toolchain none >&2
   rm -r "$folder"
+}
+
+ARM64=aarch64-unknown-linux-gnu
+ARM64_PACKAGES=(gcc-aarch64-linux-gnu g++-aarch64-linux-gnu libc6-dev-arm64-cross)
+# build_for_arm64 OPTION…: the program, on a machine of another kind, into $CARGO_TARGET_DIR/$ARM64.
+build_for_arm64() (
+  cd "$root" || exit
+  install_packages "${ARM64_PACKAGES[@]}"
+  [ -d "$(rustc --print target-libdir --target $ARM64)" ] || rustup target add $ARM64 >&2
+  CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc cargo build --locked -p atoll-node --target $ARM64 "$@" >&2
+)
+
+# small_system PACKAGE,…: prints the path of a tar with the least of this machine's Debian and these packages. Made anew each week,
+# for the sake of its updates.
+small_system() (
+  set -e
+  suite=$(. /etc/os-release && echo "$VERSION_CODENAME")
+  tar=$(cache_dir)/systems/$(echo "$suite $*" | sha256sum | cut -c1-12).tar
+  if [ -z "$(find "$tar" -mtime -7 2>/dev/null)" ]; then
+    note "debootstrap $suite"
+    mkdir -p "$(dirname "$tar")"
+    tree=$(mktemp -d "$tar.XXXXXX")
+    trap 'rm -rf --one-file-system "$tree"' EXIT
+    # shellcheck disable=SC2046  # an empty mirror must vanish, so that debootstrap takes its default
+    unshare --mount debootstrap --variant=minbase --include="$1" "$suite" "$tree" $(mirror_of "$suite") >"$tar.log" 2>&1 ||
+      die "$(tail -n 20 "$tar.log")"
+    rm -rf "${tree:?}"/dev/* "$tree"/var/cache/apt/archives/*.deb "$tree"/var/lib/apt/lists/* "$tree"/usr/share/{man,info,locale}
+    : >"$tree/etc/resolv.conf" && : >"$tree/etc/hostname" && chmod 0755 "$tree"
+    tar --numeric-owner --sort=name -C "$tree" -cf "$tar.partial" . && mv "$tar.partial" "$tar"
+  fi
+  echo "$tar"
+)
+# This machine's own, so that a proxy or a local mirror is honoured.
+mirror_of() {
+  # shellcheck disable=SC2016  # for apt to expand
+  apt-get indextargets --format '$(SITE) $(RELEASE) $(COMPONENT)' 'Created-By: Packages' | awk -v suite="$1" '$2 == suite && $3 == "main" && !seen++ { print $1 }'
+}
+
+# start_dev ATOLL FOLDER OPTION…: a throwaway node in the background, which commands then use. It is not noted as this user's newest.
+start_dev() {
+  local atoll=$1 folder=$2
+  chmod 0711 "$folder"
+  XDG_CONFIG_HOME=$folder/config "$atoll" dev --ready-file "$folder/ready.json" "${@:3}" >&2 </dev/null &
+  dev_pid=$!
+  until [ -s "$folder/ready.json" ]; do
+    kill -0 $dev_pid 2>/dev/null || die "atoll dev has ended"
+    sleep 0.2
+  done
+  unset ATOLL_PROFILE
+  DAYTONA_API_URL=$(jq -r '.nodes[0].http' "$folder/ready.json")/api DAYTONA_API_KEY=$(jq -r .api_key "$folder/ready.json")
+  export DAYTONA_API_URL DAYTONA_API_KEY
+}
+stop_dev() {
+  if [ -n "${dev_pid:-}" ] && kill "$dev_pid" 2>/dev/null; then wait "$dev_pid" || true; fi
+  dev_pid=
 }
 
 # Docker Engine, started here where no service manager does it.
@@ -101,5 +169,6 @@ docker_answers() { docker info >/dev/null 2>&1; }
 
 BUILD_PACKAGES=(build-essential ca-certificates cmake curl git pkg-config)
 BASE_PACKAGES=(debootstrap)
+COMPOSE=docker-compose=5.5.1
 # What a node with the embedded runtime calls, and its tests.
 RUNTIME_PACKAGES=(iproute2 iptables nftables rclone)

@@ -1,9 +1,15 @@
 #!/usr/bin/env bash
-# Makes what installs a node without compiling, from one build: a Debian package, and for other systems a tarball with the same
-# files. Both need a machine with this one's C library, or a newer one.
+# Makes what installs a node without compiling, from one build, in target/packages:
 #
-#   deploy/package.sh                   builds the release with its dashboard first
-#   deploy/package.sh --binary PATH     takes this program instead
+#   program   atoll_*.deb, and for other systems a tarball with the same files. Both need this machine's C library, or a newer one
+#   base      atoll-base_*.deb and its tarball: the default snapshot. Needs root
+#   image     atoll-image-*.tar, for `docker load`: a node with both. Atoll builds it, so this machine must be able to run sandboxes
+#
+#   deploy/package.sh                   all of them; builds the release with its dashboard first
+#     --up-to program|base              not what comes after that
+#     --binary PATH                     takes this program instead
+#     --arch arm64                      for such machines, by a cross compiler, which it installs. The program only: the others run what they pack
+#     --out FOLDER
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 out=$root/target/packages
@@ -11,14 +17,34 @@ out=$root/target/packages
 build() {
   "$root/deploy/dashboard.sh"
   say "building Atoll (release)"
-  (cd "$root" && cargo build --release --locked -p atoll-node) >&2
-  binary=$CARGO_TARGET_DIR/release/atoll
+  if [ "$arch" = "$own_arch" ]; then
+    (cd "$root" && cargo build --release --locked -p atoll-node) >&2
+    binary=$CARGO_TARGET_DIR/release/atoll
+  else
+    build_for_arm64 --release
+    binary=$CARGO_TARGET_DIR/$ARM64/release/atoll
+  fi
+}
+
+# A program for another processor cannot be asked. Its version is taken to be that of these sources.
+version_of_binary() {
+  local machine
+  machine=$(LC_ALL=C readelf --file-header "$binary" 2>/dev/null | sed -n 's/^ *Machine: *//p') || true
+  case $arch:$machine in
+    amd64:*X86-64 | arm64:AArch64) ;;
+    *) die "$binary is no program for $arch: see --arch" ;;
+  esac
+  if [ "$arch" = "$own_arch" ]; then
+    "$binary" --version | sed -n 's/^atoll //p'
+  else
+    sed -n 's/^version = "\(.*\)"$/\1/p' "$root/Cargo.toml" | head -n 1
+  fi
 }
 
 # What both packages bring, as it is to lie below /.
 lay_out() {
   local tree=$1 unit share=$1/usr/share/atoll/deploy doc=$1/usr/share/doc/atoll
-  install -D --strip "$binary" "$tree/usr/bin/atoll"
+  install -D --strip --strip-program="$strip" "$binary" "$tree/usr/bin/atoll"
   install -d "$tree/usr/lib/systemd/system" "$share" "$doc"
   for unit in "$root"/deploy/systemd/*.service; do
     sed 's,/usr/local/bin/atoll,/usr/bin/atoll,' "$unit" >"$tree/usr/lib/systemd/system/$(basename "$unit")"
@@ -38,6 +64,11 @@ lay_out() {
 # The libraries that the program is linked with, as packages.
 libraries() {
   local folder
+  if [ "$arch" != "$own_arch" ]; then
+    # dpkg knows nothing of the cross compiler's, which are these two.
+    echo "libc6 (>= $(readelf --version-info "$1" | grep -o 'GLIBC_[0-9.]*' | cut -d_ -f2 | sort -V | tail -n 1)), libgcc-s1"
+    return
+  fi
   folder=$(mktemp -d)
   mkdir "$folder/debian" && printf 'Source: atoll\n\nPackage: atoll\nArchitecture: any\n' >"$folder/debian/control"
   (cd "$folder" && dpkg-shlibdeps -O "$1" 2>/dev/null) | sed 's/^shlibs:Depends=//'
@@ -56,12 +87,14 @@ Priority: optional
 Maintainer: Atoll <root@localhost>
 Installed-Size: $(du -sk --exclude=DEBIAN "$tree" | cut -f1)
 Depends: $(libraries "$tree/usr/bin/atoll"), ca-certificates, e2fsprogs, iproute2, iptables, nftables, passwd
-Recommends: debootstrap, npm, rclone
+Recommends: rclone
+Suggests: atoll-base, debootstrap, npm
 Description: sandboxes for untrusted code, on a mesh of equal nodes
  Runs sandboxes for AI agents and people on your own machines, and serves
  Daytona's interfaces. This is a node: API, previews, SSH and sandboxes.
  .
- Recommended packages make the default snapshot.
+ The default snapshot is in atoll-base. With debootstrap and npm, a machine
+ makes its own.
 EOF
   (cd "$tree" && find etc -type f | sed 's,^,/,' | sort) >"$tree/DEBIAN/conffiles"
   install "$root"/deploy/package/{postinst,prerm,postrm} "$tree/DEBIAN/"
@@ -74,23 +107,98 @@ make_tarball() {
     tar -C "$1" --null --files-from - --transform 's,^etc/atoll/node.toml$,etc/atoll/node.toml.example,' --owner=0 --group=0 --numeric-owner -czf "$out/atoll-$version-linux-$arch.tar.gz"
 }
 
-case ${1:-} in
-  "") build ;;
-  --binary) binary=$(realpath -e "${2:?which program?}") ;;
-  *) die "usage: $0 [--binary PATH]" ;;
-esac
-for tool in dpkg-deb dpkg-shlibdeps strip; do
+# The image that deploy/base/build.sh makes, with its layer compressed: so it is in the packages, and so it stays on the disk.
+lay_out_base() {
+  local own=$1/usr/lib/atoll-base made manifest layer
+  ATOLL_BASE_DOCKER=skip "$root/deploy/base/build.sh" >/dev/null
+  made=$(cache_dir)/base/atoll-base.oci
+  blobs=$own/image.oci/blobs/sha256
+  install -D "$root/deploy/package/activate" "$own/activate"
+  install -d "$blobs"
+  manifest=$(blob_of "$made" "$made/index.json" .manifests[0])
+  cp "$(blob_of "$made" "$manifest" .config)" "$blobs/"
+  layer=$(gzip --no-name <"$(blob_of "$made" "$manifest" .layers[0])" | add_blob)
+  manifest=$(jq -cj --argjson layer "$layer" '.layers[0] |= . + $layer + {mediaType: (.mediaType + "+gzip")}' "$manifest" | add_blob)
+  jq -c --argjson manifest "$manifest" '.manifests[0] += $manifest' "$made/index.json" >"$own/image.oci/index.json"
+  cp "$made/oci-layout" "$own/image.oci/"
+  chmod -R u=rwX,go=rX "$1"
+}
+# blob_of LAYOUT JSON DESCRIPTOR: the file that this descriptor stands for.
+blob_of() { echo "$1/blobs/$(jq -r "$3.digest" "$2" | tr : /)"; }
+# Keeps its input in $blobs, and prints its digest and size.
+add_blob() {
+  local digest
+  digest=$(tee "$blobs/new" | sha256sum | cut -d' ' -f1)
+  mv "$blobs/new" "$blobs/$digest"
+  echo "{\"digest\": \"sha256:$digest\", \"size\": $(stat -c %s "$blobs/$digest")}"
+}
+
+pack_base() {
+  local tree=$1
+  (cd "$tree" && find . -type f -printf '%P\0' | sort -z) |
+    tar -C "$tree" --null --files-from - --owner=0 --group=0 --numeric-owner -cf "$out/atoll-base-$version-linux-$arch.tar"
+  mkdir "$tree/DEBIAN"
+  cat >"$tree/DEBIAN/control" <<EOF
+Package: atoll-base
+Version: $version
+Architecture: $arch
+Section: admin
+Priority: optional
+Maintainer: Atoll <root@localhost>
+Installed-Size: $(du -sk --exclude=DEBIAN "$tree" | cut -f1)
+Enhances: atoll
+Description: default snapshot of Atoll's sandboxes
+ Debian with Python, Node.js, a C compiler and common tools, as an OCI image.
+EOF
+  install "$root/deploy/package/base.postinst" "$tree/DEBIAN/postinst"
+  dpkg-deb --build -Znone --root-owner-group "$tree" "$out/atoll-base_${version}_$arch.deb" >&2
+}
+
+usage() { die "usage: $0 [--up-to program|base|image] [--binary PATH] [--arch amd64|arm64] [--out FOLDER]"; }
+own_arch=$(dpkg --print-architecture)
+arch=$own_arch binary='' up_to='' strip=strip
+while [ $# -gt 0 ]; do
+  case $1:${2:-} in
+    --up-to:program | --up-to:base | --up-to:image) up_to=$2 ;;
+    --arch:"$own_arch" | --arch:arm64) arch=$2 ;;
+    --binary:?*) binary=$(realpath -e "$2") ;;
+    --out:?*) out=$(realpath -m "$2") ;;
+    *) usage ;;
+  esac
+  shift 2
+done
+if [ "$arch" != "$own_arch" ]; then
+  [ "${up_to:=program}" = program ] || die "the base snapshot and the image for $arch are made on such a machine"
+  install_packages "${ARM64_PACKAGES[@]}"
+  strip=aarch64-linux-gnu-strip
+fi
+if [ "${up_to:=image}" != program ]; then
+  [ "$(id -u)" = 0 ] || die "only root makes the base snapshot and the image: use sudo, or --up-to program"
+  install_packages "${BASE_PACKAGES[@]}" jq
+  install_npm
+fi
+for tool in dpkg-deb dpkg-shlibdeps readelf strip; do
   command -v $tool >/dev/null || die "$tool is missing: apt-get install dpkg-dev binutils"
 done
-version=$("$binary" --version | sed -n 's/^atoll //p')
+[ -n "$binary" ] || build
+version=$(version_of_binary)
 [ -n "$version" ] || die "$binary is not atoll"
-arch=$(dpkg --print-architecture)
 work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
+# Those for the other processor stay.
+mkdir -p "$out" && rm -f "$out"/atoll*"$arch".{deb,tar,tar.gz}
+
 say "packing atoll $version for $arch"
-rm -rf "$out" && mkdir -p "$out"
 lay_out "$work/tree"
 make_tarball "$work/tree"
 make_deb "$work/tree"
+if [ "$up_to" != program ]; then
+  say "packing the base snapshot"
+  lay_out_base "$work/base"
+  pack_base "$work/base"
+fi
+if [ "$up_to" = image ]; then
+  "$root/deploy/container/image.sh" "$binary" "$out"/atoll{,-base}_"${version}_$arch.deb" "$out/atoll-image-$version-$arch.tar"
+fi
 (cd "$out" && sha256sum atoll* >SHA256SUMS)
 ls "$out"/*

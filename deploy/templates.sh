@@ -11,19 +11,6 @@ VALIDATOR=kubernetes-validate==1.37.0
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# provide PROGRAM PACKAGE: whether it is in the search path afterwards.
-provide() {
-  local folder
-  command -v "$1" >/dev/null && return
-  folder=$(cache_dir)/${2/=/-}
-  if [ ! -x "$folder/bin/$1" ]; then
-    command -v micromamba >/dev/null || { note "SKIPPED: there is no $1, and no micromamba to get it"; return 1; }
-    rm -rf "$folder"
-    micromamba create --quiet --yes --prefix "$folder" --override-channels --channel conda-forge "$2" >&2 || die "could not install $2"
-  fi
-  PATH=$folder/bin:$PATH
-}
-
 # rendered COUNT OPTION…: the chart makes so many objects, and each is valid.
 rendered() {
   local said

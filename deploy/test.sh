@@ -2,7 +2,7 @@
 # Installs what the tests need and runs the checks and the tests. Fails when one fails, and when none ran.
 #
 #   deploy/test.sh          what must pass before a change lands
-#   deploy/test.sh --all    also the tests that take long, an ordinary machine, and the sandboxes' daemon as it ships
+#   deploy/test.sh --all    also the tests that take long, an ordinary machine, every way to install, and the sandboxes' daemon as it ships
 #
 # With ATOLL_TESTS_REQUIRE_ALL=1 (set here) a test that would be skipped for want of something fails instead.
 set -euo pipefail
@@ -166,6 +166,7 @@ timed tests run_tests
 # The program as the tests have it: an optimized one would take longer to build than it saves.
 if [ -n "${ATOLL_TESTS_ALL:-}" ]; then
   timed "ordinary machine" env ATOLL_BINARY="$CARGO_TARGET_DIR/debug/atoll" deploy/vm/test.sh
+  timed "packages and image" env ATOLL_BINARY="$CARGO_TARGET_DIR/debug/atoll" deploy/package/test.sh
 fi
 timed deny check_tree
 if [ -x deploy/fuzz.sh ]; then timed fuzz deploy/fuzz.sh; fi

@@ -1,10 +1,11 @@
-# One node in a container. After deploy/package.sh:
+# One node in a container. Its image comes from deploy/package.sh:
+#   docker load --input target/packages/atoll-image-*.tar
 #   docker compose --file deploy/container/compose.yml up --detach
 #   docker compose --file deploy/container/compose.yml exec atoll cat /var/lib/atoll.runner/first-key
 services:
   atoll:
-    image: atoll
-    build: { context: ../../target/packages, dockerfile: ../../deploy/container/Dockerfile }
+    image: atoll:latest
+    pull_policy: never
     # Sandboxes are namespaces, mounts and control groups of its own.
     privileged: true
     cgroup: private

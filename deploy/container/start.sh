@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs a node in a container, which ends when one of its two processes does. Makes the default snapshot and the node at the first start.
+# Runs a node in a container, which ends when one of its two processes does. Makes the node at the first start.
 #
 #   ATOLL_NAME, ATOLL_REGION    the node's; default: the host's name, and "local"
 #   ATOLL_HOST                  name or address at which clients and other nodes reach it; default: localhost
@@ -36,7 +36,7 @@ mesh = "$host:$((port + 3))"
 node_user = "atoll"
 EOF
 
-[ -e /var/cache/atoll/base/atoll-base.oci ] || /usr/share/atoll/deploy/base/build.sh
+/usr/lib/atoll-base/activate
 if [ ! -e /var/lib/atoll/identity/node.pem ]; then
   if [ -z "${ATOLL_PEER:-}" ] || [ "$name" = "${ATOLL_FOUNDER:-}" ]; then
     (umask 077 && atoll cluster init --region "$region" --config $config >$first_key)

@@ -26,7 +26,10 @@ prepare() {
   is_member && return
   install_package
   install -m 644 node.toml $config
-  [ -e /var/cache/atoll/base/atoll-base.oci ] || /usr/share/atoll/deploy/base/build.sh
+  # The machine may have come with the package atoll-base.
+  [ -e /var/cache/atoll/base/atoll-base.oci ] && return
+  apt-get -qq -o DPkg::Lock::Timeout=300 -o Dpkg::Use-Pty=0 install -y --no-install-recommends debootstrap npm
+  /usr/share/atoll/deploy/base/build.sh
 }
 
 standing() { if is_member; then echo member; else echo newcomer; fi; }

@@ -6,14 +6,15 @@
 #                                 SUITE: bookworm (systemd 252) or trixie (257); ATOLL: the program; FOLDER: for the links;
 #                                 RELEASED: another folder for the product's disk: an earlier release, by deploy/upgrade.sh --build, or
 #                                 the packages, by deploy/package.sh
+#   MORE_PACKAGES=a,b             for the system
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/../cache.sh"
 suite=$1 atoll=$2 out=$3 released=${4:-}
 
 packages=systemd,systemd-sysv,dbus,linux-image-amd64,initramfs-tools,ifupdown,isc-dhcp-client,iproute2,iputils-ping
-packages+=,nftables,iptables,e2fsprogs,curl,jq,openssh-client,procps,python3,ca-certificates
-key=$(cat "${BASH_SOURCE[0]}" <(echo "$suite") | sha256sum | cut -c1-12)
+packages+=,nftables,iptables,e2fsprogs,curl,jq,openssh-client,procps,python3,ca-certificates${MORE_PACKAGES:+,$MORE_PACKAGES}
+key=$(cat "${BASH_SOURCE[0]}" <(echo "$suite $packages") | sha256sum | cut -c1-12)
 system=$(cache_dir)/vm/$suite-$key
 
 # What a person would type at a new machine's console and into its files.

@@ -6,7 +6,8 @@
 #   deploy/vm/test.sh --all                  every trial, on Debian 12 and 13; builds the first release, too
 #   SUITE=trixie deploy/vm/test.sh reboot    one trial: see deploy/vm/trials
 #
-# ATOLL_BINARY names the program; without it, it is the release build. An unoptimized one takes some minutes more.
+# ATOLL_BINARY names the program; without it, it is the release build. An unoptimized one takes some minutes more. ATOLL_PACKAGES names
+# a folder of deploy/package.sh for the trial `container`, which else makes one.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 . "$here/../lib.sh"
@@ -18,15 +19,16 @@ program=${ATOLL_BINARY:-$CARGO_TARGET_DIR/release/atoll}
 
 # Boots a fresh machine and runs the trials one after the other; the first that fails ends everything.
 try() {
-  local suite=$1 trial released=
+  local suite=$1 trial released='' more=''
   shift
   case $1 in
     upgrade) released=$("$here/../upgrade.sh" --build) ;;
-    package) released=$(dirname "$("$here/../package.sh" --binary "$program" | head -n 1)") ;;
+    package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../package.sh" --up-to program --binary "$program" --out "$released" >/dev/null ;;
+    container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io,apparmor && with_compose "$released" ;;
   esac
   say "an ordinary machine: $suite"
   work=$(mktemp -d)
-  timed "vm disks" "$here/disks.sh" "$suite" "$program" "$work" "$released"
+  timed "vm disks" env MORE_PACKAGES="$more" "$here/disks.sh" "$suite" "$program" "$work" "$released"
   "$here/boot.sh" "$work"
   for trial in "$@"; do
     note "$trial"
@@ -34,6 +36,17 @@ try() {
     passed=$((passed + 1))
   done
   end
+}
+# with_compose FOLDER: the image, and what runs it. Debian 12's Compose is too old for the file.
+with_compose() {
+  provide docker-compose "$COMPOSE" || die "the trial needs docker-compose"
+  if [ -n "${ATOLL_PACKAGES:-}" ]; then
+    rm -rf "$1" && mkdir -p "$1" && cp "$ATOLL_PACKAGES"/atoll-image-*-amd64.tar "$1/"
+  else
+    "$here/../package.sh" --binary "$program" --out "$1" >/dev/null
+  fi
+  install_packages busybox-static
+  install "$(command -v docker-compose)" /bin/busybox "$1/"
 }
 drive() {
   "$here/drive.py" --timeout "$SECONDS_PER_TRIAL" "$work" "$here/guest.sh" "$here/trials/$1.sh"
@@ -53,8 +66,8 @@ trap end EXIT
 install_packages "${BASE_PACKAGES[@]}" qemu-system-x86 qemu-utils e2fsprogs python3 binutils
 passed=0
 case ${1:-} in
-  --all) for suite in bookworm trixie; do try "$suite" "${ALL[@]}"; try "$suite" upgrade; try "$suite" package; done ;;
-  upgrade | package) try "${SUITE:-bookworm}" "$1" ;;
+  --all) for suite in bookworm trixie; do try "$suite" "${ALL[@]}"; try "$suite" upgrade; try "$suite" package; done; try bookworm container ;;
+  upgrade | package | container) try "${SUITE:-bookworm}" "$1" ;;
   "") try "${SUITE:-bookworm}" "${SHORT[@]}" ;;
   *) try "${SUITE:-bookworm}" install "$@" ;;
 esac

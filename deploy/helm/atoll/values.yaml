@@ -1,4 +1,4 @@
-# Built by deploy/container/Dockerfile, and pushed to where your machines pull from.
+# atoll-image-*.tar of deploy/package.sh. It has this name where it is loaded; else name the registry that you have pushed it to.
 image: { repository: atoll, tag: "", pullPolicy: IfNotPresent }   # tag: the chart's appVersion
 
 # The region that all nodes of this release belong to.

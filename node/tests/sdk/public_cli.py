@@ -1,7 +1,7 @@
 """Every command of the public CLI, unmodified. Arguments: the program, an API key, a node's base URL, the provider of logins.
 
 What the program says is believed where the API or the sandbox says so, too. The commands are those that its `--help` lists, so one
-that nobody runs is a failure. `snapshot push` needs Docker."""
+that nobody runs is a failure. `snapshot push` needs Docker. Without a provider, only what a key may do is run."""
 
 import base64
 import fcntl
@@ -29,7 +29,8 @@ from typing import Any
 
 PATIENCE_S = 120
 
-program, key, base, issuer = sys.argv[1:]
+program, key, base = sys.argv[1:4]
+issuer = "".join(sys.argv[4:])
 home = Path(tempfile.mkdtemp())
 opened = home / "opened"
 # Nothing listens there. The program asks this machine directly, and would ask its makers' servers through it.
@@ -388,7 +389,8 @@ def sandboxes_in_their_group() -> None:
 
 set_up_home()
 WITH_A_KEY = (by_variables, log_in_by_key, sandboxes, sandboxes_in_their_group, volumes, builds, pushes, catalogue, agents)
-for part in (by_itself, *WITH_A_KEY, log_in_by_browser, organizations, count):
+WITH_A_LOGIN = (log_in_by_browser, organizations, count) if issuer else ()
+for part in (by_itself, *WITH_A_KEY, *WITH_A_LOGIN):
     part()
     print(part.__name__, flush=True)
 print("STORY COMPLETE")
