@@ -168,6 +168,7 @@ if [ -n "${ATOLL_TESTS_ALL:-}" ]; then
   timed "ordinary machine" env ATOLL_BINARY="$CARGO_TARGET_DIR/debug/atoll" deploy/vm/test.sh
   timed "packages and image" env ATOLL_BINARY="$CARGO_TARGET_DIR/debug/atoll" deploy/package/test.sh
   timed arm64 env -u ATOLL_DAEMON_PROFILE deploy/vm/arm64.sh
+  timed "without a checkout" env -u ATOLL_DAEMON_PROFILE deploy/sources.sh
 fi
 timed deny check_tree
 if [ -x deploy/fuzz.sh ]; then timed fuzz deploy/fuzz.sh; fi
