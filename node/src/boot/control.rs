@@ -338,8 +338,8 @@ impl Control {
 
     fn make_snapshots(&self, process: &Process, replicas: &Replicas, sandboxes: &Sandboxes) {
         let Process { config, tasks, cancel, .. } = process;
-        let Sandboxes { store, passwords, builds, reach, peer_stores, .. } = sandboxes;
-        let own = crate::images::names::OwnImages { reach: reach.clone(), peers: peer_stores.clone() };
+        let Sandboxes { store, passwords, builds, peer_stores, .. } = sandboxes;
+        let own = crate::images::names::OwnImages { store: store.clone(), peers: peer_stores.clone() };
         let catalogue = Arc::new(Catalogue {
             me: replicas.me,
             home: config.region.clone(),

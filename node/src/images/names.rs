@@ -1,26 +1,30 @@
 //! What an image's name means to an organization: one of its own images, pushed to any node, or one of an external
 //! registry. It cannot see other organizations' images.
 
-use std::sync::Arc;
-
 use atoll_api::ids::OrganizationId;
 use atoll_consensus::state::cluster::ClusterState;
-use atoll_images::store::{LOCAL_HOST, Reference, Store, StoreError};
+use atoll_images::store::{LOCAL_HOST, Named, Reference, Store, StoreError};
 
-use super::blobs::{PeerStores, Reach};
+use super::blobs::{PeerStores, names_of};
 
 #[derive(Clone)]
 pub struct OwnImages {
-    pub reach: Arc<Reach>,
+    pub store: Store,
     pub peers: PeerStores,
 }
 
 impl OwnImages {
-    /// The store finds a digest under any name. So one in a name of the organization's must be of an image that it has.
+    /// The store finds any blob by its digest, under any name. So one in a name of the organization's must be that of an image which it has named.
     pub async fn check(&self, organization_id: OrganizationId, name: &Reference) -> Result<(), StoreError> {
         let Some(digest) = name.digest().filter(|_| name.is_local()) else { return Ok(()) };
-        let reached = self.reach.anywhere(&self.peers, organization_id, digest).await?;
-        reached.map_err(|_| StoreError::NotFound(format!("no node knows the image {name}: push it first")))
+        let has = |names: Vec<Named>| names.iter().any(|named| named.digest == digest && !named.is_removed());
+        let own = names_of(organization_id);
+        let is_own = self.store.latest_name(name).await.is_some()
+            || has(self.store.words_below(&own)?)
+            || has(self.peers.words_below(&own).await.0);
+        is_own
+            .then_some(())
+            .ok_or_else(|| StoreError::NotFound(format!("no node knows the image {name}: push it first")))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Manifests and indexes, by tag and by digest.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use atoll_images::store::{MANIFEST_BYTES_MAX, ManifestKind, Named, Origin, Parsed, StoreError, Version};
@@ -20,6 +21,8 @@ use crate::images::blobs::Silent;
 const BODY_DEADLINE: Duration = Duration::from_secs(30);
 /// How long it may take to fetch the blobs of an image that were pushed to other nodes.
 const GATHER_DEADLINE: Duration = Duration::from_secs(600);
+/// Manifests, configurations and layers below one name.
+const PARTS_MAX: usize = 50_000;
 const BYTES_MAX: usize = MANIFEST_BYTES_MAX as usize;
 
 impl Registry {
@@ -163,13 +166,29 @@ impl Registry {
 
     /// Fetches the blobs that the manifest refers to, if the organization may read them.
     async fn gather(&self, repository: &Repository, parsed: &Parsed) -> Result<(), RegistryError> {
-        for digest in parsed.references() {
+        let is_index = |parsed: &Parsed| parsed.kind() == ManifestKind::Index;
+        let parts = |parsed: &Parsed| {
+            parsed.references().into_iter().map(|digest| (digest, is_index(parsed))).collect::<Vec<_>>()
+        };
+        let (mut todo, mut seen) = (parts(parsed), BTreeSet::new());
+        while let Some((digest, is_manifest)) = todo.pop() {
+            if !seen.insert((digest, is_manifest)) {
+                continue;
+            }
+            if seen.len() > PARTS_MAX {
+                return Err(RegistryError::ManifestInvalid(format!("it has more than {PARTS_MAX} parts")));
+            }
             let unknown = |silent| RegistryError::ManifestBlobUnknown { what: digest.to_string(), silent };
             self.reached(repository, digest).await?.map_err(unknown)?;
             match self.store.fetch_by_digest(digest).await {
                 Ok(_) => {}
                 Err(StoreError::NotFound(_)) => return Err(unknown(Silent::default())),
                 Err(error) => return Err(error.into()),
+            }
+            // It may have been uploaded as a plain blob, which nobody has looked into.
+            if is_manifest {
+                let json = self.manifest_json(digest, &Version::Digest(digest)).await?;
+                todo.extend(Parsed::read(&json).iter().flat_map(parts));
             }
         }
         Ok(())

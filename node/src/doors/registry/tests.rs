@@ -348,6 +348,31 @@ async fn one_organization_never_reads_or_reuses_what_is_anothers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_manifest_that_was_uploaded_as_a_blob_leads_to_nothing_of_anothers() {
+    let world = World::new();
+    let (_, layer) = world.image(0, "app", "v1", b"a secret").await;
+    let as_other = async |method: &str, path: String, body: String| {
+        world.send(0, request(2, method, &format!("/v2/mine/{path}")), body.into()).await
+    };
+    let config = Digest::of(b"{}");
+    let hidden = manifest(config, &[(layer, 8)]).to_string();
+    let (blob, bytes) = (Digest::of(hidden.as_bytes()), hidden.len());
+    as_other("POST", format!("blobs/uploads/?digest={config}"), "{}".into()).await.expect(201);
+    as_other("POST", format!("blobs/uploads/?digest={blob}"), hidden).await.expect(201);
+
+    let child = json!({ "mediaType": "application/vnd.oci.image.manifest.v1+json", "digest": blob.to_string(), "size": bytes });
+    let index = json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": [child] });
+    let as_child = as_other("PUT", "manifests/index".into(), index.to_string()).await;
+    assert_eq!(as_child.refused(), (404, "MANIFEST_BLOB_UNKNOWN".to_owned()));
+
+    as_other("PUT", "manifests/v1".into(), manifest(config, &[(blob, bytes as _)]).to_string())
+        .await
+        .expect(201);
+    let through_layer = as_other("GET", format!("blobs/{layer}"), String::new()).await;
+    assert_eq!(through_layer.refused(), (404, "BLOB_UNKNOWN".to_owned()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_upload_in_chunks_goes_on_only_where_it_ended() {
     let world = World::new();
     let begun = world.ask(0, "POST", "/v2/app/blobs/uploads/", "").await.expect(202);

@@ -132,22 +132,28 @@ impl Store {
 
     /// Returns these manifests and all to which they refer, as far as they are here. Does not count as use.
     pub(super) fn led_to(&self, roots: impl IntoIterator<Item = Digest>) -> BTreeSet<Digest> {
-        let mut marked = BTreeSet::new();
+        let (mut manifests, mut parts) = (BTreeSet::new(), BTreeSet::new());
         let mut todo: Vec<Digest> = roots.into_iter().collect();
         while let Some(digest) = todo.pop() {
-            if !marked.insert(digest) {
+            if !manifests.insert(digest) {
                 continue;
             }
-            // Manifests in seeds keep none of our blobs, and blobs that are no manifests refer to nothing.
-            let Ok(file) = std::fs::File::open(self.blobs().path(&digest)) else { continue };
-            if file.metadata().is_ok_and(|metadata| metadata.len() <= MANIFEST_BYTES_MAX)
-                && let Ok(json) = read_small(file, &digest, MANIFEST_BYTES_MAX)
-                && let Ok(parsed) = Parsed::read(&json)
-            {
-                todo.extend(parsed.references());
+            match self.parsed(&digest) {
+                Some(index @ Parsed::Index(_)) => todo.extend(index.references()),
+                // A layer refers to nothing, even if it looks like a manifest.
+                Some(manifest) => parts.extend(manifest.references()),
+                None => {}
             }
         }
-        marked
+        parts.append(&mut manifests);
+        parts
+    }
+
+    /// `None` if it is no manifest, or one of a seed, which keeps none of our blobs.
+    pub(super) fn parsed(&self, digest: &Digest) -> Option<Parsed> {
+        let file = std::fs::File::open(self.blobs().path(digest)).ok()?;
+        file.metadata().ok().filter(|metadata| metadata.len() <= MANIFEST_BYTES_MAX)?;
+        Parsed::read(&read_small(file, digest, MANIFEST_BYTES_MAX).ok()?).ok()
     }
 
     pub(super) fn last_use(&self, digest: &Digest) -> SystemTime {
