@@ -1,6 +1,6 @@
 //! The store's handle. Finds an image's parts wherever they are, and fetches each once for all concurrent callers.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fmt;
 use std::fs::File;
 use std::path::PathBuf;
@@ -125,8 +125,8 @@ struct Inner {
     peers: OnceLock<Arc<dyn Peers>>,
     flights: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
     places: Mutex<HashMap<Digest, (Place, u64)>>,
-    /// Which hosts have lately sent which blobs.
-    sent: Mutex<HashSet<(String, Digest)>>,
+    /// Which hosts were lately asked for which blobs, and whether they have sent all of them.
+    sent: Mutex<HashMap<(String, Digest), bool>>,
     downloads: Semaphore,
 }
 
@@ -406,13 +406,7 @@ impl Store {
         let flight = self.0.flight(digest);
         let downloaded = async {
             let _alone = flight.lock().await;
-            if self
-                .0
-                .sent
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .contains(&(place.host.clone(), digest))
-            {
+            if self.0.has_sent(place, digest) == Some(true) {
                 return Ok(());
             }
             let _permit = self.0.downloads.acquire().await;
@@ -435,13 +429,14 @@ impl Store {
             return Err(StoreError::Bad(format!("a layer is larger than {BLOB_BYTES_MAX} bytes")));
         }
         let mut writer = self.0.blobs.continue_writing(&digest, bytes).await?;
+        // What another host has begun proves nothing of this one, and may be wrong.
+        if self.0.has_sent(place, digest).is_none() {
+            writer.restart().await?;
+        }
+        self.0.note_sent(place, digest, false);
         self.0.registry.blob(place, &digest, bytes, &mut writer, progress).await?;
         writer.finish(Some(&digest)).await?;
-        let mut sent = self.0.sent.lock().unwrap_or_else(PoisonError::into_inner);
-        if sent.len() >= PLACES_MAX {
-            sent.clear();
-        }
-        sent.insert((place.host.clone(), digest));
+        self.0.note_sent(place, digest, true);
         Ok(())
     }
 
@@ -590,6 +585,18 @@ impl Inner {
         if flights.get(&digest).is_some_and(|flight| Arc::strong_count(flight) == 1) {
             flights.remove(&digest);
         }
+    }
+
+    fn has_sent(&self, place: &Place, digest: Digest) -> Option<bool> {
+        self.sent.lock().unwrap_or_else(PoisonError::into_inner).get(&(place.host.clone(), digest)).copied()
+    }
+
+    fn note_sent(&self, place: &Place, digest: Digest, is_whole: bool) {
+        let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
+        if sent.len() >= PLACES_MAX {
+            sent.clear();
+        }
+        sent.insert((place.host.clone(), digest), is_whole);
     }
 
     fn remember(&self, place: &Place, manifest: &Manifest) {

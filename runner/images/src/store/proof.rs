@@ -45,9 +45,9 @@ impl Store {
         if manifest.config.size > CONFIG_BYTES_MAX {
             return Ok(());
         }
-        let (store, prefix) = (self.clone(), format!("{}/", name.host));
-        let sent = tokio::task::spawn_blocking(move || store.digests_below(&prefix));
-        let sent: BTreeSet<Digest> = sent.await.map_err(std::io::Error::other)??;
+        let (store, host) = (self.clone(), name.host.clone());
+        let sent = tokio::task::spawn_blocking(move || store.sent_by(&host));
+        let sent = sent.await.map_err(std::io::Error::other)??;
         let is_everybodys =
             |digest: &Digest| self.seeds().iter().any(|seed| seed.open_blob(digest).is_some());
         let parts =
@@ -57,5 +57,16 @@ impl Store {
         let downloads =
             stream::iter(unproven).map(|(digest, bytes)| self.download_once(place, digest, bytes, progress));
         downloads.buffer_unordered(LAYERS_AT_ONCE).try_collect().await
+    }
+
+    /// The parts of the images that were pulled from a host. Not those for other platforms, which an index only names. Blocks on the disk.
+    fn sent_by(&self, host: &str) -> Result<BTreeSet<Digest>, StoreError> {
+        let names = self.words_below(&format!("{host}/"))?;
+        let pinned = names.iter().filter(|named| named.name.contains('@') && !named.is_removed());
+        let manifests = pinned.filter_map(|named| self.parsed(&named.digest));
+        Ok(manifests
+            .filter(|parsed| matches!(parsed, Parsed::Manifest(_)))
+            .flat_map(|parsed| parsed.references())
+            .collect())
     }
 }
