@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Owner;
 use crate::clock::now_ms;
+use crate::leader::duties::LOST_ARCHIVES_SINCE;
 
 const TICK: Duration = Duration::from_secs(2);
 const ASKED_AT_ONCE: usize = 4;
@@ -27,6 +28,9 @@ impl Owner {
         // Of these a new checkpoint is on its way.
         let mut changed: HashMap<SandboxId, Version> = HashMap::new();
         while cancel.run_until_cancelled(tick.tick()).await.is_some() {
+            if self.cluster.read(|state| state.command_version()) < LOST_ARCHIVES_SINCE {
+                continue;
+            }
             let began_at_ms = now_ms();
             let doubtful: Vec<_> = self.region.read(|state| {
                 let doubtful = state.assignments(self.me).filter_map(|(sandbox_id, record)| {
@@ -39,8 +43,9 @@ impl Owner {
             let (owner, known) = (&self, &changed);
             let confirm = |(incarnation, version, last): (Incarnation, Version, Checkpoint)| async move {
                 let Incarnation { sandbox_id, generation } = incarnation;
+                // A runner that cannot say is asked again.
                 if known.get(&sandbox_id) == Some(&version)
-                    || !owner.runner.is_saved(incarnation, last.mark).await
+                    || owner.runner.has_changed(incarnation, last.mark).await.ok()?
                 {
                     return Some((sandbox_id, version));
                 }

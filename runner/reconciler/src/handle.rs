@@ -309,9 +309,14 @@ impl RunnerHandle {
         Ok(has_changed)
     }
 
-    /// Whether the checkpoint with this mark has all that is on the disk.
+    /// Whether the disk has something that the checkpoint with this mark lacks.
+    pub async fn has_changed(&self, incarnation: Incarnation, mark: u64) -> Result<bool, RuntimeError> {
+        self.runtime.has_changed(incarnation, Some(mark)).await
+    }
+
+    /// Whether the checkpoint with this mark surely has all that is on the disk.
     pub async fn is_saved(&self, incarnation: Incarnation, mark: u64) -> bool {
-        matches!(self.runtime.has_changed(incarnation, Some(mark)).await, Ok(false))
+        matches!(self.has_changed(incarnation, mark).await, Ok(false))
     }
 
     /// Lets a sandbox go on that was to be released.

@@ -107,7 +107,8 @@ impl RegionState {
     pub(super) fn may_start_from_bucket(&self, checkpoint: &Checkpoint) -> bool {
         let may_return = |node_id: &NodeId| self.nodes.get(node_id).is_some_and(|node| !node.is_given_up);
         checkpoint.in_bucket.as_ref().is_some_and(|copy| {
-            checkpoint.taken_at_ms.saturating_sub(copy.taken_at_ms) <= BUCKET_LAG_MS_MAX
+            checkpoint.is_in_bucket()
+                || checkpoint.taken_at_ms.saturating_sub(copy.taken_at_ms) <= BUCKET_LAG_MS_MAX
                 || !checkpoint.holders.iter().any(may_return)
         })
     }

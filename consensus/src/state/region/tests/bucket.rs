@@ -74,6 +74,20 @@ fn a_sandbox_whose_nodes_are_lost_starts_from_the_bucket() {
 }
 
 #[test]
+fn the_buckets_copy_is_not_old_when_its_checkpoint_was_confirmed_later() {
+    let first = held_by(&[1, 2]);
+    let confirmed = Checkpoint { taken_at_ms: NOW_MS + 2 * BUCKET_LAG_MS_MAX, ..first.clone() };
+    let mut world = World::with_nodes(5).running(1, 1);
+    world.accept(promise(1));
+    world.accept(report_checkpoint(1, (1, 1), first.clone()));
+    world.accept(uploaded(1, (1, 1), &first));
+    world.accept(report_checkpoint(1, (1, 1), confirmed));
+    down(&mut world, &[1, 2]);
+
+    assert!(world.state.may_restart(world.record(1)));
+}
+
+#[test]
 fn a_node_with_newer_files_comes_before_the_bucket() {
     let (first, second) = (held_by(&[1, 2]), later(1, &[1, 2]));
     let mut world = World::with_nodes(3).running(1, 1);
