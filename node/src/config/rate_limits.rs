@@ -17,7 +17,7 @@ pub struct RateLimits {
     pub sandbox_lifecycle: Option<NonZeroU32>,
     /// Lists of sandboxes.
     pub sandbox_list: Option<NonZeroU32>,
-    /// Requests without a credential from one address, or one IPv6 network of 64 bits. Health checks don't count.
+    /// Requests without a credential, or to a route that needs none, from one address, or one IPv6 network of 64 bits. Health checks don't count.
     pub anonymous: Option<NonZeroU32>,
     /// Requests from one address whose credential is refused. A valid one is never held up by that.
     pub failed_auth: Option<NonZeroU32>,

@@ -232,7 +232,7 @@ impl RegionVerbs {
         Ok(mounts)
     }
 
-    /// Brings volumes to one node: that of one in use, which cannot move, or else one that can take the sandbox. Creates that ask at once choose the same.
+    /// Brings volumes to one node: that of one in use, which cannot move, or else one that can take the sandbox. If creates that ask at once choose differently, one is told to try again.
     pub(super) async fn gathered(
         &self,
         mounts: &[VolumeMount],
