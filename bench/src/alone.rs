@@ -134,7 +134,7 @@ impl Alone {
             is_spared: false,
             origin: Origin::Asked,
         };
-        self.runner.set_wanted(vec![sandbox.clone()]);
+        self.runner.set_wanted(vec![Arc::new(sandbox.clone())]);
         self.until(&sandbox, |kind| match kind {
             ReportKind::Phase(Phase::Failed { reason }) => Some(Err(anyhow::anyhow!("it failed: {reason}"))),
             kind => (*kind == ReportKind::Phase(Phase::Running)).then_some(Ok(())),
@@ -148,7 +148,7 @@ impl Alone {
     pub async fn take_down(&mut self, mut sandbox: Assignment) -> Result<()> {
         sandbox.desired = Desired::Deleted;
         sandbox.desired_version += 1;
-        self.runner.set_wanted(vec![sandbox.clone()]);
+        self.runner.set_wanted(vec![Arc::new(sandbox.clone())]);
         self.until(&sandbox, |kind| (*kind == ReportKind::Deleted).then_some(Ok(()))).await?;
         self.runner.set_wanted(Vec::new());
         Ok(())

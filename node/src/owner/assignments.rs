@@ -24,7 +24,7 @@ const TICK: Duration = Duration::from_secs(2);
 #[derive(Default)]
 struct Followed {
     seen: Seen,
-    assignments: BTreeMap<SandboxId, Assignment>,
+    assignments: BTreeMap<SandboxId, Arc<Assignment>>,
     /// Those that follow from more than their own record: from volumes, buckets or secrets.
     dependent: BTreeSet<SandboxId>,
 }
@@ -51,7 +51,7 @@ impl Owner {
     }
 
     /// `None` until the replica has its region's first entry: an empty list would make the runner remove everything.
-    pub(super) fn wanted(&self) -> Option<Vec<Assignment>> {
+    pub(super) fn wanted(&self) -> Option<Vec<Arc<Assignment>>> {
         let mut followed = Followed::default();
         self.catch_up(&mut followed)?;
         Some(followed.assignments.into_values().collect())
@@ -86,7 +86,8 @@ impl Owner {
         // Not before, as that would ask for the cluster's state while the region's is held.
         let (mut told, mut is_news) = (BTreeSet::new(), is_whole);
         for (sandbox_id, assignment) in looked_at {
-            let assignment = assignment.and_then(|assignment| self.with_keys(assignment, &mut told));
+            let assignment =
+                assignment.and_then(|assignment| self.with_keys(assignment, &mut told)).map(Arc::new);
             is_news |= followed.assignments.get(&sandbox_id) != assignment.as_ref();
             match assignment {
                 Some(assignment) => followed.assignments.insert(sandbox_id, assignment),

@@ -23,7 +23,7 @@ use crate::reconcile::{
 };
 
 /// `None` until the node has given its first list.
-pub(crate) type WantedList = Option<Arc<Vec<Assignment>>>;
+pub(crate) type WantedList = Option<Arc<Vec<Arc<Assignment>>>>;
 
 /// Completions that may wait for the task. A full channel makes the operation's own task wait, never the actor.
 const EVENTS_MAX: usize = 256;

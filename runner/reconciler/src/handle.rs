@@ -213,7 +213,7 @@ pub struct RunnerHandle {
 impl RunnerHandle {
     /// Sets the list of all sandboxes that are placed on this node. Only call it once the node's replica has caught up,
     /// because sandboxes that are not on the list are destroyed. Never blocks; the newest list wins.
-    pub fn set_wanted(&self, wanted: Vec<Assignment>) {
+    pub fn set_wanted(&self, wanted: Vec<Arc<Assignment>>) {
         self.wanted.send_replace(Some(Arc::new(wanted)));
     }
 

@@ -6,6 +6,7 @@
 //! Sandboxes of build steps are ignored: `build_host` creates and removes them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::{Generation, SandboxId};
@@ -37,7 +38,7 @@ pub struct Reconciler {
     /// `Some` when the machine was restarted since a runner was last here.
     restarted: Option<AfterRestart>,
     /// `None` until the node has given its first full list. Until then nothing is done and nothing is an orphan.
-    wanted: Option<BTreeMap<SandboxId, Assignment>>,
+    wanted: Option<BTreeMap<SandboxId, Arc<Assignment>>>,
     slots: BTreeMap<Incarnation, Slot>,
     attention: Attention,
     said: BTreeMap<SandboxId, Said>,
@@ -275,7 +276,7 @@ impl Reconciler {
         self.fenced = fenced;
     }
 
-    fn set_wanted(&mut self, assignments: Vec<Assignment>, now: Instant) {
+    fn set_wanted(&mut self, assignments: Vec<Arc<Assignment>>, now: Instant) {
         let first = self.wanted.is_none();
         let mut before = self.wanted.take().unwrap_or_default().into_iter().peekable();
         let wanted: BTreeMap<_, _> = assignments.into_iter().map(|a| (a.sandbox_id, a)).collect();

@@ -110,7 +110,7 @@ impl World {
     }
 
     pub fn tell(&self) {
-        self.runner.set_wanted(self.wanted.values().cloned().collect());
+        self.runner.set_wanted(self.wanted.values().cloned().map(Arc::new).collect());
     }
 
     /// Takes reports, as the node's records would, until the newest wish of the sandbox is at this one.

@@ -43,7 +43,7 @@ pub const LIST_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// Every sandbox that is placed on this node; the whole list each time.
-    Wanted(Vec<Assignment>),
+    Wanted(Vec<Arc<Assignment>>),
     Completed {
         operation_id: OperationId,
         result: Result<(), OperationError>,

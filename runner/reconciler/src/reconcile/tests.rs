@@ -110,7 +110,7 @@ impl World {
     }
 
     fn tell(&mut self) -> &mut World {
-        self.handle(Event::Wanted(self.wanted.values().cloned().collect()))
+        self.handle(Event::Wanted(self.wanted.values().cloned().map(Arc::new).collect()))
     }
 
     fn wanted(&mut self, number: u8, generation: u64, desired: Desired, phase: Phase) -> &mut World {
