@@ -117,8 +117,12 @@ fn explode_on_gvisor(host: &Host) {
         let mut world = host.world(host.runtime()).await;
         world.place(1, small());
         world.until_running(1).await;
-        let bombs = [(&PROCESSES[0], "fork"), (&MEMORY[0], MEMORY[0].limit), (&FILES[0], FILES[0].limit)];
-        for (number, (Bomb { name, script, .. }, limit)) in (2..).zip(bombs) {
+        let forks = Bomb { limit: "fork", ..PROCESSES[0] };
+        // Opening is slower here: thirty would be ended before they hold anything.
+        let script =
+            "ulimit -n $(ulimit -Hn); for i in 1 2 3 4; do probe -hold files 100000 2>&1 & done | head -n 4";
+        let files = Bomb { script, ..FILES[0] };
+        for (number, Bomb { name, script, limit }) in (2..).zip([forks, Bomb { ..MEMORY[0] }, files]) {
             world.place(number, SandboxSpec { isolation: Isolation::Gvisor, ..small() });
             world.until_running(number).await;
             assert_eq!(run(&world.runner, number, "echo armed").await.output, "armed\n");
