@@ -9,8 +9,9 @@ use crate::world::{US, World};
 pub const RULES: &[Rule] =
     &[("every_node_serves_the_manual", served), ("the_manuals_examples_do_what_it_says", examples)];
 
-const PAGES: [(&str, &str); 4] = [
+const PAGES: [(&str, &str); 5] = [
     ("FIRST-STEPS.md", include_str!("../../../docs/FIRST-STEPS.md")),
+    ("SDK.md", include_str!("../../../docs/SDK.md")),
     ("COMMANDS.md", include_str!("../../../docs/COMMANDS.md")),
     ("FROM-DAYTONA.md", include_str!("../../../docs/FROM-DAYTONA.md")),
     ("FROM-E2B.md", include_str!("../../../docs/FROM-E2B.md")),
