@@ -107,7 +107,7 @@ for pause in ("sleep 4; ", ""):
     says_why(lambda: one.create(CreateSandboxFromImageParams(image=broken, labels=of_it), timeout=120))
     says_why(
         lambda: two.create(
-            CreateSandboxFromImageParams(image=broken), timeout=120, on_snapshot_create_logs=lines.append
+            CreateSandboxFromImageParams(image=broken, labels=of_it), timeout=120, on_snapshot_create_logs=lines.append
         )
     )
     says_why(
@@ -132,7 +132,7 @@ async def asynchronously() -> None:
 asyncio.run(asynchronously())
 for done in (sandbox, again, made):
     done.delete()
-for failed in one.list():
-    if failed.state == "build_failed":
-        failed.delete()
+# Only its own: another script may be waiting for the reason of one.
+for failed in list(one.list(ListSandboxesQuery(labels={"broken": mark}))):
+    failed.delete()
 print("STORY COMPLETE")
