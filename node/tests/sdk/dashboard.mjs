@@ -125,13 +125,29 @@ async function keys() {
   await lacks(made)
 }
 
-async function theRest() {
+/** Other trials share the cluster, so a list has rows, or says what it is for. */
+async function lists() {
   for (const [name, words] of [
     ['Snapshots', 'New snapshot'],
     ['Volumes', 'outlive every sandbox'],
     ['Secrets', 'without seeing it'],
     ['Registries', 'need a password'],
     ['Webhooks', 'Nothing was sent lately.'],
+  ]) {
+    await follow(name)
+    await page.waitForFunction(
+      (name, words) =>
+        document.querySelector('main h2')?.innerText === name &&
+        (document.querySelector('main tbody tr') || document.body.innerText.includes(words)),
+      PATIENCE,
+      name,
+      words,
+    )
+  }
+}
+
+async function theRest() {
+  for (const [name, words] of [
     ['Limits', 'Sandboxes that have used most'],
     ['Mesh', 'leads'],
     ['First steps', 'pip install daytona'],
@@ -181,7 +197,7 @@ async function many() {
     const { id } = await api('POST', '/sandbox', { name: `many-${String(number).padStart(2, '0')}`, labels, target: region })
     await api('POST', `/sandbox/${id}/stop`)
   }
-  const lists = (count, first) =>
+  const has = (count, first) =>
     page.waitForFunction(
       (count, first) => document.querySelectorAll('tbody a').length === count && document.querySelector('tbody a').innerText === first,
       PATIENCE,
@@ -190,13 +206,13 @@ async function many() {
     )
   await write('Label', 'dashboard=many')
   await (await page.waitForSelector('::-p-aria(Order)', PATIENCE)).select('by name')
-  await lists(50, 'many-00')
+  await has(50, 'many-00')
   await press('Next')
-  await lists(2, 'many-50')
+  await has(2, 'many-50')
   await api('DELETE', '/sandbox/many-50')
-  await lists(1, 'many-51')
+  await has(1, 'many-51')
   await press('Previous')
-  await lists(50, 'many-00')
+  await has(50, 'many-00')
   await press('Choose all that fit')
   await press('Delete 51')
   await page.locator('::-p-aria([role="dialog"]) >>> ::-p-aria(Delete 51[role="button"])').click()
@@ -223,7 +239,7 @@ async function cleanUp() {
 }
 
 await play(async () => {
-  for (const part of [served, logIn, create, terminal, files, preview, copies, keys, theRest, mesh, byKeyboard, many, cleanUp]) {
+  for (const part of [served, logIn, create, terminal, files, preview, copies, keys, lists, theRest, mesh, byKeyboard, many, cleanUp]) {
     await part()
     console.log(part.name)
   }
