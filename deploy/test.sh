@@ -141,27 +141,47 @@ count_tests() {
   say "$passed tests passed"
 }
 
+# Beside the making of snapshots and the installing of clients: those mostly wait, or use one processor.
+begin_to_compile() {
+  set -m
+  { check_lints && cargo test --workspace --locked --no-run; } >"$compiler_log" 2>&1 </dev/null &
+  compiler=$!
+  set +m
+}
+finish_compiling() {
+  local status=0
+  say "waiting for the compiler"
+  wait "$compiler" || status=$?
+  compiler=
+  cat "$compiler_log" >&2
+  return $status
+}
+end() {
+  [ -z "$compiler" ] || kill -- -"$compiler" 2>/dev/null || true
+  rm -f "$log" "$compiler_log"
+}
+
 need_root
-log=$(mktemp)
-trap 'rm -f "$log"' EXIT
+log=$(mktemp) compiler_log=$(mktemp) compiler=
+trap end EXIT
 timed packages install_packages "${BUILD_PACKAGES[@]}" "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" jq openssh-client openssh-sftp-server busybox-static python3-venv python3-matplotlib fuse3 \
   skopeo docker-registry apache2-utils python3-pylsp node-typescript procps chromium default-jre-headless
 command -v node >/dev/null || install_packages nodejs npm
 install_npm
-timed "desktop packages" install_packages $(cat deploy/base/desktop.txt)
-timed "typescript-language-server" install_typescript_server
 timed dashboard deploy/dashboard.sh
 install_rust
-timed docker start_docker
 timed format check_format
+begin_to_compile
+timed "desktop packages" install_packages $(cat deploy/base/desktop.txt)
+timed "typescript-language-server" install_typescript_server
+timed docker start_docker
 timed "chart and module" deploy/templates.sh
 timed "base snapshot" "$root/deploy/base/build.sh" >/dev/null
 # For the trials of computer use on both runtimes: Docker's engine is given it by the nodes.
 timed "desktop snapshot" env ATOLL_BASE_DOCKER=skip "$root/deploy/base/build.sh" desktop >/dev/null
 timed "snapshot with Docker" env ATOLL_BASE_DOCKER=skip "$root/deploy/base/build.sh" docker >/dev/null
 timed SDKs install_sdks
-timed lints check_lints
-timed build cargo test --workspace --locked --no-run
+timed "rest of lints and build" finish_compiling
 timed tests run_tests
 # The program as the tests have it: an optimized one would take longer to build than it saves.
 if [ -n "${ATOLL_TESTS_ALL:-}" ]; then
