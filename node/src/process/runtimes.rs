@@ -15,8 +15,8 @@ use bytes::Bytes;
 
 use crate::config::{Config, RuntimeKind};
 
-/// The in-sandbox daemon: a static binary, built by `build.rs`.
-pub const DAEMON: &[u8] = include_bytes!(env!("ATOLL_DAEMON_BINARY"));
+/// The in-sandbox daemon: a static binary, built by `build.rs`. A `const` would be copied to each place that uses it.
+pub static DAEMON: &[u8] = include_bytes!(env!("ATOLL_DAEMON_BINARY"));
 /// The subcommand that makes this program the embedded runtime's zygote.
 pub const ZYGOTE: &str = "zygote";
 /// The same for what mounts buckets.
