@@ -25,7 +25,7 @@ stop_mesh() {
 }
 
 build() {
-  say "building Atoll (release; the first time takes several minutes on two cores)"
+  say "building Atoll (release; the first time takes some 20 minutes on two cores)"
   (cd "$root" && cargo build --release --locked -p atoll-node)
 }
 
