@@ -8,7 +8,6 @@ mod root;
 use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
-use std::path::Path;
 use std::time::Instant;
 
 use rustix::process::{Gid, Resource, Rlimit, Uid, getrlimit, setrlimit};
@@ -59,7 +58,6 @@ pub(super) fn live(
     socket_of_zygote: RawFd,
     groups: Vec<OwnedFd>,
     park: &Park,
-    staging: &Path,
     filters: &Filters,
 ) -> ! {
     close(socket_of_zygote);
@@ -67,13 +65,13 @@ pub(super) fn live(
     let entered = enter_groups(groups, park.born_in_cgroup);
     let cgroup_us = micros(began);
     let began = Instant::now();
-    let furniture = entered.and_then(|()| settle_in(signal, park, staging));
+    let furniture = entered.and_then(|()| settle_in(signal, park));
     let outcome = furniture.as_ref().map(|_| ()).map_err(|fault| fault.reason.clone());
     let told = channel::send(control, &Settled { outcome, cgroup_us, furnish_us: micros(began) }, &[]);
     let (Ok(furniture), Ok(())) = (furniture, told) else { sys::exit_now(1) };
     // The runner has ended, or does not need this init.
     let Ok(Some((become_it, fds))) = channel::receive::<Become>(control) else { sys::exit_now(0) };
-    let Err(fault) = become_sandbox(&become_it, fds, furniture, staging, filters);
+    let Err(fault) = become_sandbox(&become_it, fds, furniture, filters);
     let _ = channel::send(control, &Failed { image: fault.image, reason: fault.reason }, &[]);
     sys::exit_now(1)
 }
@@ -98,7 +96,7 @@ fn close(number: RawFd) {
 }
 
 /// Prepares everything that does not depend on which sandbox this will be.
-fn settle_in(signal: &OwnedFd, park: &Park, staging: &Path) -> Result<Furniture, Fault> {
+fn settle_in(signal: &OwnedFd, park: &Park) -> Result<Furniture, Fault> {
     let Some((Settle {}, _)) = channel::receive(signal).step("hear from the zygote")? else {
         return Err(io::Error::from(io::ErrorKind::UnexpectedEof)).step("hear from the zygote");
     };
@@ -109,14 +107,17 @@ fn settle_in(signal: &OwnedFd, park: &Park, staging: &Path) -> Result<Furniture,
     sys::join_new_session_keyring().step("leave the host's keyring")?;
     // After entering the control groups, because they become the root that this process sees.
     sys::unshare(libc::CLONE_NEWCGROUP).step("make a cgroup namespace")?;
-    furnish::furnish(staging, park)
+    let staging = root::own_staging()?;
+    // The kernel lets a user namespace mount /proc and /sys only while it has the host's.
+    let furniture = furnish::furnish(park)?;
+    root::pivot_into(&staging)?;
+    Ok(furniture)
 }
 
 fn become_sandbox(
     wish: &Become,
     mut fds: Vec<OwnedFd>,
     furniture: Furniture,
-    staging: &Path,
     filters: &Filters,
 ) -> Result<std::convert::Infallible, Fault> {
     let mut volumes = fds.split_off(fds.len().min(6));
@@ -126,7 +127,7 @@ fn become_sandbox(
     };
     rustix::system::sethostname(wish.hostname.as_bytes()).step("set the host name")?;
     let volumes: Vec<(&str, OwnedFd)> = wish.volumes.iter().map(String::as_str).zip(volumes).collect();
-    root::furnish(&root, &volumes, &program_dir, &etc, staging)?;
+    root::furnish(&root, &volumes, &program_dir, &etc)?;
     match (&wish.kernel, programs) {
         (Some(kernel), Some(programs)) => gvisor::move_in(&root, &programs, &etc, &furniture, &kernel.spec)?,
         _ => root::move_in(&root, &etc, &furniture, wish.shared_memory_bytes)?,

@@ -51,11 +51,10 @@ pub fn run(state_dir: &Path) -> io::Result<()> {
     // Inits find the staging folder by their working directory, also in their own mount namespace. They could not open
     // its path, because only the host's root may enter the state folder.
     std::env::set_current_dir(state_dir.join("staging"))?;
-    let staging = Path::new(".");
     let filters = Filters::compile()?;
     while let Some((park, fds)) = channel::receive::<Park>(&socket)? {
         let mut parked = Parked { slot: park.slot, outcome: Err(String::new()), clone_us: 0 };
-        match make_init(&park, fds, &socket, staging, &filters, &mut parked) {
+        match make_init(&park, fds, &socket, &filters, &mut parked) {
             Ok((pid, pidfd, control)) => {
                 parked.outcome = Ok(pid);
                 channel::send(&socket, &parked, &[pidfd.as_fd(), control.as_fd()])?;
@@ -97,7 +96,7 @@ fn isolate(state_dir: &Path, staging: &Path) -> io::Result<()> {
     leave_mounts(state_dir)?;
     let flags = MountFlags::NOSUID | MountFlags::NOEXEC;
     mount("atoll-staging", staging, "tmpfs", flags, Some(c"size=64k,mode=755"))?;
-    for dir in ["root", "proc", "sys", "dev", "devices", "empty"] {
+    for dir in ["root", "etc", "proc", "sys", "dev", "devices", "empty"] {
         fs::create_dir(staging.join(dir))?;
     }
     let devices = &staging.join("devices");
@@ -123,7 +122,6 @@ fn make_init(
     park: &Park,
     fds: Vec<OwnedFd>,
     socket: &OwnedFd,
-    staging: &Path,
     filters: &Filters,
     timings: &mut Parked,
 ) -> io::Result<(i32, OwnedFd, OwnedFd)> {
@@ -145,7 +143,7 @@ fn make_init(
             // Closes what only the zygote needs. The child never returns to the zygote's loop.
             drop((control, signal));
             let socket_of_zygote = rustix::fd::AsRawFd::as_raw_fd(socket);
-            init::live(&control_of_init, &signal_of_init, socket_of_zygote, fds, park, staging, filters)
+            init::live(&control_of_init, &signal_of_init, socket_of_zygote, fds, park, filters)
         }
     };
     drop((control_of_init, signal_of_init, fds));

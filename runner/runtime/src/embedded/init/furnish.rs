@@ -3,7 +3,6 @@
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
 
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::mount::{
@@ -15,7 +14,7 @@ use super::super::messages::Park;
 use super::super::sys;
 use super::{Fault, Step};
 
-/// Mounts that are attached below `staging` for now, each with what is mounted on it.
+/// Mounts that are attached in the staging folder for now, each with what is mounted on it.
 pub(super) struct Furniture {
     pub(super) proc: OwnedFd,
     pub(super) sys: OwnedFd,
@@ -62,18 +61,17 @@ const PLAIN: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID
     .union(MountAttrFlags::MOUNT_ATTR_NODEV)
     .union(MountAttrFlags::MOUNT_ATTR_NOEXEC);
 
-/// `staging` is the zygote's folder, of which this mount namespace has a copy.
-pub(super) fn furnish(staging: &Path, park: &Park) -> Result<Furniture, Fault> {
-    let dev = devices(staging)?;
+/// The staging folder is the working directory.
+pub(super) fn furnish(park: &Park) -> Result<Furniture, Fault> {
+    let dev = devices()?;
     let attributes = PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY;
     let empty =
         new_mount("tmpfs", &[("size", "4k"), ("mode", "555")], attributes).step("make an empty folder")?;
-    attach(&empty, &staging.join("empty")).step("attach an empty folder")?;
+    attach(&empty, "empty").step("attach an empty folder")?;
     let covers = Covers { dev: &dev, empty: &empty };
 
-    let proc = &staging.join("proc");
     let proc_mount = new_mount("proc", &[], PLAIN).step("mount /proc")?;
-    attach(&proc_mount, proc).step("attach /proc")?;
+    attach(&proc_mount, "proc").step("attach /proc")?;
     // System V segments outlive their processes, so the OOM killer cannot free them. Before Linux 6.0 a sandbox's root
     // cannot set this, and only the memory limit applies.
     set(&proc_mount, "sys/kernel/shmall", &park.shared_memory_pages.to_string());
@@ -86,9 +84,8 @@ pub(super) fn furnish(staging: &Path, park: &Park) -> Result<Furniture, Fault> {
         covers.mask(&proc_mount, path).step("mask a part of /proc")?;
     }
 
-    let sys = &staging.join("sys");
     let sys_mount = new_mount("sysfs", &[], PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY).step("mount /sys")?;
-    attach(&sys_mount, sys).step("attach /sys")?;
+    attach(&sys_mount, "sys").step("attach /sys")?;
     for path in MASKED_IN_SYS {
         covers.mask(&sys_mount, path).step("mask a part of /sys")?;
     }
@@ -97,18 +94,17 @@ pub(super) fn furnish(staging: &Path, park: &Park) -> Result<Furniture, Fault> {
         // because a kernel may refuse it.
         let group = new_mount("cgroup2", &[], PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY);
         if let Ok(group) = group {
-            let place = staging.join("sys/fs/cgroup");
-            attach(&group, &place).step("attach /sys/fs/cgroup")?;
+            attach(&group, "sys/fs/cgroup").step("attach /sys/fs/cgroup")?;
         }
     }
     Ok(Furniture { proc: proc_mount, sys: sys_mount, dev })
 }
 
 /// The zygote's device nodes, with the sandbox's own terminals and message queues.
-fn devices(staging: &Path) -> Result<OwnedFd, Fault> {
+fn devices() -> Result<OwnedFd, Fault> {
     let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
-    let dev = open_tree(CWD, staging.join("devices"), clone).step("take the device nodes")?;
-    attach(&dev, &staging.join("dev")).step("attach /dev")?;
+    let dev = open_tree(CWD, "devices", clone).step("take the device nodes")?;
+    attach(&dev, "dev").step("attach /dev")?;
     let options =
         [("newinstance", ""), ("ptmxmode", "0666"), ("mode", "0620"), ("gid", "5"), ("max", TERMINALS_MAX)];
     let no_exec = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NOEXEC;
@@ -136,7 +132,7 @@ pub(super) fn new_mount(
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
 }
 
-fn attach(mount: &OwnedFd, place: &Path) -> io::Result<()> {
+pub(super) fn attach(mount: &OwnedFd, place: &str) -> io::Result<()> {
     Ok(move_mount(mount, "", CWD, place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 

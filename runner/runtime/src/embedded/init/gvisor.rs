@@ -6,14 +6,14 @@ use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, CWD, Mode, chmodat, mkdirat};
-use rustix::mount::{MountAttrFlags, MoveMountFlags, move_mount};
+use rustix::fs::{AtFlags, Mode, chmodat, mkdirat};
+use rustix::mount::MountAttrFlags;
 use rustix::thread::set_no_new_privs;
 
 use super::super::gvisor::{BUNDLE, MACHINE, PROGRAMS, SANDBOX, SCRATCH, TRUSTED};
 use super::super::messages::OwnKernel;
 use super::super::seccomp::Filters;
-use super::furnish::{Furniture, attach_at, new_mount};
+use super::furnish::{Furniture, attach, attach_at, new_mount};
 use super::root::{self, directory};
 use super::{Fault, Step, c_strings};
 
@@ -37,9 +37,8 @@ pub(super) fn move_in(
     let plain = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
     let world = new_mount("tmpfs", &[("size", WORLD_BYTES), ("mode", "755")], plain)
         .step("make a root for gVisor")?;
-    // Over the host's, which this process does not need any more.
-    move_mount(&world, "", CWD, "/sys", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
-        .step("attach a root for gVisor")?;
+    // Over a folder that this process does not need any more.
+    attach(&world, "/sys").step("attach a root for gVisor")?;
     for name in TRUSTED {
         mkdirat(&world, name, Mode::from_raw_mode(0o755)).step("make a folder for gVisor")?;
     }
@@ -48,7 +47,7 @@ pub(super) fn move_in(
     {
         attach_at(mount, &world, name).step("attach a folder for gVisor")?;
     }
-    root::enter(&world)?;
+    root::pivot_into(&world)?;
     // On a full disk, only a sandbox that needs the folder fails.
     let _ = fs::remove_dir_all(SCRATCH);
     let _ = fs::create_dir(SCRATCH);

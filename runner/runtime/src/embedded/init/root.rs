@@ -2,7 +2,6 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
 
 use rustix::fs::{
     AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, fstat, mkdirat, openat2, statat, unlinkat,
@@ -11,10 +10,10 @@ use rustix::io::Errno;
 use rustix::mount::{
     MountAttrFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, open_tree, unmount,
 };
-use rustix::process::{fchdir, pivot_root};
+use rustix::process::{chdir, chroot, fchdir, pivot_root};
 
 use super::super::machine_files::{IN_PROC, IN_SYS};
-use super::furnish::{Furniture, attach_at, new_mount};
+use super::furnish::{self, Furniture, attach_at, new_mount};
 use super::{Fault, Step};
 
 /// Where the sandbox sees the daemon's folder.
@@ -25,24 +24,29 @@ const CLONE: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLOEXEC.union(OpenTreeFlag
 const ONTO: MoveMountFlags =
     MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH.union(MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH);
 
+/// Moves from the zygote's staging folder, the working directory, to a copy of it. What came from the zygote cannot become the root.
+pub(super) fn own_staging() -> Result<OwnedFd, Fault> {
+    let copy = open_tree(CWD, ".", CLONE | OpenTreeFlags::AT_RECURSIVE).step("copy the staging folder")?;
+    furnish::attach(&copy, "root").step("attach the staging folder")?;
+    fchdir(&copy).step("enter the staging folder")?;
+    Ok(copy)
+}
+
 /// Attaches everything to `root` that does not depend on the kernel that it is for.
 pub(super) fn furnish(
     root: &OwnedFd,
     volumes: &[(&str, OwnedFd)],
     program_dir: &OwnedFd,
     etc: &OwnedFd,
-    staging: &Path,
 ) -> Result<(), Fault> {
-    // Attached to a folder of the old root that exists on every host.
-    move_mount(root, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).step("attach the root")?;
+    furnish::attach(root, "/root").step("attach the root")?;
     // Kernels before 6.15 attach nothing to a mount that is not attached itself.
     for (path, volume) in volumes {
         attach_volume(root, path, volume)?;
     }
     attach(program_dir, root, DAEMON_DIR)?;
     // Attached for a moment, because kernels before 6.15 copy only attached mounts.
-    move_mount(etc, "", CWD, staging.join("root"), MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
-        .step("attach the files for /etc")?;
+    furnish::attach(etc, "/etc").step("attach the files for /etc")?;
     let inside = directory(root, "etc")?;
     for name in ETC_FILES {
         let source = open_tree(etc, name, CLONE).step("take a file for /etc")?;
@@ -77,15 +81,23 @@ pub(super) fn move_in(
             attached => attached.step("attach a file about the machine")?,
         }
     }
-    enter(root)
+    cover_with(root)
 }
 
-/// Leaves the host's file systems behind.
-pub(super) fn enter(root: &OwnedFd) -> Result<(), Fault> {
+/// Puts `root` over the staging folder, which is the whole of this mount namespace. No path leads below a mount on the root, not after
+/// another `chroot` either.
+fn cover_with(root: &OwnedFd) -> Result<(), Fault> {
+    furnish::attach(root, "/").step("make the root ours")?;
+    fchdir(root).step("enter the root")?;
+    chroot(".").step("enter the root")
+}
+
+/// Leaves all other file systems behind. The kernel visits every thread of the host for it, so it is done before anybody waits for the init.
+pub(super) fn pivot_into(root: &OwnedFd) -> Result<(), Fault> {
     fchdir(root).step("enter the root")?;
     pivot_root(".", ".").step("make the root ours")?;
     unmount(".", UnmountFlags::DETACH).step("leave the old root")?;
-    rustix::process::chdir("/").step("enter the root")
+    chdir("/").step("enter the root")
 }
 
 /// Makes the folders on the way if they are missing.
