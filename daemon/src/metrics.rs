@@ -165,9 +165,8 @@ pub fn cpus() -> Option<u64> {
 /// The runtime may put files of its own in the place of those that describe the machine. They follow a change of the sandbox's size; our
 /// environment is that of the start.
 fn is_shown() -> bool {
-    let machine = rustix::system::sysinfo();
-    let total = machine.totalram as u64 * u64::from(machine.mem_unit);
-    field(&read("/proc/meminfo").unwrap_or_default(), "MemTotal:").is_some_and(|kib| kib != total / 1024)
+    // Not by comparing with `sysinfo`, which visits every disk of the host.
+    rustix::fs::statfs("/proc/meminfo").is_ok_and(|found| found.f_type != rustix::fs::PROC_SUPER_MAGIC)
 }
 
 fn shown_cpus() -> Option<u64> {
