@@ -1,6 +1,6 @@
 //! The store's handle. Finds an image's parts wherever they are, and fetches each once for all concurrent callers.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::fs::File;
 use std::path::PathBuf;
@@ -125,8 +125,10 @@ struct Inner {
     peers: OnceLock<Arc<dyn Peers>>,
     flights: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
     places: Mutex<HashMap<Digest, (Place, u64)>>,
-    /// Which hosts were lately asked for which blobs, and whether they have sent all of them.
-    sent: Mutex<HashMap<(String, Digest), bool>>,
+    /// Which hosts have lately sent which blobs.
+    sent: Mutex<HashSet<(String, Digest)>>,
+    /// Downloads that have not ended, and from where all of their bytes came.
+    begun: Mutex<HashMap<Digest, Place>>,
     downloads: Semaphore,
 }
 
@@ -153,6 +155,7 @@ impl Store {
             flights: Mutex::default(),
             places: Mutex::default(),
             sent: Mutex::default(),
+            begun: Mutex::default(),
             downloads: Semaphore::new(DOWNLOADS_MAX),
         })))
     }
@@ -395,18 +398,19 @@ impl Store {
         self.open_here(&digest).ok_or_else(|| StoreError::NotFound(format!("{digest} was removed at once")))
     }
 
-    /// Downloads a blob even if it is here, unless that host has just sent it for somebody else.
+    /// Downloads a blob even if it is here, unless the host has sent it, `earlier` or just now, and says that this repository has it.
     pub(super) async fn download_once(
         &self,
         place: &Place,
         digest: Digest,
         bytes: u64,
+        earlier: bool,
         progress: &Progress,
     ) -> Result<(), StoreError> {
         let flight = self.0.flight(digest);
         let downloaded = async {
             let _alone = flight.lock().await;
-            if self.0.has_sent(place, digest) == Some(true) {
+            if (earlier || self.0.has_sent(place, digest)) && self.0.registry.has_blob(place, &digest).await {
                 return Ok(());
             }
             let _permit = self.0.downloads.acquire().await;
@@ -429,14 +433,15 @@ impl Store {
             return Err(StoreError::Bad(format!("a layer is larger than {BLOB_BYTES_MAX} bytes")));
         }
         let mut writer = self.0.blobs.continue_writing(&digest, bytes).await?;
-        // What another host has begun proves nothing of this one, and may be wrong.
-        if self.0.has_sent(place, digest).is_none() {
+        // What came from elsewhere proves nothing of this place, and may be wrong.
+        if self.0.take_begun(digest).as_ref() != Some(place) {
             writer.restart().await?;
         }
-        self.0.note_sent(place, digest, false);
+        self.0.note_begun(place, digest);
         self.0.registry.blob(place, &digest, bytes, &mut writer, progress).await?;
         writer.finish(Some(&digest)).await?;
-        self.0.note_sent(place, digest, true);
+        self.0.take_begun(digest);
+        self.0.note_sent(place, digest);
         Ok(())
     }
 
@@ -458,6 +463,7 @@ impl Store {
             return Err(StoreError::Bad(format!("{digest} is larger than {BLOB_BYTES_MAX} bytes")));
         }
         let mut writer = self.0.blobs.continue_writing(&digest, bytes).await?;
+        self.0.take_begun(digest);
         if from != writer.written() {
             writer.restart().await?;
             if from != 0 {
@@ -587,16 +593,28 @@ impl Inner {
         }
     }
 
-    fn has_sent(&self, place: &Place, digest: Digest) -> Option<bool> {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner).get(&(place.host.clone(), digest)).copied()
+    fn has_sent(&self, place: &Place, digest: Digest) -> bool {
+        self.sent.lock().unwrap_or_else(PoisonError::into_inner).contains(&(place.host.clone(), digest))
     }
 
-    fn note_sent(&self, place: &Place, digest: Digest, is_whole: bool) {
+    fn note_sent(&self, place: &Place, digest: Digest) {
         let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
         if sent.len() >= PLACES_MAX {
             sent.clear();
         }
-        sent.insert((place.host.clone(), digest), is_whole);
+        sent.insert((place.host.clone(), digest));
+    }
+
+    fn take_begun(&self, digest: Digest) -> Option<Place> {
+        self.begun.lock().unwrap_or_else(PoisonError::into_inner).remove(&digest)
+    }
+
+    fn note_begun(&self, place: &Place, digest: Digest) {
+        let mut begun = self.begun.lock().unwrap_or_else(PoisonError::into_inner);
+        if begun.len() >= PLACES_MAX {
+            begun.clear();
+        }
+        begun.insert(digest, place.clone());
     }
 
     fn remember(&self, place: &Place, manifest: &Manifest) {

@@ -1,5 +1,5 @@
 //! Makes a registry send what its manifests name. The store has each blob once, whoever brought it, so anybody with a registry of their own could else name
-//! the digest of another's layer and get that. What a host has sent once it need not send again.
+//! the digest of another's layer and get that. What a host has sent once it need not send again, but it must say that this repository has it, too.
 
 use std::collections::BTreeSet;
 
@@ -52,10 +52,10 @@ impl Store {
             |digest: &Digest| self.seeds().iter().any(|seed| seed.open_blob(digest).is_some());
         let parts =
             std::iter::once(&manifest.config).chain(&manifest.layers).map(|part| (part.digest, part.size));
-        let unproven: Vec<_> =
-            parts.filter(|(digest, _)| !sent.contains(digest) && !is_everybodys(digest)).collect();
-        let downloads =
-            stream::iter(unproven).map(|(digest, bytes)| self.download_once(place, digest, bytes, progress));
+        let unproven: Vec<_> = parts.filter(|(digest, _)| !is_everybodys(digest)).collect();
+        let downloads = stream::iter(unproven).map(|(digest, bytes)| {
+            self.download_once(place, digest, bytes, sent.contains(&digest), progress)
+        });
         downloads.buffer_unordered(LAYERS_AT_ONCE).try_collect().await
     }
 

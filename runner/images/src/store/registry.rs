@@ -205,6 +205,18 @@ impl RegistryClient {
         }
     }
 
+    /// Whether the repository says that it has a blob.
+    pub async fn has_blob(&self, place: &Place, digest: &Digest) -> bool {
+        for source in self.sources(place) {
+            let url = self.url(&source, &format!("blobs/{digest}"));
+            let asked = tokio::time::timeout(SMALL_DEADLINE, self.ask(&source, |http| http.head(&url))).await;
+            if matches!(asked, Ok(Ok(response)) if response.status() == StatusCode::OK) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Downloads into `writer`, continuing where it ends, until it has `bytes`.
     pub async fn blob(
         &self,

@@ -209,8 +209,16 @@ async fn a_registry_gets_nobody_a_layer_by_naming_its_digest() {
     // Once is enough, also for the next process and another repository.
     let other = format!("{}/other:1", registry.host());
     registry.push(&dir.path().join("image.tar"), &other);
+    let claiming = format!("{}/claiming:1", registry.host());
+    registry.push(&dir.path().join("image.tar"), &claiming);
     fs::write(&blob, vec![0; real.len()]).unwrap();
     store_at(&dir.path().join("store")).pull(&other, credentials(), Progress::default()).await.unwrap();
+
+    // Not for one that only names the layer.
+    let link = format!("data/docker/registry/v2/repositories/claiming/_layers/sha256/{hex}");
+    fs::remove_dir_all(registry.dir.path().join(link)).unwrap();
+    let pulled = store.pull(&claiming, credentials(), Progress::default()).await;
+    assert!(matches!(pulled, Err(StoreError::NotFound(_))), "{pulled:?}");
 }
 
 /// What organizations have given.
