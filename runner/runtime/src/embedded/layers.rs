@@ -9,6 +9,7 @@
 //!         blobs/<hex>        one for each compressed blob that was seen to have this content; no folder if an older version unpacked it
 //!         unlisted           folders that exist only as parents of entries; absent if an older version unpacked it
 //!     <hex of a stack>/      the same for the top of a stack of layers, see unlisted.rs; root/ only if it needs one
+//!         top                says that it is one, and no layer that an image may name
 //!     .<hex>.partial/        being unpacked, or left by a process that died
 //!     .<hex>.removed/        being removed
 //!     locks/<hex>            locked while a layer is made or removed
@@ -51,6 +52,7 @@ const HOLDER_MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 const HOMELESS_MAX_AGE: Duration = Duration::from_secs(3600);
 const HOME: &str = "home ";
 const BLOBS: &str = "blobs";
+const TOP: &str = "top";
 const UNLISTED: &str = "unlisted";
 /// Maximum size of a tar beyond the content of its files.
 const OVERHEAD_BYTES_MAX: u64 = 8 << 30;
@@ -110,7 +112,12 @@ impl LayerStore {
     /// Whether the layer's blob has the content that the image claims. Else an image could have another's layer by naming its digest.
     fn is_proven(&self, layer: &Layer) -> bool {
         let blobs = self.dir.join(layer.diff_id.hex()).join(BLOBS);
-        layer.blob == layer.diff_id || blobs.join(layer.blob.hex()).exists() || !blobs.exists()
+        !self.is_top(layer)
+            && (layer.blob == layer.diff_id || blobs.join(layer.blob.hex()).exists() || !blobs.exists())
+    }
+
+    fn is_top(&self, layer: &Layer) -> bool {
+        self.dir.join(layer.diff_id.hex()).join(TOP).exists()
     }
 
     /// The folders that a sandbox of `image` is stacked from, lowest first; `None` while a layer is missing. They are
@@ -140,6 +147,9 @@ impl LayerStore {
 
     /// Unpacks `blob`, or only checks it if the layer exists. Waits if somebody else is unpacking it.
     pub fn add(&self, layer: &Layer, mut blob: File) -> Result<(), LayerError> {
+        if self.is_top(layer) {
+            return Err(LayerError::Bad(format!("{} is not the digest of a layer", layer.diff_id)));
+        }
         blob.rewind()?;
         self.make(&layer.diff_id, |partial| self.unpack(layer, blob.try_clone()?, partial))?;
         if self.is_proven(layer) {
@@ -252,6 +262,7 @@ impl LayerStore {
         };
         let layers: Vec<_> = layers.iter().map(layer).collect::<io::Result<_>>()?;
         let entries = unlisted::make_top(&layers, &partial.join("root"))?;
+        File::create(partial.join(TOP))?;
         describe(partial, About { disk_bytes: 4096 * (entries + 2), entries })
     }
 

@@ -240,4 +240,16 @@ fn no_image_gets_a_layer_by_claiming_its_digest() {
     let (image, layer, blob) = compressed(&theirs, &theirs);
     world.store.add(&layer, blob).unwrap();
     assert_eq!(world.store.missing(&image), []);
+
+    // Nor the top of another's stack.
+    let below = Tar::new().file("d/x", b"").end();
+    world.add(&below).unwrap();
+    let stacked = image_of(&[&theirs, &below]);
+    world.store.stack(&stacked).unwrap().unwrap();
+    let is_layer = |digest: &Digest| stacked.layers.iter().any(|layer| layer.diff_id == *digest);
+    let top = LayerStore::used_by(&stacked).into_iter().find(|digest| !is_layer(digest)).unwrap();
+    assert!(world.store.path(&top).is_some());
+    let layer = Layer { diff_id: top, ..layer_of(&own) };
+    assert_eq!(world.store.missing(&Image { layers: vec![layer], ..image_of(&[]) }), [layer.blob]);
+    assert!(matches!(world.store.add(&layer, file_of(&own)), Err(LayerError::Bad(_))));
 }
