@@ -114,6 +114,7 @@ lay_out_base() {
   made=$(cache_dir)/base/atoll-base.oci
   blobs=$own/image.oci/blobs/sha256
   install -D "$root/deploy/package/activate" "$own/activate"
+  install -D -m 644 "$root/deploy/package/base.copyright" "$1/usr/share/doc/atoll-base/copyright"
   install -d "$blobs"
   manifest=$(blob_of "$made" "$made/index.json" .manifests[0])
   cp "$(blob_of "$made" "$manifest" .config)" "$blobs/"

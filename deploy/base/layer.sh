@@ -33,7 +33,9 @@ in_rootfs apt-get -q -o Dpkg::Use-Pty=0 install -y --no-install-recommends $(cat
 umount "$rootfs/proc"
 
 rm -rf "$rootfs/usr/sbin/policy-rc.d" "$rootfs"/var/cache/apt/*.bin "$rootfs"/var/cache/apt/archives/*.deb \
-  "$rootfs"/var/lib/apt/lists/* "$rootfs"/var/log/* "$rootfs"/usr/share/{doc,man,info,locale} "$rootfs"/var/cache/debconf/*-old
+  "$rootfs"/var/lib/apt/lists/* "$rootfs"/var/log/* "$rootfs"/usr/share/{man,info,locale} "$rootfs"/var/cache/debconf/*-old
+find "$rootfs/usr/share/doc" -mindepth 2 ! -type d ! -name copyright -delete
+find "$rootfs/usr/share/doc" -type d -empty -delete
 : >"$rootfs/etc/machine-id"
 : >"$rootfs/etc/resolv.conf"
 

@@ -34,7 +34,10 @@ ln -s /usr/local "$rootfs/root/.local"
 rm -f "$rootfs"/usr/lib/python3*/EXTERNALLY-MANAGED
 # What a sandbox never needs, and what would differ between two builds.
 rm -rf "$rootfs"/var/cache/apt/archives/*.deb "$rootfs"/var/lib/apt/lists/* "$rootfs"/var/log/* \
-  "$rootfs"/usr/share/{doc,man,info,locale} "$rootfs"/var/cache/debconf/*-old "$rootfs"/etc/machine-id
+  "$rootfs"/usr/share/{man,info,locale} "$rootfs"/var/cache/debconf/*-old "$rootfs"/etc/machine-id
+# The packages' licences ask that their notices go wherever they do.
+find "$rootfs/usr/share/doc" -mindepth 2 ! -type d ! -name copyright -delete
+find "$rootfs/usr/share/doc" -type d -empty -delete
 : >"$rootfs/etc/machine-id"
 : >"$rootfs/etc/resolv.conf"
 echo sandbox >"$rootfs/etc/hostname"

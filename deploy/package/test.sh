@@ -92,6 +92,7 @@ EOF
   curl -fsS --noproxy '*' -o /dev/null "$node/dashboard/"
   atoll sandbox create --name first >/dev/null
   same "$(atoll sandbox exec first 'python3 -c "print(6 * 7)" | tee note')" 42 "a command in a sandbox"
+  same "$(atoll sandbox exec first 'ls /usr/share/doc/bash')" copyright "what the snapshot has of a package's documents"
   # As in an upgrade: another container on the same volumes.
   atoll sandbox stop first >/dev/null
   up --force-recreate
