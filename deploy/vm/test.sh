@@ -23,7 +23,7 @@ try() {
   shift
   case $1 in
     upgrade) released=$("$here/../upgrade.sh" --build) ;;
-    package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../package.sh" --up-to program --binary "$program" --out "$released" >/dev/null ;;
+    package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
     container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io,apparmor && with_compose "$released" ;;
   esac
   say "an ordinary machine: $suite"

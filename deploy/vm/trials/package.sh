@@ -1,5 +1,5 @@
-# The Debian package: a sandbox outlives its upgrade, its data outlive the removal, and nothing outlives the purge. On a machine of its own.
-package=$(echo /srv/atoll/released/atoll_*.deb)
+# The Debian packages: a sandbox outlives their upgrade, its data outlive the removal, and nothing outlives the purge. On a machine of its own.
+package=$(echo /srv/atoll/released/atoll_*.deb) base=$(echo /srv/atoll/released/atoll-base_*.deb)
 traces() {
   ip -o link | cut -d: -f2
   nft list tables | grep -v ' filter$' || true
@@ -15,9 +15,9 @@ traces() {
 }
 # As of another node, which is none of the package's business.
 ip link add atl00000000 type bridge && nft add table inet atoll_0000000000000000
-rm -r /var/cache/atoll && traces >/root/before && mkdir /var/cache/atoll && ln -s /srv/atoll/base /var/cache/atoll/base
+rm -r /var/cache/atoll && traces >/root/before
 
-dpkg -i "$package"
+dpkg -i "$package" "$base"
 [ "$(systemctl is-active atoll-node atoll-runner | sort -u)" = inactive ] || fail "a service began without a cluster"
 atoll cluster init --region eu --config /etc/atoll/node.toml 2>/dev/null >/root/key
 systemctl enable --now atoll-runner atoll-node 2>/dev/null
@@ -27,14 +27,35 @@ run "$id" 'echo kept >/home/daytona/note; setsid nohup sleep 7777 >/dev/null 2>&
 pid=$(run "$id" 'pgrep -x sleep')
 
 dpkg-deb --raw-extract "$package" /root/next
-sed -i 's/^Version: .*/&.1/' /root/next/DEBIAN/control
-dpkg-deb --build -Znone /root/next /root/next.deb >/dev/null
-dpkg -i /root/next.deb
+dpkg-deb --raw-extract "$base" /root/next-base
+# Another image: the same layer, with one more variable.
+(
+  cd /root/next-base/usr/lib/atoll-base/image.oci
+  # changed DESCRIPTOR FILTER: replaces that blob, and prints the new one's descriptor.
+  changed() {
+    local old digest
+    old=blobs/$(jq -r .digest <<<"$1" | tr : /)
+    jq -cj "$2" "$old" >new && rm "$old"
+    digest=$(sha256sum <new | cut -d' ' -f1)
+    jq -c ". + {digest: \"sha256:$digest\", size: $(stat -c %s new)}" <<<"$1"
+    mv new "blobs/sha256/$digest"
+  }
+  manifest=$(jq -c '.manifests[0]' index.json)
+  config=$(changed "$(jq -c .config "blobs/$(jq -r .digest <<<"$manifest" | tr : /)")" '.config.Env += ["RELEASE=next"]')
+  jq -c ".manifests[0] = $(changed "$manifest" ".config = $config")" index.json >new-index && mv new-index index.json
+)
+for tree in /root/next /root/next-base; do
+  sed -i 's/^Version: .*/&.1/' $tree/DEBIAN/control
+  dpkg-deb --build -Znone $tree $tree.deb >/dev/null
+done
+dpkg -i /root/next-base.deb /root/next.deb
 for unit in atoll-runner atoll-node; do
   [ "$(readlink "/proc/$(systemctl show --property MainPID --value $unit)/exe")" = /usr/bin/atoll ] || fail "$unit still is the old program"
 done
 until_prints 60 "$pid" run "$id" 'pgrep -x sleep'
 note "upgraded: the same process goes on"
+until_prints 60 next run "$(create)" 'echo $RELEASE'
+note "new sandboxes are of the new snapshot"
 
 dpkg --remove atoll
 [ -z "$(pgrep atoll)" ] || fail "something still runs: $(pgrep -a atoll)"
@@ -45,7 +66,7 @@ ask -X POST "$api/api/sandbox/$id/start" >/dev/null
 until_prints 120 kept run "$id" 'cat /home/daytona/note'
 note "removed and installed again: the files are there"
 
-dpkg --purge atoll
+dpkg --purge atoll atoll-base
 sleep 1
 traces >/root/after
 diff /root/before /root/after || fail "this was left"
