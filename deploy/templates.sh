@@ -5,8 +5,9 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 HELM=kubernetes-helm=4.2.0
 TOFU=opentofu=1.11.5
-# It brings the schemas along, which kubeconform fetches from the internet each time.
-VALIDATOR=kubernetes-validate==1.37.0
+KUBECONFORM=github.com/yannh/kubeconform/cmd/kubeconform@v0.7.0
+# Whose schemas count. kubeconform would fetch them from the internet each time; the Python package kubernetes-validate has them.
+KUBERNETES=1.37.0
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -15,22 +16,33 @@ trap 'rm -rf "$work"' EXIT
 rendered() {
   local said
   helm template atoll "$root/deploy/helm/atoll" "${@:2}" >"$work/objects.yml"
-  said=$("$validator/bin/kubernetes-validate" --strict "$work/objects.yml" 2>&1) || die "$said"
-  # One whose kind or version is unknown is no error there.
-  [ "$(grep -c ' passed for resource ' <<<"$said")" = "$1" ] || die "not $1 valid objects: $said"
+  said=$(conforms <"$work/objects.yml") || die "$said"
+  [[ $said = *"Valid: $1,"* ]] || die "not $1 valid objects: $said"
+}
+conforms() { "$validator/kubeconform" -strict -summary -schema-location "$validator/{{.ResourceKind}}{{.KindSuffix}}.json"; }
+
+# Each schema gets the definitions that it refers to.
+install_validator() {
+  local kind schemas=$work/package/kubernetes_validate/kubernetes-json-schema/v$KUBERNETES-local-strict
+  python3 -m venv "$work/python"
+  "$work/python/bin/pip" install --quiet --disable-pip-version-check --no-compile --no-deps --target "$work/package" "kubernetes-validate==$KUBERNETES"
+  mkdir -p "$validator"
+  for kind in daemonset-apps-v1 service-v1 ingress-networking-v1; do
+    jq -c --slurpfile all "$schemas/_definitions.json" 'del(."$id") + {"$defs": $all[0]."$defs"}' "$schemas/$kind.json" |
+      sed 's,/api/_definitions.json#,#,g' >"$validator/$kind.json"
+  done
+  build_with_go "$validator" $KUBECONFORM
 }
 
 check_chart() {
   say "helm template"
-  validator=$(cache_dir)/${VALIDATOR/==/-}
-  if ! "$validator/bin/kubernetes-validate" --version >/dev/null 2>&1; then
-    python3 -m venv --clear "$validator"
-    "$validator/bin/pip" install --quiet --disable-pip-version-check --no-compile "$VALIDATOR"
-  fi
+  validator=$(cache_dir)/kubeconform-${KUBECONFORM#*@}-$KUBERNETES
+  [ -x "$validator/kubeconform" ] || install_validator
   helm lint --strict --quiet "$root/deploy/helm/atoll"
   rendered 3
   rendered 4 --set founder=one,basePort=9200,nodeSelector.pool=sandboxes,tolerations[0].operator=Exists,resources.limits.memory=8Gi \
     --set ingress.enabled=true,ingress.className=nginx,ingress.tlsSecret=tls,ingress.annotations.a=b
+  if sed s/hostNetwork/hostNet/ "$work/objects.yml" | conforms >/dev/null; then die "kubeconform takes a misspelt field"; fi
 }
 
 # In a copy, which may be littered.

@@ -29,6 +29,8 @@ fi
 NODE_TOOLS=(ts-node@10.9.2 typescript@5.9.3 puppeteer-core@24.10.0 @modelcontextprotocol/sdk@1.29.0 oidc-provider@8.8.1 smtp-server@3.21.7)
 INSPECTOR=@modelcontextprotocol/inspector@2.12.0
 SCHEMATHESIS=schemathesis==4.32.5
+# The ACME authority of the tests, and a DNS server for it.
+PEBBLE=(github.com/letsencrypt/pebble/v2/cmd/pebble{,-challtestsrv}@v2.10.3)
 CARGO_DENY=0.20.2
 cache=$(cache_dir)
 # A first build gains nothing by it, and what an earlier commit has left makes rustc 1.95 fail now and then.
@@ -111,8 +113,8 @@ install_sdks() {
   prometheus=$folder/usr/bin
   gvisor=$(kept gvisor "$(sha256sum < deploy/gvisor.sh)")
   install_once "$gvisor" deploy/gvisor.sh gVisor & pids+=($!)
-  pebble=$(kept pebble "$(sha256sum < deploy/pebble.sh)")
-  install_once "$pebble" deploy/pebble.sh Pebble & pids+=($!)
+  pebble=$(kept pebble "${PEBBLE[@]}")
+  install_once "$pebble" build_with_go "${PEBBLE[@]}" & pids+=($!)
   for pid in "${pids[@]}"; do wait "$pid"; done
 }
 
