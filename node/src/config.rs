@@ -567,6 +567,17 @@ mod tests {
     }
 
     #[test]
+    fn the_examples_for_operators_are_right() {
+        let examples: Vec<&str> = include_str!("../../docs/OPERATING.md").split("```toml").skip(1).collect();
+
+        assert!(examples.len() >= 4);
+        for example in examples.into_iter().filter_map(|rest| rest.split("```").next()) {
+            let file = format!("{}{example}", include_str!("../../deploy/systemd/node.toml"));
+            toml::from_str::<Config>(&file).expect(example).check().expect(example);
+        }
+    }
+
+    #[test]
     fn a_misspelt_setting_is_an_error() {
         assert!(parsed("[timing]\nnode_down_after = 3").is_err());
     }

@@ -167,6 +167,7 @@ fn main() -> ExitCode {
         internet::trials("docker_inside", docker_inside::RULES),
         certificate::trials(),
         logins::trials(),
+        manual::trials(),
         webhooks::trials(),
         queue::trials(),
         moves::trials(),

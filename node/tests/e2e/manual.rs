@@ -1,10 +1,14 @@
 //! The manual: served by every node, and its examples do what it says.
 
+use std::path::Path;
 use std::process::Stdio;
 
-use crate::Rule;
+use atoll_chaos_tests::dev::{DevCluster, Runtime};
+use libtest_mimic::Trial;
+
 use crate::cli::User;
 use crate::world::{US, World};
+use crate::{Rule, caught};
 
 pub const RULES: &[Rule] =
     &[("every_node_serves_the_manual", served), ("the_manuals_examples_do_what_it_says", examples)];
@@ -16,6 +20,53 @@ const PAGES: [(&str, &str); 5] = [
     ("FROM-DAYTONA.md", include_str!("../../../docs/FROM-DAYTONA.md")),
     ("FROM-E2B.md", include_str!("../../../docs/FROM-E2B.md")),
 ];
+
+/// Their commands change what holds for everybody. Their Python is in pieces, which SDK.md has whole.
+const FOR_ADMINISTRATORS: [&str; 2] =
+    [include_str!("../../../docs/OPERATING.md"), include_str!("../../../docs/FEATURES.md")];
+
+pub fn trials() -> Vec<Trial> {
+    vec![Trial::test("manual::an_administrators_examples_work", || {
+        caught(|| {
+            let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
+            administer(&World::new(DevCluster::start(atoll, Runtime::Embedded, 1, "eu").expect("it starts")));
+        })
+    })]
+}
+
+/// In one shell, as they build on each other.
+fn administer(world: &World) {
+    let sandbox = world.create(0);
+    let shown = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
+    let organization = shown["organizationId"].as_str().unwrap();
+    let mut script = "echo 'a long passphrase, for the trial' >passphrase\n".to_owned();
+    for page in FOR_ADMINISTRATORS {
+        let before = script.len();
+        script.extend(
+            of(page).into_iter().filter(|example| example.language == "bash").map(|example| example.code),
+        );
+        assert!(script.len() > before);
+    }
+    for (placeholder, value) in [
+        ("http://NODE:9100", world.cluster.node(0).http.as_str()),
+        ("ORGANIZATION", organization),
+        ("ID/", &format!("{organization}/")),
+        ("SANDBOX", &sandbox.id),
+        ("/backups/", ""),
+        ("/etc/atoll/", ""),
+        ("dtn_…", &world.cluster.ready.api_key),
+    ] {
+        script = script.replace(placeholder, value);
+    }
+    let user = User::new();
+    let output = user
+        .command("bash")
+        .args(["-euxo", "pipefail", "-c", &script])
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
 
 fn served(world: &World) {
     for node in [0, US] {
