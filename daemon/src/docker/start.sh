@@ -17,6 +17,10 @@ if mkdir /var/lib/docker/volumes 2>/dev/null; then
   for protocol in tcp udp; do
     iptables -t nat -A POSTROUTING -o eth0 -p $protocol -j SNAT --to-source "$1"
   done
+  # Its bridges also hand the router what they have delivered themselves, and the second copy resets connections.
+  iptables -A FORWARD -i eth0 -j ACCEPT
+  iptables -A FORWARD -o eth0 -j ACCEPT
+  iptables -A FORWARD -j DROP
 fi
 
 LISTEN_PID=$$ LISTEN_FDS=1 exec dockerd --host fd:// --iptables=false --ip6tables=false

@@ -79,6 +79,16 @@ fn runs_builds_and_composes(world: &World, sandbox: &Made<'_>) {
     run(world, sandbox, &format!("echo '{services}' > docker-compose.yml && docker-compose up --detach web"));
     until_previewed(world, sandbox);
     assert!(run(world, sandbox, "docker-compose run -T client").contains("built\n"));
+    // With each packet delivered twice, one in twenty-five is reset.
+    let often = "n=0; while [ $n -lt 150 ]; do wget -qO- http://web/page || exit; n=$((n + 1)); done";
+    run(world, sandbox, &format!("docker-compose run -T client sh -c '{often}'"));
+    let address = "docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' $(docker-compose ps -q web)";
+    let connect = format!("small nc -w 1 {} 80 -e true", run(world, sandbox, address).trim());
+    run(
+        world,
+        sandbox,
+        &format!("docker run --rm --network daytona_default {connect} && ! docker run --rm {connect}"),
+    );
     let closed = world.preview(0, &format!("8081-{}", sandbox.id), Method::GET, "/");
     let closed = world.send(closed.header("x-daytona-preview-token", world.preview_token(sandbox, 8081)));
     assert!(closed.body.contains("nothing listens on port 8081"), "{}", closed.body);
