@@ -1,18 +1,19 @@
 //! Which system calls a sandbox may make. Unlisted ones fail with ENOSYS, so that programs fall back as on an older
 //! kernel. Forbidden ones fail with EPERM, as for an unprivileged user.
 
-use std::collections::BTreeMap;
 use std::io;
 
 use libc::*;
 use seccompiler::{
-    BpfProgram, SeccompAction, SeccompCmpArgLen as Len, SeccompCmpOp as Op, SeccompCondition, SeccompFilter,
-    SeccompRule,
+    BpfProgram, SeccompAction, SeccompCmpArgLen as Len, SeccompCmpOp as Op, SeccompCondition, SeccompRule,
 };
 
 use super::sys;
 #[cfg(target_arch = "aarch64")]
 use arm64::{SYS_getrlimit, SYS_renameat, SYS_setrlimit, SYS_sync_file_range};
+use program::{Rules, compile};
+
+mod program;
 
 /// Calls that arm64 has and the crate `libc` does not name there. From the kernel's `asm-generic/unistd.h`.
 #[cfg(target_arch = "aarch64")]
@@ -53,14 +54,6 @@ impl Filters {
     pub fn install_below_gvisor(&self) -> io::Result<()> {
         sys::install_seccomp(&self.below_gvisor)
     }
-}
-
-type Rules = BTreeMap<i64, Vec<SeccompRule>>;
-
-fn compile(rules: Rules, otherwise: SeccompAction, matching: SeccompAction) -> io::Result<BpfProgram> {
-    let arch = std::env::consts::ARCH.try_into().map_err(io::Error::other)?;
-    let filter = SeccompFilter::new(rules, otherwise, matching, arch).map_err(io::Error::other)?;
-    filter.try_into().map_err(io::Error::other)
 }
 
 fn argument(index: u8, op: Op, value: u64) -> io::Result<SeccompCondition> {
