@@ -120,8 +120,11 @@ impl Operations {
 
     async fn create(&self, incarnation: Incarnation, spec: &SandboxSpec) -> Result<(), OperationError> {
         let mounts = self.mounts.clone();
-        let mount_dir = blocking(move || MountDir::open(&mounts.prepare(incarnation)?)).await?;
-        let image = tokio::time::timeout(LOOK_FOR_IMAGE_DEADLINE, self.image_here(&spec.image)).await;
+        let (mount_dir, image) = tokio::join!(
+            blocking(move || MountDir::open(&mounts.prepare(incarnation)?)),
+            tokio::time::timeout(LOOK_FOR_IMAGE_DEADLINE, self.image_here(&spec.image)),
+        );
+        let mount_dir = mount_dir?;
         let Ok(Some(image)) = image.unwrap_or(Ok(None)) else { return Err(OperationError::ImageMissing) };
         // Keys of buckets are for the moment of a start, and not for the runtime's records.
         let mut spec = Cow::Borrowed(spec);

@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::disk::Disks;
+use super::pool::REFILL_AFTER;
 
 const REFILL_PAUSE: Duration = Duration::from_millis(5);
 const REFILL_RETRY: Duration = Duration::from_secs(30);
@@ -73,7 +74,7 @@ impl Blanks {
         loop {
             tokio::select! {
                 () = closing.cancelled() => return,
-                () = self.refill.notified() => {}
+                () = self.refill.notified() => tokio::time::sleep(REFILL_AFTER).await,
             }
             while let Some(gib) = self.lacking().filter(|_| !closing.is_cancelled()) {
                 let blanks = self.clone();

@@ -18,6 +18,8 @@ use super::runtime::host;
 use crate::blocking::blocking;
 use crate::runtime::RuntimeError;
 
+/// The create that has taken one is over by then. A refill beside it would take its CPU, and the kernel's lock of mounts.
+pub(super) const REFILL_AFTER: Duration = Duration::from_millis(25);
 /// Pause between two refills, which leaves the CPU to requests that are waiting.
 const REFILL_PAUSE: Duration = Duration::from_millis(5);
 /// Pause after a failed refill.
@@ -104,7 +106,7 @@ impl Pool {
             }
             tokio::select! {
                 () = closing.cancelled() => return,
-                () = self.refill.notified() => {}
+                () = self.refill.notified() => tokio::time::sleep(REFILL_AFTER).await,
             }
         }
     }
