@@ -203,6 +203,8 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
         secret: config.secret.clone(),
         version: info::VERSION.to_owned(),
     };
+    // The port queues connections from the moment it is bound. The routes are made while the region hears that we run.
+    say_hello(&options.hello, &hello).await;
     tracing::info!(sandbox_id = config.sandbox_id, listen = %listener.local_addr()?, "serving");
 
     let rooms = Arc::new(Rooms::new(daemon.clone(), identity, variables, secret.clone()));
@@ -212,14 +214,8 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
             None => std::future::pending().await,
         }
     };
-    let served = async {
-        // The port queues connections from the moment it is bound; hello may overtake the accept loop, but never the port.
-        let (_, never) =
-            tokio::join!(say_hello(&options.hello, &hello), gate::serve(listener, secret, rooms.clone()));
-        match never {}
-    };
     tokio::select! {
-        () = served => {}
+        never = gate::serve(listener, secret, rooms.clone()) => match never {},
         never = terminal_served => match never {},
         never = writes.run() => match never {},
         ended = &mut reaping => ended.context("reaper")?.context("wait for children")?,

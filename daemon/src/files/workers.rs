@@ -31,9 +31,11 @@ impl Workers {
     pub fn start(account: &Account) -> io::Result<Workers> {
         let (jobs, waiting) = mpsc::channel::<Job>(WAITING_MAX);
         let waiting = Arc::new(Mutex::new(waiting));
+        let mut starting = Vec::with_capacity(WORKERS);
         for number in 0..WORKERS {
             let (waiting, account) = (waiting.clone(), account.clone());
             let (ready, started) = std::sync::mpsc::channel();
+            starting.push(started);
             std::thread::Builder::new().name(format!("files-{number}")).stack_size(STACK_BYTES).spawn(
                 move || {
                     let acting = act_as(&account);
@@ -44,7 +46,9 @@ impl Workers {
                     }
                 },
             )?;
-            // Not one file is touched before every thread is the user.
+        }
+        // Not one file is touched before every thread is the user.
+        for started in starting {
             started.recv().unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()))?;
         }
         Ok(Workers { jobs })
