@@ -21,7 +21,8 @@ pub struct Upload {
     file: Arc<File>,
     /// Copied together: many small pieces would hold more than their bytes.
     batch: Vec<u8>,
-    writing: Option<Running<io::Result<()>>>,
+    /// Gives its batch back: fresh memory for each costs as much as the copying.
+    writing: Option<Running<io::Result<Vec<u8>>>>,
     bytes: u64,
 }
 
@@ -57,23 +58,27 @@ impl Upload {
     /// An error may be that of an earlier chunk.
     pub async fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         self.bytes += chunk.len() as u64;
+        if self.batch.len() + chunk.len() >= BATCH_BYTES {
+            self.batch.reserve_exact(chunk.len());
+        }
         self.batch.extend_from_slice(chunk);
         if self.batch.len() >= BATCH_BYTES { self.flush().await } else { Ok(()) }
     }
 
     /// One batch after the other: they are one stream.
     async fn flush(&mut self) -> io::Result<()> {
-        self.written().await?;
-        let (file, batch) = (self.file.clone(), std::mem::take(&mut self.batch));
-        let write = move || (&*file).write_all(&batch);
+        let mut next = self.written().await?;
+        next.clear();
+        let (file, batch) = (self.file.clone(), std::mem::replace(&mut self.batch, next));
+        let write = move || (&*file).write_all(&batch).map(|()| batch);
         self.writing = Some(self.workers.submit(write).await);
         Ok(())
     }
 
-    async fn written(&mut self) -> io::Result<()> {
+    async fn written(&mut self) -> io::Result<Vec<u8>> {
         match self.writing.take() {
             Some(writing) => writing.result().await,
-            None => Ok(()),
+            None => Ok(Vec::new()),
         }
     }
 
