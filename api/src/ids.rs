@@ -173,7 +173,7 @@ impl RequestId {
     pub const HEADER: &'static str = "x-request-id";
 
     pub fn from_random(random: [u8; 16]) -> RequestId {
-        RequestId(hex::encode(random))
+        RequestId(Uuid::from_bytes(random).simple().encode_lower(&mut Uuid::encode_buffer()).to_owned())
     }
 
     pub fn as_str(&self) -> &str {

@@ -40,8 +40,8 @@ pub trait AccessLog: fmt::Debug + Send + Sync + 'static {
 const TEXT_CHARS_MAX: usize = 512;
 
 pub(crate) fn access(visit: &Visit, ending: &Ending<'_>, took_ms: u64) -> Access {
-    let path = ending.request.uri.path();
-    let path = if visit.door == Door::TOOLBOX { without_programs_path(path) } else { path };
+    let path = ending.request.path();
+    let path = if visit.door == Door::TOOLBOX { without_programs_path(&path) } else { &path };
     let path = visit.door.shows_paths().then(|| without_tokens(path));
     let addresses = visit.approach.addresses.as_ref().and_then(|addresses| addresses.to_str().ok());
     Access {

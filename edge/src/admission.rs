@@ -16,18 +16,19 @@ use crate::ledger;
 use crate::proxy::Doors;
 use crate::refusal::Refusal;
 use crate::shares::Seat;
+use crate::target::split_query;
 
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Doors {
     /// Tries the credentials in order; the first valid one admits the request. If there is none, returns the most
-    /// specific denial. `part` is what of the daemon is asked for.
+    /// specific denial. `asked` is the request target for the sandbox.
     pub(crate) async fn admit(
         &self,
         shown: Vec<Shown>,
         sandbox_id: SandboxId,
         target: Target,
-        part: Part,
+        asked: &[u8],
         grant: Option<PreviewGrant>,
         issue: impl Fn(&Claim) -> String,
     ) -> Result<Admitted, Refusal> {
@@ -90,7 +91,7 @@ impl Doors {
                         {
                             continue;
                         }
-                        Ok(Some(grant)) => Credential::Token(grant, part),
+                        Ok(Some(grant)) => Credential::Token(grant, part_of(asked)),
                         Ok(None) => continue,
                         Err(reason) => {
                             denial = reason;
@@ -125,6 +126,9 @@ impl Doors {
     }
 
     pub(crate) async fn facts(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, Refusal> {
+        if let Some(facts) = self.directory.sandbox_at_hand(sandbox_id) {
+            return Ok(facts);
+        }
         let found = timeout(DIRECTORY_TIMEOUT, self.directory.sandbox(sandbox_id)).await;
         Ok(found.map_err(|_| Refusal::Unreachable)??)
     }
@@ -177,6 +181,10 @@ pub struct Admitted {
 
 fn slow() -> DirectoryError {
     DirectoryError::Unreachable("no answer in time".to_owned())
+}
+
+fn part_of(target: &[u8]) -> Part {
+    Part::of(&String::from_utf8_lossy(split_query(target).0))
 }
 
 fn port_of(target: Target) -> Option<u16> {

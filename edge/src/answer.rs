@@ -1,12 +1,13 @@
 //! Turns a refusal into a response, with a JSON body or a page. The only file that maps refusals to status codes.
 
 use atoll_api::ids::RequestId;
-use http::{HeaderMap, header};
-use pingora::http::ResponseHeader;
+use http::StatusCode;
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use crate::fields::{Fields, Name};
+use crate::message::Response;
 use crate::refusal::Refusal;
 
 /// A complete response.
@@ -18,13 +19,14 @@ pub struct Answer {
 }
 
 impl Answer {
-    pub fn header(&self, request_id: &RequestId) -> pingora::Result<ResponseHeader> {
-        let mut header = ResponseHeader::build(self.status, Some(self.headers.len() + 4))?;
+    pub fn head(&self, request_id: &RequestId) -> Response {
+        let mut fields = Fields::with_capacity(self.headers.len(), 0);
         for (name, value) in &self.headers {
-            header.insert_header(*name, value)?;
+            fields.set_named(name, value);
         }
-        header.insert_header(RequestId::HEADER, request_id.as_str())?;
-        Ok(header)
+        fields.set(Name::RequestId, request_id.as_str());
+        let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        Response::new(status, fields)
     }
 }
 
@@ -37,8 +39,8 @@ pub enum Format {
 
 impl Format {
     /// A page only for clients that accept HTML, as browsers do when they navigate.
-    pub fn wanted_by(headers: &HeaderMap) -> Format {
-        let accepts = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    pub fn wanted_by(fields: &Fields) -> Format {
+        let accepts = fields.text(Name::Accept).unwrap_or_default();
         if accepts.to_ascii_lowercase().contains("text/html") { Format::Page } else { Format::Json }
     }
 }
@@ -242,10 +244,9 @@ mod tests {
 
     #[test]
     fn only_what_looks_like_a_browser_gets_a_page() {
-        let accepting =
-            |value: &str| [(header::ACCEPT, value.parse().unwrap())].into_iter().collect::<HeaderMap>();
+        let accepting = |value: &str| Fields::of(&[("accept", value)]);
         assert_eq!(Format::wanted_by(&accepting("text/html,*/*;q=0.8")), Format::Page);
         assert_eq!(Format::wanted_by(&accepting("application/json")), Format::Json);
-        assert_eq!(Format::wanted_by(&HeaderMap::new()), Format::Json);
+        assert_eq!(Format::wanted_by(&Fields::default()), Format::Json);
     }
 }

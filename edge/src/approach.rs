@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::HeaderValue;
 use ipnet::IpNet;
 
 use crate::cookie::Transport;
-use crate::headers::{X_FORWARDED_FOR, X_FORWARDED_PROTO};
+use crate::fields::{Fields, Name};
 
 /// A longer list of addresses is cut off: each proxy adds one, and nobody has that many.
 const ADDRESSES_BYTES_MAX: usize = 1024;
@@ -26,43 +26,46 @@ impl Default for Approach {
     }
 }
 
-impl Approach {
-    pub fn new(
-        peer: Option<IpAddr>,
-        transport: Transport,
-        headers: &HeaderMap,
-        trusted_proxies: &[IpNet],
-    ) -> Approach {
+/// The other end of a connection.
+pub struct Peer {
+    own: Approach,
+    is_trusted: bool,
+}
+
+impl Peer {
+    pub fn new(address: Option<IpAddr>, transport: Transport, trusted_proxies: &[IpNet]) -> Peer {
         // A listener for both families sees IPv4 clients by their mapped addresses.
-        let peer = peer.map(|peer| peer.to_canonical());
-        let addresses = peer.and_then(|peer| HeaderValue::try_from(peer.to_string()).ok());
-        let own = Approach { transport, addresses, host: None };
-        match peer {
-            Some(peer) if trusted_proxies.iter().any(|network| network.contains(&peer)) => {
-                own.told_by_proxy(headers)
-            }
-            _ => own,
+        let address = address.map(|address| address.to_canonical());
+        let addresses = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
+        let is_trusted = |address| trusted_proxies.iter().any(|network| network.contains(&address));
+        Peer {
+            own: Approach { transport, addresses, host: None },
+            is_trusted: address.is_some_and(is_trusted),
         }
     }
 
-    fn told_by_proxy(self, headers: &HeaderMap) -> Approach {
+    /// Of its request with these fields.
+    pub fn approach(&self, fields: &Fields) -> Approach {
+        if self.is_trusted { self.own.told_by_proxy(fields) } else { self.own.clone() }
+    }
+}
+
+impl Approach {
+    fn told_by_proxy(&self, fields: &Fields) -> Approach {
         // Of several proxies, the first one wrote the first value.
-        let text = |name: HeaderName| {
-            let value = headers.get(name)?.to_str().ok()?;
-            Some(value.split(',').next()?.trim())
-        };
-        let transport = match text(X_FORWARDED_PROTO) {
+        let scheme = fields.text(Name::ForwardedProto).and_then(|schemes| schemes.split(',').next());
+        let transport = match scheme.map(str::trim) {
             Some(scheme) if scheme.eq_ignore_ascii_case("https") => Transport::Tls,
             Some(scheme) if scheme.eq_ignore_ascii_case("http") => Transport::Plain,
             _ => self.transport,
         };
-        let told = headers.get_all(X_FORWARDED_FOR).iter().map(HeaderValue::as_bytes);
+        let told = fields.all(Name::ForwardedFor);
         let addresses: Vec<&[u8]> = told.chain(self.addresses.as_ref().map(HeaderValue::as_bytes)).collect();
         let joined = addresses.join(&b", "[..]);
         let addresses = if joined.len() <= ADDRESSES_BYTES_MAX {
             HeaderValue::from_bytes(&joined).ok()
         } else {
-            self.addresses
+            self.addresses.clone()
         };
         Approach { transport, addresses, host: None }
     }
@@ -73,12 +76,9 @@ mod tests {
     use super::*;
 
     fn seen(peer: &str, given: &[(&str, &str)]) -> (Transport, String) {
-        let headers: HeaderMap = given
-            .iter()
-            .map(|(name, value)| (name.parse::<http::HeaderName>().unwrap(), value.parse().unwrap()))
-            .collect();
         let trusted = ["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()];
-        let approach = Approach::new(Some(peer.parse().unwrap()), Transport::Plain, &headers, &trusted);
+        let approach =
+            Peer::new(Some(peer.parse().unwrap()), Transport::Plain, &trusted).approach(&Fields::of(given));
         let addresses = approach.addresses.unwrap().to_str().unwrap().to_owned();
         (approach.transport, addresses)
     }

@@ -1,7 +1,9 @@
 //! A client's HTTP/1 connection, request by request: the simple ones are forwarded here, Pingora serves the others.
 
-use std::net::SocketAddr;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use pingora::apps::HttpServerApp;
@@ -9,13 +11,13 @@ use pingora::protocols::Stream;
 use pingora::protocols::http::ServerSession;
 use pingora::proxy::HttpProxy;
 use tokio::sync::watch;
+use tokio::task::unconstrained;
 use tokio::time::sleep;
 
-use crate::approach::Approach;
+use crate::approach::Peer;
 use crate::connection::client::{Client, Share};
 use crate::connection::next::{HEAD_BYTES_MAX, Next, next};
-use crate::cookie::Transport;
-use crate::forward::{Forwarder, Raw};
+use crate::forward::{Asked, Forwarder};
 use crate::head::may_be_whole;
 use crate::head_clock::HeadClock;
 use crate::proxy::EdgeProxy;
@@ -32,8 +34,8 @@ pub struct Connection {
     pub proxy: Arc<HttpProxy<EdgeProxy>>,
     pub forwarder: Arc<Forwarder>,
     pub clock: Arc<HeadClock>,
-    pub from: SocketAddr,
-    pub transport: Transport,
+    pub peer: Peer,
+    /// Changes once, to `true`, and has not been marked as seen.
     pub stopping: watch::Receiver<bool>,
 }
 
@@ -41,20 +43,17 @@ impl Connection {
     /// Returns when the connection is closed.
     pub async fn serve(self, stream: Stream) {
         let mut client = Client::new(stream);
-        while let Some(request) = self.next(&mut client).await {
+        // Both serve all of its requests: to set one up for each is a tenth of a small one's time.
+        let (mut last_call, mut alarm) = (pin!(self.last_call()), pin!(sleep(Duration::ZERO)));
+        while let Some(request) = self.next(&mut client, last_call.as_mut()).await {
             let goes_on = match request {
                 Next::Simple { request, head_bytes, body_bytes } => {
                     self.clock.received();
-                    let raw = Raw { head: client.take(head_bytes), body: client.take(body_bytes) };
-                    let doors = &self.forwarder.doors;
-                    let approach = Approach::new(
-                        Some(self.from.ip()),
-                        self.transport,
-                        &request.headers,
-                        &doors.trusted_proxies,
-                    );
-                    let closes = *self.stopping.borrow();
-                    let goes_on = self.forwarder.serve(&mut client, request, &raw, approach, closes).await;
+                    let body = client.unread()[head_bytes..][..body_bytes].to_vec();
+                    client.skip(head_bytes + body_bytes);
+                    let approach = self.peer.approach(&request.fields);
+                    let mut asked = Asked::new(&mut client, request, body, self.stops(), alarm.as_mut());
+                    let goes_on = self.forwarder.serve(&mut asked, approach).await;
                     self.clock.answered();
                     goes_on
                 }
@@ -73,22 +72,40 @@ impl Connection {
         client.close().await;
     }
 
-    /// `None`: the client has gone, or we stop.
-    async fn next(&self, client: &mut Client) -> Option<Next> {
+    /// Unlike a look at the value, this writes to nothing that threads share.
+    fn stops(&self) -> bool {
+        // An error means that the edge is gone.
+        self.stopping.has_changed().unwrap_or(true)
+    }
+
+    /// Returns a little after we have begun to stop. Must be polled by one task only.
+    async fn last_call(&self) {
         let mut stopping = self.stopping.clone();
-        let last_call = async {
-            // An error means that the edge is gone.
-            let _ = stopping.wait_for(|stops| *stops).await;
-            sleep(LAST_CALL).await;
-        };
-        tokio::pin!(last_call);
+        let mut stopped = pin!(unconstrained(stopping.changed()));
+        let mut will_wake = false;
+        poll_fn(|cx| {
+            if std::mem::replace(&mut will_wake, true) && !self.stops() {
+                return Poll::Pending;
+            }
+            stopped.as_mut().poll(cx).map(drop)
+        })
+        .await;
+        sleep(LAST_CALL).await;
+    }
+
+    /// `None`: the client has gone, or we stop.
+    async fn next(
+        &self,
+        client: &mut Client,
+        mut last_call: Pin<&mut impl Future<Output = ()>>,
+    ) -> Option<Next> {
         client.rest();
         let mut seen = 0;
         loop {
             // Some clients end their last request with an empty line too many.
             let blank = client.unread().iter().take_while(|b| matches!(b, b'\r' | b'\n')).count();
             if blank > 0 {
-                client.take(blank);
+                client.skip(blank);
             }
             let unread = client.unread();
             if !unread.is_empty()
@@ -104,7 +121,7 @@ impl Connection {
                     Ok(true) => {}
                     Ok(false) | Err(_) => return None,
                 },
-                () = &mut last_call => return None,
+                () = last_call.as_mut() => return None,
             }
         }
     }
@@ -113,7 +130,7 @@ impl Connection {
     async fn proxy(&self, mut client: Client, share: Share) -> Option<Client> {
         client.share(share);
         let mut session = ServerSession::new_http1(Box::new(client));
-        session.set_keepalive((!*self.stopping.borrow()).then_some(PINGORA_KEEPALIVE_S));
+        session.set_keepalive((!self.stops()).then_some(PINGORA_KEEPALIVE_S));
         let (mut stream, mut settings) =
             self.proxy.process_new_http(session, &self.stopping).await?.consume();
         if share == Share::Everything {

@@ -10,9 +10,9 @@ use atoll_api::ids::SandboxId;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, Mac};
-use http::{HeaderMap, HeaderValue, header};
 use sha2::Sha256;
 
+use crate::fields::{Fields, Name};
 use crate::warning;
 
 pub const PREFIX: &str = "daytona-sandbox-auth-";
@@ -104,9 +104,9 @@ pub fn issue(key: &CookieKey, label: &str, claim: &Claim, transport: Transport) 
 }
 
 /// The claim of the client's cookie for this label and port, if we signed it and it has not expired.
-pub fn verified(key: &CookieKey, headers: &HeaderMap, label: &str, port: u16, now_s: u64) -> Option<Claim> {
+pub fn verified(key: &CookieKey, fields: &Fields, label: &str, port: u16, now_s: u64) -> Option<Claim> {
     let name = format!("{PREFIX}{label}");
-    cookies(headers)
+    cookies(fields)
         .filter_map(|cookie| std::str::from_utf8(cookie).ok()?.trim().split_once('='))
         .filter(|(found, _)| *found == name)
         .find_map(|(_, value)| verify(key, label, value))
@@ -125,12 +125,12 @@ fn verify(key: &CookieKey, label: &str, value: &str) -> Option<Claim> {
 }
 
 /// The `Cookie` header that user code may see: everything but ours. `None` when nothing is left.
-pub fn without_ours(headers: &HeaderMap) -> Option<HeaderValue> {
-    let kept: Vec<&[u8]> = cookies(headers)
+pub fn without_ours(fields: &Fields) -> Option<Vec<u8>> {
+    let kept: Vec<&[u8]> = cookies(fields)
         .map(<[u8]>::trim_ascii)
         .filter(|cookie| !cookie.is_empty() && !is_ours(cookie))
         .collect();
-    HeaderValue::from_bytes(&kept.join(b"; ".as_slice())).ok().filter(|value| !value.is_empty())
+    (!kept.is_empty()).then(|| kept.join(b"; ".as_slice()))
 }
 
 fn is_ours(cookie: &[u8]) -> bool {
@@ -141,8 +141,8 @@ fn is_ours(cookie: &[u8]) -> bool {
         || name.eq_ignore_ascii_case(warning::ACCEPTED.as_bytes())
 }
 
-fn cookies(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
-    headers.get_all(header::COOKIE).iter().flat_map(|value| value.as_bytes().split(|b| *b == b';'))
+fn cookies(fields: &Fields) -> impl Iterator<Item = &[u8]> {
+    fields.all(Name::Cookie).flat_map(|value| value.split(|b| *b == b';'))
 }
 
 #[cfg(test)]
@@ -161,8 +161,8 @@ mod tests {
         CookieKey::new([7; 32])
     }
 
-    fn headers(values: &[&str]) -> HeaderMap {
-        values.iter().map(|value| (header::COOKIE, value.parse().unwrap())).collect()
+    fn headers(values: &[&str]) -> Fields {
+        Fields::of(&values.iter().map(|value| ("cookie", *value)).collect::<Vec<_>>())
     }
 
     fn pair(label: &str, port: u16) -> String {
@@ -218,7 +218,7 @@ mod tests {
             (vec![], None),
         ] {
             let got = without_ours(&headers(&given));
-            assert_eq!(got.as_ref().map(|v| v.to_str().unwrap()), expected, "{given:?}");
+            assert_eq!(got.as_deref(), expected.map(str::as_bytes), "{given:?}");
         }
     }
 

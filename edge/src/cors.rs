@@ -1,13 +1,13 @@
 //! Which pages of other origins may use what is behind the edge. Browsers ask before (a preflight, always without credentials) and read
 //! the answer's headers after.
 
-use http::{HeaderMap, HeaderValue, Method, header};
-use pingora::http::{RequestHeader, ResponseHeader};
+use http::{Method, StatusCode};
 
 use crate::answer::Answer;
+use crate::fields::{Fields, Name};
+use crate::message::{Request, Response};
 use crate::page::Page;
 
-const DISABLE_CORS_HEADER: &str = "x-daytona-disable-cors";
 const METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS";
 const PREFLIGHT_COUNTS_S: &str = "86400";
 
@@ -26,7 +26,7 @@ pub enum Cors {
     Closed,
     /// The page that asks may read the answer, unless the program says who may.
     Reflected {
-        origin: HeaderValue,
+        origin: Vec<u8>,
         with_cookies: bool,
     },
     /// The same for the question that comes before.
@@ -35,78 +35,72 @@ pub enum Cors {
 
 impl Cors {
     /// Cookies count only for pages of the same sandbox. A page that knows a credential needs none.
-    pub fn of_preview(request: &RequestHeader, page: Page) -> Cors {
-        let headers = &request.headers;
-        if is_left_to_program(headers) {
+    pub fn of_preview(request: &Request, page: Page) -> Cors {
+        let fields = &request.fields;
+        if is_left_to_program(fields) {
             return Cors::Untouched;
         }
         let with_cookies = page.is_of_same_sandbox();
-        match headers.get(header::ORIGIN) {
-            Some(_) if is_preflight(&request.method, headers) => {
-                Cors::Preflight(preflight(headers, with_cookies))
-            }
-            Some(origin) => Cors::Reflected { origin: origin.clone(), with_cookies },
+        match fields.get(Name::Origin) {
+            Some(_) if is_preflight(request) => Cors::Preflight(preflight(fields, with_cookies)),
+            Some(origin) => Cors::Reflected { origin: origin.to_vec(), with_cookies },
             None => Cors::Closed,
         }
     }
 
-    pub fn add_to(&self, response: &mut ResponseHeader) -> pingora::Result<()> {
-        let is_said = response.headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN);
+    pub fn add_to(&self, response: &mut Response) {
+        let fields = &mut response.fields;
         match self {
             Cors::Untouched => {}
             Cors::Open => {
                 for (name, value) in OPEN {
-                    response.insert_header(name, value)?;
+                    fields.set_named(name, value);
                 }
             }
-            _ if is_said => {}
-            Cors::Closed => {
-                response.append_header(header::VARY, "Origin")?;
-            }
+            _ if fields.has(Name::AccessControlAllowOrigin) => {}
+            Cors::Closed => fields.append(Name::Vary, "Origin"),
             Cors::Reflected { origin, with_cookies } => {
-                response.insert_header(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone())?;
+                fields.set(Name::AccessControlAllowOrigin, origin);
                 if *with_cookies {
-                    response.insert_header(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true")?;
+                    fields.set(Name::AccessControlAllowCredentials, "true");
                 }
-                response.append_header(header::VARY, "Origin")?;
+                fields.append(Name::Vary, "Origin");
             }
             Cors::Preflight(answer) => {
                 // Browsers take no refusal for an answer, such as that of a program that knows no OPTIONS.
-                response.set_status(200)?;
+                response.status = StatusCode::OK;
                 for (name, value) in answer {
-                    response.insert_header(*name, value)?;
+                    fields.set_named(name, value);
                 }
             }
         }
-        Ok(())
     }
 }
 
 /// Whether the client asks us to leave CORS to the program.
-pub fn is_left_to_program(headers: &HeaderMap) -> bool {
-    headers.get(DISABLE_CORS_HEADER).is_some_and(|value| value.as_bytes() == b"true")
+pub fn is_left_to_program(fields: &Fields) -> bool {
+    fields.get(Name::DisableCors) == Some(b"true")
 }
 
-pub fn is_preflight_for_us(request: &RequestHeader) -> bool {
-    is_preflight(&request.method, &request.headers) && !is_left_to_program(&request.headers)
+pub fn is_preflight_for_us(request: &Request) -> bool {
+    is_preflight(request) && !is_left_to_program(&request.fields)
 }
 
-fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
-    method == Method::OPTIONS
-        && headers.contains_key(header::ORIGIN)
-        && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+fn is_preflight(request: &Request) -> bool {
+    request.method == Method::OPTIONS
+        && request.fields.has(Name::Origin)
+        && request.fields.has(Name::AccessControlRequestMethod)
 }
 
 /// For the toolbox, and for a preview that does not admit what comes without a credential, as browsers ask.
-pub fn answer_preflight(headers: &HeaderMap, with_cookies: bool) -> Answer {
-    Answer { status: 204, headers: preflight(headers, with_cookies), body: Vec::new() }
+pub fn answer_preflight(fields: &Fields, with_cookies: bool) -> Answer {
+    Answer { status: 204, headers: preflight(fields, with_cookies), body: Vec::new() }
 }
 
 /// `with_cookies`: the page may send them. Otherwise it must know a credential.
-fn preflight(headers: &HeaderMap, with_cookies: bool) -> Vec<(&'static str, String)> {
-    let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-    let origin = text(header::ORIGIN).filter(|_| with_cookies).unwrap_or("*");
-    let asked = text(header::ACCESS_CONTROL_REQUEST_HEADERS).unwrap_or("Authorization, Content-Type");
+fn preflight(fields: &Fields, with_cookies: bool) -> Vec<(&'static str, String)> {
+    let origin = fields.text(Name::Origin).filter(|_| with_cookies).unwrap_or("*");
+    let asked = fields.text(Name::AccessControlRequestHeaders).unwrap_or("Authorization, Content-Type");
     let mut answer = vec![
         ("access-control-allow-origin", origin.to_owned()),
         ("access-control-allow-methods", METHODS.to_owned()),
@@ -126,10 +120,9 @@ mod tests {
 
     #[test]
     fn cookies_count_only_for_pages_of_the_same_sandbox() {
-        let mut request = RequestHeader::build("GET", b"/", None).unwrap();
-        assert_eq!(Cors::of_preview(&request, Page::Nobodys), Cors::Closed);
-        request.insert_header("origin", "https://page").unwrap();
-        let origin = HeaderValue::from_static("https://page");
+        assert_eq!(Cors::of_preview(&Request::of("GET", &[]), Page::Nobodys), Cors::Closed);
+        let request = Request::of("GET", &[("origin", "https://page")]);
+        let origin = b"https://page".to_vec();
         for (page, with_cookies) in [(Page::Own, true), (Page::SameSandbox, true), (Page::Foreign, false)] {
             let expected = Cors::Reflected { origin: origin.clone(), with_cookies };
             assert_eq!(Cors::of_preview(&request, page), expected, "{page:?}");
@@ -138,14 +131,11 @@ mod tests {
 
     #[test]
     fn a_program_that_says_who_may_read_has_the_last_word() {
-        let mut response = ResponseHeader::build(200, None).unwrap();
-        response.insert_header("access-control-allow-origin", "https://one").unwrap();
+        let said = Fields::of(&[("access-control-allow-origin", "https://one")]);
+        let mut response = Response::new(StatusCode::OK, said);
 
-        let ours = Cors::Reflected { origin: HeaderValue::from_static("https://two"), with_cookies: true };
-        ours.add_to(&mut response).unwrap();
+        Cors::Reflected { origin: b"https://two".to_vec(), with_cookies: true }.add_to(&mut response);
 
-        let origins: Vec<_> = response.headers.get_all(header::ACCESS_CONTROL_ALLOW_ORIGIN).iter().collect();
-        assert_eq!(origins, ["https://one"]);
-        assert!(!response.headers.contains_key(header::ACCESS_CONTROL_ALLOW_CREDENTIALS));
+        assert_eq!(response.fields.as_lines(), ["access-control-allow-origin: https://one"]);
     }
 }

@@ -5,13 +5,10 @@ use atoll_api::ids::OrganizationId;
 use atoll_api::preview_host::PreviewSubject;
 use atoll_api::sandbox_token::SandboxToken;
 use atoll_api::tokens::{ApiKey, Login, SignedPreviewToken, TokenHash};
-use http::{HeaderMap, HeaderValue, header};
 
 use crate::cookie::Claim;
+use crate::fields::{self, Fields, Name};
 
-pub const PREVIEW_TOKEN_HEADER: &str = "x-daytona-preview-token";
-/// The organization that somebody who has logged in acts for.
-pub const ORGANIZATION_HEADER: &str = "x-daytona-organization-id";
 pub const QUERY_KEY: &str = "DAYTONA_SANDBOX_AUTH_KEY";
 /// For WebSockets of browsers, which cannot send headers.
 pub const QUERY_TOKEN: &str = "daytona_token";
@@ -38,7 +35,7 @@ pub enum Shown {
 /// `query_key`, `query_token` and `cookie` have been taken from the request already. Bearer tokens that are not ours are ignored: they are meant
 /// for the user's program.
 pub fn shown(
-    headers: &HeaderMap,
+    fields: &Fields,
     query_key: Option<&str>,
     query_token: Option<&str>,
     cookie: Option<Claim>,
@@ -47,15 +44,16 @@ pub fn shown(
 ) -> Vec<Shown> {
     let mut all = Vec::with_capacity(2);
     let of_sandbox = |text: &str| text.parse().ok().map(Shown::SandboxToken);
-    let organization = headers.get(ORGANIZATION_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
+    // For which somebody acts who has logged in.
+    let organization = fields.text(Name::OrganizationId).and_then(|text| text.parse().ok());
     let login = |text: &str| {
         let login = Login::parse(text, organization.map(OrganizationId)).filter(|_| subject.is_none());
         login.map(Shown::Login)
     };
-    all.extend(bearer(headers).and_then(|text| {
+    all.extend(fields.get(Name::Authorization).and_then(bearer).and_then(|text| {
         text.parse().ok().map(Shown::ApiKey).or_else(|| of_sandbox(text)).or_else(|| login(text))
     }));
-    let in_header = headers.get(PREVIEW_TOKEN_HEADER).and_then(|value| value.to_str().ok()).map(str::trim);
+    let in_header = fields.text(Name::PreviewToken).map(str::trim);
     all.extend(
         in_header.map(|text| of_sandbox(text).unwrap_or_else(|| Shown::TokenInHeader(TokenHash::of(text)))),
     );
@@ -71,17 +69,13 @@ pub fn shown(
 }
 
 /// Whether an `Authorization` header looks like an API key or a sandbox's token. It may be right for another cluster.
-pub fn are_ours(headers: &HeaderMap) -> bool {
+pub fn are_ours(fields: &Fields) -> bool {
     let is_ours = |text: &str| text.starts_with("dtn_") || text.starts_with("sbx_");
-    headers.get_all(header::AUTHORIZATION).iter().filter_map(bearer_of).any(is_ours)
+    fields.all(Name::Authorization).filter_map(bearer).any(is_ours)
 }
 
-fn bearer(headers: &HeaderMap) -> Option<&str> {
-    headers.get(header::AUTHORIZATION).and_then(bearer_of)
-}
-
-fn bearer_of(value: &HeaderValue) -> Option<&str> {
-    let (scheme, key) = value.to_str().ok()?.trim().split_once(' ')?;
+fn bearer(value: &[u8]) -> Option<&str> {
+    let (scheme, key) = fields::ascii(value)?.trim().split_once(' ')?;
     scheme.eq_ignore_ascii_case("bearer").then(|| key.trim())
 }
 
@@ -90,13 +84,6 @@ mod tests {
     use atoll_api::file_link::FileOperation;
 
     use super::*;
-
-    fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
-        pairs
-            .iter()
-            .map(|(name, value)| (name.parse::<header::HeaderName>().unwrap(), value.parse().unwrap()))
-            .collect()
-    }
 
     #[test]
     fn credentials_are_tried_bearer_header_query_cookie_label_link_and_then_nothing() {
@@ -107,7 +94,7 @@ mod tests {
             port: 1,
             expires_at_s: 2,
         };
-        let headers = headers(&[
+        let headers = Fields::of(&[
             ("authorization", &format!("bearer {}", key.reveal())),
             ("x-daytona-preview-token", "h"),
         ]);
@@ -139,17 +126,21 @@ mod tests {
         let token: SandboxToken = "sbx_a.b".parse().unwrap();
         let expected = [Shown::SandboxToken(token), Shown::Nothing];
         for (name, value) in [("authorization", "Bearer sbx_a.b"), ("x-daytona-preview-token", " sbx_a.b ")] {
-            assert_eq!(shown(&headers(&[(name, value)]), None, None, None, None, None), expected, "{name}");
+            assert_eq!(
+                shown(&Fields::of(&[(name, value)]), None, None, None, None, None),
+                expected,
+                "{name}"
+            );
         }
-        assert_eq!(shown(&HeaderMap::new(), None, Some("sbx_a.b"), None, None, None), expected);
-        assert_eq!(shown(&HeaderMap::new(), None, Some("other"), None, None, None), [Shown::Nothing]);
+        assert_eq!(shown(&Fields::default(), None, Some("sbx_a.b"), None, None, None), expected);
+        assert_eq!(shown(&Fields::default(), None, Some("other"), None, None, None), [Shown::Nothing]);
     }
 
     #[test]
     fn an_authorization_that_is_not_ours_is_no_credential() {
         for value in ["Basic dXNlcjpwdw==", "Bearer", "Bearer dtn_short", "Token dtn_x"] {
             assert_eq!(
-                shown(&headers(&[("authorization", value)]), None, None, None, None, None),
+                shown(&Fields::of(&[("authorization", value)]), None, None, None, None, None),
                 [Shown::Nothing],
                 "{value}"
             );
@@ -159,7 +150,7 @@ mod tests {
     #[test]
     fn a_login_opens_the_toolbox_and_a_programs_own_visitors_keep_theirs() {
         let organization = uuid::Uuid::from_u128(7);
-        let given = headers(&[
+        let given = Fields::of(&[
             ("authorization", "Bearer eyJ.x.y"),
             ("x-daytona-organization-id", &organization.to_string()),
         ]);

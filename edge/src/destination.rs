@@ -2,11 +2,11 @@
 
 use atoll_api::access::{AuthorizedSandbox, Target};
 use atoll_mesh::dial::IdleTimer;
-use http::header;
-use pingora::http::{RequestHeader, ResponseHeader};
 
 use crate::cors::Cors;
+use crate::fields::{Fields, Name};
 use crate::headers::{self, Audience, Forwarded};
+use crate::message::Response;
 use crate::redirect;
 use crate::shares::Seat;
 use crate::visit::Visit;
@@ -29,7 +29,6 @@ const OF_THE_ORIGIN: [&str; 12] = [
     "use-as-dictionary",
     "www-authenticate",
 ];
-const X_FORWARDED_PREFIX: &str = "x-forwarded-prefix";
 
 pub struct Destination {
     pub sandbox: AuthorizedSandbox,
@@ -47,59 +46,53 @@ pub struct Destination {
 }
 
 impl Destination {
-    /// Makes the client's request the one that the sandbox gets.
-    pub fn address(&self, request: &mut RequestHeader, visit: &Visit) -> pingora::Result<()> {
+    /// Makes the fields of the client's request those that the sandbox gets.
+    pub fn address(&self, request: &mut Fields, visit: &Visit) {
         let has = |name: &[u8]| self.target.windows(name.len()).any(|part| part.eq_ignore_ascii_case(name));
-        let authorization = request.headers.get(header::AUTHORIZATION);
         let is_signed = has(b"x-amz-signature=")
-            || authorization.is_some_and(|value| value.as_bytes().starts_with(b"AWS4-"));
-        headers::change(request, self.audience, &Forwarded::of(visit, is_signed))?;
+            || request.get(Name::Authorization).is_some_and(|value| value.starts_with(b"AWS4-"));
+        headers::change(request, self.audience, &Forwarded::of(visit, is_signed));
         if let (Some(prefix), Audience::UserCode { .. }) = (&self.prefix, self.audience) {
-            request.insert_header(X_FORWARDED_PREFIX, prefix)?;
+            request.set(Name::ForwardedPrefix, prefix);
             // What browsers add by themselves for the dashboard's origin, and for programs on other ports of its host.
-            request.remove_header(&header::COOKIE);
-            let authorization = request.headers.get(header::AUTHORIZATION).map(|value| value.as_bytes());
+            request.remove(Name::Cookie);
+            let authorization = request.get(Name::Authorization);
             if authorization.is_some_and(|value| !value.to_ascii_lowercase().starts_with(b"bearer ")) {
-                request.remove_header(&header::AUTHORIZATION);
+                request.remove(Name::Authorization);
             }
             // The path may have a token.
-            let page = request.headers.get(header::REFERER).and_then(|page| page.to_str().ok());
-            if let Some(page) = page.filter(|page| page.contains(prefix.as_str())) {
-                let page = page.replacen(prefix.as_str(), "", 1);
-                request.insert_header(header::REFERER, page)?;
+            if let Some(page) = request.text(Name::Referer).filter(|page| page.contains(prefix.as_str())) {
+                request.set(Name::Referer, page.replacen(prefix.as_str(), "", 1));
             }
         }
-        request.set_raw_path(&self.target)
     }
 
     /// Makes the sandbox's answer the one that the client gets.
-    pub fn dress(&mut self, response: &mut ResponseHeader, visit: &Visit) -> pingora::Result<()> {
-        self.cors.add_to(response)?;
-        if let Some(moved) = self.moved(response, visit) {
-            response.insert_header(header::LOCATION, moved)?;
+    pub fn dress(&mut self, response: &mut Response, visit: &Visit) {
+        self.cors.add_to(response);
+        let fields = &mut response.fields;
+        if let Some(moved) = fields.get(Name::Location).and_then(|location| self.moved(location, visit)) {
+            fields.set(Name::Location, moved);
         }
-        self.tame(response);
+        self.tame(fields);
         if self.prefix.is_some() {
-            response.append_header(header::CONTENT_SECURITY_POLICY, GUEST_POLICY)?;
+            fields.append(Name::ContentSecurityPolicy, GUEST_POLICY);
         }
         if let Some(set_cookie) = self.set_cookie.take() {
-            response.append_header(header::SET_COOKIE, set_cookie)?;
+            fields.append(Name::SetCookie, set_cookie);
         }
-        Ok(())
     }
 
     /// Also what is said before the answer itself.
-    pub fn tame(&self, response: &mut ResponseHeader) {
+    pub fn tame(&self, response: &mut Fields) {
         if self.prefix.is_some() {
-            for name in OF_THE_ORIGIN {
-                response.remove_header(name);
-            }
+            response
+                .remove_if(|name| OF_THE_ORIGIN.iter().any(|its| name.eq_ignore_ascii_case(its.as_bytes())));
         }
     }
 
     /// Where a redirect leads, as the client must be told.
-    fn moved(&self, response: &ResponseHeader, visit: &Visit) -> Option<Vec<u8>> {
-        let location = response.headers.get(header::LOCATION)?.as_bytes();
+    fn moved(&self, location: &[u8], visit: &Visit) -> Option<Vec<u8>> {
         let (scheme, host) = (visit.approach.transport.scheme(), visit.public_host());
         match (&self.prefix, self.sandbox.target()) {
             (Some(prefix), target) => {

@@ -1,42 +1,34 @@
 //! Forwards simple requests, which most are: to a preview or the API, by HTTP/1.1, with no body or one that has come with the head. The same rules
 //! as for Pingora's callbacks in `proxy` apply; what it saves is time, and memory. Requests that may be sent twice use connections that are kept open.
 
-use std::future::pending;
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use atoll_api::ids::RequestId;
-use atoll_api::sandbox::Phase;
-use bytes::{BufMut, BytesMut};
-use http::{Method, StatusCode, header};
-use pingora::http::{RequestHeader, ResponseHeader};
+use http::{Method, StatusCode};
 use pingora::protocols::http::date::get_cached_date;
-use pingora::protocols::http::v1::client::http_req_header_to_wire;
-use tokio::time::sleep;
-use tracing::debug;
+use tokio::time::Sleep;
 
 use crate::answer::Answer;
 use crate::approach::Approach;
 use crate::connection::client::Client;
-use crate::destination::Destination;
+use crate::fields::Name;
 use crate::forward::body::Body;
-use crate::forward::kept::{Kept, Key, Upstream};
-use crate::forward::response::{Broken, HEAD_BYTES_MAX, Length, Response};
-use crate::head::may_be_whole;
+use crate::forward::kept::{Kept, Upstream};
+use crate::forward::response::{Answered, Broken, Length};
+use crate::message::{Request, Response};
 use crate::proxy::Doors;
 use crate::receive::Received;
 use crate::refusal::Refusal;
-use crate::upstream::{Exchange, exchange};
 use crate::visit::{Ending, Visit};
 
+mod ask;
 mod body;
 mod kept;
 mod response;
 mod web_socket;
 
-/// How soon to look why a connection that was kept brings no answer.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Of an answer's first line, and of the frame around its first chunk.
+const STATUS_LINE_BYTES: usize = 64;
 
 /// One per thread, because each keeps its own connections.
 pub struct Forwarder {
@@ -44,10 +36,17 @@ pub struct Forwarder {
     kept: Kept,
 }
 
-/// A request as it came.
-pub struct Raw {
-    pub head: BytesMut,
-    pub body: BytesMut,
+/// A request, and what has become of it so far.
+pub struct Asked<'a> {
+    client: &'a mut Client,
+    request: Request,
+    body: Vec<u8>,
+    /// Whether it is the last one of its connection.
+    closes: bool,
+    /// Its connection's.
+    alarm: Pin<&'a mut Sleep>,
+    visit: Visit,
+    sent: Sent,
 }
 
 /// What the client was sent.
@@ -74,8 +73,8 @@ impl From<Refusal> for Failure {
 }
 
 impl Forwarder {
-    pub fn new(doors: Arc<Doors>) -> Forwarder {
-        Forwarder { doors, kept: Kept::default() }
+    pub fn new(doors: Arc<Doors>, threads: usize) -> Forwarder {
+        Forwarder { doors, kept: Kept::new(threads) }
     }
 
     pub async fn tidy(&self) {
@@ -83,325 +82,126 @@ impl Forwarder {
     }
 
     /// Serves one request. Returns whether the client's connection can serve another one.
-    /// `closes`: whether this is its last in any case.
-    pub async fn serve(
-        &self,
-        client: &mut Client,
-        mut request: Box<RequestHeader>,
-        raw: &Raw,
-        approach: Approach,
-        closes: bool,
-    ) -> bool {
-        let mut visit = Visit::new();
-        visit.begin(&self.doors, &request, approach);
-        // Whoever asks for a WebSocket may have sent its first bytes, which are no request.
-        let closes = closes || asks_to_close(&request) || exchange(&request) == Exchange::Upgrade;
-        let mut sent = Sent::default();
-        let exchanged = self.exchange(client, &mut request, raw, closes, &mut visit, &mut sent).await;
-        let (goes_on, error) = match exchanged {
-            Ok(()) => (!closes, None),
+    pub async fn serve(&self, asked: &mut Asked<'_>, approach: Approach) -> bool {
+        asked.visit.begin(&self.doors, &asked.request, approach);
+        let (is_whole, error) = match self.exchange(asked).await {
+            Ok(()) => (true, None),
             Err(Failure::Refused(refusal)) => {
-                let closes = closes || refusal.closes();
-                let answer = self.doors.refusal(&request, &visit, &refusal);
-                let told = self.answer(client, &request, answer, closes, &visit, &mut sent).await;
-                (told.is_ok() && !closes, Some("refused"))
+                asked.closes |= refusal.closes();
+                let answer = self.doors.refusal(&asked.request, &asked.visit, &refusal);
+                (asked.answer(answer).await.is_ok(), Some("refused"))
             }
             Err(Failure::ClientGone) => (false, Some("the client has gone")),
             Err(Failure::CutShort) => (false, Some("the program ended before its answer did")),
         };
-        visit.end(
+        asked.visit.end(
             &self.doors,
             &Ending {
-                request: &request,
-                status: sent.status,
-                sent_bytes: sent.body_bytes,
+                request: &asked.request,
+                status: asked.sent.status,
+                sent_bytes: asked.sent.body_bytes,
                 error: error.as_ref().map(|error| error as _),
             },
         );
-        goes_on
+        is_whole && !asked.closes
     }
 
-    async fn exchange(
-        &self,
-        client: &mut Client,
-        request: &mut RequestHeader,
-        raw: &Raw,
-        closes: bool,
-        visit: &mut Visit,
-        sent: &mut Sent,
-    ) -> Result<(), Failure> {
+    async fn exchange(&self, asked: &mut Asked<'_>) -> Result<(), Failure> {
         // `None`: to the API.
-        let mut to = match self.doors.receive(request, Some(&raw.head), visit).await? {
+        let mut to = match self.doors.receive(&asked.request, None, &mut asked.visit).await? {
             Received::Sandbox(to) => Some(to),
             Received::Api => None,
-            Received::Answered(answer) => {
-                return self.answer(client, request, answer, closes, visit, sent).await;
-            }
+            Received::Answered(answer) => return asked.answer(answer).await,
         };
-        let key = key_of(request, to.as_ref(), &raw.body);
-        let (upstream, mut response) = self.ask(client, request, &raw.body, to.as_ref(), key, visit).await?;
-        let header = &mut response.header;
-        let dressed =
-            header.insert_header(RequestId::HEADER, visit.request_id.as_str()).and_then(|()| match &mut to {
-                Some(to) => to.dress(header, visit),
-                None => self.doors.dress_api(header, &request.method, visit),
-            });
-        dressed.map_err(|error| {
-            debug!(request_id = %visit.request_id, %error, "cannot pass on the answer's head");
-            Refusal::BrokenAnswer
-        })?;
-        if response.header.status == StatusCode::SWITCHING_PROTOCOLS {
-            return web_socket::carry(client, upstream, response.header, sent).await;
+        let key = ask::key_of(asked, to.as_ref());
+        let (mut upstream, mut answered) = self.ask(asked, to.as_ref(), key).await?;
+        let head = &mut answered.head;
+        head.fields.set(Name::RequestId, asked.visit.request_id.as_str());
+        match &mut to {
+            Some(to) => to.dress(head, &asked.visit),
+            None => self.doors.dress_api(&mut head.fields, &asked.request.method, &asked.visit),
         }
-        if let Some((upstream, key)) = pass_on(client, upstream, response, closes, sent).await?.zip(key) {
+        if head.status == StatusCode::SWITCHING_PROTOCOLS {
+            return web_socket::carry(asked.client, upstream, answered.head, &mut asked.sent).await;
+        }
+        asked.pass_on(&mut upstream, &mut answered).await?;
+        if let Some(key) = key.filter(|_| answered.stays_open) {
             self.kept.keep(key, upstream);
         }
         Ok(())
     }
+}
 
-    /// On a connection that was kept under this key, or on a new one. Returns the head of the answer.
-    async fn ask(
-        &self,
-        client: &mut Client,
-        request: &mut RequestHeader,
-        body: &[u8],
-        to: Option<&Destination>,
-        key: Option<Key>,
-        visit: &Visit,
-    ) -> Result<(Upstream, Response), Failure> {
-        let wire = self.on_the_wire(request, body, to, key, visit).ok_or(Refusal::Internal)?;
-        let failure = |unanswered| match (unanswered, to) {
-            (Unanswered::ClientGone, _) => Failure::ClientGone,
-            (Unanswered::Silence | Unanswered::Broken, Some(_)) => Refusal::BrokenAnswer.into(),
-            (Unanswered::Silence | Unanswered::Broken, None) => Refusal::ApiBroken.into(),
-        };
-        let kept = key.filter(|_| to.is_none_or(|to| to.is_running)).and_then(|key| self.kept.take(&key));
-        if let Some(upstream) = kept {
-            match first_answer(client, upstream, &wire, request, self.until_it_rests(to)).await {
-                // The connection was closed while the request was on its way.
-                Err(Unanswered::Silence) if request.method.is_idempotent() => {}
-                answered => return answered.map_err(failure),
-            }
-        }
-        let dialing = async {
-            match to {
-                Some(to) => self.doors.dial(to, visit).await,
-                None => self.doors.connect_api().await,
-            }
-        };
-        let dialed = tokio::select! {
-            biased;
-            dialed = Box::pin(dialing) => dialed?,
-            () = client.gone() => return Err(Failure::ClientGone),
-        };
-        first_answer(client, Upstream::new(dialed), &wire, request, pending()).await.map_err(failure)
-    }
-
-    /// From here on the request is its receiver's.
-    fn on_the_wire(
-        &self,
-        request: &mut RequestHeader,
-        body: &[u8],
-        to: Option<&Destination>,
-        key: Option<Key>,
-        visit: &Visit,
-    ) -> Option<BytesMut> {
-        request.remove_header(&header::CONNECTION);
-        if key.is_none() {
-            let option = if exchange(request) == Exchange::Upgrade { "Upgrade" } else { "close" };
-            request.insert_header(header::CONNECTION, option).ok()?;
-        }
-        match to {
-            Some(to) => to.address(request, visit).ok()?,
-            None => self.doors.address_api(request, visit).ok()?,
-        }
-        let mut wire = http_req_header_to_wire(request)?;
-        wire.extend_from_slice(body);
-        Some(wire)
-    }
-
-    /// Returns when a sandbox no longer runs. What was sent to it waits there until somebody starts it, which dialing does.
-    async fn until_it_rests(&self, to: Option<&Destination>) {
-        let Some(to) = to else { return pending().await };
-        loop {
-            sleep(LOOK_EVERY).await;
-            if self
-                .doors
-                .facts(to.sandbox.sandbox_id())
-                .await
-                .is_ok_and(|facts| facts.phase != Phase::Running)
-            {
-                return;
-            }
-        }
+impl<'a> Asked<'a> {
+    /// `is_last`: whether the connection ends with it, whatever it says.
+    pub fn new(
+        client: &'a mut Client,
+        request: Request,
+        body: Vec<u8>,
+        is_last: bool,
+        alarm: Pin<&'a mut Sleep>,
+    ) -> Asked<'a> {
+        // Whoever asks for a WebSocket may have sent its first bytes, which are no request.
+        let closes = is_last || request.fields.says(Name::Connection, "close") || request.opens_web_socket();
+        Asked { client, request, body, closes, alarm, visit: Visit::new(), sent: Sent::default() }
     }
 
     /// Says something of our own.
-    async fn answer(
-        &self,
-        client: &mut Client,
-        request: &RequestHeader,
-        answer: Answer,
-        closes: bool,
-        visit: &Visit,
-        sent: &mut Sent,
-    ) -> Result<(), Failure> {
-        let mut header = answer.header(&visit.request_id).map_err(|_| Failure::CutShort)?;
-        finish(&mut header, closes).map_err(|_| Failure::CutShort)?;
-        let mut bytes = Vec::with_capacity(512 + answer.body.len());
-        write_head(&header, &mut bytes);
-        if request.method != Method::HEAD {
-            bytes.extend_from_slice(&answer.body);
+    async fn answer(&mut self, answer: Answer) -> Result<(), Failure> {
+        let mut out = self.on_the_wire(&mut answer.head(&self.visit.request_id), answer.body.len());
+        if self.request.method != Method::HEAD {
+            out.extend_from_slice(&answer.body);
         }
-        sent.status = answer.status;
-        sent.body_bytes = answer.body.len();
-        client.send(&bytes).await.map_err(|_| Failure::ClientGone)
+        self.sent = Sent { status: answer.status, body_bytes: answer.body.len() };
+        self.client.send(&out).await.map_err(|_| Failure::ClientGone)
     }
-}
 
-fn asks_to_close(request: &RequestHeader) -> bool {
-    request
-        .headers
-        .get(header::CONNECTION)
-        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"close"))
-}
-
-/// Under which its connection is kept. `None`: it has one of its own, as a program may close a kept one at any time. The API does not.
-fn key_of(request: &RequestHeader, to: Option<&Destination>, body: &[u8]) -> Option<Key> {
-    match to {
-        _ if exchange(request) == Exchange::Upgrade => None,
-        Some(to) => {
-            (matches!(request.method, Method::GET | Method::HEAD) && body.is_empty()).then(|| Key::of(to))
+    async fn pass_on(&mut self, upstream: &mut Upstream, answered: &mut Answered) -> Result<(), Failure> {
+        let Answered { head, length, .. } = answered;
+        if matches!(length, Length::Chunked | Length::UntilClose) {
+            head.fields.append(Name::TransferEncoding, "chunked");
         }
-        None => Some(Key::Api),
-    }
-}
+        let mut body = Body::new(*length);
+        let uncopied = body.uncopied(&mut upstream.read);
+        let mut out = self.on_the_wire(head, upstream.read.len());
+        let head_bytes = out.len();
+        body.advance(&mut upstream.read, &mut out).map_err(|Broken| Failure::from(Refusal::BrokenAnswer))?;
+        self.sent =
+            Sent { status: head.status.as_u16(), body_bytes: out.len() - head_bytes + uncopied.len() };
+        self.client.send_both(&out, &uncopied).await.map_err(|_| Failure::ClientGone)?;
+        // So that its memory takes the next piece.
+        drop(uncopied);
 
-/// Why a program gave no answer.
-enum Unanswered {
-    /// Not a single byte came.
-    Silence,
-    Broken,
-    ClientGone,
-}
-
-/// Sends the request and waits for the head of the answer. Passes on what is said before that.
-/// `in_vain`: returns when nothing more can come.
-async fn first_answer(
-    client: &mut Client,
-    mut upstream: Upstream,
-    wire: &[u8],
-    request: &RequestHeader,
-    in_vain: impl Future<Output = ()>,
-) -> Result<(Upstream, Response), Unanswered> {
-    let mut in_vain = pin!(in_vain);
-    tokio::select! {
-        biased;
-        // An error shows when reading, too, and there may be an answer although not all was taken.
-        _ = upstream.send(wire) => {}
-        () = client.gone() => return Err(Unanswered::ClientGone),
-    }
-    let (mut has_spoken, mut seen) = (false, 0);
-    loop {
-        let blank = upstream.read.iter().take_while(|b| matches!(b, b'\r' | b'\n')).count();
-        let _ = upstream.read.split_to(blank);
-        let read = &upstream.read;
-        if (read.len() > HEAD_BYTES_MAX || (!read.is_empty() && may_be_whole(read, seen)))
-            && let Some(response) =
-                Response::parse(&upstream.read, &request.method).map_err(|Broken| Unanswered::Broken)?
-        {
-            let _ = upstream.read.split_to(response.head_bytes);
-            seen = 0;
-            match response.header.status.as_u16() {
-                101 if exchange(request) == Exchange::Upgrade => return Ok((upstream, response)),
-                101 => return Err(Unanswered::Broken),
-                // Nobody has asked whether to go on.
-                100 => {}
-                102..200 => {
-                    let mut early = Vec::new();
-                    write_head(&response.header, &mut early);
-                    client.send(&early).await.map_err(|_| Unanswered::ClientGone)?;
-                }
-                _ => return Ok((upstream, response)),
+        while body != Body::Done {
+            let filled = tokio::select! {
+                biased;
+                filled = upstream.fill() => filled,
+                () = self.client.gone() => return Err(Failure::ClientGone),
+            };
+            out.clear();
+            let uncopied = body.uncopied(&mut upstream.read);
+            match filled {
+                Ok(true) => body.advance(&mut upstream.read, &mut out),
+                Ok(false) => body.close(&mut out),
+                Err(_) => Err(Broken),
             }
-            continue;
+            .map_err(|Broken| Failure::CutShort)?;
+            self.sent.body_bytes += out.len() + uncopied.len();
+            self.client.send_both(&out, &uncopied).await.map_err(|_| Failure::ClientGone)?;
         }
-        seen = upstream.read.len();
-        let filled = tokio::select! {
-            biased;
-            filled = upstream.fill() => filled,
-            () = client.gone() => return Err(Unanswered::ClientGone),
-            () = &mut in_vain, if !has_spoken => return Err(Unanswered::Silence),
-        };
-        match filled {
-            Ok(true) => has_spoken = true,
-            Ok(false) | Err(_) if has_spoken => return Err(Unanswered::Broken),
-            Ok(false) | Err(_) => return Err(Unanswered::Silence),
+        Ok(())
+    }
+
+    /// The head of its answer, with room for so much of the body.
+    fn on_the_wire(&self, head: &mut Response, body_bytes: usize) -> Vec<u8> {
+        if !head.fields.has(Name::Date) {
+            head.fields.append(Name::Date, get_cached_date());
         }
-    }
-}
-
-/// Returns the connection to the program if it can be used again.
-async fn pass_on(
-    client: &mut Client,
-    mut upstream: Upstream,
-    response: Response,
-    closes: bool,
-    sent: &mut Sent,
-) -> Result<Option<Upstream>, Failure> {
-    let Response { mut header, length, stays_open, .. } = response;
-    frame(&mut header, length, closes).map_err(|_| Refusal::Internal)?;
-    let mut body = Body::new(length);
-    let mut out = Vec::with_capacity(1024 + upstream.read.len());
-    write_head(&header, &mut out);
-    let head_bytes = out.len();
-    body.advance(&mut upstream.read, &mut out).map_err(|Broken| Failure::from(Refusal::BrokenAnswer))?;
-    sent.status = header.status.as_u16();
-    sent.body_bytes = out.len() - head_bytes;
-    client.send(&out).await.map_err(|_| Failure::ClientGone)?;
-
-    while body != Body::Done {
-        let filled = tokio::select! {
-            biased;
-            filled = upstream.fill() => filled,
-            () = client.gone() => return Err(Failure::ClientGone),
-        };
-        out.clear();
-        match filled {
-            Ok(true) => body.advance(&mut upstream.read, &mut out),
-            Ok(false) => body.close(&mut out),
-            Err(_) => Err(Broken),
+        if self.closes {
+            head.fields.set(Name::Connection, "close");
         }
-        .map_err(|Broken| Failure::CutShort)?;
-        sent.body_bytes += out.len();
-        client.send(&out).await.map_err(|_| Failure::ClientGone)?;
+        let mut out = Vec::with_capacity(STATUS_LINE_BYTES + head.fields.bytes() + body_bytes);
+        head.write(&mut out);
+        out
     }
-    Ok(stays_open.then_some(upstream))
-}
-
-fn frame(header: &mut ResponseHeader, length: Length, closes: bool) -> pingora::Result<()> {
-    if matches!(length, Length::Chunked | Length::UntilClose) {
-        header.insert_header(header::TRANSFER_ENCODING, "chunked")?;
-    }
-    finish(header, closes)
-}
-
-fn finish(header: &mut ResponseHeader, closes: bool) -> pingora::Result<()> {
-    if !header.headers.contains_key(header::DATE) {
-        header.insert_header(header::DATE, get_cached_date())?;
-    }
-    if closes {
-        header.insert_header(header::CONNECTION, "close")?;
-    }
-    Ok(())
-}
-
-fn write_head(header: &ResponseHeader, to: &mut Vec<u8>) {
-    to.extend_from_slice(b"HTTP/1.1 ");
-    to.extend_from_slice(header.status.as_str().as_bytes());
-    to.push(b' ');
-    to.extend_from_slice(header.get_reason_phrase().unwrap_or_default().as_bytes());
-    to.extend_from_slice(b"\r\n");
-    header.header_to_h1_wire(to);
-    to.put_slice(b"\r\n");
 }

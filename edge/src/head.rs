@@ -1,8 +1,10 @@
 //! Ensures that every server behind us reads a request as we do. Pure checks of the request head: whatever two parsers
 //! could read differently is refused, not repaired.
 
-use http::{HeaderMap, Method, Version, header};
+use http::{Method, Version};
 
+use crate::fields::{self, Name};
+use crate::message::Request;
 use crate::refusal::Refusal;
 use crate::target;
 
@@ -10,20 +12,6 @@ pub const TARGET_BYTES_MAX: usize = 16 * 1024;
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;
 pub const HEADERS_MAX: usize = 128;
 pub const HOST_BYTES_MAX: usize = 255;
-
-/// What the checks need of a request.
-pub struct Head<'a> {
-    pub method: &'a Method,
-    pub version: Version,
-    pub headers: &'a HeaderMap,
-    /// As on the wire.
-    pub raw_target: &'a [u8],
-    /// The `:authority` of HTTP/2.
-    pub authority: Option<&'a str>,
-    /// HTTP/1 only: the head as on the wire. The HTTP library repairs some heads that must be refused, so the original
-    /// is checked, too.
-    pub raw_head: Option<&'a [u8]>,
-}
 
 /// The requested host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,49 +22,45 @@ pub struct Host {
     pub name: String,
 }
 
-pub fn check(head: &Head<'_>) -> Result<Host, Refusal> {
-    if *head.method == Method::CONNECT || *head.method == Method::TRACE {
+/// `raw_head`: as on the wire, if Pingora has read it as HTTP/1. It repairs some heads that must be refused.
+pub fn check(request: &Request, raw_head: Option<&[u8]>) -> Result<Host, Refusal> {
+    if request.method == Method::CONNECT || request.method == Method::TRACE {
         return Err(Refusal::MethodNotAllowed);
     }
-    if head.raw_target.len() > TARGET_BYTES_MAX {
+    if request.target.len() > TARGET_BYTES_MAX {
         return Err(Refusal::TargetTooLong);
     }
-    let bytes: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
-    if head.headers.len() > HEADERS_MAX || bytes > HEAD_BYTES_MAX {
+    if request.fields.count() > HEADERS_MAX || request.fields.bytes() > HEAD_BYTES_MAX {
         return Err(Refusal::HeadTooLarge);
     }
-    if target::origin_form(head.raw_target).is_none() {
+    if target::origin_form(&request.target).is_none() {
         return Err(Refusal::BadRequest("the request target must be a path"));
     }
-    framing(head)?;
-    host(head)
+    framing(request, raw_head)?;
+    host(request)
 }
 
 /// Refuses a request that states the length of its body in more than one way.
-fn framing(head: &Head<'_>) -> Result<(), Refusal> {
-    let mut codings = head.headers.get_all(header::TRANSFER_ENCODING).iter();
+fn framing(request: &Request, raw_head: Option<&[u8]>) -> Result<(), Refusal> {
+    let raw_lengths = || raw_head.map_or(0, |raw| count_header(raw, b"content-length"));
+    let mut codings = request.fields.all(Name::TransferEncoding);
     if let Some(coding) = codings.next() {
-        if head.version != Version::HTTP_11 {
+        if request.version != Version::HTTP_11 {
             return Err(Refusal::BadRequest("Transfer-Encoding needs HTTP/1.1"));
         }
-        if codings.next().is_some() || !coding.as_bytes().eq_ignore_ascii_case(b"chunked") {
+        if codings.next().is_some() || !coding.eq_ignore_ascii_case(b"chunked") {
             return Err(Refusal::BadRequest("the only Transfer-Encoding taken is chunked"));
         }
-        let has_length = head.headers.contains_key(header::CONTENT_LENGTH)
-            || head.raw_head.is_some_and(|raw| count_header(raw, b"content-length") > 0);
-        if has_length {
+        if request.fields.has(Name::ContentLength) || raw_lengths() > 0 {
             return Err(Refusal::BadRequest("both Content-Length and Transfer-Encoding"));
         }
         return Ok(());
     }
-    let mut lengths = head.headers.get_all(header::CONTENT_LENGTH).iter();
-    if let Some(length) = lengths.next() {
-        let digits = !length.is_empty() && length.as_bytes().iter().all(u8::is_ascii_digit);
-        let repeated = lengths.next().is_some()
-            || head.raw_head.is_some_and(|raw| count_header(raw, b"content-length") > 1);
-        if repeated || !digits {
-            return Err(Refusal::BadRequest("Content-Length must be one number"));
-        }
+    let mut lengths = request.fields.all(Name::ContentLength);
+    if let Some(length) = lengths.next()
+        && (lengths.next().is_some() || raw_lengths() > 1 || fields::number(length).is_none())
+    {
+        return Err(Refusal::BadRequest("Content-Length must be one number"));
     }
     Ok(())
 }
@@ -98,13 +82,13 @@ fn count_header(raw_head: &[u8], name: &[u8]) -> usize {
         .count()
 }
 
-fn host(head: &Head<'_>) -> Result<Host, Refusal> {
-    let mut hosts = head.headers.get_all(header::HOST).iter();
-    let text = match (head.authority, hosts.next()) {
+fn host(request: &Request) -> Result<Host, Refusal> {
+    let mut hosts = request.fields.all(Name::Host);
+    let text = match (request.authority.as_deref(), hosts.next()) {
         (None, None) => return Err(Refusal::BadRequest("no Host header")),
         (Some(authority), None) => authority,
-        (None, Some(host)) => host.to_str().map_err(|_| BAD_HOST)?,
-        (Some(authority), Some(host)) if host.as_bytes() == authority.as_bytes() => authority,
+        (None, Some(host)) => fields::ascii(host).ok_or(BAD_HOST)?,
+        (Some(authority), Some(host)) if host == authority.as_bytes() => authority,
         (Some(_), Some(_)) => return Err(Refusal::BadRequest("Host differs from the authority")),
     };
     if hosts.next().is_some() {
@@ -133,17 +117,20 @@ pub fn parse_host(text: &str) -> Option<Host> {
         return None;
     }
     let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-    let label_ok = |label: &str| {
-        !label.is_empty()
-            && label.len() <= 63
-            && label.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'))
-    };
-    (name.starts_with('[') || name.split('.').all(label_ok)).then(|| Host { text: text.to_owned(), name })
+    (name.starts_with('[') || is_name(name.as_bytes())).then(|| Host { text: text.to_owned(), name })
+}
+
+fn is_name(name: &[u8]) -> bool {
+    let is_allowed = |b: &u8| b.is_ascii_alphanumeric() | matches!(b, b'-' | b'_' | b'.');
+    // Without a way out, so that many bytes are looked at at once.
+    name.iter().fold(true, |all, b| all & is_allowed(b))
+        && name.split(|b| *b == b'.').all(|label| (1..=63).contains(&label.len()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fields::Fields;
 
     #[test]
     fn a_long_head_is_tried_when_an_empty_line_has_come() {
@@ -160,40 +147,34 @@ mod tests {
         assert!(may_be_whole(b"nonsense", 7));
     }
 
-    struct Request {
+    struct Sent {
         head: String,
         method: Method,
         version: Version,
     }
 
-    fn request(fields: &str) -> Request {
-        Request {
+    fn request(fields: &str) -> Sent {
+        Sent {
             head: format!("GET /x HTTP/1.1\r\n{fields}\r\n"),
             method: Method::GET,
             version: Version::HTTP_11,
         }
     }
 
-    impl Request {
+    impl Sent {
         fn check(&self) -> Result<Host, Refusal> {
-            let mut headers = HeaderMap::new();
+            let mut fields = Fields::default();
             for line in self.head.split("\r\n").skip(1).filter(|line| !line.is_empty()) {
                 let (name, value) = line.split_once(':').unwrap();
-                let name = header::HeaderName::from_bytes(name.as_bytes()).unwrap();
-                headers.append(name, value.trim().parse().unwrap());
+                fields.append_named(name.as_bytes(), value.trim().as_bytes());
             }
-            // The HTTP library drops the length when both are there; the raw head still has it.
-            if headers.contains_key(header::TRANSFER_ENCODING) {
-                headers.remove(header::CONTENT_LENGTH);
+            // Pingora drops the length when both are there; the raw head still has it.
+            if fields.has(Name::TransferEncoding) {
+                fields.remove(Name::ContentLength);
             }
-            check(&Head {
-                method: &self.method,
-                version: self.version,
-                headers: &headers,
-                raw_target: b"/x",
-                authority: None,
-                raw_head: Some(self.head.as_bytes()),
-            })
+            let (method, version) = (self.method.clone(), self.version);
+            let request = Request { method, version, target: b"/x".to_vec(), authority: None, fields };
+            check(&request, Some(self.head.as_bytes()))
         }
     }
 

@@ -1,13 +1,10 @@
 //! Decides which headers are forwarded to whom. User code is hostile: it gets no credentials of ours, and no forwarding
 //! headers that neither we nor a trusted proxy wrote. Everything else is the program's own, as if we were not there.
 
-use std::borrow::Cow;
-
 use atoll_api::ids::RequestId;
-use http::{HeaderMap, HeaderName, HeaderValue, header};
-use pingora::http::RequestHeader;
 
 use crate::approach::Approach;
+use crate::fields::{Fields, Name};
 use crate::visit::Visit;
 use crate::{cookie, credentials, target};
 
@@ -44,86 +41,66 @@ impl<'a> Forwarded<'a> {
     }
 }
 
-/// Changes to a request's headers. Removals come first.
-struct Changes {
-    remove: Vec<HeaderName>,
-    set: Vec<(HeaderName, HeaderValue)>,
-}
-
-pub const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-pub const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-pub const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const X_REQUEST_ID: HeaderName = HeaderName::from_static(RequestId::HEADER);
-
-pub fn change(
-    request: &mut RequestHeader,
-    audience: Audience,
-    forwarded: &Forwarded<'_>,
-) -> pingora::Result<()> {
-    let changes = changes(&request.headers, audience, forwarded);
-    for name in &changes.remove {
-        request.remove_header(name);
-    }
-    for (name, value) in changes.set {
-        request.insert_header(name, value)?;
-    }
-    Ok(())
-}
-
-fn changes(headers: &HeaderMap, audience: Audience, forwarded: &Forwarded<'_>) -> Changes {
-    let mut remove: Vec<_> =
-        headers.keys().filter(|name| is_withheld(name, headers, audience)).cloned().collect();
-    let mut set = Vec::with_capacity(6);
+pub fn change(fields: &mut Fields, audience: Audience, forwarded: &Forwarded<'_>) {
+    let has_our_key = credentials::are_ours(fields);
+    fields.remove_if(|name| is_withheld(name, audience, has_our_key));
     if let Audience::UserCode { port } = audience {
-        if headers.contains_key(header::COOKIE) {
-            // Also joins the several headers that HTTP/2 clients send, because HTTP/1 programs expect one.
-            set.extend(cookie::without_ours(headers).map(|value| (header::COOKIE, value)));
-        }
-        // Development servers refuse hosts that they don't know.
-        let local = (!forwarded.is_signed).then(|| local_host(port));
-        let home = local.as_ref().map(|local| format!("{}://{local}", forwarded.approach.transport.scheme()));
-        set.extend(referer(headers, home.as_deref(), forwarded).map(|referer| (header::REFERER, referer)));
-        if let Some((local, home)) = local.zip(home) {
-            // Programs compare the page that writes to them with this host, or with the forwarded one: no origin is right for all.
-            if is_of_own_page(headers, forwarded.host) {
-                if headers.contains_key(header::UPGRADE) {
-                    set.extend(HeaderValue::from_str(&home).ok().map(|origin| (header::ORIGIN, origin)));
-                } else {
-                    remove.push(header::ORIGIN);
-                }
-            }
-            set.extend(HeaderValue::from_str(&local).ok().map(|host| (header::HOST, host)));
+        change_for_program(fields, port, forwarded);
+    }
+    if let Some(addresses) = &forwarded.approach.addresses {
+        fields.append(Name::ForwardedFor, addresses);
+    }
+    fields.append(Name::ForwardedProto, forwarded.approach.transport.scheme());
+    fields.append(Name::ForwardedHost, forwarded.host);
+    fields.append(Name::RequestId, forwarded.request_id.as_str());
+}
+
+fn change_for_program(fields: &mut Fields, port: u16, forwarded: &Forwarded<'_>) {
+    if fields.has(Name::Cookie) {
+        // Also joins the several headers that HTTP/2 clients send, because HTTP/1 programs expect one.
+        match cookie::without_ours(fields) {
+            Some(cookies) => fields.set(Name::Cookie, cookies),
+            None => fields.remove(Name::Cookie),
         }
     }
-    set.extend(forwarded.approach.addresses.clone().map(|value| (X_FORWARDED_FOR, value)));
-    let scheme = HeaderValue::from_static(forwarded.approach.transport.scheme());
-    set.push((X_FORWARDED_PROTO, scheme));
-    set.extend(HeaderValue::from_str(forwarded.host).ok().map(|value| (X_FORWARDED_HOST, value)));
-    set.extend(HeaderValue::from_str(forwarded.request_id.as_str()).ok().map(|value| (X_REQUEST_ID, value)));
-    Changes { remove, set }
+    // Development servers refuse hosts that they don't know.
+    let local = (!forwarded.is_signed).then(|| local_host(port));
+    let home = |local: &String| format!("{}://{local}", forwarded.approach.transport.scheme());
+    if let Some(page) = fields.get(Name::Referer) {
+        fields.set(Name::Referer, referer(page, local.as_ref().map(home), forwarded.host));
+    }
+    if let Some(local) = &local {
+        // Programs compare the page that writes to them with this host, or with the forwarded one: no origin is right for all.
+        if is_of_own_page(fields, forwarded.host) {
+            if fields.has(Name::Upgrade) {
+                fields.set(Name::Origin, home(local));
+            } else {
+                fields.remove(Name::Origin);
+            }
+        }
+        fields.set(Name::Host, local);
+    }
 }
 
 /// The page that a request is for: by the name that its program has, and without the key that has opened it.
-fn referer(headers: &HeaderMap, home: Option<&str>, forwarded: &Forwarded<'_>) -> Option<HeaderValue> {
-    let given = headers.get(header::REFERER)?.as_bytes();
+fn referer(given: &[u8], home: Option<String>, asked: &str) -> Vec<u8> {
     let (page, _) = target::take_query_parameter(given, credentials::QUERY_KEY);
     let (page, _) = target::take_query_parameter(&page, credentials::QUERY_TOKEN);
     let own_path = || {
         let rest = page.strip_prefix(b"https://").or_else(|| page.strip_prefix(b"http://"))?;
-        let (host, path) = rest.split_at_checked(forwarded.host.len())?;
-        let is_own = host.eq_ignore_ascii_case(forwarded.host.as_bytes()) && path.starts_with(b"/");
+        let (host, path) = rest.split_at_checked(asked.len())?;
+        let is_own = host.eq_ignore_ascii_case(asked.as_bytes()) && path.starts_with(b"/");
         is_own.then_some(path)
     };
-    let page = match home.zip(own_path()) {
+    match home.zip(own_path()) {
         Some((home, path)) => [home.as_bytes(), path].concat(),
         None => page.to_vec(),
-    };
-    HeaderValue::from_bytes(&page).ok()
+    }
 }
 
 /// Whether a page of the very host that is asked has sent this, which browsers say of all that writes or opens a WebSocket.
-fn is_of_own_page(headers: &HeaderMap, host: &str) -> bool {
-    let origin = headers.get(header::ORIGIN).and_then(|origin| origin.to_str().ok()?.split_once("://"));
+fn is_of_own_page(fields: &Fields, host: &str) -> bool {
+    let origin = fields.text(Name::Origin).and_then(|origin| origin.split_once("://"));
     origin.is_some_and(|(_, page)| page.eq_ignore_ascii_case(host))
 }
 
@@ -132,22 +109,26 @@ pub fn local_host(port: u16) -> String {
     format!("localhost:{port}")
 }
 
-fn is_withheld(name: &HeaderName, headers: &HeaderMap, audience: Audience) -> bool {
-    // CGI-like servers read `_` as `-`, so a header with either is the same header.
-    let name = match name.as_str() {
-        name if name.contains('_') => Cow::Owned(name.replace('_', "-")),
-        name => Cow::Borrowed(name),
-    };
-    let forwarding = name == "forwarded"
-        || name.starts_with("x-forwarded-")
-        || matches!(&*name, "x-real-ip" | "x-request-id" | "x-original-host" | "x-client-ip");
-    let internal = name.starts_with("x-atoll-");
-    let from_receiver = match (audience, &*name) {
-        (Audience::UserCode { .. }, "authorization") => credentials::are_ours(headers),
-        (Audience::UserCode { .. }, name) => name == "cookie" || name.starts_with("x-daytona-"),
+fn is_withheld(name: &[u8], audience: Audience, has_our_key: bool) -> bool {
+    // Longer than any name below, so that the beginning of a longer one is none of them.
+    let mut room = [0; 32];
+    for (plain, byte) in room.iter_mut().zip(name) {
+        // CGI-like servers read `_` as `-`, so a header with either is the same header.
+        *plain = if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
+    }
+    let name = &room[..name.len().min(room.len())];
+    let forwarding = name.starts_with(b"x-forwarded-")
+        || matches!(
+            name,
+            b"forwarded" | b"x-real-ip" | b"x-request-id" | b"x-original-host" | b"x-client-ip"
+        );
+    let internal = name.starts_with(b"x-atoll-");
+    let from_receiver = match (audience, name) {
+        (Audience::UserCode { .. }, b"authorization") => has_our_key,
+        (Audience::UserCode { .. }, name) => name.starts_with(b"x-daytona-"),
         // The daemon reads the SDK's version, but no cookies.
         (Audience::Daemon, name) => {
-            matches!(name, "authorization" | "proxy-authorization" | "cookie" | "x-daytona-preview-token")
+            matches!(name, b"authorization" | b"proxy-authorization" | b"cookie" | b"x-daytona-preview-token")
         }
         (Audience::Api, _) => false,
     };
@@ -157,30 +138,19 @@ fn is_withheld(name: &HeaderName, headers: &HeaderMap, audience: Audience) -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::approach::Peer;
     use crate::cookie::Transport;
 
     const USER_CODE: Audience = Audience::UserCode { port: 3000 };
 
     fn seen(given: &[(&str, &str)], audience: Audience) -> Vec<String> {
-        let headers: HeaderMap = given
-            .iter()
-            .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap()))
-            .collect();
+        let mut fields = Fields::of(given);
         let request_id = "r1".parse().unwrap();
-        let client = Some("192.0.2.1".parse().unwrap());
-        let approach = Approach::new(client, Transport::Tls, &headers, &[]);
+        let approach = Peer::new(Some("192.0.2.1".parse().unwrap()), Transport::Tls, &[]).approach(&fields);
         let forwarded =
             Forwarded { is_signed: false, approach: &approach, host: "H:1", request_id: &request_id };
-        let changes = changes(&headers, audience, &forwarded);
-        let mut after = headers;
-        for name in &changes.remove {
-            after.remove(name);
-        }
-        for (name, value) in changes.set {
-            after.insert(name, value);
-        }
-        let mut lines: Vec<String> =
-            after.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();
+        change(&mut fields, audience, &forwarded);
+        let mut lines = fields.as_lines();
         lines.sort();
         lines
     }
@@ -205,13 +175,14 @@ mod tests {
             ("x-atoll-anything", "i"),
             ("x-forwarded-for", "6.6.6.6"),
             ("x_forwarded_for", "6.6.6.6"),
-            ("x-forwarded-port", "1"),
+            ("X-Forwarded-Port", "1"),
+            ("X-DAYTONA-a-name-that-is-longer-than-any-of-ours", "1"),
             ("forwarded", "for=6.6.6.6"),
             ("x-real-ip", "6.6.6.6"),
             ("x-request-id", "bad one"),
         ];
 
-        let mut expected = vec!["host: localhost:3000"];
+        let mut expected = vec!["Host: localhost:3000"];
         expected.extend(OURS);
         assert_eq!(seen(&given, USER_CODE), expected);
     }
@@ -235,7 +206,7 @@ mod tests {
     #[test]
     fn a_programs_own_page_writes_to_it_from_home() {
         let own = [("origin", "https://h:1"), ("referer", "https://h:1/form?DAYTONA_SANDBOX_AUTH_KEY=k&a=b")];
-        let mut expected = vec!["host: localhost:3000", "referer: https://localhost:3000/form?a=b"];
+        let mut expected = vec!["Host: localhost:3000", "referer: https://localhost:3000/form?a=b"];
         expected.extend(OURS);
         assert_eq!(seen(&own, USER_CODE), expected);
 

@@ -4,9 +4,10 @@ use std::fmt;
 
 use atoll_api::access::{Caller, Credential, SandboxFacts};
 use atoll_api::ids::SandboxId;
-use http::{Method, header};
-use pingora::http::RequestHeader;
+use http::Method;
 
+use crate::fields::Name;
+use crate::message::Request;
 use crate::visit::Visit;
 
 /// A call that may change something, as it is passed on.
@@ -48,14 +49,14 @@ pub(crate) fn by(credential: Credential, sandbox: &SandboxFacts) -> Caller {
 }
 
 /// Whether it may change something. A terminal begins with a GET, too.
-pub(crate) fn is_change(request: &RequestHeader) -> bool {
-    !matches!(request.method, Method::GET | Method::HEAD) || request.headers.contains_key(header::UPGRADE)
+pub(crate) fn is_change(request: &Request) -> bool {
+    !matches!(request.method, Method::GET | Method::HEAD) || request.fields.has(Name::Upgrade)
 }
 
 pub(crate) fn call(
     caller: Caller,
     sandbox_id: SandboxId,
-    request: &RequestHeader,
+    request: &Request,
     target: &[u8],
     visit: &Visit,
 ) -> ToolboxCall {
@@ -66,6 +67,6 @@ pub(crate) fn call(
         sandbox_id,
         path: String::from_utf8_lossy(path).into_owned(),
         addresses: visit.approach.addresses.as_ref().and_then(text),
-        user_agent: request.headers.get(header::USER_AGENT).and_then(text),
+        user_agent: request.fields.text(Name::UserAgent).map(str::to_owned),
     }
 }

@@ -7,15 +7,14 @@
 
 use atoll_api::access::{Target, is_ours};
 use atoll_api::preview_host::{PreviewHost, PreviewSubject};
-use atoll_api::sandbox_token::Part;
 use atoll_api::tokens::SignedPreviewToken;
 use http::Method;
-use pingora::http::RequestHeader;
 use url::form_urlencoded::byte_serialize;
 
 use crate::answer::Answer;
 use crate::cookie::{self, Claim};
 use crate::credentials::{QUERY_KEY, Shown};
+use crate::message::Request;
 use crate::page::is_opened_by_a_person;
 use crate::proxy::Doors;
 use crate::refusal::Refusal;
@@ -29,7 +28,7 @@ impl Doors {
     /// `None`: this is nobody who could log in.
     pub(crate) fn send_to_login(
         &self,
-        request: &RequestHeader,
+        request: &Request,
         preview: &PreviewHost,
         target: &[u8],
         visit: &Visit,
@@ -38,8 +37,7 @@ impl Doors {
         else {
             return None;
         };
-        if request.method != Method::GET || is_ours(preview.port) || !is_opened_by_a_person(&request.headers)
-        {
+        if request.method != Method::GET || is_ours(preview.port) || !is_opened_by_a_person(&request.fields) {
             return None;
         }
         let path: String = byte_serialize(&take_query_parameter(target, QUERY_KEY).0).collect();
@@ -66,7 +64,7 @@ impl Doors {
             cookie::issue(&self.keys.cookie_key(), &sandbox_id.to_string(), claim, visit.approach.transport)
         };
         let (shown, port) = (vec![Shown::SignedLabel(token)], Target::Port(preview.port));
-        let admitted = self.admit(shown, *sandbox_id, port, Part::of("/"), Some(grant), issue).await?;
+        let admitted = self.admit(shown, *sandbox_id, port, b"/", Some(grant), issue).await?;
         let mut answer = redirect(303, page_here(take_query_parameter(target, "path").1));
         answer.headers.extend(admitted.set_cookie.map(|cookie| ("set-cookie", cookie)));
         Ok(answer)

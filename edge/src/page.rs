@@ -2,8 +2,8 @@
 //! sandbox asks of any other, whatever `SameSite` says.
 
 use atoll_api::preview_host::{PreviewHost, PreviewSubject};
-use http::{HeaderMap, HeaderName, header};
 
+use crate::fields::{Fields, Name};
 use crate::head::{Host, parse_host};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,21 +17,16 @@ pub enum Page {
     Foreign,
 }
 
-const FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
-const FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
-const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-
 impl Page {
-    pub fn of(headers: &HeaderMap, asked: Option<&Host>, preview: &PreviewHost, domain: &str) -> Page {
-        let text = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-        let site = text(FETCH_SITE);
+    pub fn of(fields: &Fields, asked: Option<&Host>, preview: &PreviewHost, domain: &str) -> Page {
+        let site = fields.text(Name::FetchSite);
         // No page can write that. A page may hide its name, also from its own host.
         if site == Some("same-origin") {
             return Page::Own;
         }
-        let source = match (text(header::ORIGIN), text(header::REFERER)) {
+        let source = match (fields.text(Name::Origin), fields.text(Name::Referer)) {
             (Some(origin), _) => origin,
-            (None, _) if is_opened_by_a_person(headers) => return Page::Nobodys,
+            (None, _) if is_opened_by_a_person(fields) => return Page::Nobodys,
             // Scripts, pictures and frames are asked for without an origin.
             (None, Some(referer)) => referer,
             (None, None) if matches!(site, Some("same-site" | "cross-site")) => return Page::Foreign,
@@ -55,10 +50,12 @@ impl Page {
 }
 
 /// Browsers say so, but older ones, and all of them on plain HTTP, only as far as they ask for a document.
-pub fn is_opened_by_a_person(headers: &HeaderMap) -> bool {
-    match headers.get(FETCH_MODE) {
-        Some(mode) => mode == "navigate" && headers.get(FETCH_DEST).is_none_or(|dest| dest == "document"),
-        None => headers.contains_key(header::UPGRADE_INSECURE_REQUESTS),
+pub fn is_opened_by_a_person(fields: &Fields) -> bool {
+    match fields.get(Name::FetchMode) {
+        Some(mode) => {
+            mode == b"navigate" && fields.get(Name::FetchDest).is_none_or(|dest| dest == b"document")
+        }
+        None => fields.has(Name::UpgradeInsecureRequests),
     }
 }
 
@@ -96,13 +93,9 @@ mod tests {
             (vec![("sec-fetch-site", "same-site"), script], Page::Foreign),
             (vec![("sec-fetch-site", "same-origin"), script], Page::Own),
         ] {
-            let headers: HeaderMap = given
-                .iter()
-                .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap()))
-                .collect();
             let host = parse_host(&format!("8000-{ID}.{DOMAIN}:8443")).unwrap();
             let preview = PreviewHost::parse(&host.name, DOMAIN).unwrap();
-            assert_eq!(Page::of(&headers, Some(&host), &preview, DOMAIN), expected, "{given:?}");
+            assert_eq!(Page::of(&Fields::of(&given), Some(&host), &preview, DOMAIN), expected, "{given:?}");
         }
     }
 }

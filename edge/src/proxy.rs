@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use atoll_api::ids::RequestId;
 use atoll_api::preview_host::{PreviewHost, PreviewHostError};
 use atoll_mesh::dial::{Dial, Directory};
 use bytes::Bytes;
@@ -20,14 +19,16 @@ use tokio::time::timeout;
 
 use crate::access_log::AccessLog;
 use crate::answer::{self, Answer, Format};
-use crate::approach::Approach;
+use crate::approach::Peer;
 use crate::cookie::Transport;
 use crate::cors;
 use crate::destination::Destination;
+use crate::fields::Name;
 use crate::head_clock::HeadClock;
 use crate::headers::Audience;
 use crate::keys::EdgeKeys;
 use crate::ledger::Ledger;
+use crate::message::Request;
 use crate::receive::Received;
 use crate::refusal::Refusal;
 use crate::shares::Shares;
@@ -36,6 +37,8 @@ use crate::target::{self, ToolboxPath};
 use crate::traffic::Traffic;
 use crate::upstream::{self, Exchange};
 use crate::visit::{Ending, Visit};
+
+mod heads;
 
 /// A refused upload is read to its end within these bounds, so that the client gets to read the response.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,12 +65,12 @@ pub struct Doors {
 
 impl Doors {
     /// A refusal as JSON or as a page, whichever the client expects.
-    pub(crate) fn refusal(&self, request: &RequestHeader, visit: &Visit, refusal: &Refusal) -> Answer {
+    pub(crate) fn refusal(&self, request: &Request, visit: &Visit, refusal: &Refusal) -> Answer {
         // Toolbox clients expect JSON, whatever they say they accept.
-        let toolbox = target::split_toolbox(request.raw_path()).map(|toolbox| toolbox.path);
-        let format = if toolbox.is_some() { Format::Json } else { Format::wanted_by(&request.headers) };
+        let toolbox = target::split_toolbox(&request.target).map(|toolbox| toolbox.path);
+        let format = if toolbox.is_some() { Format::Json } else { Format::wanted_by(&request.fields) };
         let refusal = &if toolbox == Some(ToolboxPath::V2) { refusal.for_v2() } else { refusal.clone() };
-        let (path, _) = target::split_query(request.raw_path());
+        let (path, _) = target::split_query(&request.target);
         let path = String::from_utf8_lossy(&path[..path.len().min(1024)]).into_owned();
         let mut answer = answer::refusal(refusal, &path, format, time::OffsetDateTime::now_utc());
         // Pages of other origins may read successful responses, so they may read errors, too.
@@ -90,6 +93,8 @@ pub struct EdgeProxy {
 
 /// The context of one request.
 pub struct Exchanged {
+    /// As the client sent it.
+    pub request: Request,
     pub visit: Visit,
     pub journey: Journey,
 }
@@ -107,12 +112,12 @@ impl EdgeProxy {
         if refusal.closes() {
             session.set_keepalive(None);
         }
-        let answer = self.doors.refusal(session.req_header(), &ctx.visit, refusal);
+        let answer = self.doors.refusal(&ctx.request, &ctx.visit, refusal);
         self.send(session, ctx, answer).await
     }
 
     async fn send(&self, session: &mut Session, ctx: &Exchanged, answer: Answer) -> pingora::Result<()> {
-        let response = answer.header(&ctx.visit.request_id)?;
+        let response = heads::of_response(&answer.head(&ctx.visit.request_id))?;
         let bodiless = answer.body.is_empty() || session.req_header().method == Method::HEAD;
         let awaits_continue = session.req_header().headers.contains_key(header::EXPECT);
         session.write_response_header(Box::new(response), bodiless).await?;
@@ -130,9 +135,9 @@ impl EdgeProxy {
 
     /// Finds out where the request goes, and connects to there. Returns a response if the edge answers by itself.
     async fn prepare(&self, session: &Session, ctx: &mut Exchanged) -> Result<Option<Answer>, Refusal> {
-        let request = session.req_header();
+        let request = &ctx.request;
         let raw_head = session.as_downstream().as_http1().map(|http1| http1.get_headers_raw_bytes());
-        let exchange = upstream::exchange(request);
+        let exchange = if request.opens_web_socket() { Exchange::Upgrade } else { Exchange::Plain };
         ctx.journey = match self.doors.receive(request, raw_head.as_deref(), &mut ctx.visit).await? {
             Received::Answered(answer) => return Ok(Some(answer)),
             Received::Api => Journey::ToApi(Box::new(match exchange {
@@ -142,7 +147,7 @@ impl EdgeProxy {
                 Exchange::Upgrade => upstream::api_upgrade_peer(self.doors.connect_api().await?),
             })),
             Received::Sandbox(to) => {
-                let stream = self.doors.dial(&to, &ctx.visit).await?;
+                let stream = self.doors.dial(&to.sandbox, to.idle_timer, &ctx.visit).await?;
                 let peer = upstream::sandbox_peer(&to.sandbox, stream, exchange);
                 Journey::ToSandbox(Box::new(to), Box::new(peer))
             }
@@ -166,7 +171,7 @@ impl ProxyHttp for EdgeProxy {
     type CTX = Exchanged;
 
     fn new_ctx(&self) -> Exchanged {
-        Exchanged { visit: Visit::new(), journey: Journey::Here }
+        Exchanged { request: Request::default(), visit: Visit::new(), journey: Journey::Here }
     }
 
     /// No modules: nothing may be compressed or buffered.
@@ -180,14 +185,13 @@ impl ProxyHttp for EdgeProxy {
         let downstream = session.as_downstream_mut();
         let tls = downstream.digest().is_some_and(|digest| digest.ssl_digest.is_some());
         let transport = if tls { Transport::Tls } else { Transport::Plain };
-        let request = downstream.req_header();
-        let approach = Approach::new(peer, transport, &request.headers, &self.doors.trusted_proxies);
-        ctx.visit.begin(&self.doors, request, approach);
+        ctx.request = heads::request(downstream.req_header());
+        let approach = Peer::new(peer, transport, &self.doors.trusted_proxies).approach(&ctx.request.fields);
+        ctx.visit.begin(&self.doors, &ctx.request, approach);
         // A client that sends its next request early must not lose the response to this one.
         downstream.set_pipelining_enabled(true);
         // Pingora's default of 60 s would cut uploads that pause, and idle WebSockets.
-        let upgrade = upstream::exchange(downstream.req_header()) == Exchange::Upgrade;
-        downstream.set_read_timeout((!upgrade).then_some(self.body_timeout));
+        downstream.set_read_timeout((!ctx.request.opens_web_socket()).then_some(self.body_timeout));
         Ok(())
     }
 
@@ -223,7 +227,8 @@ impl ProxyHttp for EdgeProxy {
         ctx: &mut Exchanged,
     ) -> pingora::Result<()> {
         if let Journey::ToSandbox(to, _) = &ctx.journey {
-            to.address(upstream_request, &ctx.visit)?;
+            heads::change_fields(upstream_request, |fields| to.address(fields, &ctx.visit))?;
+            upstream_request.set_raw_path(&to.target)?;
             // Pingora takes it for its own.
             if let (Audience::UserCode { .. }, Some(own)) =
                 (to.audience, session.req_header().headers.get(header::PROXY_AUTHORIZATION))
@@ -236,7 +241,12 @@ impl ProxyHttp for EdgeProxy {
             }
             return Ok(());
         }
-        self.doors.address_api(upstream_request, &ctx.visit)
+        if upstream_request.raw_path().first() != Some(&b'/')
+            && let Some(origin_form) = target::origin_form(&ctx.request.target)
+        {
+            upstream_request.set_raw_path(&origin_form)?;
+        }
+        heads::change_fields(upstream_request, |fields| self.doors.address_api(fields, &ctx.visit))
     }
 
     async fn response_filter(
@@ -247,21 +257,22 @@ impl ProxyHttp for EdgeProxy {
     ) -> pingora::Result<()> {
         if response.status.is_informational() && response.status != http::StatusCode::SWITCHING_PROTOCOLS {
             if let Journey::ToSandbox(to, _) = &ctx.journey {
-                to.tame(response);
+                heads::change_response(response, |response| to.tame(&mut response.fields))?;
             }
             return Ok(());
         }
-        response.insert_header(RequestId::HEADER, ctx.visit.request_id.as_str())?;
         if response.status == http::StatusCode::SWITCHING_PROTOCOLS {
             session.as_downstream_mut().set_read_timeout(None);
         }
-        match &mut ctx.journey {
-            Journey::ToSandbox(to, _) => to.dress(response, &ctx.visit)?,
-            Journey::ToApi(_) | Journey::Here => {
-                self.doors.dress_api(response, &session.req_header().method, &ctx.visit)?;
+        heads::change_response(response, |response| {
+            response.fields.set(Name::RequestId, ctx.visit.request_id.as_str());
+            match &mut ctx.journey {
+                Journey::ToSandbox(to, _) => to.dress(response, &ctx.visit),
+                Journey::ToApi(_) | Journey::Here => {
+                    self.doors.dress_api(&mut response.fields, &ctx.request.method, &ctx.visit);
+                }
             }
-        }
-        Ok(())
+        })
     }
 
     /// Called when forwarding fails. If no response has begun, the edge sends an error.
@@ -291,7 +302,7 @@ impl ProxyHttp for EdgeProxy {
         ctx.visit.end(
             &self.doors,
             &Ending {
-                request: session.req_header(),
+                request: &ctx.request,
                 status: session.response_written().map_or(0, |response| response.status.as_u16()),
                 sent_bytes: session.body_bytes_sent(),
                 error: error.map(|error| error as _),

@@ -3,13 +3,12 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use atoll_api::access::Target;
+use atoll_api::access::{AuthorizedSandbox, Target};
 use atoll_api::ids::SandboxId;
 use atoll_api::preview_host::{PreviewHost, PreviewSubject};
-use atoll_api::sandbox_token::{Part, SandboxToken};
+use atoll_api::sandbox_token::SandboxToken;
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, DirectoryError, IdleTimer};
-use http::{HeaderMap, Method};
-use pingora::http::RequestHeader;
+use http::Method;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tracing::Instrument;
@@ -18,10 +17,12 @@ use crate::admission::unix_now;
 use crate::answer::{self, Answer};
 use crate::cors::{self, Cors};
 use crate::destination::Destination;
+use crate::fields::{Fields, Name};
 use crate::file_link;
-use crate::head::{self, Head, parse_host};
-use crate::headers::{self, Audience};
+use crate::head::{self, parse_host};
+use crate::headers::Audience;
 use crate::ledger;
+use crate::message::Request;
 use crate::page::Page;
 use crate::proxy::Doors;
 use crate::refusal::Refusal;
@@ -36,10 +37,6 @@ use crate::{cookie, credentials, login};
 /// Longer than the dialer's own deadline, so it only matters if the dialer misses that.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS + 2_000);
 
-const SKIP_ACTIVITY_HEADER: &str = "x-daytona-skip-last-activity-update";
-/// From a client's own proxy, which tells the program what it was asked for.
-const TRUST_HOST_HEADER: &str = "x-daytona-trust-forwarded-host";
-
 pub enum Received {
     /// The edge answers by itself.
     Answered(Answer),
@@ -48,29 +45,24 @@ pub enum Received {
 }
 
 impl Doors {
-    /// `raw_head`: HTTP/1 only.
+    /// `raw_head`: see [`head::check`].
     pub(crate) async fn receive(
         &self,
-        request: &RequestHeader,
+        request: &Request,
         raw_head: Option<&[u8]>,
         visit: &mut Visit,
     ) -> Result<Received, Refusal> {
-        let raw_target = request.raw_path();
-        let host = head::check(&Head {
-            method: &request.method,
-            version: request.version,
-            headers: &request.headers,
-            raw_target,
-            authority: request.uri.authority().map(|authority| authority.as_str()),
-            raw_head,
-        })?;
-        let host = visit.host.insert(host);
-        let origin_form = target::origin_form(raw_target)
+        let host = visit.host.insert(head::check(request, raw_head)?);
+        let origin_form = target::origin_form(&request.target)
             .ok_or(Refusal::BadRequest("the request target must be a path"))?;
 
-        let route = match self.directory.domain(&host.name) {
-            Some((sandbox_id, port)) => route::of_custom_domain(sandbox_id, port, &origin_form),
-            None => route::route(host, &origin_form, &self.preview_domain)?,
+        let route = match route::route(host, &origin_form, &self.preview_domain) {
+            // No custom domain is below that of previews.
+            Ok(preview @ Route::Preview(_)) => preview,
+            route => match self.directory.domain(&host.name) {
+                Some((sandbox_id, port)) => route::of_custom_domain(sandbox_id, port, &origin_form),
+                None => route?,
+            },
         };
         visit.door = match &route {
             Route::Preview(_) | Route::PreviewPath { .. } => Door::PREVIEW,
@@ -85,10 +77,10 @@ impl Doors {
                     .map(Received::Answered);
             }
             Route::Preview(preview) => {
-                let page = Page::of(&request.headers, visit.host.as_ref(), &preview, &self.preview_domain);
-                let (host, key) = (visit.public_host().to_owned(), self.keys.cookie_key());
-                let warning = Warning { host: &host, folder: "", key: &key };
-                if self.preview_warning
+                let page = Page::of(&request.fields, visit.host.as_ref(), &preview, &self.preview_domain);
+                let host = self.preview_warning.then(|| visit.public_host().to_owned());
+                let warning = host.as_deref().map(|host| Warning { host, folder: "", keys: &self.keys });
+                if let Some(warning) = &warning
                     && let Some(answer) =
                         warning.accepted(request, &origin_form, page, visit.approach.transport)
                 {
@@ -97,15 +89,15 @@ impl Doors {
                 match self.receive_preview(request, &preview, &origin_form, page, visit).await {
                     // Browsers ask without a credential, and bring it after that.
                     Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
-                        let answer = cors::answer_preflight(&request.headers, page.is_of_same_sandbox());
+                        let answer = cors::answer_preflight(&request.fields, page.is_of_same_sandbox());
                         return Ok(Received::Answered(answer));
                     }
                     Err(Refusal::Unauthorized) => {
                         let answer = self.send_to_login(request, &preview, &origin_form, visit);
                         return answer.map(Received::Answered).ok_or(Refusal::Unauthorized);
                     }
-                    Ok(to) if self.preview_warning && to.audience != Audience::Daemon => {
-                        match warning.before(request, &origin_form) {
+                    Ok(to) if to.audience != Audience::Daemon => {
+                        match warning.and_then(|warning| warning.before(request, &origin_form)) {
                             Some(answer) => return Ok(Received::Answered(answer)),
                             None => to,
                         }
@@ -120,16 +112,16 @@ impl Doors {
                 if rest.first() != Some(&b'/') {
                     return Ok(Received::Answered(answer::moved(&prefix, rest)));
                 }
-                let page = Page::of(&request.headers, visit.host.as_ref(), &preview, &self.preview_domain);
-                let (host, key) = (visit.public_host().to_owned(), self.keys.cookie_key());
-                let warning = Warning { host: &host, folder: &prefix, key: &key };
+                let page = Page::of(&request.fields, visit.host.as_ref(), &preview, &self.preview_domain);
+                let host = visit.public_host().to_owned();
+                let warning = Warning { host: &host, folder: &prefix, keys: &self.keys };
                 if let Some(answer) = warning.accepted(request, rest, page, visit.approach.transport) {
                     return Ok(Received::Answered(answer));
                 }
                 // Its pages have an origin of their own, and no cookies.
                 match self.receive_preview(request, &preview, rest, Page::Foreign, visit).await {
                     Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
-                        return Ok(Received::Answered(cors::answer_preflight(&request.headers, false)));
+                        return Ok(Received::Answered(cors::answer_preflight(&request.fields, false)));
                     }
                     received => {
                         let to = received?;
@@ -142,8 +134,8 @@ impl Doors {
             }
             Route::Toolbox { sandbox_id, path, target } => {
                 // The toolbox has no such method, so this is a CORS preflight.
-                if request.method == Method::OPTIONS && !cors::is_left_to_program(&request.headers) {
-                    return Ok(Received::Answered(cors::answer_preflight(&request.headers, false)));
+                if request.method == Method::OPTIONS && !cors::is_left_to_program(&request.fields) {
+                    return Ok(Received::Answered(cors::answer_preflight(&request.fields, false)));
                 }
                 let prefix = path.prefix(&sandbox_id.to_string());
                 self.receive_toolbox(request, sandbox_id, &target, prefix, visit).await?
@@ -158,7 +150,7 @@ impl Doors {
 
     async fn receive_preview(
         &self,
-        request: &RequestHeader,
+        request: &Request,
         preview: &PreviewHost,
         origin_form: &[u8],
         page: Page,
@@ -174,23 +166,26 @@ impl Doors {
         if dialed == Target::Daemon && target::is_internal_path(&target) {
             return Err(Refusal::NotFound);
         }
-        let label = match &preview.subject {
+        let label = || match &preview.subject {
             PreviewSubject::Sandbox(id) => id.to_string(),
             PreviewSubject::Signed(token) => token.reveal().to_owned(),
         };
-        let cookie = cookie::verified(
-            &self.keys.cookie_key(),
-            &request.headers,
-            &label,
-            preview.port,
-            unix_now().as_secs(),
-        )
-        .filter(|_| match (dialed, page) {
+        let cookies_count = match (dialed, page) {
             (_, Page::Foreign) => false,
             // It runs commands, and is no program of the user's.
             (Target::Daemon, Page::SameSandbox) => false,
             _ => true,
+        };
+        let cookie = (cookies_count && request.fields.has(Name::Cookie)).then(|| {
+            cookie::verified(
+                &self.keys.cookie_key(),
+                &request.fields,
+                &label(),
+                preview.port,
+                unix_now().as_secs(),
+            )
         });
+        let cookie = cookie.flatten();
 
         // Only the directory knows the sandbox of a signed label. If the link has expired, a cookie that outlives it
         // names the sandbox.
@@ -211,7 +206,7 @@ impl Doors {
         };
         let cookie = cookie.filter(|claim| claim.sandbox_id == sandbox_id);
         let shown = credentials::shown(
-            &request.headers,
+            &request.fields,
             query_key.as_deref(),
             query_token.as_deref(),
             cookie,
@@ -220,15 +215,15 @@ impl Doors {
         );
         let transport = visit.approach.transport;
         let admitted = self
-            .admit(shown, sandbox_id, dialed, part_of(&target), grant, |claim| {
-                cookie::issue(&self.keys.cookie_key(), &label, claim, transport)
+            .admit(shown, sandbox_id, dialed, &target, grant, |claim| {
+                cookie::issue(&self.keys.cookie_key(), &label(), claim, transport)
             })
             .await?;
         if let Some(caller) = admitted.caller.filter(|_| ledger::is_change(request)) {
             self.ledger.note(ledger::call(caller, sandbox_id, request, &target, visit));
         }
         if admitted.is_proven
-            && let Some(host) = told_host(&request.headers)
+            && let Some(host) = told_host(&request.fields)
         {
             visit.approach.host = Some(host);
         }
@@ -238,7 +233,7 @@ impl Doors {
             is_running: admitted.is_running,
             audience,
             target: target.into_owned(),
-            idle_timer: idle_timer(&request.headers),
+            idle_timer: idle_timer(&request.fields),
             prefix: None,
             cors: Cors::of_preview(request, page),
             set_cookie: admitted.set_cookie,
@@ -247,7 +242,7 @@ impl Doors {
 
     async fn receive_toolbox(
         &self,
-        request: &RequestHeader,
+        request: &Request,
         sandbox_id: SandboxId,
         rest: &[u8],
         prefix: String,
@@ -265,7 +260,7 @@ impl Doors {
             None => target,
         };
         let shown = credentials::shown(
-            &request.headers,
+            &request.fields,
             query_key.as_deref(),
             query_token.as_deref(),
             None,
@@ -273,34 +268,39 @@ impl Doors {
             link,
         );
         let admitted =
-            self.admit(shown, sandbox_id, Target::Daemon, part_of(&target), None, |_| String::new()).await?;
+            self.admit(shown, sandbox_id, Target::Daemon, &target, None, |_| String::new()).await?;
         if let Some(caller) = admitted.caller.filter(|_| ledger::is_change(request)) {
             self.ledger.note(ledger::call(caller, sandbox_id, request, &target, visit));
         }
-        let is_left = cors::is_left_to_program(&request.headers);
+        let is_left = cors::is_left_to_program(&request.fields);
         Ok(Destination {
             sandbox: admitted.sandbox,
             _seat: admitted.seat,
             is_running: admitted.is_running,
             audience: Audience::Daemon,
             target: target.into_owned(),
-            idle_timer: idle_timer(&request.headers),
+            idle_timer: idle_timer(&request.fields),
             prefix: Some(prefix),
             cors: if is_left { Cors::Untouched } else { Cors::Open },
             set_cookie: None,
         })
     }
 
-    pub(crate) async fn dial(&self, to: &Destination, visit: &Visit) -> Result<ByteStream, Refusal> {
+    pub(crate) async fn dial(
+        &self,
+        to: &AuthorizedSandbox,
+        idle_timer: IdleTimer,
+        visit: &Visit,
+    ) -> Result<ByteStream, Refusal> {
         let request_id = &visit.request_id;
         let span = tracing::info_span!(
             "request",
             %request_id,
-            sandbox_id = %to.sandbox.sandbox_id(),
-            generation = to.sandbox.generation().0
+            sandbox_id = %to.sandbox_id(),
+            generation = to.generation().0
         );
         let dialing = async {
-            let dialed = self.dial.dial(&to.sandbox, request_id, to.idle_timer).await;
+            let dialed = self.dial.dial(to, request_id, idle_timer).await;
             dialed.map_err(|error| {
                 tracing::debug!(%error, "dial failed");
                 Refusal::from(error)
@@ -326,21 +326,13 @@ fn take_token(target: &[u8]) -> (Cow<'_, [u8]>, Option<String>) {
     target::take_query_parameter_like(target, credentials::QUERY_TOKEN, is_token)
 }
 
-fn part_of(target: &[u8]) -> Part {
-    let (path, _) = target::split_query(target);
-    Part::of(&String::from_utf8_lossy(path))
-}
-
 /// Clients that only watch a sandbox send a header, so that they do not keep it from being idle.
-fn idle_timer(headers: &HeaderMap) -> IdleTimer {
-    match headers.get(SKIP_ACTIVITY_HEADER) {
-        Some(value) if value.as_bytes().eq_ignore_ascii_case(b"true") => IdleTimer::Ignore,
-        _ => IdleTimer::Reset,
-    }
+fn idle_timer(fields: &Fields) -> IdleTimer {
+    if fields.says(Name::SkipActivityUpdate, "true") { IdleTimer::Ignore } else { IdleTimer::Reset }
 }
 
-fn told_host(headers: &HeaderMap) -> Option<String> {
-    let trusts = headers.get(TRUST_HOST_HEADER)?.as_bytes().eq_ignore_ascii_case(b"true");
-    let host = headers.get(headers::X_FORWARDED_HOST)?.to_str().ok()?;
-    trusts.then(|| parse_host(host)).flatten().map(|host| host.text)
+/// By a client's own proxy, which tells the program what it was asked for.
+fn told_host(fields: &Fields) -> Option<String> {
+    let host = fields.text(Name::ForwardedHost).filter(|_| fields.says(Name::TrustForwardedHost, "true"))?;
+    parse_host(host).map(|host| host.text)
 }

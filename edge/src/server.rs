@@ -14,21 +14,17 @@ use anyhow::Context;
 use atoll_api::file_link::SigningSecret;
 use atoll_mesh::dial::{Dial, Directory};
 use ipnet::IpNet;
-use pingora::apps::{HttpServerApp, HttpServerOptions, ServerApp};
-use pingora::listeners::tls::Acceptor;
-use pingora::protocols::l4::stream::Stream as L4Stream;
-use pingora::protocols::{ALPN, GetProxyDigest, GetSocketDigest, SocketDigest, Stream};
+use pingora::apps::{HttpServerApp, HttpServerOptions};
 use pingora::proxy::HttpProxy;
 use pingora::server::configuration::ServerConf;
-use std::os::fd::AsRawFd;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
+use crate::accepted::{Accepted, Served, Tls};
 use crate::access_log::AccessLog;
-use crate::connection::Connection;
-use crate::cookie::{CookieKey, Transport};
+use crate::cookie::CookieKey;
 use crate::forward::Forwarder;
 use crate::head_clock::HeadClock;
 use crate::keys::EdgeKeys;
@@ -211,7 +207,7 @@ impl Edge {
             ledger,
             access_log,
         });
-        let acceptor = tls.map(|tls| Arc::new(Acceptor::from_server_config(with_protocols(tls))));
+        let acceptor = tls.map(|tls| Arc::new(Tls::new(tls)));
         let permits = Arc::new(Semaphore::new(limits.connections_max.min(Semaphore::MAX_PERMITS)));
         let (stop, stopping) = watch::channel(false);
         let (deadline, cut_at) = watch::channel(None);
@@ -221,6 +217,7 @@ impl Edge {
         for (index, http) in http_listeners.into_iter().enumerate() {
             let listeners = Listeners { http, https: https_listeners.next().zip(acceptor.clone()) };
             let lane = Lane {
+                threads: count,
                 doors: doors.clone(),
                 permits: permits.clone(),
                 limits: limits.clone(),
@@ -276,20 +273,10 @@ fn local_address(listeners: &[std::net::TcpListener]) -> anyhow::Result<SocketAd
     listeners.first().context("no listener")?.local_addr().context("read the listening address")
 }
 
-/// Offers HTTP/2 and HTTP/1.1, unless the caller has configured protocols.
-fn with_protocols(tls: Arc<rustls::ServerConfig>) -> Arc<rustls::ServerConfig> {
-    if !tls.alpn_protocols.is_empty() {
-        return tls;
-    }
-    let mut tls = (*tls).clone();
-    tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Arc::new(tls)
-}
-
 /// Bound, but not yet on a runtime.
 struct Listeners {
     http: std::net::TcpListener,
-    https: Option<(std::net::TcpListener, Arc<Acceptor>)>,
+    https: Option<(std::net::TcpListener, Arc<Tls>)>,
 }
 
 impl Listeners {
@@ -304,18 +291,13 @@ impl Listeners {
 
 struct Port {
     listener: TcpListener,
-    tls: Option<Arc<Acceptor>>,
-}
-
-/// What serves the connections of one thread.
-#[derive(Clone)]
-struct Served {
-    proxy: Arc<HttpProxy<EdgeProxy>>,
-    forwarder: Arc<Forwarder>,
+    tls: Option<Arc<Tls>>,
 }
 
 /// The state of one thread.
 struct Lane {
+    /// How many there are.
+    threads: usize,
     doors: Arc<Doors>,
     permits: Arc<Semaphore>,
     limits: EdgeLimits,
@@ -330,7 +312,7 @@ impl Lane {
 
     async fn run(self, listeners: Listeners, started: std::sync::mpsc::SyncSender<anyhow::Result<()>>) {
         let proxy = Arc::new(self.proxy());
-        let forwarder = Arc::new(Forwarder::new(self.doors.clone()));
+        let forwarder = Arc::new(Forwarder::new(self.doors.clone(), self.threads));
         let served = Served { proxy: proxy.clone(), forwarder: forwarder.clone() };
         let (http, https) = match listeners.open() {
             Ok(ports) => {
@@ -433,53 +415,19 @@ impl Lane {
         served: &Served,
         connections: &TaskTracker,
     ) {
-        let _ = tcp.set_nodelay(true);
-        let tls = port.tls.clone();
-        let Served { proxy, forwarder } = served.clone();
-        let stopping = self.stopping.clone();
-        let handshake_timeout = self.limits.handshake_timeout;
-        let clock = Arc::new(HeadClock::new(self.limits.head_timeout, self.limits.idle_timeout));
-        // A task is as large as the most that it ever holds, so the handshake and Pingora are boxed.
+        let accepted = Accepted {
+            served: served.clone(),
+            from,
+            tls: port.tls.clone(),
+            handshake_timeout: self.limits.handshake_timeout,
+            clock: Arc::new(HeadClock::new(self.limits.head_timeout, self.limits.idle_timeout)),
+            stopping: self.stopping.clone(),
+        };
         connections.spawn(async move {
             let _permit = permit;
-            let stream = described(tcp, from, clock.clone());
-            let transport = if tls.is_some() { Transport::Tls } else { Transport::Plain };
-            let stream: Stream = match tls {
-                None => Box::new(stream),
-                Some(acceptor) => {
-                    match timeout(handshake_timeout, Box::pin(acceptor.tls_handshake(stream))).await {
-                        Ok(Ok(stream)) => Box::new(stream),
-                        Ok(Err(error)) => return tracing::debug!(%from, %error, "TLS handshake failed"),
-                        Err(_) => return tracing::debug!(%from, "TLS handshake timed out"),
-                    }
-                }
-            };
-            clock.connected();
-            let requests = async {
-                if stream.selected_alpn_proto() == Some(ALPN::H2) {
-                    // It is the whole connection's, and returns nothing to go on with.
-                    let _ = proxy.process_new(stream, &stopping).await;
-                } else {
-                    let clock = clock.clone();
-                    Connection { proxy, forwarder, clock, from, transport, stopping }.serve(stream).await;
-                }
-            };
-            tokio::select! {
-                () = requests => {}
-                () = clock.run_out() => tracing::debug!(%from, "no whole request came in time"),
-            }
+            accepted.serve(tcp).await;
         });
     }
-}
-
-/// Attaches the client's address, which Pingora would not know otherwise, and the clock, so that each request finds it.
-fn described(tcp: TcpStream, from: SocketAddr, clock: Arc<HeadClock>) -> L4Stream {
-    let digest = SocketDigest::from_raw_fd(tcp.as_raw_fd());
-    let _ = digest.peer_addr.set(Some(from.into()));
-    let mut stream: L4Stream = tcp.into();
-    stream.set_socket_digest(digest);
-    stream.set_proxy_digest(clock.into_digest());
-    stream
 }
 
 async fn accept_failed(error: &io::Error) {

@@ -5,15 +5,16 @@ use std::fmt;
 
 use atoll_api::ids::RequestId;
 use atoll_api::trace::{SPANS, TraceParent};
-use http::{HeaderMap, Method, Version};
-use pingora::http::RequestHeader;
+use http::{Method, Version};
 use tracing::field::{Empty, display};
 use tracing::{Span, info_span};
 
 use crate::cookie::Transport;
+use crate::fields::Name;
+use crate::message::Request;
 
 /// In answers of the API to the edge: the route that has served, such as `/api/sandbox/{sandboxId}`.
-pub const ROUTE_HEADER: &str = "x-atoll-route";
+pub const ROUTE_HEADER: &str = Name::Route.as_str();
 /// The daemon has the routes, so all its requests have one name here.
 pub const TOOLBOX_ROUTE: &str = "/toolbox/{sandboxId}/{path}";
 
@@ -37,12 +38,7 @@ impl Traces for () {
     fn rename(&self, _span: &Span, _name: String) {}
 }
 
-pub fn begin(
-    traces: &dyn Traces,
-    request: &RequestHeader,
-    transport: Transport,
-    request_id: &RequestId,
-) -> Span {
+pub fn begin(traces: &dyn Traces, request: &Request, transport: Transport, request_id: &RequestId) -> Span {
     let span = info_span!(
         target: SPANS,
         "HTTP",
@@ -60,15 +56,11 @@ pub fn begin(
         "atoll.sandbox.id" = Empty,
     );
     if !span.is_disabled()
-        && let Some(parent) = parent_of(&request.headers)
+        && let Some(parent) = request.fields.text(Name::TraceParent).and_then(|text| text.parse().ok())
     {
         traces.continue_from(&span, parent);
     }
     span
-}
-
-fn parent_of(headers: &HeaderMap) -> Option<TraceParent> {
-    headers.get(TraceParent::HEADER)?.to_str().ok()?.parse().ok()
 }
 
 /// Records the route, and names the span after it.

@@ -1,5 +1,6 @@
 //! Counts what the edge answers, for operators.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use prometheus_client::encoding::EncodeLabelSet;
@@ -16,7 +17,21 @@ const BUCKETS: [f64; 13] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 
 pub struct Traffic {
     requests: Family<Answered, Counter>,
     seconds: Family<Door, Histogram>,
+    /// In the order of [`DOORS`].
+    members: Arc<[Members; DOORS.len()]>,
 }
+
+/// One door's members of the families, each from its first use on. Looking them up would take locks that all threads share.
+#[derive(Debug, Default)]
+struct Members {
+    /// In the order of [`CODES`].
+    requests: [OnceLock<Counter>; CODES.len()],
+    seconds: OnceLock<Histogram>,
+}
+
+const DOORS: [Door; 4] = [Door::PREVIEW, Door::TOOLBOX, Door::API, Door::NONE];
+/// The first: the client has gone before there was a status.
+const CODES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
 
 /// A program in a sandbox may answer any status, so only the status's class is a label.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -53,6 +68,7 @@ impl Default for Traffic {
         Traffic {
             requests: Family::default(),
             seconds: Family::new_with_constructor(|| Histogram::new(BUCKETS)),
+            members: Arc::default(),
         }
     }
 }
@@ -74,18 +90,17 @@ impl Traffic {
 
     /// `took` is `None` for a connection that became something else than an answer.
     pub(crate) fn count(&self, door: Door, status: u16, took: Option<Duration>) {
-        let code = match status {
-            100..200 => "1xx",
-            200..300 => "2xx",
-            300..400 => "3xx",
-            400..500 => "4xx",
-            500..600 => "5xx",
-            // The client has gone before there was one.
-            _ => "none",
+        let Some((_, members)) = DOORS.iter().zip(&*self.members).find(|(its, _)| **its == door) else {
+            return;
         };
-        self.requests.get_or_create(&Answered { door: door.door, code }).inc();
+        let class = if status < 600 { usize::from(status / 100) } else { 0 };
+        let answered = Answered { door: door.door, code: CODES[class] };
+        members.requests[class].get_or_init(|| self.requests.get_or_create(&answered).clone()).inc();
         if let Some(took) = took {
-            self.seconds.get_or_create(&door).observe(took.as_secs_f64());
+            members
+                .seconds
+                .get_or_init(|| self.seconds.get_or_create(&door).clone())
+                .observe(took.as_secs_f64());
         }
     }
 }

@@ -13,9 +13,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use atoll_api::access::AuthorizedSandbox;
 use atoll_mesh::dial::ByteStream;
-use http::header;
 use pingora::connectors::l4::Connect;
-use pingora::http::RequestHeader;
 use pingora::protocols::l4::socket::SocketAddr as PeerAddr;
 use pingora::protocols::l4::stream::Stream;
 use pingora::protocols::l4::virt::{VirtualSockOpt, VirtualSocket, VirtualSocketStream};
@@ -34,13 +32,6 @@ const STREAM_IDLE_TIMEOUT: Duration = Duration::from_millis(1);
 pub enum Exchange {
     Plain,
     Upgrade,
-}
-
-/// Only WebSocket upgrades are supported. Any other upgrade is forwarded as a plain request.
-pub fn exchange(request: &RequestHeader) -> Exchange {
-    let asked = request.headers.get(header::UPGRADE);
-    let websocket = asked.is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"));
-    if websocket && request.version == http::Version::HTTP_11 { Exchange::Upgrade } else { Exchange::Plain }
 }
 
 /// A peer that uses the given stream, once.

@@ -3,19 +3,19 @@
 use std::time::Instant;
 
 use atoll_api::ids::{RequestId, SandboxId};
-use http::HeaderMap;
-use pingora::http::RequestHeader;
 use tracing::Span;
 
 use crate::access_log;
 use crate::approach::Approach;
+use crate::fields::Name;
 use crate::head::Host;
+use crate::message::Request;
 use crate::proxy::Doors;
 use crate::span;
 use crate::traffic::Door;
 
 pub struct Visit {
-    started: Instant,
+    pub started: Instant,
     pub request_id: RequestId,
     pub approach: Approach,
     /// Known when the head has been checked.
@@ -29,7 +29,7 @@ pub struct Visit {
 
 /// How a request ended.
 pub struct Ending<'a> {
-    pub request: &'a RequestHeader,
+    pub request: &'a Request,
     /// 0 if there was no answer.
     pub status: u16,
     pub sent_bytes: usize,
@@ -49,8 +49,8 @@ impl Visit {
         }
     }
 
-    pub fn begin(&mut self, doors: &Doors, request: &RequestHeader, approach: Approach) {
-        if let Some(request_id) = id_of(&request.headers) {
+    pub fn begin(&mut self, doors: &Doors, request: &Request, approach: Approach) {
+        if let Some(request_id) = request.fields.text(Name::RequestId).and_then(|text| text.parse().ok()) {
             self.request_id = request_id;
         }
         self.traced = span::begin(&*doors.traces, request, approach.transport, &self.request_id);
@@ -75,7 +75,7 @@ impl Visit {
         tracing::debug!(
             request_id = %self.request_id,
             method = %request.method,
-            path = request.uri.path(),
+            path = request.path(),
             status,
             elapsed_ms = took_ms,
             error = error.map(tracing::field::display),
@@ -83,8 +83,4 @@ impl Visit {
             "request done"
         );
     }
-}
-
-fn id_of(headers: &HeaderMap) -> Option<RequestId> {
-    headers.get(RequestId::HEADER)?.to_str().ok()?.parse().ok()
 }

@@ -1,23 +1,21 @@
 //! A page before a preview that says whose words come next: if the operator wants one, and always where a preview has the dashboard's address.
 //! Only for people who open a page in a browser, once a day.
 
-use http::header::{ACCEPT, COOKIE, LOCATION, SET_COOKIE, UPGRADE, USER_AGENT};
-use http::{HeaderMap, HeaderName, Method};
-use pingora::http::RequestHeader;
+use http::Method;
+use http::header::{LOCATION, SET_COOKIE};
 
 use crate::answer::{Answer, escaped, html};
-use crate::cookie::{CookieKey, Transport};
+use crate::cookie::Transport;
+use crate::fields::{self, Fields, Name};
+use crate::keys::EdgeKeys;
+use crate::message::Request;
 use crate::page::Page;
 use crate::target;
 
-/// For programs that say they are browsers, and for proxies that show a page of their own.
-const SKIP_HEADER: &str = "x-daytona-skip-preview-warning";
 pub const ACCEPTED: &str = "daytona-preview-page-accepted";
 const ACCEPT_PATH: &str = "/accept-daytona-preview-warning";
 const RETURN_TO: &str = "redirect";
 const DAY_S: u32 = 24 * 3600;
-const FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
-const FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
 
 /// The place that people go to.
 pub struct Warning<'a> {
@@ -25,30 +23,32 @@ pub struct Warning<'a> {
     pub host: &'a str,
     /// The path that leads to the preview; empty where the host does.
     pub folder: &'a str,
-    pub key: &'a CookieKey,
+    pub keys: &'a EdgeKeys,
 }
 
 impl Warning<'_> {
     /// Instead of what the program would answer.
-    pub fn before(&self, request: &RequestHeader, target: &[u8]) -> Option<Answer> {
-        let text = |name: HeaderName| request.headers.get(name).and_then(|value| value.to_str().ok());
-        let opens =
-            text(FETCH_MODE) == Some("navigate") || matches!(request.method, Method::GET | Method::HEAD);
+    pub fn before(&self, request: &Request, target: &[u8]) -> Option<Answer> {
+        let fields = &request.fields;
+        let opens = fields.text(Name::FetchMode) == Some("navigate")
+            || matches!(request.method, Method::GET | Method::HEAD);
         let is_page = opens
-            && text(ACCEPT).is_some_and(|accepts| accepts.contains("text/html"))
-            && text(USER_AGENT).is_some_and(|agent| agent.contains("Mozilla"))
-            && text(FETCH_DEST).is_none_or(|dest| dest == "document")
-            && !request.headers.contains_key(UPGRADE);
-        let skips = request.headers.get(SKIP_HEADER).is_some_and(|value| value.as_bytes() == b"true");
-        (is_page && !skips && !self.was_read(&request.headers)).then(|| self.page(target))
+            && fields.text(Name::Accept).is_some_and(|accepts| accepts.contains("text/html"))
+            && fields.text(Name::UserAgent).is_some_and(|agent| agent.contains("Mozilla"))
+            && fields.text(Name::FetchDest).is_none_or(|dest| dest == "document")
+            && !fields.has(Name::Upgrade);
+        // For programs that say they are browsers, and for proxies that show a page of their own.
+        let skips = fields.get(Name::SkipPreviewWarning) == Some(b"true");
+        (is_page && !skips && !self.was_read(fields)).then(|| self.page(target))
     }
 
     /// Other previews may set cookies for this one, too.
-    fn was_read(&self, headers: &HeaderMap) -> bool {
-        let cookies = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
+    fn was_read(&self, fields: &Fields) -> bool {
+        let key = self.keys.cookie_key();
+        let cookies = fields.all(Name::Cookie).filter_map(fields::ascii);
         let mut pairs =
             cookies.flat_map(|value| value.split(';')).filter_map(|pair| pair.trim().split_once('='));
-        pairs.any(|(name, value)| name == ACCEPTED && self.key.has_signed_place(&self.place(), value))
+        pairs.any(|(name, value)| name == ACCEPTED && key.has_signed_place(&self.place(), value))
     }
 
     fn place(&self) -> String {
@@ -71,7 +71,7 @@ impl Warning<'_> {
     /// Whoever has read the page goes on. `None`: this request is for the program. `page`: who asks.
     pub fn accepted(
         &self,
-        request: &RequestHeader,
+        request: &Request,
         target: &[u8],
         page: Page,
         transport: Transport,
@@ -83,7 +83,7 @@ impl Warning<'_> {
         }
         let (_, back) = target::take_query_parameter(target, RETURN_TO);
         let back = page_here(back);
-        let (folder, value) = (self.folder, self.key.sign_place(&self.place()));
+        let (folder, value) = (self.folder, self.keys.cookie_key().sign_place(&self.place()));
         let secure = if transport == Transport::Tls { "; Secure" } else { "" };
         let cookie =
             format!("{ACCEPTED}={value}; Path={folder}/; Max-Age={DAY_S}; HttpOnly; SameSite=Lax{secure}");
@@ -107,16 +107,15 @@ pub fn page_here(back: Option<String>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::file_link::SigningSecret;
+
     use super::*;
+    use crate::cookie::CookieKey;
 
     const BROWSER: [(&str, &str); 2] = [("accept", "text/html,*/*"), ("user-agent", "Mozilla/5.0 (X11)")];
 
-    fn request(method: &str, headers: &[(&'static str, &str)]) -> RequestHeader {
-        let mut request = RequestHeader::build(method, b"/", None).unwrap();
-        for (name, value) in headers {
-            request.insert_header(*name, *value).unwrap();
-        }
-        request
+    fn keys() -> EdgeKeys {
+        EdgeKeys::new(CookieKey::new([7; 32]), SigningSecret::new([8; 32]))
     }
 
     fn header(answer: &Answer, name: &str) -> String {
@@ -125,9 +124,9 @@ mod tests {
 
     #[test]
     fn only_people_who_open_a_page_are_warned_and_once() {
-        let key = CookieKey::new([7; 32]);
-        let warning = Warning { host: "3000-x.p", folder: "", key: &key };
-        let with = |more: &[(&'static str, &str)]| request("GET", &[&BROWSER, more].concat());
+        let keys = keys();
+        let warning = Warning { host: "3000-x.p", folder: "", keys: &keys };
+        let with = |more: &[(&'static str, &str)]| Request::of("GET", &[&BROWSER, more].concat());
         let shown = warning.before(&with(&[]), b"/a?b=\"<c>").unwrap();
         let page = String::from_utf8(shown.body).unwrap();
         assert!(page.contains("redirect=%2Fa%3Fb%3D%22%3Cc%3E\"") && page.contains("3000-x.p"), "{page}");
@@ -140,14 +139,14 @@ mod tests {
         ] {
             assert_eq!(warning.before(&with(&[more]), b"/"), None, "{more:?}");
         }
-        assert_eq!(warning.before(&request("POST", &BROWSER), b"/"), None);
-        let form = request("POST", &[&BROWSER[..], &[("sec-fetch-mode", "navigate")]].concat());
+        assert_eq!(warning.before(&Request::of("POST", &BROWSER), b"/"), None);
+        let form = Request::of("POST", &[&BROWSER[..], &[("sec-fetch-mode", "navigate")]].concat());
         assert!(warning.before(&form, b"/").is_some(), "a form of another page opens this one");
 
         let accept = format!("{ACCEPT_PATH}?redirect=%2F");
         let accepted = |warning: &Warning<'_>| {
             let answer =
-                warning.accepted(&request("POST", &[]), accept.as_bytes(), Page::Own, Transport::Tls);
+                warning.accepted(&Request::of("POST", &[]), accept.as_bytes(), Page::Own, Transport::Tls);
             header(&answer.unwrap(), "set-cookie").split(';').next().unwrap().to_owned()
         };
         let elsewhere = accepted(&Warning { host: "3000-y.p", ..warning });
@@ -160,11 +159,11 @@ mod tests {
 
     #[test]
     fn who_goes_on_stays_in_the_place_and_has_read_the_page() {
-        let key = CookieKey::new([7; 32]);
-        let warning = Warning { host: "h", folder: "/preview/x/3000", key: &key };
+        let keys = keys();
+        let warning = Warning { host: "h", folder: "/preview/x/3000", keys: &keys };
         let by = |page, target: &str| {
             let answer =
-                warning.accepted(&request("POST", &[]), target.as_bytes(), page, Transport::Plain)?;
+                warning.accepted(&Request::of("POST", &[]), target.as_bytes(), page, Transport::Plain)?;
             Some(header(&answer, "location"))
         };
         let asked = |back: &str| format!("{ACCEPT_PATH}?redirect={back}");

@@ -78,6 +78,10 @@ pub enum DialError {
 #[async_trait]
 pub trait Directory: Send + Sync + 'static {
     async fn sandbox(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError>;
+    /// The same, if it is known without waiting. Spares most requests a future and its deadline.
+    fn sandbox_at_hand(&self, _: SandboxId) -> Option<SandboxFacts> {
+        None
+    }
     /// The same, not from a replica that may lag behind.
     async fn sandbox_now(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError>;
     async fn signed_preview(&self, token: &SignedPreviewToken) -> Result<PreviewGrant, DirectoryError>;

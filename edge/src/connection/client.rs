@@ -49,9 +49,9 @@ impl Client {
         &self.unread
     }
 
-    /// Takes what was understood.
-    pub fn take(&mut self, bytes: usize) -> BytesMut {
-        self.unread.split_to(bytes)
+    /// Leaves behind what was understood.
+    pub fn skip(&mut self, bytes: usize) {
+        self.unread.advance(bytes);
     }
 
     /// Returns whether there is more to come. Can be dropped without losing anything.
@@ -87,6 +87,15 @@ impl Client {
 
     pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes).await?;
+        self.stream.flush().await
+    }
+
+    /// The same for two parts, without joining them.
+    pub async fn send_both(&mut self, first: &[u8], second: &[u8]) -> io::Result<()> {
+        if second.is_empty() {
+            return self.send(first).await;
+        }
+        self.stream.write_all_buf(&mut Buf::chain(first, second)).await?;
         self.stream.flush().await
     }
 

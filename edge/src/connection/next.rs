@@ -1,10 +1,14 @@
 //! The head of an HTTP/1 client's next request, read only as far as needed to know who serves it and where it ends. Whatever is unusual is
 //! Pingora's, which then keeps the connection.
 
-use httparse::{EMPTY_HEADER, Header, Status};
-use pingora::http::RequestHeader;
+use std::mem::MaybeUninit;
+
+use http::{Method, Version};
+use httparse::Status;
 
 use crate::connection::client::Share;
+use crate::fields::{self, Fields, Name};
+use crate::message::Request;
 use crate::target::split_toolbox;
 
 /// More are unusual.
@@ -14,7 +18,7 @@ pub const HEAD_BYTES_MAX: usize = 64 * 1024;
 pub enum Next {
     /// For a preview or the API, and all of it has come. One for a preview may open a WebSocket.
     Simple {
-        request: Box<RequestHeader>,
+        request: Request,
         head_bytes: usize,
         body_bytes: usize,
     },
@@ -23,92 +27,85 @@ pub enum Next {
 
 /// What stands at the beginning of `bytes`. `None`: its head is not complete.
 pub fn next(bytes: &[u8], preview_domain: &str) -> Option<Next> {
-    let mut headers = [EMPTY_HEADER; HEADERS_MAX];
-    let mut request = httparse::Request::new(&mut headers);
-    let head_bytes = match request.parse(bytes) {
+    let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
+    let mut parsed = httparse::Request::new(&mut []);
+    let head_bytes = match parsed.parse_with_uninit_headers(bytes, &mut headers) {
         Ok(Status::Complete(head_bytes)) => head_bytes,
         Ok(Status::Partial) if bytes.len() < HEAD_BYTES_MAX => return None,
         Ok(Status::Partial) | Err(_) => return Some(Next::Other(Share::Everything)),
     };
-    let Some(framing) = Framing::of(&request) else { return Some(Next::Other(Share::Everything)) };
-    if framing.is_simple
-        && let Some(body_bytes) =
-            usize::try_from(framing.body_bytes).ok().filter(|body| *body <= bytes.len() - head_bytes)
-        && let Some(header) = simple(&request, &framing, preview_domain)
+    let fields = Fields::parsed(parsed.headers, head_bytes);
+    let Some(length) = length(&fields).filter(|_| parsed.version == Some(1)) else {
+        return Some(Next::Other(Share::Everything));
+    };
+    let upgrades = fields.has(Name::Upgrade);
+    if let Some(body_bytes) = usize::try_from(length).ok().filter(|body| *body <= bytes.len() - head_bytes)
+        && !(upgrades && body_bytes > 0)
+        && let Some(request) = simple(&parsed, fields, preview_domain)
     {
-        return Some(Next::Simple { request: Box::new(header), head_bytes, body_bytes });
+        return Some(Next::Simple { request, head_bytes, body_bytes });
     }
-    let whole = framing.body_bytes.checked_add(head_bytes as u64).filter(|_| !framing.upgrades);
+    let whole = length.checked_add(head_bytes as u64).filter(|_| !upgrades);
     Some(Next::Other(whole.map_or(Share::Everything, Share::Bytes)))
 }
 
-struct Framing {
-    body_bytes: u64,
-    /// It asks for nothing but an answer, or a WebSocket.
-    is_simple: bool,
-    upgrades: bool,
+/// Of the body. `None` if only whoever reads it finds its end, or could find another one than we do.
+fn length(fields: &Fields) -> Option<u64> {
+    let mut lengths = fields.all(Name::ContentLength);
+    let length = lengths.next().map_or(Some(0), fields::number)?;
+    (lengths.next().is_none() && !fields.has(Name::TransferEncoding)).then_some(length)
 }
 
-impl Framing {
-    /// `None` if only whoever reads the body finds its end, or could find another one than we do.
-    fn of(request: &httparse::Request<'_, '_>) -> Option<Framing> {
-        if request.version != Some(1) {
-            return None;
-        }
-        let mut is_simple =
-            matches!(request.method, Some("GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE"));
-        let mut length = None;
-        let (mut upgrades, mut says_so) = (false, false);
-        for Header { name, value } in request.headers.iter() {
-            if name.eq_ignore_ascii_case("content-length") {
-                let digits = !value.is_empty() && value.iter().all(u8::is_ascii_digit);
-                let parsed = digits.then(|| std::str::from_utf8(value).ok()?.parse().ok()).flatten()?;
-                if length.replace(parsed).is_some() {
-                    return None;
-                }
-            } else if name.eq_ignore_ascii_case("transfer-encoding") {
-                return None;
-            } else if name.eq_ignore_ascii_case("upgrade") {
-                is_simple &=
-                    !upgrades && request.method == Some("GET") && value.eq_ignore_ascii_case(b"websocket");
-                upgrades = true;
-            } else if name.eq_ignore_ascii_case("connection") {
-                let is = |text: &[u8]| value.eq_ignore_ascii_case(text);
-                // The second is Firefox's.
-                let is_upgrade = is(b"upgrade") || is(b"keep-alive, upgrade");
-                is_simple &= is_upgrade || is(b"keep-alive") || is(b"close");
-                says_so |= is_upgrade;
-            } else if ["expect", "te", "proxy-connection", "keep-alive"]
-                .iter()
-                .any(|unusual| name.eq_ignore_ascii_case(unusual))
-            {
-                is_simple = false;
-            }
-        }
-        let body_bytes = length.unwrap_or(0);
-        is_simple &= upgrades == says_so && !(upgrades && body_bytes > 0);
-        Some(Framing { body_bytes, is_simple, upgrades })
-    }
-}
-
-fn simple(
-    request: &httparse::Request<'_, '_>,
-    framing: &Framing,
-    preview_domain: &str,
-) -> Option<RequestHeader> {
-    let path = request.path.filter(|path| path.starts_with('/'))?;
-    let mut hosts = request.headers.iter().filter(|header| header.name.eq_ignore_ascii_case("host"));
+fn simple(parsed: &httparse::Request<'_, '_>, fields: Fields, preview_domain: &str) -> Option<Request> {
+    let method = match parsed.method? {
+        "GET" => Method::GET,
+        "HEAD" => Method::HEAD,
+        "POST" => Method::POST,
+        "PUT" => Method::PUT,
+        "PATCH" => Method::PATCH,
+        "DELETE" => Method::DELETE,
+        _ => return None,
+    };
+    let target = parsed.path.map(str::as_bytes).filter(|target| is_plain(target))?;
     let is_for_api =
-        path.starts_with("/api/") && split_toolbox(path.as_bytes()).is_none() && !framing.upgrades;
-    if !(is_below(hosts.next()?.value, preview_domain.as_bytes()) || is_for_api) || hosts.next().is_some() {
-        return None;
+        target.starts_with(b"/api/") && split_toolbox(target).is_none() && !fields.has(Name::Upgrade);
+    let is_simple = (is_below(fields.get(Name::Host)?, preview_domain.as_bytes()) || is_for_api)
+        && fields.all(Name::Host).count() == 1
+        && asks_nothing_unusual(&method, &fields);
+    is_simple.then(|| Request {
+        method,
+        version: Version::HTTP_11,
+        target: target.to_vec(),
+        authority: None,
+        fields,
+    })
+}
+
+/// A path without anything that Pingora would refuse, or leave out.
+fn is_plain(target: &[u8]) -> bool {
+    let is_usual = |byte: &u8| byte.is_ascii_graphic() && !matches!(byte, b'#' | b'"' | b'<' | b'>' | b'`');
+    target.starts_with(b"/") && target.iter().all(is_usual)
+}
+
+/// Nothing but an answer, or a WebSocket.
+fn asks_nothing_unusual(method: &Method, fields: &Fields) -> bool {
+    let mut says_upgrade = false;
+    for option in fields.all(Name::Connection) {
+        let is = |text: &[u8]| option.eq_ignore_ascii_case(text);
+        // The second is Firefox's.
+        if is(b"upgrade") || is(b"keep-alive, upgrade") {
+            says_upgrade = true;
+        } else if !is(b"keep-alive") && !is(b"close") {
+            return false;
+        }
     }
-    let mut header =
-        RequestHeader::build(request.method?, path.as_bytes(), Some(request.headers.len() + 6)).ok()?;
-    for Header { name, value } in request.headers.iter() {
-        header.append_header((*name).to_owned(), *value).ok()?;
-    }
-    Some(header)
+    let upgrades_as_said = match fields.all(Name::Upgrade).count() {
+        0 => !says_upgrade,
+        1 => says_upgrade && method == Method::GET && fields.says(Name::Upgrade, "websocket"),
+        _ => false,
+    };
+    let unusual = [Name::Expect, Name::Te, Name::ProxyConnection, Name::KeepAlive];
+    upgrades_as_said && !unusual.into_iter().any(|name| fields.has(name))
 }
 
 /// Whether it could be a preview's. The route is found later.
@@ -147,8 +144,8 @@ mod tests {
                 panic!("{method} {fields}")
             };
 
-            assert_eq!((request.method.as_str(), request.raw_path()), (method, &b"/a%2Fb?c"[..]));
-            assert_eq!(request.headers.get_all("x-mine").iter().collect::<Vec<_>>(), ["a", "b"]);
+            assert_eq!((request.method.as_str(), &request.target[..]), (method, &b"/a%2Fb?c"[..]));
+            assert_eq!(request.fields.as_lines()[1..3], ["X-Mine: a", "x-mine: b"]);
             assert_eq!(head_bytes, format!("{method} /a%2Fb?c HTTP/1.1\r\n{fields}\r\n").len());
         }
     }
@@ -163,6 +160,19 @@ mod tests {
         assert!(!is_simple("/api/sandbox", "Content-Length: 40\r\n"));
         for toolbox in ["/api/toolbox/x/toolbox/files", "/api/v2/toolbox/x/files"] {
             assert!(!is_simple(toolbox, "Content-Length: 4\r\n"), "{toolbox}");
+        }
+    }
+
+    #[test]
+    fn a_target_is_simple_only_if_pingora_would_pass_it_on_as_it_is() {
+        for byte in 0..=u8::MAX {
+            for target in [[b'/', byte, b'a'].as_slice(), &[b'/', b'?', byte, b'a']] {
+                let header = pingora::http::RequestHeader::build("GET", target, None);
+                assert!(
+                    !is_plain(target) || header.is_ok_and(|header| header.raw_path() == target),
+                    "{target:?}"
+                );
+            }
         }
     }
 

@@ -7,6 +7,8 @@ use httparse::{EMPTY_HEADER, Status};
 use crate::forward::response::{Broken, Length};
 
 const SIZE_LINE_BYTES_MAX: usize = 1024;
+/// Less is copied: that costs less than a write of two parts.
+const UNCOPIED_BYTES_MIN: usize = 4 * 1024;
 const TRAILERS_MAX: usize = 64;
 const TRAILERS_BYTES_MAX: usize = 16 * 1024;
 
@@ -36,6 +38,18 @@ impl Body {
             Length::Bytes(bytes) => Body::Counted(bytes),
             Length::Chunked => Body::Chunks(Part::Size),
             Length::UntilClose => Body::UntilClose,
+        }
+    }
+
+    /// What has come, if it is much and the client gets it as it is. Nothing of this body is left in `from` then.
+    pub fn uncopied(&mut self, from: &mut BytesMut) -> BytesMut {
+        match *self {
+            Body::Counted(left) if from.len() >= UNCOPIED_BYTES_MIN => {
+                let bytes = from.split_to(within(left, from));
+                *self = Body::new(Length::Bytes(left - bytes.len() as u64));
+                bytes
+            }
+            _ => BytesMut::new(),
         }
     }
 
@@ -190,6 +204,16 @@ mod tests {
             let (same, left) = passed(Length::Bytes(whole.len() as u64), &counted, piece).unwrap();
             prop_assert_eq!((same, &left[..]), (whole, &b"next"[..]));
         }
+    }
+
+    #[test]
+    fn what_is_passed_on_uncopied_ends_where_its_body_does() {
+        let (mut body, mut from) = (Body::Counted(15_000), BytesMut::zeroed(10_000));
+        assert_eq!((body.uncopied(&mut from).len(), &body), (10_000, &Body::Counted(5_000)));
+
+        from.resize(6_000, 0);
+        assert_eq!((body.uncopied(&mut from).len(), body, from.len()), (5_000, Body::Done, 1_000));
+        assert!(Body::new(Length::Chunked).uncopied(&mut BytesMut::zeroed(10_000)).is_empty());
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -22,8 +22,10 @@ use crate::destination::Destination;
 /// Long enough for a page with all its parts. A small server may serve one connection at a time, and others then wait for this one.
 const KEPT_FOR: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// To one port. Each counts against what its sandbox may have.
-const KEPT_MAX: usize = 32;
+/// To one port, by all threads together. Each counts against what its sandbox may have.
+const KEPT_MAX: usize = 256;
+/// What a thread may keep, however many there are.
+const KEPT_BY_THREAD: usize = 32;
 /// Its answers come in batches.
 const KEPT_OF_API_MAX: usize = 256;
 const FIRST_READ_BYTES: usize = 16 * 1024;
@@ -33,11 +35,13 @@ const READ_BYTES: usize = 64 * 1024;
 pub struct Upstream {
     stream: ByteStream,
     pub read: BytesMut,
+    /// What has followed that.
+    failed: Option<io::Error>,
 }
 
 impl Upstream {
     pub fn new(stream: ByteStream) -> Upstream {
-        Upstream { stream, read: BytesMut::new() }
+        Upstream { stream, read: BytesMut::new(), failed: None }
     }
 
     /// With what was read from it and not yet taken.
@@ -52,6 +56,9 @@ impl Upstream {
 
     /// Returns whether there is more to come. Can be dropped without losing anything.
     pub async fn fill(&mut self) -> io::Result<bool> {
+        if let Some(error) = self.failed.take() {
+            return Err(error);
+        }
         if self.read.capacity() > 0 {
             self.read.reserve(READ_BYTES);
             return Ok(self.stream.read_buf(&mut self.read).await? > 0);
@@ -64,7 +71,16 @@ impl Upstream {
         let mut bytes = [MaybeUninit::uninit(); FIRST_READ_BYTES];
         let mut read = ReadBuf::uninit(&mut bytes);
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
+        if read.remaining() == 0 {
+            self.read.reserve(FIRST_READ_BYTES + READ_BYTES);
+        }
         self.read.extend_from_slice(read.filled());
+        if read.remaining() == 0 {
+            // What has come with it is sent on with it. The end shows again at the next read.
+            if let Poll::Ready(Err(error)) = pin!(self.stream.read_buf(&mut self.read)).poll(cx) {
+                self.failed = Some(error);
+            }
+        }
         Poll::Ready(Ok(!read.filled().is_empty()))
     }
 
@@ -102,14 +118,23 @@ impl Key {
     }
 }
 
-#[derive(Default)]
 pub struct Kept {
+    of_port_max: usize,
     idle: Mutex<HashMap<Key, Vec<(Instant, Upstream)>>>,
     /// The first one was kept.
     begins: Notify,
 }
 
 impl Kept {
+    /// For one of so many threads.
+    pub fn new(threads: usize) -> Kept {
+        Kept {
+            of_port_max: KEPT_BY_THREAD.max(KEPT_MAX / threads),
+            idle: Mutex::default(),
+            begins: Notify::new(),
+        }
+    }
+
     /// The one that was used last.
     pub fn take(&self, key: &Key) -> Option<Upstream> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
@@ -123,7 +148,7 @@ impl Kept {
     }
 
     pub fn keep(&self, key: Key, mut upstream: Upstream) {
-        if !upstream.read.is_empty() {
+        if !upstream.read.is_empty() || upstream.failed.is_some() {
             return;
         }
         upstream.read = BytesMut::new();
@@ -132,7 +157,7 @@ impl Kept {
             self.begins.notify_one();
         }
         let of_key = idle.entry(key).or_default();
-        if of_key.len() < if key == Key::Api { KEPT_OF_API_MAX } else { KEPT_MAX } {
+        if of_key.len() < if key == Key::Api { KEPT_OF_API_MAX } else { self.of_port_max } {
             of_key.push((Instant::now(), upstream));
         }
     }
@@ -181,8 +206,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn what_has_come_before_an_error_is_not_lost_with_it() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let near = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut far, _) = listener.accept().await.unwrap();
+        far.write_all(&[1; FIRST_READ_BYTES]).await.unwrap();
+        far.set_zero_linger().unwrap();
+        drop(far);
+        let mut upstream = Upstream::new(Box::new(near));
+
+        assert!(upstream.fill().await.unwrap());
+        assert_eq!(upstream.read.len(), FIRST_READ_BYTES);
+        assert!(upstream.fill().await.is_err());
+    }
+
+    #[tokio::test]
     async fn no_two_sandboxes_generations_or_ports_share_a_connection() {
-        let kept = Kept::default();
+        let kept = Kept::new(1);
         let (upstream, _far) = connected();
         kept.keep(key(1, 1, 80, true), upstream);
 
@@ -195,7 +235,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_that_is_no_longer_good_is_not_used() {
-        let kept = Kept::default();
+        let kept = Kept::new(1);
         let key = key(1, 1, 80, true);
 
         let (upstream, closed) = connected();
@@ -216,7 +256,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn idle_connections_are_closed_by_and_by() {
-        let kept = Kept::default();
+        let kept = Kept::new(1);
         let (upstream, mut far) = connected();
         let tidying = async {
             tokio::select! {

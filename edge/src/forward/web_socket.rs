@@ -1,25 +1,24 @@
 //! Carries a WebSocket that a program has accepted. Pages keep theirs open for hours, so one that is silent holds no buffer.
 
 use atoll_mesh::relay::relay_until_one_ends;
-use http::header;
-use pingora::http::ResponseHeader;
 
 use super::kept::Upstream;
-use super::{Failure, Sent, write_head};
+use super::{Failure, Sent};
 use crate::connection::client::{Client, Share};
-use crate::refusal::Refusal;
+use crate::fields::Name;
+use crate::message::Response;
 
 /// Returns when one side has closed it.
 pub(super) async fn carry(
     client: &mut Client,
     upstream: Upstream,
-    mut accepted: ResponseHeader,
+    mut accepted: Response,
     sent: &mut Sent,
 ) -> Result<(), Failure> {
     let (mut program, early) = upstream.into_parts();
-    accepted.insert_header(header::CONNECTION, "Upgrade").map_err(|_| Refusal::Internal)?;
+    accepted.fields.set(Name::Connection, "Upgrade");
     let mut out = Vec::new();
-    write_head(&accepted, &mut out);
+    accepted.write(&mut out);
     out.extend_from_slice(&early);
     *sent = Sent { status: 101, body_bytes: early.len() };
     client.send(&out).await.map_err(|_| Failure::ClientGone)?;

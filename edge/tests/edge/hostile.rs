@@ -204,6 +204,18 @@ async fn a_head_that_drips_in_is_cut_as_a_whole_and_not_by_the_byte() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_lines_without_a_pause_are_no_request() {
+    let world =
+        World::with(None, EdgeLimits { head_timeout: HEAD_TIMEOUT / 4, ..EdgeLimits::default() }).await;
+    let mut tcp = TcpStream::connect(world.http).await.unwrap();
+    let lines = "\r\n".repeat(1 << 20);
+
+    let cut = async { while tcp.write_all(lines.as_bytes()).await.is_ok() {} };
+
+    tokio::time::timeout(PATIENCE, cut).await.expect("the connection is cut");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kept_connection_is_cut_when_its_next_head_is_not_whole_in_time() {
     let limits = EdgeLimits { idle_timeout: HEAD_TIMEOUT, ..EdgeLimits::default() };
     let world = World::with(None, limits).await;

@@ -71,6 +71,10 @@ impl Directory for MeshDirectory {
         self.facts(sandbox_id, Freshness::Replica).await
     }
 
+    fn sandbox_at_hand(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
+        self.region.read(|state| state.facts(sandbox_id))
+    }
+
     async fn sandbox_now(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
         self.facts(sandbox_id, Freshness::Linearizable).await
     }

@@ -191,7 +191,8 @@ impl Doors {
                 .await
                 .map_err(|_| RunnerDialError::TimedOut)??;
         self.note_use(incarnation, &told_at);
-        Ok(Box::new(Counted { stream, cut: Box::pin(cut.cancelled_owned()), _permit: permit }))
+        // A token of its own: each read that waits takes its lock.
+        Ok(Box::new(Counted { stream, cut: Box::pin(cut.child_token().cancelled_owned()), _permit: permit }))
     }
 }
 

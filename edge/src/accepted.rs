@@ -1,0 +1,108 @@
+//! A connection from its first byte on: the handshake of TLS, and who serves what is spoken after it.
+
+use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use pingora::apps::ServerApp;
+use pingora::listeners::tls::Acceptor;
+use pingora::protocols::l4::stream::Stream as L4Stream;
+use pingora::protocols::{ALPN, GetProxyDigest, GetSocketDigest, SocketDigest, Stream};
+use pingora::proxy::HttpProxy;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use crate::approach::Peer;
+use crate::connection::Connection;
+use crate::cookie::Transport;
+use crate::forward::Forwarder;
+use crate::head_clock::HeadClock;
+use crate::proxy::EdgeProxy;
+
+/// What serves the connections of one thread.
+#[derive(Clone)]
+pub struct Served {
+    pub proxy: Arc<HttpProxy<EdgeProxy>>,
+    pub forwarder: Arc<Forwarder>,
+}
+
+pub struct Tls {
+    for_http: Acceptor,
+}
+
+impl Tls {
+    /// Offers HTTP/2 and HTTP/1.1, unless the caller has configured protocols.
+    pub fn new(mut config: Arc<rustls::ServerConfig>) -> Tls {
+        if config.alpn_protocols.is_empty() {
+            Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        }
+        Tls { for_http: Acceptor::from_server_config(config) }
+    }
+}
+
+pub struct Accepted {
+    pub served: Served,
+    pub from: SocketAddr,
+    pub tls: Option<Arc<Tls>>,
+    pub handshake_timeout: Duration,
+    pub clock: Arc<HeadClock>,
+    pub stopping: watch::Receiver<bool>,
+}
+
+impl Accepted {
+    /// Returns when the connection is closed. A task is as large as the most that it ever holds, so the handshake and Pingora are boxed.
+    pub async fn serve(self, tcp: TcpStream) {
+        let (from, stream) = (self.from, self.described(tcp));
+        let stream: Stream = match &self.tls {
+            None => Box::new(stream),
+            Some(tls) => match Box::pin(self.shake_hands(stream, tls)).await {
+                Ok(Some(stream)) => stream,
+                Ok(None) => return,
+                Err(error) => return tracing::debug!(%from, %error, "TLS handshake failed"),
+            },
+        };
+        let peer = self.peer();
+        let Accepted { served: Served { proxy, forwarder }, clock, stopping, .. } = self;
+        clock.connected();
+        let requests = async {
+            if stream.selected_alpn_proto() == Some(ALPN::H2) {
+                // It is the whole connection's, and returns nothing to go on with.
+                let _ = proxy.process_new(stream, &stopping).await;
+            } else {
+                Connection { proxy, forwarder, clock: clock.clone(), peer, stopping }.serve(stream).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            // First: a client that never pauses leaves nothing of the task's turn.
+            () = clock.run_out() => tracing::debug!(%from, "no whole request came in time"),
+            () = requests => {}
+        }
+    }
+
+    /// `None`: it was not for HTTP, and is over.
+    async fn shake_hands(&self, stream: L4Stream, tls: &Tls) -> anyhow::Result<Option<Stream>> {
+        let deadline = Instant::now() + self.handshake_timeout;
+        let shaken = timeout_at(deadline, tls.for_http.tls_handshake(stream)).await;
+        Ok(Some(Box::new(shaken.context("not over in time")??)))
+    }
+
+    fn peer(&self) -> Peer {
+        let transport = if self.tls.is_some() { Transport::Tls } else { Transport::Plain };
+        Peer::new(Some(self.from.ip()), transport, &self.served.forwarder.doors.trusted_proxies)
+    }
+
+    /// Attaches the client's address, which Pingora would not know otherwise, and the clock, so that each request finds it.
+    fn described(&self, tcp: TcpStream) -> L4Stream {
+        let _ = tcp.set_nodelay(true);
+        let digest = SocketDigest::from_raw_fd(tcp.as_raw_fd());
+        let _ = digest.peer_addr.set(Some(self.from.into()));
+        let mut stream: L4Stream = tcp.into();
+        stream.set_socket_digest(digest);
+        stream.set_proxy_digest(self.clock.clone().into_digest());
+        stream
+    }
+}

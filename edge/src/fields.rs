@@ -1,0 +1,254 @@
+//! The header fields of a request or an answer, in the order and spelling in which they came.
+//!
+//! The rules ask some thirty times for each request, mostly for fields that it lacks. Here that costs the test of one bit, and all fields share
+//! one buffer. Hash maps with an allocation for each name and value took a fifth of the time that a small preview spends outside the kernel.
+
+mod name;
+
+pub use name::Name;
+
+const SEPARATOR: &[u8] = b": ";
+const LINE_END: &[u8] = b"\r\n";
+/// For what the edge adds.
+const SPARE_BYTES: usize = 320;
+const SPARE_LINES: usize = 8;
+
+#[derive(Debug, Default)]
+pub struct Fields {
+    /// Whole lines of HTTP/1, also those that were removed.
+    text: Vec<u8>,
+    lines: Vec<Line>,
+    /// The bits of the names in `lines`.
+    present: u64,
+}
+
+/// Places in the text.
+#[derive(Debug, Clone, Copy)]
+struct Line {
+    start: usize,
+    value: usize,
+    end: usize,
+    known: Option<Name>,
+}
+
+impl Line {
+    fn name(self, text: &[u8]) -> &[u8] {
+        &text[self.start..self.value - SEPARATOR.len()]
+    }
+
+    fn value(self, text: &[u8]) -> &[u8] {
+        &text[self.value..self.end - LINE_END.len()]
+    }
+}
+
+impl Fields {
+    /// `head_bytes`: of the head that they were parsed from.
+    pub fn parsed(headers: &[httparse::Header<'_>], head_bytes: usize) -> Fields {
+        let mut fields = Fields::with_capacity(headers.len(), head_bytes);
+        for header in headers {
+            fields.append_named(header.name.as_bytes(), header.value);
+        }
+        fields
+    }
+
+    pub fn with_capacity(lines: usize, bytes: usize) -> Fields {
+        let text = Vec::with_capacity(bytes + SPARE_BYTES);
+        Fields { text, lines: Vec::with_capacity(lines + SPARE_LINES), present: 0 }
+    }
+
+    pub fn count(&self) -> usize {
+        self.lines.len()
+    }
+
+    /// No fewer than they take on the wire.
+    pub fn bytes(&self) -> usize {
+        self.text.len()
+    }
+
+    pub fn has(&self, name: Name) -> bool {
+        self.present & name.bit() != 0
+    }
+
+    /// The first one's value.
+    #[inline]
+    pub fn get(&self, name: Name) -> Option<&[u8]> {
+        if self.has(name) { self.first(name) } else { None }
+    }
+
+    #[inline(never)]
+    fn first(&self, name: Name) -> Option<&[u8]> {
+        self.all(name).next()
+    }
+
+    /// The first one's value, if it is ASCII.
+    #[inline]
+    pub fn text(&self, name: Name) -> Option<&str> {
+        self.get(name).and_then(ascii)
+    }
+
+    /// Whether the first one has this value, in whatever case.
+    pub fn says(&self, name: Name, value: &str) -> bool {
+        self.get(name).is_some_and(|said| said.eq_ignore_ascii_case(value.as_bytes()))
+    }
+
+    pub fn all(&self, name: Name) -> impl Iterator<Item = &[u8]> {
+        let lines = if self.has(name) { &self.lines[..] } else { &[] };
+        lines.iter().filter(move |line| line.known == Some(name)).map(|line| line.value(&self.text))
+    }
+
+    /// Names and values.
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.lines.iter().map(|line| (line.name(&self.text), line.value(&self.text)))
+    }
+
+    pub fn append(&mut self, name: Name, value: impl AsRef<[u8]>) {
+        let line = self.line(name.as_str().as_bytes(), Some(name), value.as_ref());
+        self.lines.push(line);
+    }
+
+    /// `name` is a token: a parser has found it, or it is ours.
+    pub fn append_named(&mut self, name: &[u8], value: &[u8]) {
+        let line = self.line(name, Name::of(name), value);
+        self.lines.push(line);
+    }
+
+    /// In the place of the first one of this name, and instead of all.
+    pub fn set(&mut self, name: Name, value: impl AsRef<[u8]>) {
+        let place = self.has(name).then(|| self.lines.iter().position(|line| line.known == Some(name)));
+        self.remove(name);
+        let line = self.line(name.as_str().as_bytes(), Some(name), value.as_ref());
+        self.lines.insert(place.flatten().unwrap_or(self.lines.len()), line);
+    }
+
+    pub fn set_named(&mut self, name: &'static str, value: &str) {
+        self.remove_if(|other| other.eq_ignore_ascii_case(name.as_bytes()));
+        self.append_named(name.as_bytes(), value.as_bytes());
+    }
+
+    pub fn remove(&mut self, name: Name) {
+        if self.has(name) {
+            self.lines.retain(|line| line.known != Some(name));
+            self.present &= !name.bit();
+        }
+    }
+
+    /// `goes` is asked with each name, as it was written.
+    pub fn remove_if(&mut self, goes: impl Fn(&[u8]) -> bool) {
+        self.lines.retain(|line| !goes(line.name(&self.text)));
+        self.present =
+            self.lines.iter().filter_map(|line| line.known).fold(0, |bits, name| bits | name.bit());
+    }
+
+    /// With the empty line that ends a head.
+    pub fn write(&self, to: &mut Vec<u8>) {
+        for line in &self.lines {
+            to.extend_from_slice(&self.text[line.start..line.end]);
+        }
+        to.extend_from_slice(LINE_END);
+    }
+
+    /// The only way into the text: whatever could end a line, as in a value that a program has folded, becomes a space.
+    fn line(&mut self, name: &[u8], known: Option<Name>, value: &[u8]) -> Line {
+        let start = self.text.len();
+        self.text.extend_from_slice(name);
+        self.text.extend_from_slice(SEPARATOR);
+        let value_start = self.text.len();
+        self.text.extend(value.iter().map(|byte| if *byte < b' ' && *byte != b'\t' { b' ' } else { *byte }));
+        self.text.extend_from_slice(LINE_END);
+        self.present |= known.map_or(0, Name::bit);
+        Line { start, value: value_start, end: self.text.len(), known }
+    }
+}
+
+pub fn ascii(value: &[u8]) -> Option<&str> {
+    std::str::from_utf8(value).ok().filter(|text| text.is_ascii())
+}
+
+/// Digits and nothing else.
+pub fn number(value: &[u8]) -> Option<u64> {
+    let digit = |byte: &u8| byte.is_ascii_digit().then(|| u64::from(byte - b'0'));
+    let (first, rest) = value.split_first()?;
+    rest.iter().try_fold(digit(first)?, |number, byte| number.checked_mul(10)?.checked_add(digit(byte)?))
+}
+
+#[cfg(test)]
+impl Fields {
+    pub fn of(pairs: &[(&str, &str)]) -> Fields {
+        let mut fields = Fields::default();
+        for (name, value) in pairs {
+            fields.append_named(name.as_bytes(), value.as_bytes());
+        }
+        fields
+    }
+
+    /// Each as `name: value`.
+    pub fn as_lines(&self) -> Vec<String> {
+        let text = |bytes| String::from_utf8_lossy(bytes);
+        self.iter().map(|(name, value)| format!("{}: {}", text(name), text(value))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn order_and_spelling_stay_and_a_field_that_is_set_keeps_its_place() {
+        let mut fields = Fields::of(&[("HOST", "a"), ("X-Mine", "1"), ("host", "b"), ("VARY", "x")]);
+
+        fields.set(Name::Host, "c");
+        fields.append(Name::Vary, "y");
+
+        assert_eq!(fields.as_lines(), ["Host: c", "X-Mine: 1", "VARY: x", "vary: y"]);
+        assert_eq!(fields.all(Name::Vary).collect::<Vec<_>>(), [b"x", b"y"]);
+    }
+
+    #[test]
+    fn only_digits_are_a_number() {
+        assert_eq!(number(b"0042"), Some(42));
+        assert_eq!(number(b"18446744073709551615"), Some(u64::MAX));
+        for text in ["", "+1", "-1", "1 ", "1,1", "0x1", "18446744073709551616"] {
+            assert_eq!(number(text.as_bytes()), None, "{text}");
+        }
+    }
+
+    const NAMES: [Name; 3] = [Name::Host, Name::Cookie, Name::Vary];
+
+    proptest! {
+        #[test]
+        fn a_parser_finds_what_was_put_in_whatever_the_values_are(
+            changes in proptest::collection::vec((0..4_u8, 0..NAMES.len(), "[a:\r\n\0é]{0,6}"), 0..20),
+        ) {
+            let (mut fields, mut expected) = (Fields::default(), [const { Vec::new() }; NAMES.len()]);
+            for (change, index, value) in changes {
+                let name = NAMES[index];
+                match change {
+                    0 => fields.append(name, &value),
+                    1 => fields.set(name, &value),
+                    2 => fields.remove(name),
+                    _ => fields.remove_if(|other| other == name.as_str().as_bytes()),
+                }
+                if change > 0 {
+                    expected[index].clear();
+                }
+                if change < 2 {
+                    expected[index].push(value.replace(['\r', '\n', '\0'], " ").trim().as_bytes().to_vec());
+                }
+            }
+
+            let mut wire = Vec::new();
+            fields.write(&mut wire);
+            let mut room = [httparse::EMPTY_HEADER; 32];
+            let (bytes, headers) = httparse::parse_headers(&wire, &mut room).unwrap().unwrap();
+            let parsed = Fields::parsed(headers, bytes);
+
+            prop_assert_eq!((bytes, parsed.count()), (wire.len(), fields.count()));
+            for (name, values) in NAMES.into_iter().zip(expected) {
+                prop_assert_eq!(fields.has(name), !values.is_empty());
+                prop_assert_eq!(parsed.all(name).collect::<Vec<_>>(), values);
+            }
+        }
+    }
+}

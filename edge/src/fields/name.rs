@@ -1,0 +1,115 @@
+//! The names of the header fields that the edge reads or writes.
+
+/// Declares each name with the spelling in which we write it.
+macro_rules! names {
+    ($($name:ident $text:literal,)*) => {
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Name {
+            $($name,)*
+        }
+
+        const ALL: &[(Name, &str)] = &[$((Name::$name, $text),)*];
+    };
+}
+
+names! {
+    Accept "accept",
+    AccessControlAllowCredentials "access-control-allow-credentials",
+    AccessControlAllowOrigin "access-control-allow-origin",
+    AccessControlRequestHeaders "access-control-request-headers",
+    AccessControlRequestMethod "access-control-request-method",
+    Authorization "authorization",
+    Connection "Connection",
+    ContentLength "Content-Length",
+    ContentSecurityPolicy "content-security-policy",
+    Cookie "cookie",
+    Date "Date",
+    DisableCors "x-daytona-disable-cors",
+    Expect "expect",
+    FetchDest "sec-fetch-dest",
+    FetchMode "sec-fetch-mode",
+    FetchSite "sec-fetch-site",
+    ForwardedFor "x-forwarded-for",
+    ForwardedHost "x-forwarded-host",
+    ForwardedPrefix "x-forwarded-prefix",
+    ForwardedProto "x-forwarded-proto",
+    Host "Host",
+    KeepAlive "keep-alive",
+    Location "location",
+    OrganizationId "x-daytona-organization-id",
+    Origin "origin",
+    PreviewToken "x-daytona-preview-token",
+    ProxyConnection "proxy-connection",
+    Referer "referer",
+    RequestId "x-request-id",
+    Route "x-atoll-route",
+    SetCookie "Set-Cookie",
+    SkipActivityUpdate "x-daytona-skip-last-activity-update",
+    SkipPreviewWarning "x-daytona-skip-preview-warning",
+    Te "te",
+    TraceParent "traceparent",
+    TransferEncoding "Transfer-Encoding",
+    TrustForwardedHost "x-daytona-trust-forwarded-host",
+    Upgrade "upgrade",
+    UpgradeInsecureRequests "upgrade-insecure-requests",
+    UserAgent "user-agent",
+    Vary "vary",
+}
+
+/// For each length, the bits of the names that have it.
+static OF_LENGTH: [u64; 36] = {
+    let mut names = [0; 36];
+    let mut index = 0;
+    while index < ALL.len() {
+        names[ALL[index].1.len()] |= ALL[index].0.bit();
+        index += 1;
+    }
+    names
+};
+
+impl Name {
+    /// In whatever case it is written.
+    pub fn of(text: &[u8]) -> Option<Name> {
+        let mut candidates = *OF_LENGTH.get(text.len())?;
+        while candidates != 0 {
+            let (name, known) = ALL[candidates.trailing_zeros() as usize];
+            if known.as_bytes().eq_ignore_ascii_case(text) {
+                return Some(name);
+            }
+            candidates &= candidates - 1;
+        }
+        None
+    }
+
+    pub const fn as_str(self) -> &'static str {
+        ALL[self as usize].1
+    }
+
+    pub(super) const fn bit(self) -> u64 {
+        1 << self as u32
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::ids::RequestId;
+    use atoll_api::trace::TraceParent;
+
+    use super::*;
+
+    #[test]
+    fn every_name_is_found_in_any_case_and_nothing_like_it_is() {
+        for (name, text) in ALL {
+            assert_eq!(Name::of(text.to_ascii_uppercase().as_bytes()), Some(*name));
+            assert_eq!(Name::of(format!("{text}s").as_bytes()), None);
+        }
+        assert_eq!(Name::of(b"x_forwarded_for"), None);
+        assert_eq!(Name::of(&[b'x'; 100]), None);
+    }
+
+    #[test]
+    fn other_crates_spell_them_as_we_do() {
+        assert_eq!(Name::RequestId.as_str(), RequestId::HEADER);
+        assert_eq!(Name::TraceParent.as_str(), TraceParent::HEADER);
+    }
+}

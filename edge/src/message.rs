@@ -1,0 +1,76 @@
+//! The heads of requests and answers as the rules read and change them, whoever has parsed them. `proxy::heads` translates Pingora's.
+
+use std::borrow::Cow;
+
+use http::{Method, StatusCode, Version};
+
+use crate::fields::{Fields, Name};
+use crate::target;
+
+#[derive(Debug, Default)]
+pub struct Request {
+    pub method: Method,
+    pub version: Version,
+    /// As on the wire.
+    pub target: Vec<u8>,
+    /// The `:authority` of HTTP/2.
+    pub authority: Option<String>,
+    pub fields: Fields,
+}
+
+impl Request {
+    /// Without the query.
+    pub fn path(&self) -> String {
+        let target = target::origin_form(&self.target).unwrap_or(Cow::Borrowed(&self.target));
+        String::from_utf8_lossy(target::split_query(&target).0).into_owned()
+    }
+
+    /// Any other upgrade is forwarded as a plain request.
+    pub fn opens_web_socket(&self) -> bool {
+        self.fields.says(Name::Upgrade, "websocket") && self.version == Version::HTTP_11
+    }
+
+    /// As HTTP/1.1, and for another target than its own.
+    pub fn write(&self, target: &[u8], to: &mut Vec<u8>) {
+        to.extend_from_slice(self.method.as_str().as_bytes());
+        to.push(b' ');
+        to.extend_from_slice(target);
+        to.extend_from_slice(b" HTTP/1.1\r\n");
+        self.fields.write(to);
+    }
+}
+
+#[derive(Debug)]
+pub struct Response {
+    pub status: StatusCode,
+    pub reason: Cow<'static, str>,
+    pub fields: Fields,
+}
+
+impl Response {
+    pub fn new(status: StatusCode, fields: Fields) -> Response {
+        Response { status, reason: status.canonical_reason().unwrap_or_default().into(), fields }
+    }
+
+    /// As HTTP/1.1.
+    pub fn write(&self, to: &mut Vec<u8>) {
+        to.extend_from_slice(b"HTTP/1.1 ");
+        to.extend_from_slice(self.status.as_str().as_bytes());
+        to.push(b' ');
+        to.extend_from_slice(self.reason.as_bytes());
+        to.extend_from_slice(b"\r\n");
+        self.fields.write(to);
+    }
+}
+
+#[cfg(test)]
+impl Request {
+    /// For `/`. Of fields with one name the last counts.
+    pub fn of(method: &str, pairs: &[(&'static str, &str)]) -> Request {
+        let mut fields = Fields::default();
+        for (name, value) in pairs {
+            fields.set_named(name, value);
+        }
+        Request { method: method.parse().unwrap(), target: b"/".to_vec(), fields, ..Request::default() }
+    }
+}
