@@ -12,29 +12,30 @@ use tokio::task::coop::poll_proceed;
 use crate::dial::Duplex;
 
 const PIECE_BYTES: usize = 64 * 1024;
+/// After so many, others get the thread.
+const TURN_BYTES: u64 = 128 * 1024;
 
 /// Until both have ended, or one fails. The end of one way is passed on, and the other stays open.
 pub async fn relay(one: &mut impl Duplex, other: &mut impl Duplex) -> io::Result<()> {
-    relay_until(|there, back| there && back, one, other).await
+    relay_until(|_, there, back| there.has_ended() && back.has_ended(), one, other).await
 }
 
 /// Until one has ended: for protocols in which a stream that is half closed means nothing.
 pub async fn relay_until_one_ends(one: &mut impl Duplex, other: &mut impl Duplex) -> io::Result<()> {
-    relay_until(|there, back| there || back, one, other).await
+    relay_until(|_, there, back| there.has_ended() || back.has_ended(), one, other).await
 }
 
-/// `is_over` is told which ways have ended.
 async fn relay_until(
-    is_over: fn(bool, bool) -> bool,
+    mut is_over: impl FnMut(&mut Context<'_>, &Way, &Way) -> bool,
     one: &mut impl Duplex,
     other: &mut impl Duplex,
 ) -> io::Result<()> {
     let (mut there, mut back) = (Way::default(), Way::default());
     poll_fn(|cx| {
         let mut piece = [MaybeUninit::uninit(); PIECE_BYTES];
-        let there = there.poll(cx, one, other, &mut piece)?;
-        let back = back.poll(cx, other, one, &mut piece)?;
-        if is_over(there.is_ready(), back.is_ready()) { Poll::Ready(Ok(())) } else { Poll::Pending }
+        let _ = there.poll(cx, one, other, &mut piece)?;
+        let _ = back.poll(cx, other, one, &mut piece)?;
+        if is_over(cx, &there, &back) { Poll::Ready(Ok(())) } else { Poll::Pending }
     })
     .await
 }
@@ -44,6 +45,8 @@ struct Way {
     /// What the receiver did not take at once.
     waiting: Vec<u8>,
     stage: Stage,
+    /// How many the receiver has taken.
+    bytes: u64,
 }
 
 #[derive(Default, PartialEq, Eq)]
@@ -55,6 +58,10 @@ enum Stage {
 }
 
 impl Way {
+    fn has_ended(&self) -> bool {
+        self.stage == Stage::Ended
+    }
+
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -62,13 +69,18 @@ impl Way {
         to: &mut impl Duplex,
         piece: &mut [MaybeUninit<u8>],
     ) -> Poll<io::Result<()>> {
-        self.waiting.drain(..write(cx, to, &self.waiting)?);
+        self.waiting.drain(..write(cx, to, &self.waiting, &mut self.bytes)?);
+        let before = self.bytes;
         while self.stage == Stage::Open {
             if !self.waiting.is_empty() {
                 return Poll::Pending;
             }
             self.waiting = Vec::new();
-            // Streams that are always ready must not keep the thread.
+            if self.bytes - before >= TURN_BYTES {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            // Nor must streams keep it that always have a little.
             let turn = ready!(poll_proceed(cx));
             let mut read = ReadBuf::uninit(piece);
             if Pin::new(&mut *from).poll_read(cx, &mut read)?.is_pending() {
@@ -78,7 +90,7 @@ impl Way {
             turn.made_progress();
             match read.filled() {
                 [] => self.stage = Stage::Ending,
-                bytes => self.waiting.extend_from_slice(&bytes[write(cx, to, bytes)?..]),
+                bytes => self.waiting.extend_from_slice(&bytes[write(cx, to, bytes, &mut self.bytes)?..]),
             }
         }
         if self.stage == Stage::Ending {
@@ -90,7 +102,7 @@ impl Way {
 }
 
 /// As many as are taken now. If that is not all, the task is woken when more are.
-fn write(cx: &mut Context<'_>, to: &mut impl Duplex, bytes: &[u8]) -> io::Result<usize> {
+fn write(cx: &mut Context<'_>, to: &mut impl Duplex, bytes: &[u8], total: &mut u64) -> io::Result<usize> {
     let mut written = 0;
     while written < bytes.len() {
         match Pin::new(&mut *to).poll_write(cx, &bytes[written..])? {
@@ -99,6 +111,7 @@ fn write(cx: &mut Context<'_>, to: &mut impl Duplex, bytes: &[u8]) -> io::Result
             Poll::Pending => break,
         }
     }
+    *total += written as u64;
     Ok(written)
 }
 

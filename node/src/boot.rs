@@ -9,6 +9,7 @@ mod control;
 mod doors;
 mod replicas;
 mod sandboxes;
+mod threads;
 
 use std::os::fd::AsFd;
 use std::time::Duration;

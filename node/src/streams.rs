@@ -27,7 +27,7 @@ use crate::owner::moves::{MovesHere, serve_drain};
 use crate::owner::saving::Saving;
 use crate::routing::directory::MeshDirectory;
 use crate::routing::local::LocalSandboxes;
-use crate::routing::tunnel::serve_tunnel;
+use crate::routing::tunnel::{Tunnels, serve_tunnel};
 use crate::traces;
 
 /// Raft must be answered before the rest of the node exists, since the rest waits for the first replica.
@@ -36,6 +36,7 @@ pub struct Streams {
     pub peers: Arc<Peers>,
     pub region: RegionGroup,
     pub moves: MovesHere,
+    pub tunnels: Tunnels,
     pub services: OnceLock<Services>,
 }
 
@@ -71,16 +72,16 @@ impl Streams {
             }
             StreamHeader::Heartbeat => serve_heartbeat(&self.peers, &self.region, peer, stream).await,
             StreamHeader::Tunnel { sandbox_id, generation, target, request_id, idle_timer, trace } => {
-                let sandboxes = &self.services()?.sandboxes;
+                let sandboxes = self.services()?.sandboxes.clone();
                 let span = info_span!("tunnel", %sandbox_id, %generation, %request_id);
                 let traced = traces::continued(
                     trace,
                     || info_span!(target: SPANS, "tunnel", "otel.kind" = "server", "atoll.sandbox.id" = %sandbox_id),
                 );
-                serve_tunnel(sandboxes, sandbox_id, generation, target, idle_timer, stream)
-                    .instrument(span)
-                    .instrument(traced)
-                    .await
+                let served = async move {
+                    serve_tunnel(&sandboxes, sandbox_id, generation, target, idle_timer, stream).await
+                };
+                self.tunnels.carry(served.instrument(span).instrument(traced)).await
             }
             StreamHeader::Forward { request_id, trace } => {
                 let span = info_span!("forward", %request_id);

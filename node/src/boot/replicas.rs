@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::Process;
+use super::threads::{MeshThreads, RaftThreads};
 use crate::config::{Config, Layout};
 use crate::leader::duties::insist;
 use crate::membership::admission::{Admission, Membership};
@@ -45,7 +46,7 @@ pub(super) struct Replicas {
     pub(super) streams: Arc<Streams>,
     pub(super) ssh_host_key: SshHostKeySeed,
     pub(super) public: Arc<PublicCertificates>,
-    raft_threads: RaftThreads,
+    _threads: (RaftThreads, MeshThreads),
 }
 
 impl Replicas {
@@ -62,9 +63,12 @@ impl Replicas {
         let me = identity.node_id();
 
         let membership = Arc::new(Membership { first_peers: first_peers(layout)?, cluster: OnceLock::new() });
-        let mesh =
+        let mesh_threads = MeshThreads::start()?;
+        let mesh = {
+            let _drivers = mesh_threads.drivers.enter();
             MeshEndpoint::bind(MeshConfig::listening_on(config.listen.mesh), identity, membership.clone())
-                .with_context(|| format!("listen for the mesh on {} (UDP)", config.listen.mesh))?;
+                .with_context(|| format!("listen for the mesh on {} (UDP)", config.listen.mesh))?
+        };
         let link: Arc<dyn Link> = Arc::new(mesh.clone());
 
         let raft_threads = RaftThreads::start()?;
@@ -84,6 +88,7 @@ impl Replicas {
             peers: peers.clone(),
             region: region.clone(),
             moves: MovesHere::default(),
+            tunnels: mesh_threads.tunnels.clone(),
             services: OnceLock::new(),
         });
         let secrets = Arc::new(Secrets::new(cluster.clone(), secret));
@@ -113,50 +118,13 @@ impl Replicas {
             streams,
             ssh_host_key,
             public: PublicCertificates::new(certificate)?,
-            raft_threads,
+            _threads: (raft_threads, mesh_threads),
         })
     }
 
     pub(super) async fn stop(self) {
         self.consensus.shutdown().await;
         self.mesh.close().await;
-        self.raft_threads.stop();
-    }
-}
-
-/// Raft's own threads: busy proxies and sandboxes must not delay its ticks.
-struct RaftThreads(Option<tokio::runtime::Runtime>);
-
-impl RaftThreads {
-    fn start() -> Result<RaftThreads> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .thread_name("raft")
-            .enable_all()
-            .build()
-            .context("start Raft's threads")?;
-        Ok(RaftThreads(Some(runtime)))
-    }
-
-    fn handle(&self) -> tokio::runtime::Handle {
-        self.0.as_ref().expect("present until stopped").handle().clone()
-    }
-
-    fn stop(mut self) {
-        self.end();
-    }
-
-    fn end(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
-
-impl Drop for RaftThreads {
-    /// Tokio panics if a runtime is dropped within another one, as an early return would do.
-    fn drop(&mut self) {
-        self.end();
     }
 }
 

@@ -1,5 +1,6 @@
 //! The owner's end of a tunnel: connects to the sandbox, answers, and copies bytes. It never forwards to a third node.
 
+use anyhow::Context;
 use atoll_api::access::Target;
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_mesh::dial::{ByteStream, IdleTimer};
@@ -7,10 +8,56 @@ use atoll_mesh::relay::relay;
 use atoll_mesh::stream::{answer, write_message};
 use atoll_mesh::tunnel::TunnelAnswer;
 use atoll_reconciler::RunnerDialError;
+use futures_util::future::BoxFuture;
+use tokio::sync::{mpsc, oneshot};
 use tracing::debug;
 
 use crate::routing::dialer::dial_error;
 use crate::routing::local::LocalSandboxes;
+
+/// New tunnels on their way to another thread. More wait.
+const HANDED_OVER_MAX: usize = 256;
+
+/// Where tunnels are served.
+#[derive(Clone)]
+pub struct Tunnels(Option<mpsc::Sender<BoxFuture<'static, ()>>>);
+
+impl Tunnels {
+    /// Each in the task of its stream.
+    pub fn in_place() -> Tunnels {
+        Tunnels(None)
+    }
+
+    /// In the `LocalSet` that runs the future.
+    pub fn elsewhere() -> (Tunnels, impl Future<Output = ()> + Send + 'static) {
+        let (sender, mut handed_over) = mpsc::channel(HANDED_OVER_MAX);
+        let carry_all = async move {
+            while let Some(tunnel) = handed_over.recv().await {
+                tokio::task::spawn_local(tunnel);
+            }
+        };
+        (Tunnels(Some(sender)), carry_all)
+    }
+
+    /// Dropping the future ends the tunnel.
+    pub async fn carry(
+        &self,
+        tunnel: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) -> anyhow::Result<()> {
+        let Some(elsewhere) = &self.0 else { return tunnel.await };
+        let (mut ended, end) = oneshot::channel();
+        let carried = async move {
+            tokio::select! {
+                biased;
+                () = ended.closed() => {}
+                outcome = tunnel => drop(ended.send(outcome)),
+            }
+        };
+        // If nobody takes it, `end` says so.
+        let _ = elsewhere.send(Box::pin(carried)).await;
+        end.await.context("the tunnel's thread has dropped it")?
+    }
+}
 
 pub async fn serve_tunnel(
     sandboxes: &LocalSandboxes,
