@@ -21,6 +21,7 @@ use crate::cookie::Transport;
 use crate::forward::Forwarder;
 use crate::head_clock::HeadClock;
 use crate::proxy::EdgeProxy;
+use crate::tcp;
 
 /// What serves the connections of one thread.
 #[derive(Clone)]
@@ -30,6 +31,7 @@ pub struct Served {
 }
 
 pub struct Tls {
+    config: Arc<rustls::ServerConfig>,
     for_http: Acceptor,
 }
 
@@ -39,7 +41,7 @@ impl Tls {
         if config.alpn_protocols.is_empty() {
             Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         }
-        Tls { for_http: Acceptor::from_server_config(config) }
+        Tls { for_http: Acceptor::from_server_config(config.clone()), config }
     }
 }
 
@@ -84,8 +86,16 @@ impl Accepted {
     }
 
     /// `None`: it was not for HTTP, and is over.
-    async fn shake_hands(&self, stream: L4Stream, tls: &Tls) -> anyhow::Result<Option<Stream>> {
-        let deadline = Instant::now() + self.handshake_timeout;
+    async fn shake_hands(&self, mut stream: L4Stream, tls: &Tls) -> anyhow::Result<Option<Stream>> {
+        let (doors, deadline) = (&self.served.forwarder.doors, Instant::now() + self.handshake_timeout);
+        if doors.preview_tcp {
+            let hello = timeout_at(deadline, tcp::wanted(&mut stream, &doors.preview_domain)).await;
+            if let Some(wanted) = hello.context("no hello in time")?? {
+                Box::pin(doors.carry_tcp(stream, wanted, &tls.config, self.peer(), self.handshake_timeout))
+                    .await;
+                return Ok(None);
+            }
+        }
         let shaken = timeout_at(deadline, tls.for_http.tls_handshake(stream)).await;
         Ok(Some(Box::new(shaken.context("not over in time")??)))
     }

@@ -4,6 +4,7 @@
 //! `credentials` and `cookie`), connected (`receive`) and forwarded with the headers that its receiver may see
 //! (`headers`, `cors`, `destination`). `answer` turns refusals into responses and is the only file that maps them to status codes.
 //! `server` listens, `accepted` finds the protocol, and `connection` takes requests: `forward` carries out the simple ones, and Pingora the others, by calling `proxy`.
+//! `tcp` carries what is no HTTP.
 //! `visit` is what a request leaves behind in the log, the counters and an operator's collector (`span`); `ledger` notes who changes what,
 //! and `access_log` every request.
 
@@ -45,6 +46,7 @@ mod ledger;
 mod proxy;
 mod receive;
 mod span;
+mod tcp;
 mod upstream;
 mod visit;
 

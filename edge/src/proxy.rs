@@ -49,6 +49,8 @@ pub struct Doors {
     pub preview_domain: String,
     /// Whether people see a page of ours before a preview.
     pub preview_warning: bool,
+    /// Whether a signed link also opens its port to other protocols than HTTP.
+    pub preview_tcp: bool,
     /// Where browsers are sent that come to a private preview without a credential. `None`: they are refused.
     pub login_page: Option<String>,
     pub trusted_proxies: Vec<IpNet>,

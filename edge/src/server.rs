@@ -54,6 +54,8 @@ pub struct EdgeConfig {
     pub preview_domain: String,
     /// Whether people see a page of ours before a preview.
     pub preview_warning: bool,
+    /// Whether a signed link also opens its port to other protocols than HTTP, by TLS.
+    pub preview_tcp: bool,
     /// Where browsers are sent that come to a private preview without a credential. `None`: they are refused.
     pub login_page: Option<String>,
     /// Proxies in front of this node, whose `X-Forwarded-*` headers are believed.
@@ -154,6 +156,7 @@ impl Edge {
             https,
             preview_domain,
             preview_warning,
+            preview_tcp,
             login_page,
             trusted_proxies,
             api_socket,
@@ -195,6 +198,7 @@ impl Edge {
         let doors = Arc::new(Doors {
             preview_domain,
             preview_warning,
+            preview_tcp,
             login_page,
             trusted_proxies,
             api_socket,

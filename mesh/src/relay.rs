@@ -3,11 +3,13 @@
 use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use tokio::io::ReadBuf;
 use tokio::task::coop::poll_proceed;
+use tokio::time::{Instant, sleep};
 
 use crate::dial::Duplex;
 
@@ -23,6 +25,26 @@ pub async fn relay(one: &mut impl Duplex, other: &mut impl Duplex) -> io::Result
 /// Until one has ended: for protocols in which a stream that is half closed means nothing.
 pub async fn relay_until_one_ends(one: &mut impl Duplex, other: &mut impl Duplex) -> io::Result<()> {
     relay_until(|_, there, back| there.has_ended() || back.has_ended(), one, other).await
+}
+
+/// As [`relay`], but when one way has ended, the other may stand still only so long: for strangers, who may never close theirs.
+pub async fn relay_lingering(
+    one: &mut impl Duplex,
+    other: &mut impl Duplex,
+    linger: Duration,
+) -> io::Result<()> {
+    let (mut silence, mut since_bytes) = (pin!(sleep(linger)), None);
+    let is_over = |cx: &mut Context<'_>, there: &Way, back: &Way| {
+        if there.has_ended() == back.has_ended() {
+            return there.has_ended();
+        }
+        let bytes = there.bytes + back.bytes;
+        if since_bytes.replace(bytes) != Some(bytes) {
+            silence.as_mut().reset(Instant::now() + linger);
+        }
+        silence.as_mut().poll(cx).is_ready()
+    };
+    relay_until(is_over, one, other).await
 }
 
 async fn relay_until(
@@ -120,6 +142,25 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_half_closed_stream_lasts_while_something_comes() {
+        const LINGER: Duration = Duration::from_secs(10);
+        let ((mut client, mut one), (mut other, mut server)) = (duplex(64), duplex(64));
+        let relayed = tokio::spawn(async move { relay_lingering(&mut one, &mut other, LINGER).await });
+
+        sleep(3 * LINGER).await;
+        client.shutdown().await.unwrap();
+        for _ in 0..5 {
+            sleep(LINGER / 2).await;
+            server.write_all(b"x").await.unwrap();
+        }
+        let last = Instant::now();
+        relayed.await.unwrap().unwrap();
+
+        assert_eq!(last.elapsed().as_secs(), LINGER.as_secs());
+        assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 5);
+    }
 
     #[tokio::test]
     async fn a_narrow_receiver_gets_all_and_answers_after_the_senders_end() {

@@ -55,6 +55,9 @@ pub struct Config {
     /// Whether people who open a preview in a browser first see a page that says whose words come next, once a day. Programs and their tools never do.
     #[serde(default)]
     pub preview_warning: bool,
+    /// Whether a signed link also opens its port to other protocols than HTTP, such as a database's, for clients that speak TLS.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preview_tcp: bool,
     /// Whether a sandbox's name may be given once in each region. Creates then never wait for another region. The same on all nodes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub names_per_region: bool,

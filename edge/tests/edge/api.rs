@@ -94,6 +94,7 @@ async fn without_an_api_the_edge_still_answers() {
         https: None,
         preview_domain: DOMAIN.into(),
         preview_warning: false,
+        preview_tcp: false,
         login_page: None,
         trusted_proxies: Vec::new(),
         api_socket: "/nonexistent/api.sock".into(),

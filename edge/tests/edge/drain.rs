@@ -55,6 +55,7 @@ async fn starting_on_a_taken_port_or_with_a_bad_configuration_is_an_error() {
         https: None,
         preview_domain: domain.into(),
         preview_warning: false,
+        preview_tcp: false,
         login_page: None,
         trusted_proxies: Vec::new(),
         api_socket: "/tmp/api.sock".into(),

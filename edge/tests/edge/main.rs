@@ -6,5 +6,6 @@ mod drain;
 mod hostile;
 mod kept;
 mod streaming;
+mod tcp;
 mod tls;
 mod world;

@@ -16,7 +16,7 @@ use crate::world::*;
 const CERTIFICATE: &[u8] = include_bytes!("fixtures/tls-cert.pem");
 const KEY: &[u8] = include_bytes!("fixtures/tls-key.pem");
 
-fn server() -> Arc<rustls::ServerConfig> {
+pub fn server() -> Arc<rustls::ServerConfig> {
     let certificate = CertificateDer::from_pem_slice(CERTIFICATE).unwrap();
     let key = PrivateKeyDer::from_pem_slice(KEY).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -26,18 +26,22 @@ fn server() -> Arc<rustls::ServerConfig> {
 }
 
 async fn connect(world: &World, host: &str, protocol: &str) -> TlsStream<TcpStream> {
+    let tls = offer(world, host, &[protocol]).await.unwrap();
+    assert_eq!(tls.get_ref().1.alpn_protocol(), Some(protocol.as_bytes()));
+    tls
+}
+
+pub async fn offer(world: &World, host: &str, protocols: &[&str]) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(CERTIFICATE).unwrap()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config =
         rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let mut config = config.with_root_certificates(roots).with_no_client_auth();
-    config.alpn_protocols = vec![protocol.into()];
+    config.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
     let tcp = TcpStream::connect(world.https.unwrap()).await.unwrap();
     let name = ServerName::try_from(host.to_owned()).unwrap();
-    let tls = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap();
-    assert_eq!(tls.get_ref().1.alpn_protocol(), Some(protocol.as_bytes()));
-    tls
+    TlsConnector::from(Arc::new(config)).connect(name, tcp).await
 }
 
 async fn h2(world: &World, host: &str) -> h2::client::SendRequest<Bytes> {

@@ -34,6 +34,8 @@ pub const DOMAIN: &str = "preview.localhost";
 pub const PREVIEW_TOKEN: &str = "right";
 pub const SIGNED: &str = "00aaaaaaaaaaaaaa";
 pub const SIGNED_EXPIRED: &str = "00bbbbbbbbbbbbbb";
+pub const SIGNED_FOR_PUBLIC: &str = "00ffffffffffffff";
+pub const SIGNED_FOR_DAEMON: &str = "00dddddddddddddd";
 /// A wait that only ever runs out when a test fails.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -109,6 +111,7 @@ impl World {
             https: tls.as_ref().map(|_| any),
             preview_domain: DOMAIN.into(),
             preview_warning: true,
+            preview_tcp: true,
             login_page: None,
             trusted_proxies: Vec::new(),
             api_socket,
@@ -279,6 +282,8 @@ impl Directory for FakeDirectory {
         match token.reveal() {
             SIGNED if !self.signed_links_ended.load(Ordering::SeqCst) => Ok(grant(u64::MAX)),
             SIGNED_EXPIRED => Ok(grant(1)),
+            SIGNED_FOR_PUBLIC => Ok(PreviewGrant { sandbox_id: sandbox_id(PUBLIC), ..grant(u64::MAX) }),
+            SIGNED_FOR_DAEMON => Ok(PreviewGrant { port: 2280, ..grant(u64::MAX) }),
             _ => Err(DirectoryError::NotFound),
         }
     }

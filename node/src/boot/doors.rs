@@ -121,6 +121,7 @@ impl Doors {
             https: config.listen.https,
             preview_domain: config.preview_domain.clone(),
             preview_warning: config.preview_warning,
+            preview_tcp: config.preview_tcp,
             login_page: config.login.as_ref().map(|_| login_page(config)),
             trusted_proxies: config.trusted_proxies()?,
             api_socket: layout.api_socket(),

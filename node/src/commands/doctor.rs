@@ -112,6 +112,7 @@ fn config_without_node(args: &DoctorArgs) -> Config {
         advertise: Advertise::default(),
         preview_domain: default_preview_domain(),
         preview_warning: false,
+        preview_tcp: false,
         names_per_region: false,
         trusted_proxies: Vec::new(),
         default_snapshot: default_snapshot(),

@@ -50,6 +50,7 @@ pub fn given_or_made(
         advertise: Advertise::default(),
         preview_domain: make.preview_domain.clone(),
         preview_warning: false,
+        preview_tcp: false,
         names_per_region: false,
         trusted_proxies: Vec::new(),
         default_snapshot: default_snapshot(),

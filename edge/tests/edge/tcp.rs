@@ -1,0 +1,108 @@
+//! Other protocols than HTTP, by TLS and the name of the server.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use atoll_edge::EdgeLimits;
+use atoll_mesh::dial::DialError;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+
+use crate::tls::{offer, server};
+use crate::world::*;
+
+/// Speaks first, as MySQL does, and says how much it was sent when its client has no more.
+async fn counts() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        loop {
+            let (mut tcp, _) = listener.accept().await.unwrap();
+            tcp.write_all(b"hello ").await.unwrap();
+            let bytes = tokio::io::copy(&mut tcp, &mut tokio::io::sink()).await.unwrap();
+            tcp.write_all(bytes.to_string().as_bytes()).await.unwrap();
+        }
+    });
+    address
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_signed_link_opens_its_port_to_any_protocol() {
+    let world = World::with(Some(server()), EdgeLimits::default()).await;
+    world.dial.set(PRIVATE, 3000, Ok(counts().await));
+
+    for protocols in [&[][..], &["postgresql"], &["h2", "other"]] {
+        let mut tls = offer(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), protocols).await.unwrap();
+        assert_eq!(tls.get_ref().1.alpn_protocol(), protocols.first().map(|first| first.as_bytes()));
+        let (mut greeting, mut count) = ([0; 6], String::new());
+        timeout(PATIENCE, tls.read_exact(&mut greeting)).await.unwrap().unwrap();
+        tls.write_all(&vec![0; 3_000_000]).await.unwrap();
+        tls.shutdown().await.unwrap();
+        timeout(PATIENCE, tls.read_to_string(&mut count)).await.unwrap().unwrap();
+
+        assert_eq!((&greeting, count.as_str()), (b"hello ", "3000000"));
+    }
+    let access = &world.accesses.all(1).await[0];
+    assert_eq!(
+        (access.status, access.sent_bytes, access.sandbox_id),
+        (Some(101), 13, Some(sandbox_id(PRIVATE)))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_ends_with_its_link() {
+    let world = World::with(Some(server()), EdgeLimits::default()).await;
+    world.dial.set(PRIVATE, 3000, Ok(counts().await));
+    let mut tls = offer(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), &[]).await.unwrap();
+
+    world.directory.signed_links_ended.store(true, Ordering::SeqCst);
+
+    assert!(timeout(PATIENCE, tls.read_to_end(&mut Vec::new())).await.is_ok());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_else_opens_a_port_to_other_protocols() {
+    let world = World::with(Some(server()), EdgeLimits::default()).await;
+
+    for (what, label, protocols) in [
+        ("a public sandbox", format!("3000-{}", sandbox_id(PUBLIC)), &[][..]),
+        ("another port", format!("3001-{SIGNED}"), &[]),
+        ("another port of a public sandbox", format!("3001-{SIGNED_FOR_PUBLIC}"), &[]),
+        ("an expired link", format!("3000-{SIGNED_EXPIRED}"), &[]),
+        ("an invented link", "3000-00eeeeeeeeeeeeee".to_owned(), &[]),
+        ("the daemon", format!("2280-{SIGNED_FOR_DAEMON}"), &[]),
+        ("a browser", format!("3000-{SIGNED}"), &["h2", "http/1.1"]),
+    ] {
+        let refused = offer(&world, &format!("tcp-{label}.{DOMAIN}"), protocols).await.unwrap_err();
+
+        assert!(refused.to_string().contains("AccessDenied"), "{what}: {refused}");
+    }
+    assert!(world.dial.dialed.lock().unwrap().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_port_where_nothing_listens_is_no_matter_of_access() {
+    let world = World::with(Some(server()), EdgeLimits::default()).await;
+    world.dial.set(PRIVATE, 3000, Err(DialError::PortClosed { port: 3000 }));
+
+    let refused = offer(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), &[]).await.unwrap_err();
+
+    assert!(refused.to_string().contains("InternalError"), "{refused}");
+    assert_eq!(world.accesses.all(1).await[0].status, Some(502));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hello_that_stops_or_never_ends_is_cut() {
+    let limits = EdgeLimits { handshake_timeout: Duration::from_millis(300), ..EdgeLimits::default() };
+    let world = World::with(Some(server()), limits).await;
+    let record = [&[22, 3, 1, 0x40, 0, 1, 0xff, 0xff, 0xff][..], &[0; 0x4000 - 4]].concat();
+
+    for sent in [&record[..20], &record.repeat(64), b"GET / HTTP/1.1\r\n\r\n"] {
+        let mut tcp = TcpStream::connect(world.https.unwrap()).await.unwrap();
+        let _ = tcp.write_all(sent).await;
+
+        assert!(timeout(PATIENCE, tcp.read_to_end(&mut Vec::new())).await.is_ok());
+    }
+}
