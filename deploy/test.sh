@@ -31,6 +31,9 @@ INSPECTOR=@modelcontextprotocol/inspector@2.12.0
 SCHEMATHESIS=schemathesis==4.32.5
 # The ACME authority of the tests, and a DNS server for it.
 PEBBLE=(github.com/letsencrypt/pebble/v2/cmd/pebble{,-challtestsrv}@v2.10.3)
+# With --all: the server of VS Code, from conda-forge, and the SSH library of JetBrains Gateway.
+VS_CODE_SERVER=openvscode-server=1.96.0
+SSHJ=com.hierynomus:sshj:0.41.2
 CARGO_DENY=0.20.2
 cache=$(cache_dir)
 # A first build gains nothing by it, and what an earlier commit has left makes rustc 1.95 fail now and then.
@@ -74,6 +77,25 @@ unpack_package() (
   dpkg-deb -x "$2"_*.deb .
   rm "$2"_*.deb
 )
+
+# install_jars FOLDER ARTIFACT: it, and what it needs.
+install_jars() (
+  cd "$1" &&
+    mvn --quiet --batch-mode dependency:copy -Dartifact="$2" -DoutputDirectory=. &&
+    mvn --quiet --batch-mode dependency:copy -Dartifact="$2:pom" -DoutputDirectory=. &&
+    mvn --quiet --batch-mode --file ./*.pom dependency:copy-dependencies -DincludeScope=runtime -DoutputDirectory=.
+)
+
+install_editors() {
+  local server
+  command -v mvn >/dev/null || install_packages maven
+  command -v javac >/dev/null || install_packages default-jdk-headless
+  ATOLL_SSHJ=$(kept sshj "$SSHJ")
+  install_once "$ATOLL_SSHJ" install_jars "$SSHJ"
+  # In a subshell: it brings a Node.js of its own.
+  server=$(provide openvscode-server "$VS_CODE_SERVER" && command -v openvscode-server) || die "--all needs micromamba"
+  export ATOLL_SSHJ ATOLL_VS_CODE_SERVER=${server%/bin/*}
+}
 
 install_sdks() {
   local sdk folder pid pids=()
@@ -183,6 +205,7 @@ timed "base snapshot" "$root/deploy/base/build.sh" >/dev/null
 timed "desktop snapshot" env ATOLL_BASE_DOCKER=skip "$root/deploy/base/build.sh" desktop >/dev/null
 timed "snapshot with Docker" env ATOLL_BASE_DOCKER=skip "$root/deploy/base/build.sh" docker >/dev/null
 timed SDKs install_sdks
+if [ -n "${ATOLL_TESTS_ALL:-}" ]; then timed editors install_editors; fi
 timed "rest of lints and build" finish_compiling
 timed tests run_tests
 # The program as the tests have it: an optimized one would take longer to build than it saves.

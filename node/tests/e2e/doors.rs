@@ -269,8 +269,8 @@ fn refused_body(world: &World) {
 pub struct Ssh {
     options: Vec<String>,
     pub token: String,
-    host: String,
-    port: String,
+    pub host: String,
+    pub port: String,
 }
 
 impl Ssh {

@@ -15,6 +15,7 @@ mod disks;
 mod docker_inside;
 mod domains;
 mod doors;
+mod editors;
 mod events;
 mod internet;
 mod isolation;
@@ -190,7 +191,13 @@ fn play(arguments: &Arguments, runtime: Runtime) -> bool {
         together.extend(long.map(|trial| trial.with_ignored_flag(!all_are_wanted())));
     }
     let one_by_one = Arguments { test_threads: Some(1), ..arguments.clone() };
-    let has_failed = run(arguments, together) | run(&one_by_one, trials(&rules_alone(runtime)));
+    let mut alone = trials(&rules_alone(runtime));
+    if runtime == Runtime::Embedded {
+        alone.extend(
+            trials(editors::RULES).into_iter().map(|trial| trial.with_ignored_flag(!all_are_wanted())),
+        );
+    }
+    let has_failed = run(arguments, together) | run(&one_by_one, alone);
     let started = cluster.world.lock().unwrap_or_else(PoisonError::into_inner).take();
     if let (Some(Ok(world)), true) = (&started, has_failed) {
         eprintln!("{}", world.cluster.logs());

@@ -33,6 +33,11 @@ export function watch(page, mayFail = () => false) {
 }
 
 export const newPage = async (mayFail) => watch(await browser.newPage(), mayFail)
+/** One that asks through a proxy, also for `localhost`, and whose complaints are its own. */
+export async function newPageBehind(proxyServer) {
+  const context = await browser.createBrowserContext({ proxyServer, proxyBypassList: ['<-loopback>'] })
+  return (shown = await context.newPage())
+}
 /** What the page opens in a tab of its own. */
 export const opened = async (act) => {
   const target = new Promise((resolve) => browser.once('targetcreated', resolve))
