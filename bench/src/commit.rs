@@ -35,12 +35,12 @@ pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report:
         for spread in [Spread::Leader, Spread::All] {
             throughput(cluster, &etcd, &sandbox, spread, effort, report).await?;
         }
-        let memory = cluster.nodes().iter().map(|node| Ok(Process::of(node.pid)?.memory()?.resident));
-        report.figure(
-            "memory of a node after that, resident",
-            &Samples::of_mebibytes(memory.collect::<Result<_>>()?)?,
-            "≤ 60 MB",
-        );
+        let memory = cluster.nodes().iter().map(|node| Process::of(node.pid)?.memory());
+        let memory = memory.collect::<Result<Vec<_>>>()?;
+        let resident = Samples::of_mebibytes(memory.iter().map(|memory| memory.resident).collect())?;
+        report.figure("memory of a node after that, resident", &resident, "≤ 60 MB");
+        let anonymous = Samples::of_mebibytes(memory.iter().map(|memory| memory.anonymous).collect())?;
+        report.figure("… without the pages of its program's file", &anonymous, "–");
         Ok(())
     };
     let measured = measured.await;

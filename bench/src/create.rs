@@ -77,7 +77,7 @@ async fn compare(
     report.figure(
         through_other,
         &elsewhere,
-        "≤ 50 ms / ≤ 150 ms, and ≤ 1/15 (0.067) of `docker run` + `exec`",
+        "≤ 50 ms / ≤ 150 ms, and ≤ 1/20 (0.05) of `docker run` + `exec`",
     );
     let docker_command = "`docker run -d` + `docker exec … true`";
     let docker_api = "the same by Docker's API on its Unix socket";

@@ -4,9 +4,10 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use reqwest::Method;
 use reqwest::multipart::{Form, Part};
+use reqwest::{Body, Method};
 use serde_json::json;
+use tokio_util::io::ReaderStream;
 
 use crate::Effort;
 use crate::cluster::{Cluster, Sandbox, good, remove};
@@ -17,6 +18,7 @@ use crate::report::Report;
 const ROUNDS: usize = 10;
 const WARM_UPS: usize = 1;
 const BIG_BYTES: usize = 200_000_000;
+const READ_BYTES: usize = 256 * 1024;
 const SMALL_FILES: usize = 2_000;
 const SMALL_BYTES: usize = 4_096;
 
@@ -86,17 +88,18 @@ async fn compare(
         report.compare(&format!("{what}, through another node"), &ours, reference, &theirs);
     }
     report.note(
-        "Files: this program has the content in memory or takes it from the same disk as `docker cp`, and drops what it \
+        "Files: this program reads the large file while it sends it, from the same disk as `docker cp`, and drops what it \
          downloads; `docker cp` writes it to that disk. The content is noise. The daemon writes beside the file and renames.",
     );
     Ok(())
 }
 
 async fn upload(cluster: &Cluster, node: usize, sandbox: &Sandbox, file: &Path) -> Result<()> {
-    let content = tokio::fs::read(file).await?;
+    let content = ReaderStream::with_capacity(tokio::fs::File::open(file).await?, READ_BYTES);
     let request = cluster.toolbox(node, &sandbox.id, Method::POST, "/files/upload-v2?path=/tmp/big");
-    let request = request.header("content-type", "application/octet-stream").body(content);
-    good(request).await.map(drop)
+    let request =
+        request.header("content-type", "application/octet-stream").header("content-length", BIG_BYTES);
+    good(request.body(Body::wrap_stream(content))).await.map(drop)
 }
 
 async fn download(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<()> {

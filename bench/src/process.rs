@@ -22,6 +22,8 @@ pub struct Memory {
     pub resident: f64,
     /// Each shared page divided by those who share it: adds up over processes.
     pub proportional: f64,
+    /// Those that are of no file: the host cannot drop them.
+    pub anonymous: f64,
 }
 
 impl Process {
@@ -83,7 +85,8 @@ pub fn memory_available() -> Result<f64> {
 }
 
 fn parse_rollup(text: &str) -> Option<Memory> {
-    Some(Memory { resident: kib(text, "Rss:")? / 1024.0, proportional: kib(text, "Pss:")? / 1024.0 })
+    let mib = |name| Some(kib(text, name)? / 1024.0);
+    Some(Memory { resident: mib("Rss:")?, proportional: mib("Pss:")?, anonymous: mib("Anonymous:")? })
 }
 
 fn kib(text: &str, name: &str) -> Option<f64> {
@@ -135,9 +138,9 @@ mod tests {
     #[test]
     fn memory_is_read_in_mebibytes() {
         let text = "00400000-7ffd 00000000 00:00 0 [rollup]\nRss:                2048 kB\nPss:                 512 kB\n\
-                    Pss_Dirty:             4 kB\n";
+                    Pss_Dirty:             4 kB\nAnonymous:          1024 kB\n";
 
-        assert_eq!(parse_rollup(text), Some(Memory { resident: 2.0, proportional: 0.5 }));
+        assert_eq!(parse_rollup(text), Some(Memory { resident: 2.0, proportional: 0.5, anonymous: 1.0 }));
         assert!(memory_available().unwrap() > 0.0);
     }
 }
