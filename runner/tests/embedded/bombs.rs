@@ -234,10 +234,13 @@ fn full_disk(host: &Host) {
         }
         // What it has no room for is its own trouble; it can still tidy up, and its neighbour has all of its own.
         assert_eq!(run(&world.runner, 1, "rm /big && echo room > /more && cat /more").await.output, "room\n");
-        let other =
-            run(&world.runner, 2, "dd if=/dev/zero of=/some bs=1M count=100 2>/dev/null; stat -c %s /some")
-                .await
-                .output;
+        let other = run(
+            &world.runner,
+            2,
+            "dd if=/dev/zero of=/some bs=1M count=100 iflag=fullblock 2>/dev/null; stat -c %s /some",
+        )
+        .await
+        .output;
         assert_eq!(other, "104857600\n");
     });
 }
@@ -269,7 +272,13 @@ fn full_host(host: &Host) {
 
         let runner = world.runner.clone();
         let writing = tokio::spawn(async move {
-            run(&runner, 1, "dd if=/dev/zero of=/big bs=1M count=1000 conv=fsync 2>&1; echo exit $?").await
+            // Being frozen cuts a read of /dev/zero short, which dd would count as a whole block.
+            run(
+                &runner,
+                1,
+                "dd if=/dev/zero of=/big bs=1M count=1000 iflag=fullblock conv=fsync 2>&1; echo exit $?",
+            )
+            .await
         });
         let refused = async {
             loop {
