@@ -43,7 +43,7 @@ impl Connection {
     /// Returns when the connection is closed.
     pub async fn serve(self, stream: Stream) {
         let mut client = Client::new(stream);
-        // Both serve all of its requests: to set one up for each is a tenth of a small one's time.
+        // Both serve all of its requests: setting one up for each would take locks and timers.
         let (mut last_call, mut alarm) = (pin!(self.last_call()), pin!(sleep(Duration::ZERO)));
         while let Some(request) = self.next(&mut client, last_call.as_mut()).await {
             let goes_on = match request {
