@@ -48,6 +48,7 @@ pub(crate) mod tests;
 mod throttle;
 mod v2;
 mod visitor;
+mod vocabulary;
 mod volumes;
 mod warm_pools;
 mod webhooks;

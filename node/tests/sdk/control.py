@@ -197,6 +197,13 @@ if sandbox.has("pause"):
     assert state(sandbox) == "paused" == shown()["state"]
     sandbox.start()
     assert state(sandbox) == "started" == shown()["state"]
+elif VERSION < (0, 170):
+    # Somebody else pauses it: a state that this SDK has no word for.
+    api(f"/sandbox/{sandbox.id}/pause", "POST")
+    until(lambda: state(far.get(sandbox.id)), "stopped")
+    assert [state(item) for item in far.list(labels=LABELS).items if item.id == sandbox.id] == ["stopped"]
+    sandbox.start()
+    assert state(sandbox) == "started" == shown()["state"]
 held = [each.get(sandbox.id) for each in (far, three)] if always_listens() else []
 sandbox.stop()
 assert state(sandbox) == "stopped" == shown()["state"]

@@ -69,7 +69,9 @@ pub(super) async fn list_forks(
 ) -> Result<Json<Vec<Sandbox>>, ApiError> {
     queries.flag("includeDestroyed")?;
     let forks = visitor.ask(ask::Forks { sandbox: path.sandbox()? }).await?;
-    Ok(Json(forks.into_iter().map(|view| present::sandbox(view, &visitor.door)).collect()))
+    Ok(Json(
+        forks.into_iter().map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary)).collect(),
+    ))
 }
 
 /// Returns the sandbox that this one was forked from, if it still exists.
@@ -84,7 +86,7 @@ pub(super) async fn read_parent(visitor: Visitor, path: Segments) -> Result<Json
     let parent = parent.ok_or_else(|| {
         ApiError::NotFound("the sandbox is no fork, or what it was forked from is deleted".to_owned())
     })?;
-    Ok(Json(present::sandbox(parent, &visitor.door)))
+    Ok(Json(present::sandbox(parent, &visitor.door, visitor.vocabulary)))
 }
 
 /// Lists the sandbox that this one was forked from, that one's parent, and so on.
@@ -95,7 +97,9 @@ pub(super) async fn read_parent(visitor: Visitor, path: Segments) -> Result<Json
 )]
 pub(super) async fn list_ancestors(visitor: Visitor, path: Segments) -> Result<Json<Vec<Sandbox>>, ApiError> {
     let ancestors = visitor.ask(ask::Ancestors { sandbox: path.sandbox()? }).await?;
-    Ok(Json(ancestors.into_iter().map(|view| present::sandbox(view, &visitor.door)).collect()))
+    Ok(Json(
+        ancestors.into_iter().map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary)).collect(),
+    ))
 }
 
 /// Stores a stopped sandbox's files as an image, and frees the resources on its node.

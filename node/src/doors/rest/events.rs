@@ -29,6 +29,7 @@ use super::errors::ApiError;
 use super::input::Queries;
 use super::present;
 use super::visitor::{self, Shown, Through};
+use super::vocabulary::Vocabulary;
 use crate::control::verb::SandboxView;
 
 const PING_INTERVAL_MS: u64 = 25_000;
@@ -324,7 +325,7 @@ fn event_packets(event: Event, door: &Door) -> Vec<String> {
 }
 
 fn sandbox_packets(event: SandboxEvent, door: &Door) -> Vec<Value> {
-    let sandbox = present::sandbox(event.view().clone(), door);
+    let sandbox = present::sandbox(event.view().clone(), door, Vocabulary::WHOLE);
     let whole = || json!(["sandbox.created", sandbox]);
     match event {
         SandboxEvent::Created(_) => vec![whole()],
@@ -342,7 +343,7 @@ fn sandbox_packets(event: SandboxEvent, door: &Door) -> Vec<Value> {
 
 fn snapshot_packet(event: SnapshotEvent) -> Value {
     let (name, record) = event.snapshot().clone();
-    let snapshot = present::snapshot(name, record);
+    let snapshot = present::snapshot(name, record, Vocabulary::WHOLE);
     match event {
         SnapshotEvent::Created(_) => json!(["snapshot.created", snapshot]),
         SnapshotEvent::StateChanged { old, .. } => {

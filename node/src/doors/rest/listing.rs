@@ -54,7 +54,11 @@ const RESOURCE_MAX: i64 = 1 << 32;
 pub(super) async fn list(visitor: Visitor, queries: Queries) -> Result<Response, ApiError> {
     let asked = asked(&queries, By::Cursor)?;
     let page = visitor.ask(ask::List(asked)).await?;
-    let items = page.items.into_iter().map(|view| present::sandbox(view, &visitor.door).into()).collect();
+    let items = page
+        .items
+        .into_iter()
+        .map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary).into())
+        .collect();
     let response = Json(ListSandboxesResponse { items, next_cursor: page.next_cursor }).into_response();
     Ok(present::with_unreachable_regions(response, &page.unreachable_regions))
 }
@@ -88,7 +92,11 @@ pub(super) async fn list_numbered(visitor: Visitor, queries: Queries) -> Result<
     let (number, limit) = (u64::from(asked.page.unwrap_or(1)), u64::from(asked.limit));
     let page = visitor.ask(ask::List(asked)).await?;
     let total = page.total.unwrap_or(page.items.len() as u64);
-    let items = page.items.into_iter().map(|view| present::sandbox(view, &visitor.door)).collect();
+    let items = page
+        .items
+        .into_iter()
+        .map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary))
+        .collect();
     let body = PaginatedSandboxes { items, total, page: number, total_pages: total.div_ceil(limit) };
     Ok(present::with_unreachable_regions(Json(body).into_response(), &page.unreachable_regions))
 }

@@ -12,6 +12,7 @@ use axum::response::Response;
 use http::HeaderValue;
 
 use super::door::Door;
+use super::vocabulary::Vocabulary;
 use crate::control::build::is_build;
 use crate::control::public_state::{is_recoverable, state_of, volume_state};
 use crate::control::verb::{AnyVolume, BucketView, BuildView, SandboxView, VolumeView, WarmPoolView};
@@ -47,8 +48,8 @@ fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
     }
 }
 
-pub(super) fn sandbox(view: SandboxView, door: &Door) -> Sandbox {
-    let state = state_of(&view);
+pub(super) fn sandbox(view: SandboxView, door: &Door, vocabulary: Vocabulary) -> Sandbox {
+    let (state, desired_state) = vocabulary.sandbox(state_of(&view), view.record.desired.into());
     let SandboxView { sandbox_id, region, record, last_activity_at_ms, build } = view;
     let (backup_state, last_backup) = backup(&record);
     let backup_created_at = last_backup.map(|last| Timestamp(last.taken_at_ms));
@@ -88,7 +89,7 @@ pub(super) fn sandbox(view: SandboxView, door: &Door) -> Sandbox {
         memory: record.spec.resources.memory_gib,
         disk: record.spec.resources.disk_gib,
         state,
-        desired_state: record.desired.into(),
+        desired_state,
         error_reason,
         recoverable,
         warm_pool_id: record.warm.map(|warm| warm.pool_id.0),
@@ -204,7 +205,7 @@ pub fn snapshot_state(state: &State) -> SnapshotState {
     }
 }
 
-pub(super) fn snapshot(name: String, record: SnapshotRecord) -> SnapshotDto {
+pub(super) fn snapshot(name: String, record: SnapshotRecord, vocabulary: Vocabulary) -> SnapshotDto {
     let created_at = Timestamp(record.created_at_ms);
     let updated_at = Timestamp(record.updated_at_ms.max(record.created_at_ms));
     let reference = Some(record.image).filter(|image| !image.is_empty());
@@ -229,7 +230,7 @@ pub(super) fn snapshot(name: String, record: SnapshotRecord) -> SnapshotDto {
         general: record.organization_id.is_none(),
         name,
         image_name,
-        state: snapshot_state(&record.state),
+        state: vocabulary.snapshot(snapshot_state(&record.state)),
         size: record.size_bytes.map(gib),
         entrypoint: Some(record.entrypoint).filter(|words| !words.is_empty()),
         cpu: record.default_resources.cpu,

@@ -45,7 +45,7 @@ pub(super) async fn create(
     let request = idempotency::request(&headers, &json!(asked))?;
     let view = visitor.ask(ask::Create(verb::CreateSandbox { request, ..create::parse(asked)? })).await?;
     idempotency::is_answer_to(&view, request)?;
-    Ok(Json(present::sandbox(view, &visitor.door)))
+    Ok(Json(present::sandbox(view, &visitor.door, visitor.vocabulary)))
 }
 
 #[utoipa::path(
@@ -473,5 +473,5 @@ pub(super) async fn change(
     visitor: &Visitor,
     verb: impl Ask<Answer = SandboxView>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    Ok(Json(present::sandbox(visitor.ask(verb).await?, &visitor.door)))
+    Ok(Json(present::sandbox(visitor.ask(verb).await?, &visitor.door, visitor.vocabulary)))
 }

@@ -76,7 +76,7 @@ pub(super) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<Pagi
         .into_iter()
         .skip(before as usize)
         .take(limit as usize)
-        .map(|(name, record)| present::snapshot(name, record))
+        .map(|(name, record)| present::snapshot(name, record, visitor.vocabulary))
         .collect();
     Ok(Json(PaginatedSnapshots { items, total, page, total_pages: total.div_ceil(limit) }))
 }
@@ -129,7 +129,7 @@ async fn one(
     verb: impl Ask<Answer = (String, SnapshotRecord)>,
 ) -> Result<Json<SnapshotDto>, ApiError> {
     let (name, record) = visitor.ask(verb).await?;
-    Ok(Json(present::snapshot(name, record)))
+    Ok(Json(present::snapshot(name, record, visitor.vocabulary)))
 }
 
 /// Text that is too long for a name is reported as an unknown snapshot, not as malformed.

@@ -17,6 +17,7 @@ use super::audit::Deed;
 use super::door::Door;
 use super::errors::ApiError;
 use super::frame::Framed;
+use super::vocabulary::Vocabulary;
 use super::{held, permissions, throttle};
 use crate::control::cluster::only_pushes;
 use crate::control::verb::Ask;
@@ -28,6 +29,7 @@ pub(super) struct Visitor {
     /// `None`: it has a sandbox's token, or has logged in.
     key: Option<ApiKey>,
     pub(super) door: Door,
+    pub(super) vocabulary: Vocabulary,
     request_id: RequestId,
     state: RestState,
 }
@@ -79,7 +81,8 @@ impl FromRequestParts<RestState> for Visitor {
         let judged = throttle::judge(&counted);
         let _ = standings.set(counted);
         judged?;
-        Ok(Visitor { caller, key, door, request_id, state: state.clone() })
+        let vocabulary = Vocabulary::of(&parts.headers);
+        Ok(Visitor { caller, key, door, vocabulary, request_id, state: state.clone() })
     }
 }
 
@@ -107,7 +110,8 @@ impl FromRequestParts<RestState> for Stranger {
 
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
         let Framed { request_id, door, .. } = framed(parts)?;
-        Ok(Stranger(Visitor { caller: Caller::nobody(), key: None, door, request_id, state: state.clone() }))
+        let (caller, vocabulary) = (Caller::nobody(), Vocabulary::of(&parts.headers));
+        Ok(Stranger(Visitor { caller, key: None, door, vocabulary, request_id, state: state.clone() }))
     }
 }
 

@@ -43,6 +43,7 @@ use super::{present, waiting};
 use crate::clock::now_ms;
 use crate::control::verb::sandboxes as ask;
 use crate::control::verb::{Ask, Control, SandboxReference, SandboxView, VerbError};
+use crate::doors::rest::vocabulary::Vocabulary;
 
 const PROTOCOL: &str = "daytona.events.v1";
 const TICKET_PREFIX: &str = "daytona.ticket.";
@@ -195,7 +196,8 @@ impl Told {
         let status = present::status(view);
         let is_broken = matches!(status, "failed" | "lost");
         // The first interface has the words for why it does not run.
-        let error = is_broken.then(|| first::sandbox(view.clone(), door).error_reason).flatten();
+        let error =
+            is_broken.then(|| first::sandbox(view.clone(), door, Vocabulary::WHOLE).error_reason).flatten();
         Told { status, error }
     }
 

@@ -14,6 +14,7 @@ use super::model::{LifecyclePolicy, Reference, Sandbox};
 use crate::control::build::is_build;
 use crate::control::public_state::state_of;
 use crate::control::verb::SandboxView;
+use crate::doors::rest::vocabulary::Vocabulary;
 
 pub(super) const CLASS: &str = "linux";
 const MIB_PER_GIB: u64 = 1024;
@@ -55,7 +56,7 @@ pub(super) fn sandbox(state: &RestState, visitor: &Visitor, view: SandboxView) -
     let image = image(&view);
     let labels = labels(&view.record);
     // The first interface has the words for why it does not run.
-    let told = first::sandbox(view, &visitor.door);
+    let told = first::sandbox(view, &visitor.door, Vocabulary::WHOLE);
     let cores = f64::from(told.cpu) / 2.0;
     let (memory_mib, disk_mib) = (u64::from(told.memory) * MIB_PER_GIB, u64::from(told.disk) * MIB_PER_GIB);
     Sandbox {
