@@ -81,7 +81,7 @@ impl Doors {
         let objects = Issuer::new(objects_key(&replicas.secrets.now()));
         let secrets = replicas.secrets.clone();
         let log = control.audit.clone();
-        let state = rest::RestState {
+        let state = rest::RestParts {
             signing_secret: Arc::new(move || signing_secret(&secrets.now())),
             control: control.plane.clone(),
             directory: control.directory.clone(),

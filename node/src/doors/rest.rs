@@ -89,9 +89,11 @@ pub use present::snapshot_state;
 pub use serve::serve;
 pub use throttle::Throttle;
 
-/// Everything the handlers use. Cheap to clone.
-#[derive(Clone)]
-pub struct RestState {
+/// axum clones it several times for each request.
+pub type RestState = Arc<RestParts>;
+
+/// Everything the handlers use.
+pub struct RestParts {
     pub control: Arc<dyn Control>,
     pub directory: Arc<dyn Directory>,
     pub facts: Arc<dyn ClusterFacts>,
@@ -179,7 +181,8 @@ pub struct Component {
 struct Document;
 
 /// The whole API, for [`serve`] or for calls within the process.
-pub fn router(state: RestState) -> Router {
+pub fn router(parts: RestParts) -> Router {
+    let state = Arc::new(parts);
     let (routes, document) = api(&state.settings.version);
     let document: Arc<str> = document.to_json().expect("the document has no keys that are not text").into();
     let document = get(move || async move {

@@ -54,7 +54,7 @@ impl World {
         let objects = ObjectStorage::new(issuer.clone(), Contexts::new(store));
         let changes = Arc::new(Mutex::new(Vec::new()));
         let noted = changes.clone();
-        let router = router(RestState {
+        let router = router(RestParts {
             objects,
             issuer,
             signing_secret: Arc::new(|| SigningSecret::new(SIGNING_SECRET)),
