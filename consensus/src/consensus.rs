@@ -38,7 +38,7 @@ pub struct ConsensusConfig {
     /// Of the group `cluster`, whose voters may be as far apart as its regions. See [`Timings::across`].
     pub cluster_timings: Timings,
     pub compaction: Compaction,
-    /// Everything of Raft runs here, so that busy proxies cause no elections.
+    /// Everything of Raft runs here, so that busy proxies cause no elections. One thread will do: whatever takes long is left to its blocking threads.
     pub runtime: tokio::runtime::Handle,
 }
 
@@ -327,9 +327,10 @@ impl Host {
 struct ClusterNodes(ClusterGroup);
 
 impl WantedMembers for ClusterNodes {
-    fn members(&self) -> BTreeMap<NodeId, Member> {
-        self.0
-            .read(|state| state.nodes.iter().map(|(node_id, node)| (*node_id, Member::from(node))).collect())
+    fn members(&self) -> Option<BTreeMap<NodeId, Member>> {
+        self.0.try_read(|state| {
+            state.nodes.iter().map(|(node_id, node)| (*node_id, Member::from(node))).collect()
+        })
     }
 
     async fn changed(&self) {
@@ -343,8 +344,8 @@ struct RegionNodes {
 }
 
 impl WantedMembers for RegionNodes {
-    fn members(&self) -> BTreeMap<NodeId, Member> {
-        self.cluster.read(|state| {
+    fn members(&self) -> Option<BTreeMap<NodeId, Member>> {
+        self.cluster.try_read(|state| {
             let nodes = state.nodes.iter().filter(|(_, node)| node.region == self.region);
             nodes.map(|(node_id, node)| (*node_id, Member::from(node))).collect()
         })

@@ -32,6 +32,11 @@ pub trait Disk: Send + Sync + 'static {
     /// Makes all changes or none, and after every earlier write.
     fn write(&self, space: &str, changes: Vec<Change>) -> io::Result<()>;
 
+    /// As [`Disk::write`], for a thread that must not wait for a disk. Gives the changes back if it might have to.
+    fn write_at_once(&self, space: &str, changes: Vec<Change>) -> io::Result<Option<Vec<Change>>> {
+        self.write(space, changes).map(|()| None)
+    }
+
     /// Everything written before this call survives the loss of power.
     fn sync(&self) -> io::Result<()>;
 

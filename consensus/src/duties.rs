@@ -176,8 +176,7 @@ pub async fn keep_membership(name: String, replica: Replica, wanted: impl Wanted
     let mut log_before = 0;
     loop {
         let view = replica.view();
-        let members = wanted.members();
-        let changed = match next_step(&view, &members, log_before) {
+        let changed = match wanted.members().and_then(|members| next_step(&view, &members, log_before)) {
             Some(step) => timeout(CHANGE_WITHIN, take_step(&name, &replica, step)).await == Ok(Ok(())),
             None => false,
         };
@@ -193,7 +192,8 @@ pub async fn keep_membership(name: String, replica: Replica, wanted: impl Wanted
 
 /// Where a group learns who should be in it.
 pub trait WantedMembers: Send + Sync + 'static {
-    fn members(&self) -> BTreeMap<NodeId, Member>;
+    /// `None`: ask again later.
+    fn members(&self) -> Option<BTreeMap<NodeId, Member>>;
     /// Resolves at the next change after the call; a change may be missed.
     fn changed(&self) -> impl Future<Output = ()> + Send;
 }

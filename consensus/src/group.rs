@@ -73,6 +73,11 @@ impl<S: Replicated> Group<S> {
         self.machine.read(look)
     }
 
+    /// For Raft's own thread. `None`: it would have to wait, perhaps behind a long reader.
+    pub fn try_read<T>(&self, look: impl FnOnce(&S) -> T) -> Option<T> {
+        self.machine.try_read(look)
+    }
+
     /// Resolves at the next change of the local replica after the call.
     pub(crate) async fn changed(&self) {
         self.machine.changed().await;

@@ -1,5 +1,6 @@
 //! Groups of several nodes: what was answered stays, wherever it was asked and whatever dies. On simulated time.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::sim::Weather;
 use atoll_mesh::stream::{GroupName, StreamHeader};
-use tokio::time::Instant;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 const SEED: u64 = 1;
@@ -333,6 +335,33 @@ async fn a_node_finds_on_its_files_what_it_answered() {
         assert!(has(&consensus, 0..(life + 1) * 30));
         consensus.shutdown().await;
     }
+}
+
+#[tokio::test]
+async fn a_long_reader_delays_what_is_applied_and_nothing_else_on_the_thread() {
+    let dir = tempfile::tempdir().unwrap();
+    let consensus = Consensus::open(on_files(dir.path()), Arc::new(NoLink)).await.unwrap();
+    consensus.found(GroupName::Cluster).await.unwrap();
+    let (group, read_group) = (consensus.cluster(), consensus.cluster());
+    group.propose(put(0)).await.unwrap();
+    let ((reads, is_reading), (done, is_done)) = (oneshot::channel(), std::sync::mpsc::channel());
+    let reader = std::thread::spawn(move || {
+        read_group.read(|_| {
+            reads.send(()).unwrap();
+            is_done.recv_timeout(Duration::from_secs(30))
+        })
+    });
+    is_reading.await.unwrap();
+
+    let mut proposed = pin!(group.propose(put(1)));
+    // Long enough for the members to be compared, which reads the state, too.
+    assert!(timeout(Duration::from_millis(500), &mut proposed).await.is_err());
+    done.send(()).expect("the thread went on while the state was read");
+
+    proposed.await.unwrap();
+    assert_eq!(reader.join().unwrap(), Ok(()));
+    assert!(has(&consensus, 0..2));
+    consensus.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

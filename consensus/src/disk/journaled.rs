@@ -105,6 +105,24 @@ impl JournaledDisk {
         Ok(())
     }
 
+    /// For the next sync.
+    fn gather(&self, memory: &mut Memory, space: &str, changes: Vec<Change>) -> io::Result<()> {
+        let gathered = memory.pending.len();
+        if let Err(error) = encode(space, &changes, &mut memory.pending) {
+            memory.pending.truncate(gathered);
+            return Err(error);
+        }
+        memory.writes += 1;
+        let settling = Arc::clone(&memory.settling);
+        memory.recent.change(space, changes, |range| {
+            let mut below = self.shared.sled.keys(space, range.clone())?;
+            if let Some(pairs) = settling.spaces.get(space) {
+                below.extend(pairs.range(range.clone()).map(|(key, _)| key.clone()));
+            }
+            Ok(below)
+        })
+    }
+
     fn syncing(&self) -> MutexGuard<'_, Syncing> {
         self.syncing.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -246,20 +264,18 @@ impl Disk for JournaledDisk {
         if !memory.is_journaled {
             return self.shared.sled.write(space, changes);
         }
-        let gathered = memory.pending.len();
-        if let Err(error) = encode(space, &changes, &mut memory.pending) {
-            memory.pending.truncate(gathered);
-            return Err(error);
-        }
-        memory.writes += 1;
-        let settling = Arc::clone(&memory.settling);
-        memory.recent.change(space, changes, |range| {
-            let mut below = self.shared.sled.keys(space, range.clone())?;
-            if let Some(pairs) = settling.spaces.get(space) {
-                below.extend(pairs.range(range.clone()).map(|(key, _)| key.clone()));
+        self.gather(&mut memory, space, changes)
+    }
+
+    fn write_at_once(&self, space: &str, changes: Vec<Change>) -> io::Result<Option<Vec<Change>>> {
+        let only_puts = changes.iter().all(|change| matches!(change, Change::Put { .. }));
+        match self.shared.memory.try_write() {
+            Ok(mut memory) if memory.is_journaled && only_puts => {
+                self.gather(&mut memory, space, changes).map(|()| None)
             }
-            Ok(below)
-        })
+            // Whoever has the lock may be reading sled.
+            Ok(_) | Err(_) => Ok(Some(changes)),
+        }
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -427,5 +443,20 @@ mod tests {
         drop(disk);
         let disk = JournaledDisk::open(dir.path()).unwrap();
         assert_eq!(count(&disk), 4);
+    }
+
+    #[test]
+    fn a_write_that_would_wait_for_a_reader_is_given_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = JournaledDisk::open(dir.path()).unwrap();
+        let changes = vec![Change::Put { key: b"key".to_vec(), value: b"value".to_vec() }];
+
+        let reading = disk.shared.memory();
+        assert_eq!(disk.write_at_once("space", changes.clone()).unwrap(), Some(changes.clone()));
+        drop(reading);
+        assert_eq!(disk.get("space", b"key").unwrap(), None);
+
+        assert_eq!(disk.write_at_once("space", changes).unwrap(), None);
+        assert_eq!(disk.get("space", b"key").unwrap(), Some(b"value".to_vec()));
     }
 }

@@ -49,6 +49,12 @@ impl LogStore {
         self.work.run(move || disk.get(&space, key)?.map(|bytes| decode(&bytes)).transpose()).await
     }
 
+    async fn write_unsynced(&self, changes: Vec<Change>) -> io::Result<()> {
+        let Some(changes) = self.disk.write_at_once(&self.space, changes)? else { return Ok(()) };
+        let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
+        self.work.run(move || disk.write(&space, changes)).await
+    }
+
     async fn write_synced(&self, changes: Vec<Change>) -> io::Result<()> {
         let (disk, space) = (Arc::clone(&self.disk), Arc::clone(&self.space));
         self.work
@@ -68,7 +74,7 @@ impl LogStore {
         self.overlap.until_all_synced().await?;
         match entries {
             [Entry { log_id, payload: EntryPayload::Normal(_) }] if self.overlap.is_allowed() => {
-                self.disk.write(&self.space, changes)?;
+                self.write_unsynced(changes).await?;
                 let disk = Arc::clone(&self.disk);
                 self.overlap.begin(log_id.index, self.work.run(move || disk.sync()));
                 Ok(())
@@ -149,11 +155,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// openraft applies entries when this has returned. The mark itself is not synced: it only spares a restarted replica the wait for a leader to
     /// tell it again.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        let synced = self.overlap.until_synced(committed).await;
-        synced
-            .and_then(|()| put(COMMITTED, &committed))
-            .and_then(|change| self.disk.write(&self.space, vec![change]))
-            .map_err(|error| StorageIOError::write(&error).into())
+        let saved = async {
+            self.overlap.until_synced(committed).await?;
+            self.write_unsynced(vec![put(COMMITTED, &committed)?]).await
+        };
+        saved.await.map_err(|error| StorageIOError::write(&error).into())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {

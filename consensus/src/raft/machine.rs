@@ -25,6 +25,8 @@ use crate::sessions::{Bytes, Seen, Sessions};
 
 const MAGIC: &[u8; 8] = b"ATOLLSN1";
 const PREFIX_BYTES: usize = MAGIC.len() + 4 + 4;
+/// Of the commands that Raft's own thread applies at once.
+const APPLIED_IN_PLACE_BYTES_MAX: usize = 64 * 1024;
 
 /// Clones are handles to the same replica's state.
 pub struct Machine<S: Replicated> {
@@ -92,6 +94,10 @@ impl<S: Replicated> Machine<S> {
         look(&self.shared.applied().contents.state)
     }
 
+    pub fn try_read<T>(&self, look: impl FnOnce(&S) -> T) -> Option<T> {
+        Some(look(&self.shared.applied.try_read().ok()?.contents.state))
+    }
+
     pub(super) fn growth(&self) -> Arc<Growth> {
         Arc::clone(&self.shared.growth)
     }
@@ -116,7 +122,24 @@ impl<S: Replicated> Machine<S> {
     }
 }
 
-impl<S> Shared<S> {
+impl<S: Replicated> Shared<S> {
+    #[allow(clippy::result_large_err, reason = "openraft asks for this type")]
+    fn apply(
+        &self,
+        mut applied: RwLockWriteGuard<'_, Applied<S>>,
+        entries: &[Entry],
+    ) -> Result<Vec<Outcomes>, StorageError> {
+        let mut all = Vec::with_capacity(entries.len());
+        for entry in entries {
+            self.growth.note_applied(bytes_of(entry));
+            all.push(applied.apply(entry).map_err(|error| StorageIOError::apply(entry.log_id, &error))?);
+        }
+        let index = index_of(applied.last);
+        drop(applied);
+        self.tell(index);
+        Ok(all)
+    }
+
     fn tell(&self, index: u64) {
         self.changes.send_replace(index);
         self.changed.notify_waiters();
@@ -210,21 +233,23 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut all = Vec::new();
-        let mut applied = self.shared.applied_mut();
-        for entry in entries {
-            self.shared.growth.note_applied(bytes_of(&entry));
-            let outcomes = applied.apply(&entry);
-            all.push(outcomes.map_err(|error| StorageIOError::apply(entry.log_id, &error))?);
+        let entries: Vec<Entry> = entries.into_iter().collect();
+        if entries.iter().map(bytes_of).sum::<usize>() <= APPLIED_IN_PLACE_BYTES_MAX
+            && let Ok(applied) = self.shared.applied.try_write()
+        {
+            return self.shared.apply(applied, &entries);
         }
-        let index = index_of(applied.last);
-        drop(applied);
-        self.shared.tell(index);
-        Ok(all)
+        // They take long, or a reader may, and this thread has heartbeats to send.
+        let shared = Arc::clone(&self.shared);
+        let applied = self.shared.work.run(move || Ok(shared.apply(shared.applied_mut(), &entries))).await;
+        applied.map_err(|error| StorageIOError::write_state_machine(&error))?
     }
 
+    /// Nothing is applied until this returns. A large state takes longer to copy than heartbeats may wait.
     async fn get_snapshot_builder(&mut self) -> Builder<S> {
-        Builder { shared: Arc::clone(&self.shared), applied: Some(self.shared.applied().clone()) }
+        let shared = Arc::clone(&self.shared);
+        let applied = self.shared.work.run(move || Ok(shared.applied().clone())).await;
+        Builder { shared: Arc::clone(&self.shared), applied: applied.ok() }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
@@ -245,16 +270,14 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
                 let (meta, contents) = parse::<S>(&bytes)?;
                 shared.growth.note_snapshot(snapshot.bytes_total());
                 shared.disk.save_snapshot(&shared.space, &file_name(&meta), &bytes)?;
-                Ok((meta, contents))
+                let applied = Applied { last: meta.last_log_id, membership: meta.last_membership, contents };
+                let replaced = std::mem::replace(&mut *shared.applied_mut(), applied);
+                shared.tell(index_of(meta.last_log_id));
+                drop(replaced);
+                Ok(())
             })
             .await;
-        let (inside, contents) =
-            installed.map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), &error))?;
-        let applied = Applied { last: inside.last_log_id, membership: inside.last_membership, contents };
-        let index = index_of(applied.last);
-        *self.shared.applied_mut() = applied;
-        self.shared.tell(index);
-        Ok(())
+        installed.map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), &error).into())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::Process;
-use super::threads::{MeshThreads, RaftThreads};
+use super::threads::Threads;
 use crate::config::{Config, Layout};
 use crate::leader::duties::insist;
 use crate::membership::admission::{Admission, Membership};
@@ -46,7 +46,7 @@ pub(super) struct Replicas {
     pub(super) streams: Arc<Streams>,
     pub(super) ssh_host_key: SshHostKeySeed,
     pub(super) public: Arc<PublicCertificates>,
-    _threads: (RaftThreads, MeshThreads),
+    _threads: Threads,
 }
 
 impl Replicas {
@@ -62,17 +62,16 @@ impl Replicas {
         let secret = secret.context("the cluster secret is missing beside the identity")?;
         let me = identity.node_id();
 
-        let membership = Arc::new(Membership { first_peers: first_peers(layout)?, cluster: OnceLock::new() });
-        let mesh_threads = MeshThreads::start()?;
+        let membership = Arc::new(Membership::new(first_peers(layout)?));
+        let threads = Threads::start()?;
         let mesh = {
-            let _drivers = mesh_threads.drivers.enter();
+            let _drivers = threads.drivers.enter();
             MeshEndpoint::bind(MeshConfig::listening_on(config.listen.mesh), identity, membership.clone())
                 .with_context(|| format!("listen for the mesh on {} (UDP)", config.listen.mesh))?
         };
         let link: Arc<dyn Link> = Arc::new(mesh.clone());
 
-        let raft_threads = RaftThreads::start()?;
-        let consensus = Consensus::open(consensus_config(config, me, raft_threads.handle()), link.clone())
+        let consensus = Consensus::open(consensus_config(config, me, threads.raft.clone()), link.clone())
             .await
             .context("open the replicas")?;
         let consensus = Arc::new(consensus);
@@ -80,7 +79,7 @@ impl Replicas {
         consensus.host(region_name).await.context("host the region's replica")?;
         let cluster = consensus.cluster();
         let region = consensus.region(&config.region).context("the region is hosted above")?;
-        let _ = membership.cluster.set(cluster.clone());
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(membership.follow(cluster.clone())));
 
         let peers = Arc::new(Peers::new(me));
         let streams = Arc::new(Streams {
@@ -88,7 +87,7 @@ impl Replicas {
             peers: peers.clone(),
             region: region.clone(),
             moves: MovesHere::default(),
-            tunnels: mesh_threads.tunnels.clone(),
+            tunnels: threads.tunnels.clone(),
             services: OnceLock::new(),
         });
         let secrets = Arc::new(Secrets::new(cluster.clone(), secret));
@@ -118,7 +117,7 @@ impl Replicas {
             streams,
             ssh_host_key,
             public: PublicCertificates::new(certificate)?,
-            _threads: (raft_threads, mesh_threads),
+            _threads: threads,
         })
     }
 

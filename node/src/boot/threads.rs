@@ -1,7 +1,7 @@
-//! The threads that a node has beside those of its main runtime and of the edge.
+//! The thread that a node has beside those of its main runtime and of the edge.
 
 use anyhow::{Context, Result};
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
@@ -9,72 +9,61 @@ use crate::routing::tunnel::Tunnels;
 
 /// Up to so many cores, the mesh has one thread. Beyond them, more threads are worth what it costs to hand work from one to the other.
 const CORES_FOR_ONE_MESH_THREAD: usize = 4;
-/// One task in so many is one that another thread has woken, as Raft does its connections.
+/// One task in so many is one that another thread has woken, as a proposal does Raft's.
 const OUTSIDERS_EVERY: u32 = 2;
 
-/// Raft's own threads: busy proxies and sandboxes must not delay its ticks. Two, as one may be copying the state for a snapshot.
-pub(super) struct RaftThreads(Option<Runtime>);
-
-impl RaftThreads {
-    pub(super) fn start() -> Result<RaftThreads> {
-        let runtime = Builder::new_multi_thread().worker_threads(2).thread_name("raft").enable_all().build();
-        Ok(RaftThreads(Some(runtime.context("start Raft's threads")?)))
-    }
-
-    pub(super) fn handle(&self) -> Handle {
-        self.0.as_ref().expect("present until dropped").handle().clone()
-    }
-}
-
-impl Drop for RaftThreads {
-    /// Tokio panics if a runtime is dropped within another one.
-    fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
-
-/// Where connections to other nodes are driven, and tunnels copied. One thread takes its tasks in turn, so what many tunnels have written goes out in
-/// one datagram. The main runtime would send each write by itself, and wake another thread for it.
-pub(super) struct MeshThreads {
+/// Raft has one thread, where neither proxies nor sandboxes delay its ticks. With two, its tasks spend their time waking each other.
+///
+/// On few cores that thread also drives the connections to other nodes and copies tunnels. It takes its tasks in turn, so what many have written goes
+/// out in one datagram. The main runtime would send each write by itself, and wake another thread for it.
+pub(super) struct Threads {
+    pub(super) raft: Handle,
     pub(super) drivers: Handle,
     pub(super) tunnels: Tunnels,
-    /// Dropping it ends the thread. `None`: they are the main runtime's.
-    _own: Option<oneshot::Sender<()>>,
+    /// Dropping it ends the thread.
+    _running: oneshot::Sender<()>,
 }
 
-impl MeshThreads {
+impl Threads {
     /// Call it on the main runtime.
-    pub(super) fn start() -> Result<MeshThreads> {
+    pub(super) fn start() -> Result<Threads> {
         if std::thread::available_parallelism().is_ok_and(|cores| cores.get() > CORES_FOR_ONE_MESH_THREAD) {
-            return Ok(MeshThreads { drivers: Handle::current(), tunnels: Tunnels::in_place(), _own: None });
+            let (raft, _running) = start_thread("raft", async {})?;
+            return Ok(Threads { raft, drivers: Handle::current(), tunnels: Tunnels::in_place(), _running });
         }
-        MeshThreads::one()
+        Threads::one_for_all()
     }
 
-    fn one() -> Result<MeshThreads> {
-        let ((own, dropped), (started, has_started)) = (oneshot::channel(), std::sync::mpsc::sync_channel(1));
+    fn one_for_all() -> Result<Threads> {
         let (tunnels, carry_all) = Tunnels::elsewhere();
-        let run = move || match Builder::new_current_thread()
-            .global_queue_interval(OUTSIDERS_EVERY)
-            .enable_all()
-            .build()
-        {
-            Ok(runtime) => {
-                let _ = started.send(Ok(runtime.handle().clone()));
-                // A set yields after some sixty of its tasks. In one queue with hundreds of busy tunnels, the drivers were so late with heartbeats that
-                // leaders were voted out.
-                let behind_drivers = LocalSet::new();
-                behind_drivers.spawn_local(carry_all);
-                let _ = behind_drivers.block_on(&runtime, dropped);
-            }
-            Err(error) => drop(started.send(Err(error))),
-        };
-        std::thread::Builder::new().name("mesh".to_owned()).spawn(run).context("start the mesh's thread")?;
-        let drivers = has_started.recv()?.context("start the mesh's runtime")?;
-        Ok(MeshThreads { drivers, tunnels, _own: Some(own) })
+        let (drivers, _running) = start_thread("mesh", carry_all)?;
+        Ok(Threads { raft: drivers.clone(), drivers, tunnels, _running })
     }
+}
+
+/// A runtime of one thread, which ends when the sender is dropped. `behind` and its local tasks yield to the runtime's own.
+fn start_thread(
+    name: &str,
+    behind: impl Future<Output = ()> + Send + 'static,
+) -> Result<(Handle, oneshot::Sender<()>)> {
+    let ((running, dropped), (started, has_started)) = (oneshot::channel(), std::sync::mpsc::sync_channel(1));
+    let mut runtime = Builder::new_current_thread();
+    runtime.global_queue_interval(OUTSIDERS_EVERY).thread_name("raft-disk").enable_all();
+    let run = move || match runtime.build() {
+        Ok(runtime) => {
+            let _ = started.send(Ok(runtime.handle().clone()));
+            // A set yields after some sixty of its tasks. In one queue with hundreds of busy tunnels, the drivers were so late with heartbeats that
+            // leaders were voted out.
+            let local = LocalSet::new();
+            local.spawn_local(behind);
+            let _ = local.block_on(&runtime, dropped);
+        }
+        Err(error) => drop(started.send(Err(error))),
+    };
+    let thread = std::thread::Builder::new().name(name.to_owned());
+    thread.spawn(run).with_context(|| format!("start the thread `{name}`"))?;
+    let handle = has_started.recv()?.with_context(|| format!("start the runtime of the thread `{name}`"))?;
+    Ok((handle, running))
 }
 
 #[cfg(test)]
@@ -92,7 +81,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_driver_waits_for_few_of_many_busy_tunnels_which_end_with_their_streams() {
-        let threads = MeshThreads::one().unwrap();
+        let threads = Threads::one_for_all().unwrap();
         let (turns, begun, mut streams) =
             (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)), JoinSet::new());
         for _ in 0..TUNNELS {

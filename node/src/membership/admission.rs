@@ -1,7 +1,7 @@
 //! Admits nodes: checks join requests by their token, signs certificates, and decides who belongs to the mesh.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
@@ -24,15 +24,49 @@ use crate::membership::trust::cluster_ca;
 
 /// The members of the mesh and their addresses. Until the replica has an address, the join response's is used.
 pub struct Membership {
-    pub first_peers: BTreeMap<NodeId, String>,
+    first_peers: BTreeMap<NodeId, String>,
     /// Set once consensus is open, which itself needs the mesh.
-    pub cluster: OnceLock<ClusterGroup>,
+    cluster: OnceLock<ClusterGroup>,
+    /// For when the replica is busy: Raft's thread asks, and must not wait. `None` until there is a replica.
+    last_seen: Mutex<Option<BTreeMap<NodeId, String>>>,
+}
+
+impl Membership {
+    pub fn new(first_peers: BTreeMap<NodeId, String>) -> Membership {
+        Membership { first_peers, cluster: OnceLock::new(), last_seen: Mutex::default() }
+    }
+
+    /// The replica counts from now on. Returns the task that follows it.
+    pub fn follow(self: Arc<Self>, cluster: ClusterGroup) -> impl Future<Output = ()> {
+        let mut changes = cluster.changes();
+        self.note(&cluster);
+        let _ = self.cluster.set(cluster.clone());
+        async move {
+            while changes.changed().await.is_ok() {
+                self.note(&cluster);
+            }
+        }
+    }
+
+    fn note(&self, cluster: &ClusterGroup) {
+        let seen = cluster.read(|state| {
+            let addresses = state.nodes.iter().map(|(node_id, node)| (*node_id, node.addresses.mesh.clone()));
+            state.identity.is_some().then(|| addresses.collect())
+        });
+        *self.last_seen() = seen;
+    }
+
+    fn last_seen(&self) -> MutexGuard<'_, Option<BTreeMap<NodeId, String>>> {
+        self.last_seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Members for Membership {
     fn address(&self, node_id: NodeId) -> Option<String> {
         let known = self.cluster.get().and_then(|cluster| {
-            cluster.read(|state| state.nodes.get(&node_id).map(|node| node.addresses.mesh.clone()))
+            let now =
+                cluster.try_read(|state| state.nodes.get(&node_id).map(|node| node.addresses.mesh.clone()));
+            now.unwrap_or_else(|| self.last_seen().as_ref()?.get(&node_id).cloned())
         });
         known.or_else(|| self.first_peers.get(&node_id).cloned())
     }
@@ -42,7 +76,8 @@ impl Members for Membership {
     /// lags behind a join refuses the new node for a moment, and that node retries.
     fn admits(&self, node_id: NodeId) -> bool {
         let Some(cluster) = self.cluster.get() else { return true };
-        cluster.read(|state| state.identity.is_none() || state.nodes.contains_key(&node_id))
+        let now = cluster.try_read(|state| state.identity.is_none() || state.nodes.contains_key(&node_id));
+        now.unwrap_or_else(|| self.last_seen().as_ref().is_none_or(|nodes| nodes.contains_key(&node_id)))
     }
 }
 
