@@ -10,6 +10,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{GroupName, StreamError};
 use openraft::error::{CheckIsLeaderError, ClientWriteError, InitializeError, RaftError};
+use openraft::metrics::RaftServerMetrics;
 use openraft::{
     ChangeMembers, Config, EmptyNode, LogIdOptionExt, Raft, RaftMetrics, ServerState, SnapshotPolicy,
 };
@@ -165,7 +166,7 @@ impl Replica {
     }
 
     pub fn watch(&self) -> ViewWatch {
-        ViewWatch(self.raft.metrics())
+        ViewWatch(self.raft.server_metrics())
     }
 
     /// Leader only.
@@ -238,10 +239,10 @@ enum Demoted {
     Leave,
 }
 
-pub struct ViewWatch(watch::Receiver<RaftMetrics<u64, EmptyNode>>);
+pub struct ViewWatch(watch::Receiver<RaftServerMetrics<u64, EmptyNode>>);
 
 impl ViewWatch {
-    /// Waits until something may have changed. An ended replica changes no more.
+    /// Waits until the leader, the term or the members may have changed. An ended replica changes no more.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
             std::future::pending().await
