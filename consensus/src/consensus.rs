@@ -299,6 +299,7 @@ impl Host {
         let (front, queues) = Front::new(FrontSetup {
             name: space.clone(),
             replica: replica.clone(),
+            witness: Box::new(machine.clone()),
             leadership: Arc::clone(&leadership),
             caller: Caller::new(Arc::clone(&self.link), StreamHeader::Propose { group: group.clone() }),
             answer_within: Duration::from_millis(timings.no_leader_after_ms),

@@ -5,9 +5,11 @@
 //! propose ─▶ queue ─▶ batches (few in flight) ─▶ here, if this node leads, else one question to the leader ─▶ outcomes
 //! linearize ─▶ queue ─▶ one round for all that wait ─▶ read index ─▶ wait until applied here
 //! ```
-//! A leader never passes on what a peer asked of it, so a question travels one hop.
+//! A leader never passes on what a peer asked of it, so a question travels one hop. A follower that has applied its batch before the leader's answer
+//! has come does not wait for that.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -23,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use crate::calls::{Caller, answer_all};
 use crate::duties::{Leader, Leadership};
 use crate::group::GroupError;
-use crate::raft::{Batch, NotDecided, Proposal, Replica, random};
+use crate::raft::{Batch, NotDecided, Proposal, Replica, Witness, random};
 use crate::sessions::{Bytes, ProposalId};
 
 pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
@@ -41,6 +43,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 pub struct Front {
     name: String,
     replica: Replica,
+    witness: Box<dyn Witness>,
     leadership: Arc<Leadership>,
     caller: Caller,
     /// Sets this process's proposals apart from all others'.
@@ -62,6 +65,7 @@ pub struct Queues {
 pub struct FrontSetup {
     pub name: String,
     pub replica: Replica,
+    pub witness: Box<dyn Witness>,
     pub leadership: Arc<Leadership>,
     pub caller: Caller,
     pub answer_within: Duration,
@@ -71,8 +75,10 @@ pub struct FrontSetup {
 struct Waiting<Q, A> {
     question: Q,
     asker: Asker,
-    reply: oneshot::Sender<Result<A, NotDecided>>,
+    reply: Reply<A>,
 }
+
+type Reply<A> = oneshot::Sender<Result<A, NotDecided>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Asker {
@@ -121,7 +127,7 @@ struct Numbered<'a> {
 
 impl Front {
     pub fn new(setup: FrontSetup) -> (Front, Queues) {
-        let FrontSetup { name, replica, leadership, caller, answer_within, is_command } = setup;
+        let FrontSetup { name, replica, witness, leadership, caller, answer_within, is_command } = setup;
         let (proposals, proposals_queue) = mpsc::channel(PROPOSALS_QUEUED_MAX);
         let (readers, readers_queue) = mpsc::channel(READERS_QUEUED_MAX);
         let numbers = Mutex::default();
@@ -129,6 +135,7 @@ impl Front {
         let front = Front {
             name,
             replica,
+            witness,
             leadership,
             caller,
             run,
@@ -251,28 +258,25 @@ impl Front {
         }
         let (proposals, replies): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|waiting| (waiting.question, waiting.reply)).unzip();
-        let expected = proposals.len();
+        let ids: Vec<ProposalId> = proposals.iter().map(|proposal| proposal.id).collect();
         let batch = Batch { proposals };
         let decided = async {
             if leader.here {
                 return self.replica.write(batch).await;
             }
             match self.ask_leader(leader.node, Question::Propose(batch)).await? {
-                Answer::Outcomes { outcomes, index } if outcomes.len() == expected => Ok((outcomes, index)),
+                Answer::Outcomes { outcomes, index } if outcomes.len() == ids.len() => Ok((outcomes, index)),
                 other => Err(other.not_decided()),
             }
         };
-        match self.while_led_by(leader, decided).await {
-            Ok((outcomes, index)) => {
-                for (reply, outcome) in replies.into_iter().zip(outcomes) {
-                    // Who has gone away misses nothing.
-                    let _ = reply.send(Ok(Decided { outcome, index }));
-                }
-            }
-            Err(cause) => {
-                for reply in replies {
-                    let _ = reply.send(Err(cause.clone()));
-                }
+        let mut decided = pin!(self.while_led_by(leader, decided));
+        tokio::select! {
+            biased;
+            decided = &mut decided => reply_all(replies, decided),
+            seen = self.witness.until_seen(&ids), if !leader.here => {
+                reply_all(replies, Ok(seen));
+                // Its stream is kept only when the answer has been read.
+                let _ = decided.await;
             }
         }
     }
@@ -355,6 +359,22 @@ impl Front {
                     },
                     Err(cause) => cause.into_answer(),
                 }
+            }
+        }
+    }
+}
+
+/// Who has gone away misses nothing.
+fn reply_all(replies: Vec<Reply<Decided>>, decided: Result<(Vec<Bytes>, u64), NotDecided>) {
+    match decided {
+        Ok((outcomes, index)) => {
+            for (reply, outcome) in replies.into_iter().zip(outcomes) {
+                let _ = reply.send(Ok(Decided { outcome, index }));
+            }
+        }
+        Err(cause) => {
+            for reply in replies {
+                let _ = reply.send(Err(cause.clone()));
             }
         }
     }

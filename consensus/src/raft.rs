@@ -15,7 +15,7 @@ mod types;
 #[cfg(test)]
 mod suite_test;
 
-pub use machine::{Machine, decodes};
+pub use machine::{Machine, Witness, decodes};
 pub use offline::{Offline, Remains};
 pub use replica::{NotDecided, Replica, ReplicaSetup, View};
 pub use runtime::{random, seed_this_thread};

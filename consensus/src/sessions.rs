@@ -65,6 +65,11 @@ impl Sessions {
         session.outcomes.get(&id.number).cloned().map_or(Seen::Never, Seen::Before)
     }
 
+    /// What came of it, if it was applied and somebody may still wait for it.
+    pub fn outcome(&self, id: &ProposalId) -> Option<&Bytes> {
+        self.by_run.get(&id.run)?.outcomes.get(&id.number)
+    }
+
     pub fn remember(&mut self, id: &ProposalId, outcome: Bytes) {
         if let Some(session) = self.by_run.get_mut(&id.run) {
             session.outcomes.insert(id.number, outcome);

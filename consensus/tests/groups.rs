@@ -14,7 +14,7 @@ use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterSta
 use atoll_consensus::state::region::RegionCommand;
 use atoll_consensus::{Compaction, Consensus, ConsensusConfig, GroupError, Offline, Timings};
 use atoll_mesh::dial::ByteStream;
-use atoll_mesh::link::{Link, LinkError};
+use atoll_mesh::link::{Link, LinkError, StreamHandler};
 use atoll_mesh::sim::Weather;
 use atoll_mesh::stream::{GroupName, StreamHeader};
 use tokio::sync::oneshot;
@@ -96,6 +96,37 @@ async fn many_proposals_at_once_are_all_decided_on_leader_and_followers() {
 
     assert!(outcomes.iter().all(|outcome| *outcome == Ok(ClusterOutcome::Applied)));
     until_all_have(&simulation, 0..600).await;
+}
+
+/// Hears proposals of peers, and its answers to them never arrive.
+struct Unheard(Consensus);
+
+#[async_trait]
+impl StreamHandler for Unheard {
+    async fn handle(&self, peer: NodeId, header: StreamHeader, mut stream: ByteStream) {
+        if matches!(header, StreamHeader::Propose { .. }) {
+            stream = Box::new(tokio::io::join(stream, tokio::io::sink()));
+        }
+        self.0.serve(peer, header, stream).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_has_applied_its_proposal_needs_no_answer_of_the_leader() {
+    let simulation = Simulation::cluster(SEED, 3).await;
+    let leader = cluster_leader(&simulation).await;
+    let follower = simulation.up().into_iter().find(|node| *node != leader).unwrap();
+    let removal = ClusterCommand::RemoveNode { node_id: N4, now_ms: 1 };
+    let refused = simulation.node(leader).cluster().propose(removal.clone()).await.unwrap();
+    assert_ne!(refused, ClusterOutcome::Applied);
+    simulation.network.start(leader, Arc::new(Unheard(simulation.node(leader))));
+    let (group, began) = (simulation.node(follower).cluster(), Instant::now());
+
+    let outcomes = tokio::join!(group.propose(put(0)), group.propose(removal));
+
+    assert_eq!((outcomes.0.unwrap(), outcomes.1.unwrap()), (ClusterOutcome::Applied, refused));
+    assert!(has(&simulation.node(follower), 0..1));
+    assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use atoll_api::wire;
+use futures_util::future::BoxFuture;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,7 @@ use super::types::{
 use crate::disk::memory::MemoryBytes;
 use crate::disk::{Disk, DiskWork, SnapshotFile};
 use crate::replicated::Replicated;
-use crate::sessions::{Bytes, Seen, Sessions};
+use crate::sessions::{Bytes, ProposalId, Seen, Sessions};
 
 const MAGIC: &[u8; 8] = b"ATOLLSN1";
 const PREFIX_BYTES: usize = MAGIC.len() + 4 + 4;
@@ -119,6 +120,30 @@ impl<S: Replicated> Machine<S> {
             }
             changed.await;
         }
+    }
+}
+
+/// Tells what came of proposals, whatever the state is.
+pub trait Witness: Send + Sync {
+    /// Resolves when this replica has applied all of them, with their outcomes and the index that it has come to. It may miss that moment.
+    fn until_seen<'a>(&'a self, proposals: &'a [ProposalId]) -> BoxFuture<'a, (Vec<Bytes>, u64)>;
+}
+
+impl<S: Replicated> Witness for Machine<S> {
+    fn until_seen<'a>(&'a self, proposals: &'a [ProposalId]) -> BoxFuture<'a, (Vec<Bytes>, u64)> {
+        let seen = move || {
+            let applied = self.shared.applied.try_read().ok()?;
+            let outcomes = proposals.iter().map(|id| applied.contents.sessions.outcome(id).cloned());
+            Some((outcomes.collect::<Option<_>>()?, index_of(applied.last)))
+        };
+        Box::pin(async move {
+            loop {
+                self.changed().await;
+                if let Some(seen) = seen() {
+                    return seen;
+                }
+            }
+        })
     }
 }
 
