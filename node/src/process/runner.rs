@@ -75,7 +75,9 @@ async fn serve_node(
         lease_note: Some(config.state_dir().join("leased")),
         ..ServeConfig::new(config.data_dir.clone(), node.uid)
     };
-    serve(listener, runtime.clone(), serving, cancel.clone()).await;
+    // On a worker, which goes on with each connection that it accepts. This thread would have to wake one.
+    let served = tokio::spawn(serve(listener, runtime.clone(), serving, cancel.clone()));
+    served.await.context("serve the node")?;
 
     drop(socket);
     end(&*runtime, parent, args).await
