@@ -32,6 +32,8 @@ chroot "$rootfs" install -d -o daytona -g daytona /home/daytona/.local /home/day
 ln -s /usr/local "$rootfs/root/.local"
 # It is the user's own machine: pip installs what it is asked for, as in images made for Python.
 rm -f "$rootfs"/usr/lib/python3*/EXTERNALLY-MANAGED
+# Programs find the locale in one file, and not after trying two dozen: a shell starts in four fifths of the time.
+chroot "$rootfs" localedef --quiet --add-to-archive /usr/lib/locale/C.utf8
 # What a sandbox never needs, and what would differ between two builds.
 rm -rf "$rootfs"/var/cache/apt/archives/*.deb "$rootfs"/var/lib/apt/lists/* "$rootfs"/var/log/* \
   "$rootfs"/usr/share/{man,info,locale} "$rootfs"/var/cache/debconf/*-old "$rootfs"/etc/machine-id
