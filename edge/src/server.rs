@@ -91,6 +91,8 @@ pub struct EdgeLimits {
     pub head_timeout: Duration,
     /// A client that sends no part of its body for this long is considered gone.
     pub body_timeout: Duration,
+    /// The same for one that takes nothing of what is sent to it.
+    pub send_timeout: Duration,
     /// An HTTP/1 connection is closed if the head of its next request is not complete this long after the last
     /// response.
     pub idle_timeout: Duration,
@@ -107,6 +109,7 @@ impl Default for EdgeLimits {
             handshake_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(30),
             body_timeout: Duration::from_secs(300),
+            send_timeout: Duration::from_secs(900),
             idle_timeout: Duration::from_secs(75),
             h2_streams_max: 256,
             h2_idle_timeout: Duration::from_secs(120),
@@ -419,6 +422,9 @@ impl Lane {
         served: &Served,
         connections: &TaskTracker,
     ) {
+        // The kernel's timer holds for every protocol, and costs a request nothing.
+        let send_timeout_ms = u32::try_from(self.limits.send_timeout.as_millis()).unwrap_or(u32::MAX);
+        let _ = rustix::net::sockopt::set_tcp_user_timeout(&tcp, send_timeout_ms);
         let accepted = Accepted {
             served: served.clone(),
             from,

@@ -303,3 +303,24 @@ async fn a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request()
         assert_eq!(world.send(get_from(&preview(3000, PUBLIC), "/")).await.status, 200);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_takes_nothing_of_its_answer_gives_its_place_up() {
+    let limits =
+        EdgeLimits { connections_max: 1, send_timeout: Duration::from_secs(1), ..EdgeLimits::default() };
+    let world = World::with(None, limits).await;
+    let host = preview(3000, PUBLIC);
+
+    // The second is Pingora's.
+    for version in ["1.1", "1.0"] {
+        let mut deaf = TcpStream::connect(world.http).await.unwrap();
+        deaf.write_all(format!("GET /flood HTTP/{version}\r\nHost: {host}\r\n\r\n").as_bytes())
+            .await
+            .unwrap();
+        let mut line = [0; 12];
+        deaf.read_exact(&mut line).await.unwrap();
+        assert!(line.ends_with(b"200"));
+
+        assert_eq!(world.send(get_from(&host, "/")).await.status, 200);
+    }
+}
