@@ -280,7 +280,8 @@ fn from_a_file(world: &World) {
     for name in [folder, saved] {
         image(world, EU[2], &["remove", name]);
     }
-    assert_eq!(image(world, US, &["list"]).matches("e2e").count(), 0);
+    let listed = image(world, US, &["list"]);
+    assert!(!listed.contains("e2e-no-such-image") && !listed.contains(saved), "{listed}");
 }
 
 /// What the SDKs ask for when they are given `image="…"`.

@@ -271,7 +271,12 @@ fn outputs(world: &World) {
     }
     // As scripts know it.
     let status: Value = serde_json::from_str(&user.says(&["cluster", "status"])).unwrap();
-    assert_eq!(status["nodes"].as_array().unwrap().len(), 4);
+    // Another trial admits one more for a moment.
+    let shown = status["nodes"].as_array().unwrap();
+    assert!(
+        world.cluster.ready.nodes.iter().all(|node| shown.iter().any(|shown| shown["id"] == *node.id)),
+        "{status}"
+    );
 }
 
 fn profiles(world: &World) {
@@ -321,7 +326,7 @@ fn terminal(world: &World) {
 
     assert_eq!(seen, "\\u{1b}]0;mine\\u{7}\u{1b}[32mgreen\\u{1b}[2J\r\n\u{1b}[0m");
     assert_eq!(piped, "\u{1b}]0;mine\u{7}\u{1b}[32mgreen\u{1b}[2J\n");
-    let top = on_terminal("timeout -s INT 5 atoll top");
+    let top = on_terminal(&format!("timeout -s INT 5 atoll top {}", sandbox.id));
     assert!(top.contains("SANDBOX") && top.ends_with("\u{1b}[?1049l"), "{top:?}");
 }
 

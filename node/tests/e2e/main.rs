@@ -138,10 +138,10 @@ const OF_ANY_RUNTIME: [&[Rule]; 8] = [
 ];
 
 /// Those that only hold while no other trial changes the host's network, as one does that starts a cluster of its own: Chromium gives up
-/// whatever it is loading then. And those that cordon a node.
+/// whatever it is loading then. And those that add or cordon a node.
 fn rules_alone(runtime: Runtime) -> Vec<Rule> {
     match runtime {
-        Runtime::Embedded => [sdk::BROWSER, volumes::ALONE].concat(),
+        Runtime::Embedded => [sdk::BROWSER, volumes::ALONE, membership::ALONE].concat(),
         Runtime::Gvisor | Runtime::Docker => Vec::new(),
     }
 }
@@ -194,7 +194,9 @@ fn play(arguments: &Arguments, runtime: Runtime) -> bool {
     let mut alone = trials(&rules_alone(runtime));
     if runtime == Runtime::Embedded {
         alone.extend(
-            trials(editors::RULES).into_iter().map(|trial| trial.with_ignored_flag(!all_are_wanted())),
+            trials(editors::RULES)
+                .into_iter()
+                .map(|trial| trial.with_ignored_flag(!all_are_wanted())),
         );
     }
     let has_failed = run(arguments, together) | run(&one_by_one, alone);

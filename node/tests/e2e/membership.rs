@@ -18,9 +18,11 @@ use crate::world::World;
 pub const RULES: &[Rule] = &[
     ("a_used_up_token_is_refused_with_a_clear_error", used_up),
     ("a_token_for_another_cluster_is_refused_by_its_pin", wrong_pin),
-    ("the_ready_file_joins_another_node_and_a_removed_one_is_out", join_and_remove),
     ("a_node_that_is_stopped_while_it_starts_has_not_failed", stopped_early),
 ];
+
+/// Its node would be given the sandboxes of other trials.
+pub const ALONE: &[Rule] = &[("the_ready_file_joins_another_node_and_a_removed_one_is_out", join_and_remove)];
 
 fn token(world: &World, ttl_s: u64, uses: u32) -> String {
     let body = json!({ "ttlSeconds": ttl_s, "uses": uses });

@@ -17,12 +17,12 @@ fn again(world: &World) {
         let request = world.http.post(format!("{}/sandbox", world.cluster.api(node))).json(&body);
         world.send(request.bearer_auth(&world.cluster.ready.api_key).header("idempotency-key", "once"))
     };
-    let first = create(EU[0], json!({ "name": "only-once" })).expect(200).json();
+    let first = create(EU[0], json!({ "name": "asked-twice" })).expect(200).json();
 
-    assert_eq!(create(EU[1], json!({ "name": "only-once" })).expect(200).json()["id"], first["id"]);
-    let other = create(EU[1], json!({ "name": "only-once", "public": true })).expect(409);
+    assert_eq!(create(EU[1], json!({ "name": "asked-twice" })).expect(200).json()["id"], first["id"]);
+    let other = create(EU[1], json!({ "name": "asked-twice", "public": true })).expect(409);
     assert!(other.body.contains("this key and other options"), "{}", other.body);
-    world.api(EU[0], Method::DELETE, "/sandbox/only-once", None).expect(200);
+    world.api(EU[0], Method::DELETE, "/sandbox/asked-twice", None).expect(200);
 }
 
 fn taken(world: &World) {

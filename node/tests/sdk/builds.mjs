@@ -13,7 +13,7 @@ const { Daytona, Image } = require('@daytonaio/sdk')
 const [key, first, second] = process.argv.slice(2)
 const client = (base) => new Daytona({ apiKey: key, apiUrl: `${base}/api` })
 const [one, two] = [client(first), client(second)]
-const base = (await one.snapshot.list()).items.find((snapshot) => snapshot.general).name
+const base = (await one.snapshot.list()).items.find((snapshot) => snapshot.general && snapshot.name.includes('base')).name
 
 const mark = randomUUID()
 const local = join(mkdtempSync(join(tmpdir(), 'atoll-builds-')), 'local.txt')

@@ -30,7 +30,7 @@ def client(base: str) -> Daytona:
 
 
 one, two = client(first), client(second)
-base = next(snapshot.name for snapshot in one.snapshot.list().items if snapshot.general)
+base = next(snapshot.name for snapshot in one.snapshot.list().items if snapshot.general and "base" in snapshot.name)
 
 folder = tempfile.mkdtemp()
 os.makedirs(os.path.join(folder, "app/deep"))

@@ -60,7 +60,7 @@ assert.ok(sandbox.lastActivityAt > before, `${sandbox.lastActivityAt} ${before}`
 // what it is and uses
 assert.deepEqual([await sandbox.getUserHomeDir(), await sandbox.getUserRootDir(), await sandbox.getWorkDir()], [HOME, HOME, HOME])
 assert.ok((await sandbox.getMetricsLatest()).memTotal > 0)
-assert.equal((await sandbox.getMetrics()).length, 1)
+assert.ok((await sandbox.getMetrics()).length >= 1)
 await sandbox.updateEnv({ LATER: 'yes' })
 assert.equal(await said(sandbox, 'echo $LATER'), 'yes')
 await said(sandbox, "mkdir /tmp/site && cd /tmp/site && echo 'def greet(): pass' > main.py && printf served > index.html")

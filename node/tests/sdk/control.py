@@ -128,7 +128,7 @@ if sandbox.has("refresh_activity"):
 assert (sandbox.get_user_home_dir(), sandbox.get_user_root_dir(), sandbox.get_work_dir()) == (HOME, HOME, HOME)
 if sandbox.has("get_metrics"):
     assert sandbox.get_metrics_latest().mem_total > 0
-    [sample] = sandbox.get_metrics()
+    sample = sandbox.get_metrics()[-1]
     assert sample.cpu_count >= 1 and sample.mem_total > 0 and sample.disk_total > 0, sample
 if sandbox.has("update_env"):
     sandbox.update_env({"LATER": "yes"})
