@@ -31,9 +31,11 @@ INSPECTOR=@modelcontextprotocol/inspector@2.12.0
 SCHEMATHESIS=schemathesis==4.32.5
 # The ACME authority of the tests, and a DNS server for it.
 PEBBLE=(github.com/letsencrypt/pebble/v2/cmd/pebble{,-challtestsrv}@v2.10.3)
-# With --all: the server of VS Code, from conda-forge, and the SSH library of JetBrains Gateway.
+# With --all: the server of VS Code, from conda-forge, the SSH library of JetBrains Gateway, and two checkers of protocols.
 VS_CODE_SERVER=openvscode-server=1.96.0
 SSHJ=com.hierynomus:sshj:0.41.2
+H2SPEC=github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible
+SSH_AUDIT=ssh-audit==3.9.0
 CARGO_DENY=0.20.2
 cache=$(cache_dir)
 # A first build gains nothing by it, and what an earlier commit has left makes rustc 1.95 fail now and then.
@@ -95,6 +97,14 @@ install_editors() {
   # In a subshell: it brings a Node.js of its own.
   server=$(provide openvscode-server "$VS_CODE_SERVER" && command -v openvscode-server) || die "--all needs micromamba"
   export ATOLL_SSHJ ATOLL_VS_CODE_SERVER=${server%/bin/*}
+}
+
+install_checkers() {
+  local h2spec ssh_audit
+  h2spec=$(kept h2spec "$H2SPEC") ssh_audit=$(kept ssh-audit "$SSH_AUDIT")
+  install_once "$h2spec" build_with_go "$H2SPEC"
+  install_once "$ssh_audit" install_python "$SSH_AUDIT"
+  export ATOLL_H2SPEC=$h2spec/h2spec ATOLL_SSH_AUDIT=$ssh_audit/python/bin/ssh-audit
 }
 
 install_sdks() {
@@ -205,7 +215,10 @@ timed "base snapshot" "$root/deploy/base/build.sh" >/dev/null
 timed "desktop snapshot" env ATOLL_BASE_DOCKER=skip "$root/deploy/base/build.sh" desktop >/dev/null
 timed "snapshot with Docker" env ATOLL_BASE_DOCKER=skip "$root/deploy/base/build.sh" docker >/dev/null
 timed SDKs install_sdks
-if [ -n "${ATOLL_TESTS_ALL:-}" ]; then timed editors install_editors; fi
+if [ -n "${ATOLL_TESTS_ALL:-}" ]; then
+  timed editors install_editors
+  timed checkers install_checkers
+fi
 timed "rest of lints and build" finish_compiling
 timed tests run_tests
 # The program as the tests have it: an optimized one would take longer to build than it saves.

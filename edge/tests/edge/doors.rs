@@ -620,6 +620,25 @@ async fn a_program_gets_its_own_credentials_and_a_host_that_it_knows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_them() {
+    let world = World::new().await;
+    let own =
+        [("authorization", "Bearer its own"), ("proxy-authorization", "Basic cHJveHk="), ("cookie", "a=1")];
+
+    // The second is Pingora's.
+    for method in ["GET", "PROPFIND"] {
+        let request = get_from(&format!("3000-{SIGNED}.{DOMAIN}"), "/").method(method);
+        let answer = world
+            .send(own.iter().fold(request, |request, (name, value)| request.header(*name, *value)))
+            .await;
+
+        for (name, value) in own {
+            assert_eq!(answer.saw(name).as_deref(), Some(value), "{method}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clients_own_proxy_may_say_what_it_was_asked_for() {
     let world = World::new().await;
     let ask = |n, key: &str| {

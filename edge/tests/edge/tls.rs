@@ -165,6 +165,39 @@ async fn an_http2_connection_that_asks_for_nothing_is_cut_and_one_that_has_asked
     assert_eq!(ask(&used, request()).await.0.status, 200);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_http2_connection_has_so_many_requests_at_once_and_is_closed_when_it_is_idle() {
+    let limits =
+        EdgeLimits { h2_streams_max: 7, h2_idle_timeout: Duration::from_secs(2), ..EdgeLimits::default() };
+    let world = World::with(Some(server()), limits).await;
+    let (sender, connection) = h2::client::handshake(connect(&world, "localhost", "h2").await).await.unwrap();
+    let connection = tokio::spawn(connection);
+
+    let request = http::Request::builder().uri("https://localhost/api").body(()).unwrap();
+    assert_eq!(ask(&sender, request).await.0.status, 200);
+
+    assert_eq!(sender.current_max_send_streams(), 7);
+    assert!(tokio::time::timeout(PATIENCE, connection).await.is_ok(), "it stays open");
+}
+
+/// A field that was sent once costs a byte each time after that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on() {
+    let world = World::with(Some(server()), EdgeLimits::default()).await;
+    let host = preview(3000, PUBLIC);
+    let request = || http::Request::builder().uri(format!("https://{host}/"));
+    let value = "a".repeat(2_000);
+    let bomb = (0..100).fold(request(), |request, _| request.header("x", &value)).body(()).unwrap();
+
+    let (answer, _) = h2(&world, &host).await.send_request(bomb, true).unwrap();
+
+    // The edge may end the connection instead.
+    let status = tokio::time::timeout(PATIENCE, answer).await.unwrap().map(|answer| answer.status().as_u16());
+    assert!(matches!(status, Ok(431) | Err(_)), "{status:?}");
+    assert!(world.dial.dialed.lock().unwrap().is_empty());
+    assert_eq!(ask(&h2(&world, &host).await, request().body(()).unwrap()).await.0.status, 200);
+}
+
 /// Whoever begins requests and takes them back keeps below every limit of open ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_of_requests_that_are_taken_back_hurts_nobody_else() {

@@ -30,6 +30,8 @@ pub const RULES: &[Rule] = &[
     ("ssh_leads_from_the_sandbox_back_to_the_client", ssh_reverse),
     ("ssh_forwards_sockets_both_ways", ssh_sockets),
     ("ssh_lends_the_clients_agent", ssh_agent),
+    ("one_line_of_known_hosts_is_right_for_every_node", ssh_known_hosts),
+    ("ssh_finds_the_programs_that_a_command_finds", ssh_path),
     ("a_revoked_ssh_token_opens_nothing", ssh_revoked),
 ];
 
@@ -322,6 +324,41 @@ fn ssh_exec(world: &World) {
     }
 }
 
+fn ssh_known_hosts(world: &World) {
+    let sandbox = world.create(0);
+    let known_hosts = tempfile::NamedTempFile::new().unwrap();
+    let connect = |node: usize, checking: &str| {
+        let mut ssh = Ssh::to(world, &sandbox, node);
+        let file = known_hosts.path().display();
+        // Of each option, the first one counts.
+        let strict = [
+            format!("-oStrictHostKeyChecking={checking}"),
+            format!("-oUserKnownHostsFile={file}"),
+            "-oHostKeyAlias=atoll".to_owned(),
+        ];
+        ssh.options.splice(..0, strict);
+        ssh.run(&["true"]).status.success()
+    };
+    assert!(!connect(US, "yes"), "no key is known yet");
+
+    assert!(connect(sandbox.owner, "accept-new"));
+
+    for node in [world.other_than(&sandbox), US] {
+        assert!(connect(node, "yes"), "node {node}");
+    }
+}
+
+fn ssh_path(world: &World) {
+    let sandbox = world.create_with(0, json!({ "env": { "PATH": "/opt/tools/bin:/usr/bin:/bin" } }));
+    let ssh = Ssh::to(world, &sandbox, world.other_than(&sandbox));
+    let mut shell = ssh.command(&["-tt", ""]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    std::io::Write::write_all(&mut shell.stdin.take().unwrap(), b"echo $PATH; exit\n").unwrap();
+
+    for said in [shell.wait_with_output().unwrap(), ssh.run(&["echo $PATH"])] {
+        assert!(stdout(&said).contains("/opt/tools/bin:"), "{}", stdout(&said));
+    }
+}
+
 fn ssh_terminal(world: &World) {
     let sandbox = world.create(0);
     let ssh = Ssh::to(world, &sandbox, world.other_than(&sandbox));
@@ -480,7 +517,8 @@ fn ssh_agent(world: &World) {
         (added.status.success(), added.status)
     });
 
-    let output = ssh.command(&["-A", "ssh-add -l"]).env("SSH_AUTH_SOCK", &socket).output().unwrap();
+    let signs = "ssh-add -L >key.pub && ssh-add -T key.pub && ssh-add -l";
+    let output = ssh.command(&["-A", signs]).env("SSH_AUTH_SOCK", &socket).output().unwrap();
 
     agent.kill().unwrap();
     agent.wait().unwrap();

@@ -3,6 +3,7 @@
 //! `deploy/test.sh --all` only, and so is everything where all sandboxes have a kernel of their own.
 
 mod api;
+mod audits;
 mod bad_input;
 mod bucket;
 mod buckets;
@@ -32,6 +33,7 @@ mod processes;
 mod queue;
 mod registry;
 mod resources;
+mod restarts;
 mod sdk;
 mod secrets;
 mod ssh_certificates;
@@ -172,6 +174,7 @@ fn main() -> ExitCode {
         webhooks::trials(),
         queue::trials(),
         moves::trials(),
+        restarts::trials(),
     ]
     .map(|trials| !libtest_mimic::run(&one_by_one, trials).has_failed());
     if ended.iter().chain(&well).all(|well| *well) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -194,7 +197,7 @@ fn play(arguments: &Arguments, runtime: Runtime) -> bool {
     let mut alone = trials(&rules_alone(runtime));
     if runtime == Runtime::Embedded {
         alone.extend(
-            trials(editors::RULES)
+            trials(&[editors::RULES, audits::RULES].concat())
                 .into_iter()
                 .map(|trial| trial.with_ignored_flag(!all_are_wanted())),
         );

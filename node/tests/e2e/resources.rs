@@ -9,6 +9,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::Rule;
+use crate::doors::Ssh;
 use crate::world::{US, World};
 
 const SOON: Duration = Duration::from_secs(60);
@@ -122,6 +123,15 @@ fn woken(world: &World) {
         });
         assert_eq!(world.get(1, &path).expect(200).json()["state"], "started");
     }
+    let (token, ssh) = (world.preview_token(&sandbox, 8000), Ssh::to(world, &sandbox, other));
+    world.serve(&sandbox, 8000, "python3 -m http.server 8000");
+    world.api(1, Method::POST, &format!("{path}/pause"), None).expect(200);
+    let page = world.preview(other, &format!("8000-{}", sandbox.id), Method::GET, "/");
+    world.send(page.header("x-daytona-preview-token", token)).expect(200);
+    world.api(1, Method::POST, &format!("{path}/stop"), None).expect(200);
+    let said = ssh.run(&["echo awake"]);
+    assert_eq!(said.stdout, b"awake\n", "{}", String::from_utf8_lossy(&said.stderr));
+
     let body = json!({ "labels": {} });
     world.api(1, Method::PUT, &format!("{path}/labels"), Some(body)).expect(200);
     world.api(1, Method::POST, &format!("{path}/stop"), None).expect(200);

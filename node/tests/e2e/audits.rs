@@ -1,0 +1,38 @@
+//! The doors as the usual checkers of their protocols see them. `deploy/test.sh --all` installs and runs them.
+
+use serde_json::Value;
+
+use crate::Rule;
+use crate::sdk::{in_time, provided};
+use crate::world::World;
+
+pub const RULES: &[Rule] = &[("h2spec_finds_no_failure", h2spec), ("ssh_audit_finds_no_failure", ssh_audit)];
+
+fn h2spec(world: &World) {
+    let Some(program) = provided("ATOLL_H2SPEC") else { return };
+    let (host, port) = world.cluster.node(0).https.trim_start_matches("https://").rsplit_once(':').unwrap();
+
+    let arguments = ["--tls", "--insecure", "--host", host, "--port", port, "--path", "/api/health"];
+    let output = in_time(&program).args(arguments).output().unwrap();
+
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && said.contains(" passed, 0 skipped, 0 failed"), "{said}");
+}
+
+fn ssh_audit(world: &World) {
+    let Some(program) = provided("ATOLL_SSH_AUDIT") else { return };
+
+    let output =
+        in_time(&program).args(["--json", "--skip-rate-test", &world.cluster.node(0).ssh]).output().unwrap();
+
+    let found: Value = serde_json::from_slice(&output.stdout).unwrap();
+    for kind in ["kex", "key", "enc", "mac"] {
+        for algorithm in found[kind].as_array().unwrap_or_else(|| panic!("{found}")) {
+            let notes = &algorithm["notes"];
+            // Clients before OpenSSH 9.9 need those.
+            let is_known = |warning: &Value| kind == "kex" && warning.to_string().contains("quantum");
+            let mut warnings = notes["warn"].as_array().into_iter().flatten();
+            assert!(notes.is_object() && notes["fail"].is_null() && warnings.all(is_known), "{algorithm}");
+        }
+    }
+}

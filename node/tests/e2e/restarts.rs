@@ -1,0 +1,128 @@
+//! A node is restarted under traffic, and comes back with the settings of an edge behind a proxy: three nodes that the trial has for itself.
+
+use std::io::Write;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use atoll_chaos_tests::dev::{DevCluster, Runtime};
+use libtest_mimic::Trial;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::caught;
+use crate::world::{Made, World};
+
+const SOON: Duration = Duration::from_secs(60);
+const ACCESS_LOG: &str = "access.log";
+
+pub fn trials() -> Vec<Trial> {
+    vec![Trial::test("restarts::no_request_is_lost_when_a_node_is_restarted_with_other_settings", || {
+        let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
+        let cluster =
+            DevCluster::start(atoll, Runtime::Embedded, 3, "eu").map_err(|error| format!("{error:#}"))?;
+        let world = World::new(cluster);
+        let played = caught(|| {
+            let sandbox = world.create_with(0, json!({ "public": true }));
+            world.serve(&sandbox, 8000, "python3 -m http.server 8000");
+            let node = world.other_than(&sandbox);
+            configure(&world, node);
+            restart_under_traffic(&world, &sandbox, node);
+            settings_hold(&world, &sandbox, node);
+        });
+        if played.is_err() {
+            eprintln!("{}", world.cluster.logs());
+        }
+        played
+    })]
+}
+
+fn configure(world: &World, node: usize) {
+    let node = world.cluster.node(node);
+    let file = node.restart_command.iter().skip_while(|word| *word != "--config").nth(1).expect("a file");
+    let mut config: toml::Table = std::fs::read_to_string(file).unwrap().parse().unwrap();
+    let access_log = node.data_dir.join(ACCESS_LOG).display().to_string();
+    assert_eq!(config.insert("access_log".into(), access_log.into()), None, "it is off by default");
+    config.insert("trusted_proxies".into(), vec!["127.0.0.1"].into());
+    config.insert("preview_tcp".into(), true.into());
+    std::fs::write(file, config.to_string()).unwrap();
+}
+
+fn restart_under_traffic(world: &World, sandbox: &Made<'_>, node: usize) {
+    let page = |node| world.preview(node, &format!("8000-{}", sandbox.id), Method::GET, "/");
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        // As a proxy does: another node is asked only if this one gives no answer at all.
+        let traffic = scope.spawn(|| {
+            let mut elsewhere = 0;
+            while !is_over.load(Ordering::Relaxed) {
+                let answer = world.try_send(page(node)).unwrap_or_else(|_| {
+                    elsewhere += 1;
+                    world.send(page(sandbox.owner))
+                });
+                answer.expect(200);
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            elsewhere
+        });
+        let restarting = scope.spawn(|| {
+            let waits = "touch begun; until [ -e go-on ]; do sleep 0.05; done; echo finished";
+            let held = scope.spawn(move || world.exec(node, sandbox, waits));
+            world.eventually(SOON, || (world.exec(sandbox.owner, sandbox, "test -e begun").0 == 0, ()));
+            let stopping = scope.spawn(move || world.cluster.stop(node).unwrap());
+            world.eventually(SOON, || (world.try_send(page(node)).is_err(), ()));
+
+            world.exec(sandbox.owner, sandbox, "touch go-on");
+
+            assert_eq!(held.join().unwrap(), (0, "finished\n".to_owned()));
+            stopping.join().unwrap();
+            world.cluster.restart(node).unwrap();
+            world.eventually(SOON, || {
+                (world.try_send(page(node)).is_ok_and(|answer| answer.status == 200), ())
+            });
+        });
+        let restarted = restarting.join();
+        is_over.store(true, Ordering::Relaxed);
+        restarted.unwrap();
+        assert!(traffic.join().unwrap() > 0, "the node was never away");
+    });
+}
+
+fn settings_hold(world: &World, sandbox: &Made<'_>, node: usize) {
+    let link_through = |node| {
+        let url = format!("{}/sandbox/{}/ports/8000/signed-preview-url", world.cluster.api(node), sandbox.id);
+        let request = world.http.get(url).bearer_auth(&world.cluster.ready.api_key);
+        world
+            .send(request.header("x-forwarded-proto", "https").header("x-forwarded-for", "192.0.2.7"))
+            .expect(200)
+            .json()
+    };
+    let link = link_through(node);
+    assert!(link["url"].as_str().unwrap().starts_with("https://"), "{link}");
+    assert!(
+        link_through(sandbox.owner)["url"].as_str().unwrap().starts_with("http://"),
+        "that one trusts nobody"
+    );
+
+    let noted = world.eventually(SOON, || {
+        let log =
+            std::fs::read_to_string(world.cluster.node(node).data_dir.join(ACCESS_LOG)).unwrap_or_default();
+        assert!(!log.contains(&world.cluster.ready.api_key));
+        let line = log.lines().find(|line| line.contains("signed-preview-url"));
+        let line = line.and_then(|line| serde_json::from_str::<Value>(line).ok());
+        (line.is_some(), line)
+    });
+    assert!(noted.unwrap().to_string().contains("192.0.2.7"));
+
+    let name = format!("tcp-8000-{}.{}", link["token"].as_str().unwrap(), world.cluster.ready.preview_domain);
+    let address = world.cluster.node(node).https.trim_start_matches("https://");
+    let mut client = Command::new("timeout");
+    client.args(["60", "openssl", "s_client", "-quiet", "-servername", &name, "-connect", address]);
+    let mut client =
+        client.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    // Without a host, no edge would pass it on as HTTP.
+    client.stdin.take().unwrap().write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
+    let answer = String::from_utf8_lossy(&client.wait_with_output().unwrap().stdout).into_owned();
+    assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");
+}
