@@ -18,7 +18,7 @@ use crate::measure::{Load, Request, Samples, Unit, drive, timed};
 use crate::process::Process;
 use crate::report::Report;
 
-const ROUNDS: usize = 300;
+const ROUNDS: usize = 2_000;
 const WARM_UPS: usize = 20;
 const CLIENTS: usize = 64;
 const SLICES: usize = 4;

@@ -21,8 +21,8 @@ use crate::report::Report;
 use crate::{docker, ports};
 
 pub const SERVER_PORT: u16 = 8000;
-const SLICES: usize = 5;
-const SLICE_SECONDS: u64 = 3;
+const SLICES: usize = 11;
+const SLICE_SECONDS: u64 = 2;
 const CONNECTIONS: &str = "64";
 
 pub async fn measure(
