@@ -134,14 +134,17 @@ async fn a_new_size_stays_when_a_shell_writes_the_old_one_back() {
     std::fs::write(world.home().join("prepare.py"), PREPARES_ITS_TERMINAL).unwrap();
     let path = format!("/process/pty/create-connect?id=t&cwd={}", world.home().display());
     let mut socket = connected(&world, &path, CAPABLE).await;
-    socket.send(Message::Text("python3 prepare.py; stty size\n".into())).await.unwrap();
+    socket.send(Message::Text("python3 prepare.py\n".into())).await.unwrap();
     watch(&mut socket, |text| text.contains("read\r\n")).await;
 
     world.post("/process/pty/t/resize", json!({ "cols": 132, "rows": 50 })).await.expect(200);
     socket.send(Message::Text("\n".into())).await.unwrap();
+    // The daemon notices when it reads that, and not before.
+    watch(&mut socket, |text| text.contains("written")).await;
 
+    socket.send(Message::Text("stty size\n".into())).await.unwrap();
     let seen = watch(&mut socket, |text| text.contains("50 132") || text.contains("24 80")).await;
-    assert!(seen.text.contains("written") && seen.text.contains("50 132"), "{}", seen.text);
+    assert!(seen.text.contains("50 132"), "{}", seen.text);
 }
 
 #[tokio::test]
