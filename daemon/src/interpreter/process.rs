@@ -40,6 +40,8 @@ fn interpreter(language: Language) -> (&'static [&'static str], &'static str) {
 const INTERRUPT_GRACE: Duration = Duration::from_secs(2);
 /// The first may come before the code has begun, and is then for nobody. Whoever has heard one takes no second.
 const INTERRUPT_EVERY: Duration = Duration::from_millis(300);
+/// Node.js changes its handlers as code begins, and a SIGINT in between ends it. Who interrupts at once would hit that moment.
+const NODE_UNINTERRUPTED: Duration = Duration::from_millis(300);
 /// A report carries an error, or pictures, of bounded length; anything longer isn't the driver's.
 const REPORT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// From the first word of a run's output until it is sent, so that a loop of `print` is not as many messages.
@@ -72,6 +74,8 @@ pub struct Process {
     stdout: Pipe,
     stderr: Pipe,
     serial: u64,
+    /// At the beginning of each run.
+    uninterrupted: Duration,
 }
 
 impl Drop for Process {
@@ -144,6 +148,7 @@ impl Process {
             stdout: Pipe::new(running.stdout.take().expect("started with split output"), Source::Stdout),
             stderr: Pipe::new(running.stderr.take().expect("started with split output"), Source::Stderr),
             serial: 0,
+            uninterrupted: if language == Language::Python { Duration::ZERO } else { NODE_UNINTERRUPTED },
         };
         // A pipe takes all of it at once. That its end follows is what makes `input()` meet the end of input.
         stdin.write_all(driver.as_bytes()).await.map_err(failed)?;
@@ -172,7 +177,7 @@ impl Process {
         })
         .to_string();
         request.push('\n');
-        let Process { leader, exit, reaper, requests, reports, stdout, stderr, serial } = self;
+        let Process { leader, exit, reaper, requests, reports, stdout, stderr, serial, uninterrupted } = self;
         let mut sending = std::pin::pin!(requests.write_all(request.as_bytes()));
         let mut is_sent = false;
         let mut waiting: VecDeque<Frame> = VecDeque::new();
@@ -180,7 +185,7 @@ impl Process {
         let mut stop: Option<Stop> = None;
         // A point in time that is far enough for "never".
         let never = Instant::now() + Duration::from_secs(u32::MAX.into());
-        let mut again_at = never;
+        let (mut again_at, earliest) = (never, Instant::now() + *uninterrupted);
         let mut deadline = run.wish.timeout.map_or(never, |timeout| Instant::now() + timeout);
         let left = loop {
             let was_empty = waiting.is_empty();
@@ -244,8 +249,8 @@ impl Process {
                 }
                 () = run.frames.closed(), if stop.is_none() => {
                     stop = Some(Stop::NobodyListens);
-                    again_at = Instant::now();
-                    deadline = Instant::now() + INTERRUPT_GRACE;
+                    again_at = earliest.max(Instant::now());
+                    deadline = again_at + INTERRUPT_GRACE;
                 }
                 () = sleep_until(again_at) => {
                     reaper.signal_group(*leader, Signal::INT);
@@ -254,8 +259,8 @@ impl Process {
                 () = sleep_until(deadline) => match stop {
                     None => {
                         stop = Some(Stop::TimedOut);
-                        again_at = Instant::now();
-                        deadline = Instant::now() + INTERRUPT_GRACE;
+                        again_at = earliest.max(Instant::now());
+                        deadline = again_at + INTERRUPT_GRACE;
                     }
                     Some(Stop::TimedOut) => break Left::Dead(End::TimedOutAndKilled),
                     Some(Stop::NobodyListens) => break Left::Dead(End::Done),

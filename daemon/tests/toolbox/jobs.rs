@@ -120,12 +120,13 @@ async fn a_sessions_commands_are_stopped_one_by_one() {
     let end = async |process: &Value| {
         world.get(&format!("{}/wait?timeoutMs=0", path(process))).await.expect(200).json()
     };
-    let first = run("trap '' TERM; sleep 0.4; echo $S", 0).await;
+    let first = run("trap '' TERM; until [ -e go ]; do sleep 0.02; done; echo $S", 0).await;
     let second = run("echo never", 0).await;
-    let slow = run("sleep 1000", 300).await;
+    let slow = run("sleep 1000", 1500).await;
 
     // It waits for its turn, which is not to come.
     world.post(&format!("{}/signals", path(&second)), json!({ "signal": "SIGTERM" })).await.expect(204);
+    std::fs::write(world.home().join("go"), "").unwrap();
     assert_eq!(end(&second).await["exitCode"], 143);
     assert_eq!(end(&first).await["exitCode"], 0);
     assert_eq!(end(&slow).await["reason"], "timed_out");
@@ -215,12 +216,23 @@ async fn code_of_each_language_keeps_its_variables() {
             );
         }
     }
-    let endless =
-        started(&world, json!({ "code": "await new Promise(() => {})", "language": "javascript" })).await;
+}
+
+#[tokio::test]
+async fn javascript_that_is_interrupted_as_it_begins_keeps_its_variables() {
+    let world = World::new().await;
+    let start = async |code| started(&world, json!({ "code": code, "language": "javascript" })).await;
+    let end =
+        async |process| world.get(&format!("{}/wait?timeoutMs=0", path(&process))).await.expect(200).json();
+    // Widens the moment in which Node.js has no handler for the signal.
+    let slow = "const x = 1; process.once('removeListener', () => { require('fs').writeFileSync('now', ''); \
+        Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 60) })";
+    assert_eq!(end(start(slow).await).await["exitCode"], 0);
+
+    let endless = start("await new Promise(() => {})").await;
+    eventually("the moment has come", async || world.home().join("now").exists()).await;
     world.post(&format!("{}/signals", path(&endless)), json!({ "signal": "SIGINT" })).await.expect(204);
-    let end = world.get(&format!("{}/wait?timeoutMs=0", path(&endless))).await.expect(200).json();
-    assert_eq!(end["reason"], "signaled");
-    let after = started(&world, json!({ "code": "if (x !== '/') throw x", "language": "javascript" })).await;
-    let end = world.get(&format!("{}/wait?timeoutMs=0", path(&after))).await.expect(200).json();
-    assert_eq!(end["exitCode"], 0, "an interruption leaves the variables");
+
+    assert_eq!(end(endless).await["reason"], "signaled");
+    assert_eq!(end(start("if (x !== 1) throw x").await).await["exitCode"], 0);
 }
