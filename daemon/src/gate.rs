@@ -12,6 +12,7 @@ use atoll_api::daemon::{PREAMBLE_BYTES, owner_preamble, preamble};
 use axum::body::Body;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use rustix::net::RecvFlags;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
@@ -39,6 +40,8 @@ pub async fn serve(listener: TcpListener, secret: Arc<Secret>, rooms: Arc<Rooms>
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
+                // Of a burst, none has had its turn when the last is accepted.
+                Ok((stream, _)) if has_spoken(&stream) => drop(greeting.spawn(authenticate(stream, secret.clone()))),
                 Ok((stream, _)) => {
                     oldest_first.retain(|greeting| !greeting.is_finished());
                     if oldest_first.len() >= GREETING_MAX && let Some(oldest) = oldest_first.pop_front() {
@@ -118,6 +121,12 @@ impl Preambles {
             equal_in_constant_time(said, &self.owner).then_some(Room::Owner)
         }
     }
+}
+
+/// Whether as much as a preamble has come. The kernel is asked, as tokio knows nothing of a new connection yet.
+fn has_spoken(stream: &TcpStream) -> bool {
+    let peeked = rustix::net::recv(stream, &mut [0; PREAMBLE_BYTES], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+    peeked.is_ok_and(|(bytes, _)| bytes == PREAMBLE_BYTES)
 }
 
 async fn authenticate(mut stream: TcpStream, secret: Arc<Secret>) -> Option<(TcpStream, Room)> {

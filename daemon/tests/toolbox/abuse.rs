@@ -302,7 +302,7 @@ async fn a_busy_connection_is_not_the_one_that_gives_way() {
     };
     let crowd = async {
         // Not before it waits.
-        let is_there = "while ! pgrep -f 'read line' >/dev/null; do sleep 0.01; done";
+        let is_there = "while ! pgrep -f '[r]ead line' >/dev/null; do sleep 0.01; done";
         world.execute(is_there).await;
         let mut idle = Vec::new();
         for _ in 0..1500 {
@@ -315,6 +315,23 @@ async fn a_busy_connection_is_not_the_one_that_gives_way() {
     let (ended, _idle): (Value, _) = tokio::join!(busy, crowd);
 
     assert_eq!(ended["result"], "through\n");
+}
+
+#[tokio::test]
+async fn a_burst_of_the_nodes_connections_loses_none() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let world = World::new().await;
+    world.signal(rustix::process::Signal::STOP);
+    let mut burst = Vec::new();
+    for _ in 0..100 {
+        burst.push(world.connect().await);
+    }
+    world.signal(rustix::process::Signal::CONT);
+
+    for stream in &mut burst {
+        stream.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), b'H');
+    }
 }
 
 #[tokio::test]
