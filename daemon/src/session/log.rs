@@ -97,6 +97,11 @@ impl Log {
         }
     }
 
+    /// Returns when what is being appended is readable.
+    pub async fn settled(&self) {
+        let _writer = self.writer.lock().await;
+    }
+
     fn drop(&self, bytes: &[u8]) {
         self.dropped.fetch_add(bytes.len() as u64, Ordering::Relaxed);
     }

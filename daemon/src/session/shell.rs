@@ -176,7 +176,12 @@ impl Shell {
 async fn drain(mut drained: oneshot::Receiver<()>, log: &Log) {
     for _ in 0..DRAIN_ROUNDS_MAX {
         let before = log.length();
-        if tokio::time::timeout(QUIET, &mut drained).await.is_ok() || log.length() == before {
+        if tokio::time::timeout(QUIET, &mut drained).await.is_ok() {
+            return;
+        }
+        // A slow disk is no silence.
+        log.settled().await;
+        if log.length() == before {
             return;
         }
     }
