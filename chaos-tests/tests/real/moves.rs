@@ -263,9 +263,12 @@ async fn working_on(world: &World, owner: usize) -> Result<Sandbox> {
         let answer = world.api(owner, Method::GET, &format!("/sandbox/{}", sandbox.id), None).await.ok()?;
         Some(answer.body["backupCreatedAt"].clone())
     };
-    let before = taken().await.context("the sandbox is there")?;
-    let later = || async { taken().await.filter(|at| *at != Value::Null && *at != before) };
-    eventually(CHECKPOINT_WITHIN, "it has a checkpoint", later).await?;
+    // The first to arrive may have been begun before the write.
+    for _ in 0..2 {
+        let before = taken().await.context("the sandbox is there")?;
+        let later = || async { taken().await.filter(|at| *at != Value::Null && *at != before) };
+        eventually(CHECKPOINT_WITHIN, "it has a checkpoint", later).await?;
+    }
     Ok(sandbox)
 }
 

@@ -117,6 +117,7 @@ async fn owner(world: Arc<World>) -> Result<()> {
 
     world.kill(&[owner]).await?;
 
+    world.until_led(others[0], &owned[0].0).await?;
     let made = world.create_started(others[0]).await?;
     ensure!(made.owner != owner, "a sandbox was placed on a dead node");
     still_runs(&world, &owned).context("while the node is dead")?;

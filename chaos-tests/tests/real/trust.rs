@@ -168,9 +168,10 @@ async fn expired(world: Arc<World>) -> Result<()> {
     let identity = NodeIdentity::load(&world.cluster.node(old).data_dir.join("identity"))?;
     ensure!(identity.context("its identity")?.expires_at() > renewed_at + NODE_CERTIFICATE_VALIDITY / 2);
     let others = world.others(old);
-    world.create_started(old).await?;
+    let made = world.create_started(old).await?;
     world.kill(&[others[0]]).await?;
     // Together with one other node, it is a majority.
+    world.until_led(others[1], &made).await?;
     world.create_started(others[1]).await?;
     world.restart(&[others[0]]).await
 }

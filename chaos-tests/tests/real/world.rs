@@ -167,6 +167,12 @@ impl World {
         answer.map(|answer| self.sandbox(name, &answer.body)).transpose()
     }
 
+    /// After a leader's death: a second election may take longer than a node waits for one.
+    pub async fn until_led(&self, node: usize, any: &Sandbox) -> Result<()> {
+        let is_read = || async { self.read(node, &any.name).await.ok().flatten().map(drop) };
+        eventually(Duration::from_secs(20), "the region has a leader", is_read).await
+    }
+
     pub async fn delete(&self, node: usize, name: &str) -> bool {
         let path = format!("/sandbox/{}", self.reference(name));
         self.recorded(node, name, Asked::Delete, Method::DELETE, path, None).await.is_some()

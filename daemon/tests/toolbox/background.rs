@@ -65,9 +65,9 @@ async fn a_server_in_the_background_serves() {
 async fn who_has_left_a_session_outlives_it() {
     let world = World::new().await;
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
-    let command =
-        "setsid sh -c 'while [ ! -e go ]; do sleep 0.02; done; echo a; /bin/echo b && echo alive > file' &";
+    let command = "setsid sh -c 'echo > left; while [ ! -e go ]; do sleep 0.02; done; echo a; /bin/echo b && echo alive > file' &";
     world.post("/process/session/s/exec", json!({ "command": command })).await.expect(200);
+    ends_with(&world, "left", "\n").await;
 
     world.delete("/process/session/s").await.expect(204);
     std::fs::write(world.home().join("go"), "").unwrap();

@@ -286,8 +286,12 @@ async fn the_keyboard_does_what_it_is_told() {
     // Far more characters than there are keys without a meaning.
     let letters: String =
         ('\u{410}'..'\u{450}').chain('\u{4e00}'..'\u{4e60}').chain("é€ß😀".chars()).collect();
-    desk.tell("keyboard/type", json!({ "text": letters })).await;
-    assert_eq!(canvas.text(), letters);
+    // Bit by bit: a program that is held up while its keys get other meanings reads other letters.
+    for part in letters.chars().collect::<Vec<_>>().chunks(8) {
+        let part: String = part.iter().collect();
+        desk.tell("keyboard/type", json!({ "text": part })).await;
+        assert_eq!(canvas.text(), part);
+    }
     let begin = std::time::Instant::now();
     desk.tell("keyboard/type", json!({ "text": "slow", "delay": 50 })).await;
     assert!(begin.elapsed() >= std::time::Duration::from_millis(150));

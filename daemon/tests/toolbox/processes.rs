@@ -197,7 +197,7 @@ async fn the_order_of_writes_is_exact_although_the_daemon_was_held_up() {
 async fn a_program_that_exits_without_waiting_loses_nothing() {
     let world = World::new().await;
     let long = "console.log('x'.repeat(300000)); console.error('y'.repeat(300000)); process.exit(3)";
-    let many = "for (let i = 0; i < 2000; i++) { console.log(i); if (i == 20) { const end = Date.now() + 200; while (Date.now() < end); } } process.exit(3)";
+    let many = "for (let i = 0; i < 2000; i++) { console.log(i); if (i == 20) { const end = Date.now() + 1500; while (Date.now() < end); } } process.exit(3)";
     let thrown = "console.log('before'); for (let i = 0; i < 10; i++) console.error(i); throw new Error('z'.repeat(5000))";
 
     let run = async |code: &str| {

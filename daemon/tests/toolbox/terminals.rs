@@ -219,9 +219,10 @@ async fn a_client_that_reads_nothing_is_let_go_and_others_stay() {
     let near_its_end = |text: &str| {
         text.as_bytes()[text.len().saturating_sub(300)..].windows(5).any(|end| end == b"end\r\n")
     };
-    watch(&mut reader, near_its_end).await;
+    // More than the sockets hold, so the sleeper has been given up. It is told why for a short time only.
+    watch(&mut reader, |text| text.len() > 12_000_000).await;
+    let (_, seen) = tokio::join!(watch(&mut reader, near_its_end), watch(&mut sleeper, |_| false));
 
-    let seen = watch(&mut sleeper, |_| false).await;
     assert_eq!(u16::from(seen.close.unwrap().code), 1008);
     eventually("the terminal is alive", async || world.get("/process/pty/t").await.status == 200).await;
 }

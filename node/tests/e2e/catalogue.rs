@@ -188,6 +188,8 @@ fn private_image(world: &World) {
     assert!(world.get(0, path).expect(200).json()["lastUsedAt"].is_string());
 
     post(world, 1, &format!("{path}/deactivate"), json!({}), 204);
+    // A create goes by its node's own replica, which a read brings up to date.
+    assert_eq!(world.get(0, path).expect(200).json()["state"], "inactive");
     let refused = post(world, 0, "/sandbox", json!({"snapshot": "e2e/private:1"}), 400);
     assert!(refused["message"].as_str().unwrap().contains("inactive"), "{refused}");
     assert_eq!(post(world, 2, &format!("{path}/activate"), json!({}), 200)["state"], "active");
@@ -197,7 +199,7 @@ fn private_image(world: &World) {
     post(world, 0, "/snapshots", wish, 409);
     remove(world, path, 200);
     remove(world, path, 404);
-    world.get(0, path).expect(404);
+    world.get(1, path).expect(404);
     post(world, 1, "/sandbox", json!({"snapshot": "e2e/private:1"}), 404);
     assert_eq!(world.exec(0, &sandbox, "cat /etc/made-of").0, 0, "what was made of it stays");
     remove(world, &format!("/docker-registry/{credentials}"), 204);

@@ -140,11 +140,11 @@ const OF_ANY_RUNTIME: [&[Rule]; 8] = [
 ];
 
 /// Those that only hold while no other trial changes the host's network, as one does that starts a cluster of its own: Chromium gives up
-/// whatever it is loading then. And those that add or cordon a node.
+/// whatever it is loading then. And those that add, cordon or kill a part of a node.
 fn rules_alone(runtime: Runtime) -> Vec<Rule> {
     match runtime {
-        Runtime::Embedded => [sdk::BROWSER, volumes::ALONE, membership::ALONE].concat(),
-        Runtime::Gvisor | Runtime::Docker => Vec::new(),
+        Runtime::Embedded => [sdk::BROWSER, processes::ALONE, volumes::ALONE, membership::ALONE].concat(),
+        Runtime::Gvisor | Runtime::Docker => processes::ALONE.to_vec(),
     }
 }
 
@@ -194,7 +194,9 @@ fn play(arguments: &Arguments, runtime: Runtime) -> bool {
         together.extend(long.map(|trial| trial.with_ignored_flag(!all_are_wanted())));
     }
     let one_by_one = Arguments { test_threads: Some(1), ..arguments.clone() };
-    let mut alone = trials(&rules_alone(runtime));
+    let is_left_out = runtime == Runtime::Gvisor && !all_are_wanted();
+    let mut alone: Vec<_> =
+        trials(&rules_alone(runtime)).into_iter().map(|trial| trial.with_ignored_flag(is_left_out)).collect();
     if runtime == Runtime::Embedded {
         alone.extend(
             trials(&[editors::RULES, audits::RULES].concat())

@@ -169,6 +169,8 @@ fn members(world: &World) {
     let auditor = json!({ "role": "member", "assignedRoleIds": ["00000000-0000-0000-0000-000000000007"] });
     tenant.ask(EU[0], Method::POST, &access, Some(auditor)).expect(200);
     for node in [EU[1], US] {
+        // Brings the node's replica up to date: a delete that came before that would be carried out.
+        tenant.ask(node, Method::GET, &format!("{of}/users"), None).expect(200);
         world.eventually(REVOKED_WITHIN, || {
             let status = member.ask(node, Method::DELETE, &path, None).status;
             (status == 403, status)

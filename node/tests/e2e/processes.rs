@@ -17,10 +17,11 @@ use crate::world::World;
 pub const RULES: &[Rule] = &[
     ("a_node_runs_without_any_right_of_root", node_has_no_rights),
     ("nobody_but_the_nodes_user_reaches_its_runner", strangers),
-    ("a_killed_runner_costs_no_sandbox_and_is_found_again", killed_runner),
     ("a_killed_dev_leaves_nothing_behind", killed_dev),
     ("a_command_outlives_its_client_and_its_node", outliving_command),
 ];
+/// It takes the runner away from all sandboxes of a node.
+pub const ALONE: &[Rule] = &[("a_killed_runner_costs_no_sandbox_and_is_found_again", killed_runner)];
 
 /// Less than a node waits for a runner that is away, where it has to.
 const AT_ONCE: Duration = Duration::from_secs(4);

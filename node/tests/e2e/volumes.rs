@@ -221,14 +221,18 @@ fn killed(world: &World) {
     world.api(0, Method::POST, &format!("/sandbox/{}/stop", idle.id), None).expect(200);
     world.eventually(GOES_ON_WITHIN, || (state(0, &idle) == "stopped", state(0, &idle)));
     assert_eq!(world.exec(0, &users[0], &format!("sh -c 'echo kept > {DATA}/file'")).0, 0);
-    let written = volume(0)["backupCreatedAt"].clone();
     for user in &users {
         world.api(0, Method::POST, &format!("/sandbox/{}/backup", user.id), None).expect(200);
     }
-    world.eventually(GOES_ON_WITHIN, || {
-        let saved = volume(0)["backupCreatedAt"].clone();
-        (saved.as_str() > written.as_str(), saved)
-    });
+    // The first checkpoint to arrive may have been begun before the write.
+    for round in 0..2 {
+        let before = volume(0)["backupCreatedAt"].clone();
+        assert_eq!(world.exec(0, &users[0], &format!("touch {DATA}/round-{round}")).0, 0);
+        world.eventually(GOES_ON_WITHIN, || {
+            let saved = volume(0)["backupCreatedAt"].clone();
+            (saved.as_str() > before.as_str(), saved)
+        });
+    }
 
     let (lost, door) = (users[0].owner, (users[0].owner + 1) % 3);
     world.cluster.kill(lost).unwrap();

@@ -191,12 +191,19 @@ for method in filter(sandbox.has, ("fork", "_experimental_fork")):
     assert (fork.name, said(fork, f"cat {HOME}/kept")) == (f"{NAME}-fork", "kept")
     deleted(fork)
 
+
+def is_now(held: Watched, expected: str) -> None:
+    assert api(f"/sandbox/{held.id}")["state"] == expected
+    # The SDK takes each event as it comes, also one that the answer has overtaken.
+    until(lambda: state(held), expected)
+
+
 # its life
 if sandbox.has("pause"):
     sandbox.pause()
-    assert state(sandbox) == "paused" == shown()["state"]
+    is_now(sandbox, "paused")
     sandbox.start()
-    assert state(sandbox) == "started" == shown()["state"]
+    is_now(sandbox, "started")
 elif VERSION < (0, 170):
     # Somebody else pauses it: a state that this SDK has no word for.
     api(f"/sandbox/{sandbox.id}/pause", "POST")
@@ -206,7 +213,7 @@ elif VERSION < (0, 170):
     assert state(sandbox) == "started" == shown()["state"]
 held = [each.get(sandbox.id) for each in (far, three)] if always_listens() else []
 sandbox.stop()
-assert state(sandbox) == "stopped" == shown()["state"]
+is_now(sandbox, "stopped")
 # What others hold changes by the event alone.
 until(lambda: [state(each) for each in held], ["stopped"] * len(held))
 if sandbox.has("resize"):
@@ -219,12 +226,13 @@ until(lambda: shown()["state"], "archived")
 sandbox.start()
 if sandbox.has("recover"):
     sandbox.recover()
-assert (state(sandbox), said(sandbox, f"cat {HOME}/kept")) == ("started", "kept")
+is_now(sandbox, "started")
+assert said(sandbox, f"cat {HOME}/kept") == "kept"
 deleted(sandbox)
 
 # the same by the client, and waiting for what somebody else has asked for
 far.stop(other)
-assert state(other) == "stopped" == state(two.get(other.id))
+is_now(other, "stopped")
 api(f"/sandbox/{other.id}/start", "POST")
 other.wait_for_sandbox_start()
 assert state(other) == "started"
@@ -232,7 +240,8 @@ api(f"/sandbox/{other.id}/stop", "POST")
 other.wait_for_sandbox_stop()
 assert state(other) == "stopped"
 far.start(other)
-assert (state(other), said(other, "echo again")) == ("started", "again")
+is_now(other, "started")
+assert said(other, "echo again") == "again"
 deleted(other, lambda: far.delete(other))
 
 # clients that are left or closed keep no connection

@@ -20,7 +20,8 @@ assert.equal((await far.snapshot.list(1, 100)).items.find((listed) => listed.id 
 await api(`/snapshots/${snapshot.id}/deactivate`, 'POST')
 const resting = await far.snapshot.get(NAME)
 assert.deepEqual([resting.id, resting.state], [snapshot.id, 'inactive'])
-await assert.rejects(far.create({ snapshot: NAME }), /inactive/)
+assert.equal((await two.snapshot.get(NAME)).state, 'inactive')
+await assert.rejects(two.create({ snapshot: NAME }), /inactive/)
 assert.equal((await far.snapshot.activate(resting)).state, 'active')
 assert.equal((await two.snapshot.get(NAME)).state, 'active')
 

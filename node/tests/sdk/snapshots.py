@@ -24,7 +24,8 @@ assert [listed.name for listed in far.snapshot.list(limit=100).items if listed.i
 api(f"/snapshots/{snapshot.id}/deactivate", "POST")
 resting = far.snapshot.get(NAME)
 assert (resting.id, resting.state) == (snapshot.id, "inactive"), resting
-assert "inactive" in refused(far.create, CreateSandboxFromSnapshotParams(snapshot=NAME))
+assert two.snapshot.get(NAME).state == "inactive"
+assert "inactive" in refused(two.create, CreateSandboxFromSnapshotParams(snapshot=NAME))
 assert far.snapshot.activate(resting).state == "active" == two.snapshot.get(NAME).state
 
 

@@ -330,10 +330,12 @@ def processes(box) -> None:
 def terminals(box) -> None:
     handle = box.pty.start("stty size; read word; echo said $word; exit 5", terminal=TerminalSize(cols=90, rows=20))
     assert handle.id in [terminal.id for terminal in box.pty.list().items]
-    handle.resize(91, 21)
     connection = box.pty.connect(handle.id).attach()
-    connection.write("hello\n")
     printed = b""
+    while b"\n" not in printed and (chunk := connection.read()):
+        printed += chunk
+    handle.resize(91, 21)
+    connection.write("hello\n")
     while chunk := connection.read():
         printed += chunk
     assert b"20 90" in printed and b"said hello" in printed, printed

@@ -274,7 +274,9 @@ fn no_leaked_descriptors(host: &Host) {
         let mut seen = 0;
         for entry in std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap() {
             let entry = entry.unwrap();
-            let target = std::fs::read_link(entry.path()).unwrap().display().to_string();
+            // One of the last command's may be closed meanwhile.
+            let Ok(target) = std::fs::read_link(entry.path()) else { continue };
+            let target = target.display().to_string();
             let number: u32 = entry.file_name().to_str().unwrap().parse().unwrap();
             seen += 1;
             let own = match number {

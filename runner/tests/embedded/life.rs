@@ -13,6 +13,9 @@ use crate::Rule;
 use crate::host::{Host, IMAGE, run};
 use crate::world::{World, incarnation, spec};
 
+/// Returns when it has begun.
+const TICK: &str = "(while true; do echo >> /tmp/ticks; done) >/dev/null 2>&1 & until [ -s /tmp/ticks ]; do sleep 0.05; done";
+
 pub const RULES: &[Rule] = &[
     ("a_sandbox_runs_commands_as_its_user_and_leaves_nothing", runs_and_leaves_nothing),
     ("a_stopped_sandbox_keeps_its_disk_and_starts_again", keeps_its_disk),
@@ -98,7 +101,7 @@ fn removed_twice(host: &Host) {
 fn pauses(host: &Host) {
     host.tokio.block_on(async {
         let mut world = started(host).await;
-        run(&world.runner, 1, "(while true; do echo >> /tmp/ticks; done) >/dev/null 2>&1 & echo").await;
+        run(&world.runner, 1, TICK).await;
 
         world.wish(1, Desired::Paused);
         world.until(1, |kind| *kind == ReportKind::Phase(Phase::Paused)).await;
@@ -110,8 +113,7 @@ fn pauses(host: &Host) {
 
         world.wish(1, Desired::Running);
         world.until_running(1).await;
-        run(&world.runner, 1, "sleep 0.2").await;
-        assert!(count() > before);
+        crate::world::eventually("it writes again", async || count() > before).await;
     });
 }
 
@@ -122,7 +124,7 @@ fn removed_while_paused(host: &Host) {
         let mut world = host.world(runtime.clone()).await;
         world.place(1, spec(IMAGE));
         world.until_running(1).await;
-        run(&world.runner, 1, "(while true; do echo >> /tmp/ticks; done) >/dev/null 2>&1 & echo").await;
+        run(&world.runner, 1, TICK).await;
         world.wish(1, Desired::Paused);
         world.until(1, |kind| *kind == ReportKind::Phase(Phase::Paused)).await;
         let ticks = host.upper().join("tmp/ticks");

@@ -53,8 +53,8 @@ fn other_sockets(host: &Host) {
     host.tokio.block_on(async {
         let world = two(host).await;
         let (one, two) = (address(&world, 1).await, address(&world, 2).await);
-        run(&world.runner, 2, "probe -listen 0.0.0.0 7000 > /dev/null 2>&1 & sleep 0.2").await;
-        run(&world.runner, 2, "probe -listen of-the-neighbour > /dev/null 2>&1 & sleep 0.2").await;
+        run(&world.runner, 2, &listening("0.0.0.0 7000")).await;
+        run(&world.runner, 2, &listening("of-the-neighbour")).await;
         // It listens, and there is nothing wrong with how we ask.
         assert!(reaches(&world, 2, &two, 7000).await && reaches(&world, 2, "127.0.0.1", 7000).await);
         assert_eq!(run(&world.runner, 2, "probe -connect of-the-neighbour").await.output, "OK\n");
@@ -122,7 +122,7 @@ fn links(host: &Host) {
     first.block_on(async {
         let world = start().await;
         for number in 1..=3 {
-            run(&world.runner, number, "probe -listen 0.0.0.0 7000 > /dev/null 2>&1 & sleep 0.2").await;
+            run(&world.runner, number, &listening("0.0.0.0 7000")).await;
         }
         assert_eq!(reached(&world).await, [(1, 2), (2, 1)]);
         for (from, name, to) in [(2, "app", 1), (1, "db", 2), (2, &*sandbox(1).to_string(), 1)] {
@@ -181,4 +181,9 @@ fn own_counts(host: &Host) {
             run(&world.runner, 1, "kill -9 -1").await;
         }
     });
+}
+
+/// A command that ends when something listens there.
+fn listening(address: &str) -> String {
+    format!("probe -listen {address} > /tmp/said$$ 2>&1 & until grep -qs OK /tmp/said$$; do sleep 0.05; done")
 }

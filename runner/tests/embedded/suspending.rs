@@ -373,8 +373,8 @@ fn is_not_copied(host: &Host) {
         run(
             &world.runner,
             1,
-            "(trap 'echo tidy > /root/tidy; exit' TERM; while true; do sleep 0.1; done) > /dev/null 2>&1 &
-            sleep 0.3",
+            "(trap 'echo tidy > /root/tidy; exit' TERM; touch /root/waits; while true; do sleep 0.1; done) > /dev/null 2>&1 &
+            until [ -e /root/waits ]; do sleep 0.05; done",
         )
         .await;
         let copy = runtime.copy_memory(incarnation(1, 1)).await.unwrap();

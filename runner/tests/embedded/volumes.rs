@@ -98,7 +98,7 @@ fn are_restored(host: &Host) {
         let (second, _) = read(Some(mark)).await;
         let before = run(&world.runner, 1, LIST).await.output;
 
-        run(&world.runner, 1, "(while true; do echo >> /data/ticks; done) > /dev/null 2>&1 &").await;
+        run(&world.runner, 1, "(while true; do echo >> /data/ticks; done) > /dev/null 2>&1 & until [ -s /data/ticks ]; do sleep 0.05; done").await;
         runtime.pause(incarnation(VOLUME, 1)).await.unwrap();
         let ticks = host
             .uppers()
@@ -111,8 +111,7 @@ fn are_restored(host: &Host) {
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert_eq!(length(), then, "whoever writes to it stands still with it");
         runtime.resume(incarnation(VOLUME, 1)).await.unwrap();
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        assert!(length() > then);
+        crate::world::eventually("it writes again", async || length() > then).await;
         world.runner.destroy_all().await.unwrap();
 
         host.images.stack(IMAGE, "checkpoint", &[first, second]);

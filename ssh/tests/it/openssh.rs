@@ -406,7 +406,13 @@ async fn a_shutdown_tells_clients_to_go_elsewhere() {
 
     let output = within_patience(ssh.wait_with_output()).await.unwrap();
     assert!(text(&output.stderr).contains("any other node"), "{}", text(&output.stderr));
-    assert!(TcpStream::connect(world.server.local_addr()).await.is_err());
+    // A child of another test has a copy of the listener until its exec.
+    within_patience(async {
+        while TcpStream::connect(world.server.local_addr()).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test]
