@@ -31,6 +31,8 @@ use crate::dial::ByteStream;
 use crate::join::JoinHandler;
 use crate::link::{Link, LinkError, StreamHandler};
 use crate::memory;
+use crate::quic::allowance;
+use crate::quic::backlog::Backlog;
 use crate::quic::bytes::QuicStream;
 use crate::quic::transport::{self, Role};
 use crate::quic::{ALPN_BULK, ALPN_JOIN, ALPN_RAFT, CloseCode, link_error};
@@ -53,6 +55,8 @@ pub struct MeshConfig {
     pub keep_alive_interval: Duration,
     /// How many streams a peer may have open on one of its connections. One more waits. Default 16,384.
     pub streams_per_connection_max: u32,
+    /// How many streams to and from sandboxes may wait for their readers, each with up to 2 MiB. More are cut. Default 256.
+    pub streams_behind_max: usize,
     /// Off for network cards and virtual machines that answer EIO to it. Default on.
     pub segmentation_offload: SegmentationOffload,
 }
@@ -70,6 +74,7 @@ impl MeshConfig {
             idle_timeout: Duration::from_secs(5),
             keep_alive_interval: Duration::from_secs(1),
             streams_per_connection_max: 16_384,
+            streams_behind_max: 256,
             segmentation_offload: SegmentationOffload::On,
         }
     }
@@ -125,6 +130,7 @@ pub(crate) struct Shared {
     drivers: Handle,
     dialer: Dialer,
     accepted: Accepted,
+    backlog: Backlog,
     /// As many streams to this node itself as a peer may have on one connection.
     local_places: Arc<Semaphore>,
     local_streams: mpsc::Sender<LocalStream>,
@@ -167,6 +173,7 @@ impl MeshEndpoint {
             drivers: Handle::current(),
             dialer: Dialer::default(),
             accepted: Accepted::default(),
+            backlog: Backlog::default(),
             local_places: Arc::new(Semaphore::new(config.streams_per_connection_max as usize)),
             local_streams,
             local_streams_inbox: Mutex::new(Some(inbox)),
@@ -272,11 +279,11 @@ impl MeshEndpoint {
 
     async fn open_there(&self, peer: NodeId, header: StreamHeader) -> Result<ByteStream, LinkError> {
         let connection = Dialer::connection(&self.shared, peer, header.class()).await?;
-        match open_on(&connection, peer, &header).await {
+        match open_on(&connection, peer, &header, &self.shared.backlog).await {
             // It died since it was last used; the peer may be back already. Once more, on a new one.
             Err(_) if connection.close_reason().is_some() => {
                 let connection = Dialer::connection(&self.shared, peer, header.class()).await?;
-                open_on(&connection, peer, &header).await
+                open_on(&connection, peer, &header, &self.shared.backlog).await
             }
             opened => opened,
         }
@@ -287,13 +294,15 @@ async fn open_on(
     connection: &quinn::Connection,
     peer: NodeId,
     header: &StreamHeader,
+    backlog: &Backlog,
 ) -> Result<ByteStream, LinkError> {
-    let (send, recv) = connection.open_bi().await.map_err(|e| link_error(peer, &e))?;
+    let (send, recv) = allowance::open(connection).await.map_err(|e| link_error(peer, &e))?;
     let mut stream = QuicStream::new(send, recv);
     write_header(&mut stream, header).await.map_err(|e| match connection.close_reason() {
         Some(closed) => link_error(peer, &closed),
         None => LinkError::Broken { peer, cause: e.to_string() },
     })?;
+    stream.enter(backlog, header);
     Ok(Box::new(stream))
 }
 
@@ -316,7 +325,7 @@ fn expel(connection: &quinn::Connection, node: NodeId) {
 }
 
 /// Locks survive a panic of their holder: what they guard is a table that is right after each statement.
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

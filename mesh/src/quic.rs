@@ -1,6 +1,9 @@
 //! QUIC as nodes speak it: protocol names, close codes, transport settings, and what its errors mean to a caller.
 
+pub(crate) mod allowance;
+pub(crate) mod backlog;
 pub(crate) mod bytes;
+mod inbox;
 pub(crate) mod transport;
 
 use atoll_api::ids::NodeId;

@@ -18,6 +18,8 @@ use super::dial::WELCOME;
 use super::{LocalStream, Shared, expel, lock};
 use crate::join::{self, JoinHandler};
 use crate::link::StreamHandler;
+use crate::quic::allowance::Allowance;
+use crate::quic::backlog::Backlog;
 use crate::quic::bytes::QuicStream;
 use crate::quic::{ALPN_BULK, ALPN_JOIN, ALPN_RAFT, CloseCode};
 use crate::stream::{StreamClass, StreamError, read_header};
@@ -101,6 +103,8 @@ pub(super) async fn serve(
         tasks: TaskTracker::new(),
         cancel,
     };
+    let swept = shared.clone();
+    door.spawn(async move { swept.backlog.keep_below(swept.config.streams_behind_max).await });
     loop {
         tokio::select! {
             () = door.cancel.cancelled() => break,
@@ -213,21 +217,23 @@ impl Door {
         peer: NodeId,
         class: StreamClass,
     ) -> quinn::ConnectionError {
+        let max = self.shared.config.streams_per_connection_max;
+        let mut allowance = Allowance::new(connection, max);
         // QUIC counts a stream until both sides have finished it; a handler may go on after that.
-        let handlers = Arc::new(Semaphore::new(self.shared.config.streams_per_connection_max as usize));
+        let handlers = Arc::new(Semaphore::new(max as usize));
         loop {
             let permit = tokio::select! {
                 permit = handlers.clone().acquire_owned() => permit.expect("the semaphore is never closed"),
                 reason = connection.closed() => return reason,
             };
-            let (send, recv) = match connection.accept_bi().await {
+            let (send, recv) = match allowance.accept(max - handlers.available_permits() as u32).await {
                 Ok(halves) => halves,
                 Err(reason) => return reason,
             };
-            let handler = self.handler.clone();
+            let (handler, shared) = (self.handler.clone(), self.shared.clone());
             self.spawn(async move {
                 let _permit = permit;
-                stream(QuicStream::new(send, recv), peer, class, &*handler).await;
+                stream(QuicStream::new(send, recv), peer, class, &*handler, &shared.backlog).await;
             });
         }
     }
@@ -245,9 +251,18 @@ impl Drop for Leave<'_> {
 }
 
 /// A header that is late, malformed or of the other class ends its stream and nothing else.
-async fn stream(mut stream: QuicStream, peer: NodeId, class: StreamClass, handler: &dyn StreamHandler) {
+async fn stream(
+    mut stream: QuicStream,
+    peer: NodeId,
+    class: StreamClass,
+    handler: &dyn StreamHandler,
+    backlog: &Backlog,
+) {
     match timeout(HEADER_DEADLINE, read_header(&mut stream)).await {
-        Ok(Ok(header)) if header.class() == class => handler.handle(peer, header, Box::new(stream)).await,
+        Ok(Ok(header)) if header.class() == class => {
+            stream.enter(backlog, &header);
+            handler.handle(peer, header, Box::new(stream)).await;
+        }
         Ok(Ok(header)) => warn!(%peer, ?header, ?class, "stream on a connection of the other class: dropped"),
         // A peer that gave up a question before it was asked.
         Ok(Err(error @ (StreamError::Io(_) | StreamError::Ended))) => {

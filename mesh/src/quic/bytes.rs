@@ -2,32 +2,39 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use quinn::{ConnectionError, ReadError, RecvStream, SendStream, WriteError};
+use quinn::{ConnectionError, RecvStream, SendStream, WriteError};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::backlog::Backlog;
+use super::inbox::Inbox;
 use super::{STREAM_DROPPED, reason_text};
+use crate::stream::StreamHeader;
 
 pub(crate) struct QuicStream {
     send: SendStream,
-    recv: RecvStream,
+    inbox: Arc<Inbox>,
     finished: bool,
 }
 
 impl QuicStream {
     pub(crate) fn new(send: SendStream, recv: RecvStream) -> QuicStream {
-        QuicStream { send, recv, finished: false }
+        QuicStream { send, inbox: Arc::new(Inbox::new(recv)), finished: false }
+    }
+
+    /// Lets it count against its sandbox, if it leads to one.
+    pub(crate) fn enter(&self, backlog: &Backlog, header: &StreamHeader) {
+        if let StreamHeader::Tunnel { sandbox_id, .. } = header {
+            backlog.watch(*sandbox_id, &self.inbox);
+        }
     }
 }
 
 impl AsyncRead for QuicStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        self.recv.poll_read_buf(cx, buf).map_err(read_error)
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.inbox.poll_read(cx, buf)
     }
 }
 
@@ -58,14 +65,6 @@ impl Drop for QuicStream {
     }
 }
 
-/// quinn says only that the connection was lost; why, is what the reader of a log wants to know.
-fn read_error(error: ReadError) -> io::Error {
-    match error {
-        ReadError::ConnectionLost(closed) => connection_lost(&closed),
-        other => other.into(),
-    }
-}
-
 fn write_error(error: WriteError) -> io::Error {
     match error {
         WriteError::ConnectionLost(closed) => connection_lost(&closed),
@@ -75,7 +74,7 @@ fn write_error(error: WriteError) -> io::Error {
     }
 }
 
-fn connection_lost(closed: &ConnectionError) -> io::Error {
+pub(super) fn connection_lost(closed: &ConnectionError) -> io::Error {
     let cause = match closed {
         ConnectionError::ApplicationClosed(close) => reason_text(&close.reason),
         other => other.to_string(),

@@ -12,11 +12,12 @@ use quinn::{
 };
 
 use crate::endpoint::{MeshConfig, SegmentationOffload};
+use crate::quic::allowance::Allowance;
 
 /// What one stream may have in flight: 20 MB/s at a round trip of 100 ms.
 const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-/// What one connection may hold unread. Streams nobody reads use it up, so it is many stream windows wide.
-const CONNECTION_WINDOW_BYTES: u32 = 256 * 1024 * 1024;
+/// What one connection may hold unread. It is twice what `backlog` lets wait, as all streams stand still when it is used up.
+const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024 * 1024;
 /// What one connection may have sent and not yet acknowledged.
 const SEND_WINDOW_BYTES: u64 = 64 * 1024 * 1024;
 /// Used where probes show that the path carries it, as networks with jumbo frames do. quinn hands the kernel ten at a time, which must fit in 64 KiB.
@@ -29,7 +30,7 @@ const SOCKET_BUFFER_BYTES: usize = 8 * 1024 * 1024;
 pub(crate) enum Role {
     /// Opens streams, and takes one from the peer: the welcome.
     Dialing,
-    /// Takes streams.
+    /// Takes streams, and pleas for more of them.
     Accepting,
 }
 
@@ -37,7 +38,7 @@ pub(crate) fn transport(config: &MeshConfig, role: Role) -> Arc<TransportConfig>
     let mut transport = TransportConfig::default();
     let (bidirectional, unidirectional) = match role {
         Role::Dialing => (0, 1),
-        Role::Accepting => (config.streams_per_connection_max, 0),
+        Role::Accepting => (Allowance::at_first(config.streams_per_connection_max), 1),
     };
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(DATAGRAM_BYTES_MAX);

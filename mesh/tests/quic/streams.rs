@@ -173,6 +173,26 @@ async fn one_stream_more_than_allowed_waits_for_its_deadline_or_a_place() {
 }
 
 #[tokio::test]
+async fn a_peer_gets_every_stream_that_is_allowed_also_if_it_keeps_those_that_were_answered() {
+    let world = World::new();
+    let a = world.node();
+    let b = world.node_at(world.identity(), "127.0.0.1:0".parse().unwrap(), |config| MeshConfig {
+        streams_per_connection_max: 1_300,
+        ..config
+    });
+    let mut kept = Vec::new();
+
+    for _ in 0..1_300 {
+        let mut stream = a.open(b.id, download(1, 1)).await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), 0);
+        kept.push(stream);
+    }
+
+    let more = a.mesh.open(b.id, ECHO, Duration::from_millis(200)).await;
+    assert_eq!(more.err(), Some(LinkError::TimedOut(b.id)));
+}
+
+#[tokio::test]
 async fn a_conversation_may_have_many_messages() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());

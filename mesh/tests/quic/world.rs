@@ -190,6 +190,14 @@ impl StreamHandler for Handler {
                 }
                 answer(&mut stream, &(bytes, digest.finish().as_ref())).await.unwrap();
             }
+            StreamHeader::Tunnel { generation: Generation(bytes), target, .. }
+                if target != Target::Daemon =>
+            {
+                if stream.write_all(&pattern(bytes)).await.is_err() {
+                    self.told.lock().unwrap().push("cut".to_owned());
+                }
+                let _ = stream.shutdown().await;
+            }
             // Never reads.
             StreamHeader::Tunnel { .. } => std::future::pending().await,
             _ => {}
@@ -197,11 +205,26 @@ impl StreamHandler for Handler {
     }
 }
 
+pub fn pattern(bytes: u64) -> Vec<u8> {
+    let mut all = (0..251).collect::<Vec<u8>>().repeat(bytes as usize / 251 + 1);
+    all.truncate(bytes as usize);
+    all
+}
+
+/// Sends so much of the [`pattern`].
+pub fn download(sandbox: u8, bytes: u64) -> StreamHeader {
+    tunnel(sandbox, Generation(bytes), Target::port(80))
+}
+
 pub fn never_reads() -> StreamHeader {
+    tunnel(1, Generation(1), Target::Daemon)
+}
+
+fn tunnel(sandbox: u8, generation: Generation, target: Target) -> StreamHeader {
     StreamHeader::Tunnel {
-        sandbox_id: SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]),
-        generation: Generation(1),
-        target: Target::Daemon,
+        sandbox_id: SandboxId::new(RegionOrdinal::new(0).unwrap(), [sandbox; 14]),
+        generation,
+        target,
         request_id: RequestId::from_random([0; 16]),
         idle_timer: IdleTimer::Reset,
         trace: None,
