@@ -34,13 +34,12 @@ pub enum Cors {
 }
 
 impl Cors {
-    /// Cookies count only for pages of the same sandbox. A page that knows a credential needs none.
     pub fn of_preview(request: &Request, page: Page) -> Cors {
         let fields = &request.fields;
         if is_left_to_program(fields) {
             return Cors::Untouched;
         }
-        let with_cookies = page.is_of_same_sandbox();
+        let with_cookies = page.may_send_cookies();
         match fields.get(Name::Origin) {
             Some(_) if is_preflight(request) => Cors::Preflight(preflight(fields, with_cookies)),
             Some(origin) => Cors::Reflected { origin: origin.to_vec(), with_cookies },
@@ -119,11 +118,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cookies_count_only_for_pages_of_the_same_sandbox() {
+    fn every_page_may_send_cookies_but_another_sandboxs() {
         assert_eq!(Cors::of_preview(&Request::of("GET", &[]), Page::Nobodys), Cors::Closed);
         let request = Request::of("GET", &[("origin", "https://page")]);
         let origin = b"https://page".to_vec();
-        for (page, with_cookies) in [(Page::Own, true), (Page::SameSandbox, true), (Page::Foreign, false)] {
+        for (page, with_cookies) in
+            [(Page::Own, true), (Page::SameSandbox, true), (Page::Elsewhere, true), (Page::Foreign, false)]
+        {
             let expected = Cors::Reflected { origin: origin.clone(), with_cookies };
             assert_eq!(Cors::of_preview(&request, page), expected, "{page:?}");
         }

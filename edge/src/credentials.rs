@@ -70,7 +70,7 @@ pub fn shown(
 
 /// Whether an `Authorization` header looks like an API key or a sandbox's token. It may be right for another cluster.
 pub fn are_ours(fields: &Fields) -> bool {
-    let is_ours = |text: &str| text.starts_with("dtn_") || text.starts_with("sbx_");
+    let is_ours = |text: &str| text.starts_with("dtn_") || text.parse::<SandboxToken>().is_ok();
     fields.all(Name::Authorization).filter_map(bearer).any(is_ours)
 }
 
@@ -84,6 +84,13 @@ mod tests {
     use atoll_api::file_link::FileOperation;
 
     use super::*;
+
+    #[test]
+    fn a_programs_key_that_only_begins_like_a_sandboxs_token_is_not_ours() {
+        let are_ours = |value| are_ours(&Fields::of(&[("authorization", value)]));
+
+        assert!(are_ours("Bearer sbx_a.b") && !are_ours("Bearer sbx_test_4242"));
+    }
 
     #[test]
     fn credentials_are_tried_bearer_header_query_cookie_label_link_and_then_nothing() {

@@ -1,7 +1,7 @@
 //! For which page a browser has sent a request. All previews below one domain are one site to it, so it adds a visitor's cookies to what the page of any
 //! sandbox asks of any other, whatever `SameSite` says.
 
-use atoll_api::preview_host::{PreviewHost, PreviewSubject};
+use atoll_api::preview_host::{PreviewHost, PreviewHostError, PreviewSubject};
 
 use crate::fields::{Fields, Name};
 use crate::head::{Host, parse_host};
@@ -14,6 +14,9 @@ pub enum Page {
     Own,
     /// Another port of the same sandbox.
     SameSandbox,
+    /// No preview at all. Browsers send it only those cookies that a program has marked as meant for other sites.
+    Elsewhere,
+    /// Of another sandbox, or one that does not say whose it is.
     Foreign,
 }
 
@@ -40,12 +43,14 @@ impl Page {
         let is_named = matches!(preview.subject, PreviewSubject::Sandbox(_));
         match PreviewHost::parse(&host.name, domain) {
             Ok(page) if is_named && page.subject == preview.subject => Page::SameSandbox,
+            Err(PreviewHostError::NotPreview) => Page::Elsewhere,
             _ => Page::Foreign,
         }
     }
 
-    pub fn is_of_same_sandbox(self) -> bool {
-        matches!(self, Page::Own | Page::SameSandbox)
+    /// Whether it may read what was asked for with the visitor's cookies.
+    pub fn may_send_cookies(self) -> bool {
+        matches!(self, Page::Own | Page::SameSandbox | Page::Elsewhere)
     }
 }
 
@@ -80,6 +85,7 @@ mod tests {
             (vec![("origin", &sibling)], Page::SameSandbox),
             (vec![("origin", &foreign)], Page::Foreign),
             (vec![("origin", &evil)], Page::Foreign),
+            (vec![("origin", "https://shop.example")], Page::Elsewhere),
             (vec![("origin", "null")], Page::Foreign),
             (vec![("origin", "")], Page::Foreign),
             (vec![("referer", &foreign), link], Page::Nobodys),

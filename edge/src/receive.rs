@@ -89,7 +89,7 @@ impl Doors {
                 match self.receive_preview(request, &preview, &origin_form, page, visit).await {
                     // Browsers ask without a credential, and bring it after that.
                     Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
-                        let answer = cors::answer_preflight(&request.fields, page.is_of_same_sandbox());
+                        let answer = cors::answer_preflight(&request.fields, page.may_send_cookies());
                         return Ok(Received::Answered(answer));
                     }
                     Err(Refusal::Unauthorized) => {
@@ -171,7 +171,7 @@ impl Doors {
             PreviewSubject::Signed(token) => token.reveal().to_owned(),
         };
         let cookies_count = match (dialed, page) {
-            (_, Page::Foreign) => false,
+            (_, Page::Elsewhere | Page::Foreign) => false,
             // It runs commands, and is no program of the user's.
             (Target::Daemon, Page::SameSandbox) => false,
             _ => true,

@@ -549,11 +549,15 @@ async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie() {
     };
     const ELSEWHERE: &str = "https://a.example";
     let own = format!("http://{}", preview(5173, PRIVATE));
+    let neighbour = format!("http://{}", preview(3000, 3));
     let both = |origin: &str| (Some(origin.to_owned()), true);
 
     for (n, origin, allows) in [
-        (PUBLIC, ELSEWHERE, ("*", false)),
-        (PRIVATE, ELSEWHERE, ("*", false)),
+        (PUBLIC, ELSEWHERE, (ELSEWHERE, true)),
+        (PRIVATE, ELSEWHERE, (ELSEWHERE, true)),
+        (PUBLIC, neighbour.as_str(), ("*", false)),
+        (PRIVATE, neighbour.as_str(), ("*", false)),
+        (PUBLIC, "null", ("*", false)),
         (PRIVATE, own.as_str(), (own.as_str(), true)),
     ] {
         let answer = world.send(preflight(n, origin)).await;
@@ -568,21 +572,25 @@ async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie() {
 
     let token =
         world.send(ask(3000, PRIVATE, ELSEWHERE).header("x-daytona-preview-token", PREVIEW_TOKEN)).await;
-    assert_eq!((token.status, allowed(&token)), (200, (Some(ELSEWHERE.to_owned()), false)));
+    assert_eq!((token.status, allowed(&token)), (200, both(ELSEWHERE)));
     let open = world.send(ask(3000, PUBLIC, ELSEWHERE)).await;
-    assert_eq!(allowed(&open), (Some(ELSEWHERE.to_owned()), false));
+    assert_eq!(allowed(&open), both(ELSEWHERE));
+    let open = world.send(ask(3000, PUBLIC, &neighbour)).await;
+    assert_eq!(allowed(&open), (Some(neighbour.clone()), false));
     let first = world.send(get_from(&preview(3000, PRIVATE), "/?DAYTONA_SANDBOX_AUTH_KEY=right")).await;
     let cookie = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
-    let foreign = world.send(ask(3000, PRIVATE, ELSEWHERE).header("cookie", &cookie)).await;
+    for origin in [ELSEWHERE, &neighbour] {
+        let foreign = world.send(ask(3000, PRIVATE, origin).header("cookie", &cookie)).await;
+        assert_eq!((foreign.status, allowed(&foreign)), (401, (None, false)));
+    }
     let same_sandbox = world.send(ask(3000, PRIVATE, &own).header("cookie", &cookie)).await;
-    assert_eq!((foreign.status, allowed(&foreign)), (401, (None, false)));
     assert_eq!(allowed(&same_sandbox), both(&own));
     let link = format!("3000-{SIGNED}.{DOMAIN}");
     for cookie in [None, Some(&cookie)] {
-        let linked = get_from(&link, "/").header("origin", ELSEWHERE);
+        let linked = get_from(&link, "/").header("origin", &neighbour);
         let linked = cookie.into_iter().fold(linked, |linked, cookie| linked.header("cookie", cookie));
         let answer = world.send(linked).await;
-        assert_eq!((answer.status, allowed(&answer)), (200, (Some(ELSEWHERE.to_owned()), false)));
+        assert_eq!((answer.status, allowed(&answer)), (200, (Some(neighbour.clone()), false)));
     }
 }
 
