@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use pingora::protocols::{ALPN, GetProxyDigest, GetSocketDigest, SocketDigest, St
 use pingora::proxy::HttpProxy;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::approach::Peer;
 use crate::connection::Connection;
@@ -22,6 +23,9 @@ use crate::forward::Forwarder;
 use crate::head_clock::HeadClock;
 use crate::proxy::EdgeProxy;
 use crate::tcp;
+
+/// For a client of HTTP/2 that was told to go, to take the rest of its answers.
+const GOAWAY_GRACE: Duration = Duration::from_secs(2);
 
 /// What serves the connections of one thread.
 #[derive(Clone)]
@@ -69,14 +73,10 @@ impl Accepted {
         let peer = self.peer();
         let Accepted { served: Served { proxy, forwarder }, clock, stopping, .. } = self;
         clock.connected();
-        let requests = async {
-            if stream.selected_alpn_proto() == Some(ALPN::H2) {
-                // It is the whole connection's, and returns nothing to go on with.
-                let _ = proxy.process_new(stream, &stopping).await;
-            } else {
-                Connection { proxy, forwarder, clock: clock.clone(), peer, stopping }.serve(stream).await;
-            }
-        };
+        if stream.selected_alpn_proto() == Some(ALPN::H2) {
+            return Box::pin(serve_h2(&proxy, stream, &clock, stopping)).await;
+        }
+        let requests = Connection { proxy, forwarder, clock: clock.clone(), peer, stopping }.serve(stream);
         tokio::select! {
             biased;
             // First: a client that never pauses leaves nothing of the task's turn.
@@ -115,4 +115,24 @@ impl Accepted {
         stream.set_proxy_digest(self.clock.clone().into_digest());
         stream
     }
+}
+
+/// Ends with a `GOAWAY`, by which the client knows which of its requests it may send again.
+async fn serve_h2(
+    proxy: &Arc<HttpProxy<EdgeProxy>>,
+    stream: Stream,
+    clock: &HeadClock,
+    mut stopping: watch::Receiver<bool>,
+) {
+    let (go_away, told) = watch::channel(false);
+    let mut served = pin!(proxy.process_new(stream, &told));
+    let is_unwanted = tokio::select! {
+        biased;
+        () = clock.run_out() => true,
+        _ = served.as_mut() => return,
+        _ = stopping.changed() => false,
+    };
+    go_away.send_replace(true);
+    // Who stops has a deadline of its own.
+    while timeout(GOAWAY_GRACE, served.as_mut()).await.is_err() && (!is_unwanted || clock.has_requests()) {}
 }

@@ -57,6 +57,9 @@ struct Body<'a> {
     source: &'static str,
 }
 
+/// For a head that is not even read to its end.
+pub const ENDLESS_HEAD: &[u8] =
+    b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 const RETRY_AFTER_S: &str = "1";
 
 fn status(refusal: &Refusal) -> (u16, &'static str, &'static str) {
@@ -80,7 +83,7 @@ fn status(refusal: &Refusal) -> (u16, &'static str, &'static str) {
         Refusal::PortClosed { .. } => (502, "Bad Gateway", "PORT_CLOSED"),
         Refusal::BrokenAnswer | Refusal::ApiBroken => (502, "Bad Gateway", "BAD_GATEWAY"),
         Refusal::Unreachable | Refusal::ApiUnavailable => (503, "Service Unavailable", "SERVICE_UNAVAILABLE"),
-        Refusal::Overloaded => (503, "Service Unavailable", "OVERLOADED"),
+        Refusal::Overloaded | Refusal::Full => (503, "Service Unavailable", "OVERLOADED"),
         Refusal::TimedOut => (504, "Gateway Timeout", "GATEWAY_TIMEOUT"),
     }
 }
@@ -141,9 +144,11 @@ fn page(refusal: &Refusal, status: u16, error: &str) -> String {
         Refusal::NoSuchPreview | Refusal::SandboxNotFound => {
             "Check the address: the sandbox may have been deleted."
         }
-        Refusal::Unreachable | Refusal::Overloaded | Refusal::ApiUnavailable | Refusal::TimedOut => {
-            "Wait a moment and load this page again."
-        }
+        Refusal::Unreachable
+        | Refusal::Overloaded
+        | Refusal::Full
+        | Refusal::ApiUnavailable
+        | Refusal::TimedOut => "Wait a moment and load this page again.",
         _ => "",
     };
     let message = escaped(&refusal.to_string());

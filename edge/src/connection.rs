@@ -129,12 +129,17 @@ impl Connection {
     /// Returns the connection if there may be another request.
     async fn proxy(&self, mut client: Client, share: Share) -> Option<Client> {
         client.share(share);
+        if share == Share::Everything {
+            client.limit_heads(self.clock.clone());
+            self.clock.expect_head();
+        }
         let mut session = ServerSession::new_http1(Box::new(client));
         session.set_keepalive((!self.stops()).then_some(PINGORA_KEEPALIVE_S));
         let (mut stream, mut settings) =
             self.proxy.process_new_http(session, &self.stopping).await?.consume();
         if share == Share::Everything {
             loop {
+                self.clock.expect_head();
                 let mut session = ServerSession::new_http1(stream);
                 if let Some(settings) = settings {
                     settings.apply_to_session(&mut session);

@@ -3,7 +3,7 @@
 //! A request (`message`, `fields`) is checked (`head`), routed by host and path (`route`, `target`), authorized (`admission`, with
 //! `credentials` and `cookie`), connected (`receive`) and forwarded with the headers that its receiver may see
 //! (`headers`, `cors`, `destination`). `answer` turns refusals into responses and is the only file that maps them to status codes.
-//! `server` listens, `accepted` finds the protocol, and `connection` takes requests: `forward` carries out the simple ones, and Pingora the others, by calling `proxy`.
+//! `server` listens, `places` limits connections, `accepted` finds the protocol, and `connection` takes requests: `forward` carries out the simple ones, and Pingora the others, by calling `proxy`.
 //! `tcp` carries what is no HTTP.
 //! `visit` is what a request leaves behind in the log, the counters and an operator's collector (`span`); `ledger` notes who changes what,
 //! and `access_log` every request.
@@ -26,6 +26,7 @@ mod credentials;
 mod file_link;
 mod keys;
 mod login;
+mod places;
 mod shares;
 
 mod cors;

@@ -44,8 +44,11 @@ mod heads;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// What every request needs. One per edge, shared by its threads.
+/// What every request needs. Shared by the edge's threads.
+#[derive(Clone)]
 pub struct Doors {
+    /// Whether these are for connections that have found no place, and refuse every request.
+    pub turns_away: bool,
     pub preview_domain: String,
     /// Whether people see a page of ours before a preview.
     pub preview_warning: bool,
@@ -310,10 +313,10 @@ impl ProxyHttp for EdgeProxy {
                 error: error.map(|error| error as _),
             },
         );
-        // An HTTP/2 connection may have other requests in progress. If there are none, its own idle timeout applies.
-        let http1 = session.as_downstream().as_http1().is_some();
-        if let (true, Some(clock)) = (http1, HeadClock::of(session.as_downstream())) {
-            clock.answered();
+        match (HeadClock::of(session.as_downstream()), session.as_downstream().as_http1()) {
+            (Some(clock), Some(_)) => clock.answered(),
+            (Some(clock), None) => clock.stream_answered(),
+            (None, _) => {}
         }
     }
 

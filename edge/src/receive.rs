@@ -53,6 +53,9 @@ impl Doors {
         visit: &mut Visit,
     ) -> Result<Received, Refusal> {
         let host = visit.host.insert(head::check(request, raw_head)?);
+        if self.turns_away {
+            return Err(Refusal::Full);
+        }
         let origin_form = target::origin_form(&request.target)
             .ok_or(Refusal::BadRequest("the request target must be a path"))?;
 

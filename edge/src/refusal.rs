@@ -51,6 +51,8 @@ pub enum Refusal {
     Unreachable,
     #[error("too many connections to this sandbox, try again")]
     Overloaded,
+    #[error("this node has all the connections that it can serve: try again, or try another node")]
+    Full,
     #[error("the sandbox did not answer in time")]
     TimedOut,
     #[error("the API of this node is not answering now, try again")]
@@ -67,7 +69,7 @@ pub enum Refusal {
 impl Refusal {
     /// Whether the client must give its connection up, as others need the place.
     pub fn closes(&self) -> bool {
-        *self == Refusal::Overloaded
+        matches!(self, Refusal::Overloaded | Refusal::Full)
     }
 
     /// What it is for a client of the v2 interface.

@@ -1,6 +1,6 @@
 //! The edge's threads. Each has its own runtime, listeners and proxy, and serves the connections that it accepts.
 //!
-//!   accept ──permit──▶ TLS handshake ──▶ requests … ──▶ closed
+//!   accept ──place──▶ TLS handshake ──▶ requests … ──▶ closed
 //!      └─ stop: take what the kernel has queued, close the listeners, let requests finish, cut the rest at the deadline
 
 use std::io;
@@ -18,7 +18,7 @@ use pingora::apps::{HttpServerApp, HttpServerOptions};
 use pingora::proxy::HttpProxy;
 use pingora::server::configuration::ServerConf;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
@@ -30,6 +30,7 @@ use crate::head_clock::HeadClock;
 use crate::keys::EdgeKeys;
 use crate::ledger::Ledger;
 use crate::listen;
+use crate::places::{Places, Ticket};
 use crate::proxy::{Doors, EdgeProxy};
 use crate::shares::Shares;
 use crate::span::Traces;
@@ -43,6 +44,8 @@ const OUT_OF_FILES_PAUSE: Duration = Duration::from_millis(50);
 const API_CONNECTIONS_KEPT: usize = 64;
 /// Attempts per request: the API may have closed a kept-alive connection meanwhile.
 const API_TRIES: usize = 2;
+/// For a connection without a place to send its request and take the refusal.
+const TURN_AWAY_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct EdgeConfig {
@@ -81,9 +84,11 @@ pub struct EdgeConfig {
 
 #[derive(Debug, Clone)]
 pub struct EdgeLimits {
-    /// Maximum open client connections, over all threads. More wait in the kernel's queue until one closes. Also the
+    /// Maximum open client connections, over all threads. Idle ones are closed for further ones. Also the
     /// most requests to sandboxes in progress, of which nobody gets all.
     pub connections_max: usize,
+    /// A connection that has found no place after this is answered with 503.
+    pub queue_timeout: Duration,
     /// A TLS handshake that takes longer is cut.
     pub handshake_timeout: Duration,
     /// A new connection is closed if the head of its first request is not complete after this, even if bytes keep
@@ -106,6 +111,7 @@ impl Default for EdgeLimits {
     fn default() -> EdgeLimits {
         EdgeLimits {
             connections_max: 16_384,
+            queue_timeout: Duration::from_secs(2),
             handshake_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(30),
             body_timeout: Duration::from_secs(300),
@@ -199,6 +205,7 @@ impl Edge {
 
         let keys = EdgeKeys::new(cookie_key, signing_secret);
         let doors = Arc::new(Doors {
+            turns_away: false,
             preview_domain,
             preview_warning,
             preview_tcp,
@@ -215,7 +222,7 @@ impl Edge {
             access_log,
         });
         let acceptor = tls.map(|tls| Arc::new(Tls::new(tls)));
-        let permits = Arc::new(Semaphore::new(limits.connections_max.min(Semaphore::MAX_PERMITS)));
+        let places = Places::new(limits.connections_max);
         let (stop, stopping) = watch::channel(false);
         let (deadline, cut_at) = watch::channel(None);
 
@@ -226,7 +233,7 @@ impl Edge {
             let lane = Lane {
                 threads: count,
                 doors: doors.clone(),
-                permits: permits.clone(),
+                places: places.clone(),
                 limits: limits.clone(),
                 stopping: stopping.clone(),
                 cut_at: cut_at.clone(),
@@ -301,12 +308,18 @@ struct Port {
     tls: Option<Arc<Tls>>,
 }
 
+/// What serves the connections that have a place, and what turns the others away.
+struct Ways {
+    open: Served,
+    closed: Served,
+}
+
 /// The state of one thread.
 struct Lane {
     /// How many there are.
     threads: usize,
     doors: Arc<Doors>,
-    permits: Arc<Semaphore>,
+    places: Arc<Places>,
     limits: EdgeLimits,
     stopping: watch::Receiver<bool>,
     cut_at: watch::Receiver<Option<Instant>>,
@@ -318,9 +331,8 @@ impl Lane {
     }
 
     async fn run(self, listeners: Listeners, started: std::sync::mpsc::SyncSender<anyhow::Result<()>>) {
-        let proxy = Arc::new(self.proxy());
-        let forwarder = Arc::new(Forwarder::new(self.doors.clone(), self.threads));
-        let served = Served { proxy: proxy.clone(), forwarder: forwarder.clone() };
+        let closed = Doors { turns_away: true, preview_tcp: false, ..Doors::clone(&self.doors) };
+        let served = Ways { open: self.served(self.doors.clone()), closed: self.served(Arc::new(closed)) };
         let (http, https) = match listeners.open() {
             Ok(ports) => {
                 let _ = started.send(Ok(()));
@@ -346,11 +358,12 @@ impl Lane {
         };
         tokio::select! {
             () = accepting => {}
-            () = forwarder.tidy() => {}
+            () = served.open.forwarder.tidy() => {}
         }
 
         // Wakes connections that wait for their next request; those in a request go on until the deadline.
-        proxy.http_cleanup().await;
+        served.open.proxy.http_cleanup().await;
+        served.closed.proxy.http_cleanup().await;
         connections.close();
         let deadline = self.cut_at.borrow().unwrap_or_else(Instant::now);
         if timeout_at(deadline, connections.wait()).await.is_err() {
@@ -359,7 +372,14 @@ impl Lane {
         // Dropping the runtime ends what is left.
     }
 
-    fn proxy(&self) -> HttpProxy<EdgeProxy> {
+    fn served(&self, doors: Arc<Doors>) -> Served {
+        Served {
+            proxy: Arc::new(self.proxy(doors.clone())),
+            forwarder: Arc::new(Forwarder::new(doors, self.threads)),
+        }
+    }
+
+    fn proxy(&self, doors: Arc<Doors>) -> HttpProxy<EdgeProxy> {
         let conf = ServerConf {
             threads: 1,
             work_stealing: false,
@@ -370,10 +390,8 @@ impl Lane {
             ca_file: Some("/dev/null".to_owned()),
             ..ServerConf::default()
         };
-        let mut proxy = HttpProxy::new(
-            EdgeProxy { body_timeout: self.limits.body_timeout, doors: self.doors.clone() },
-            Arc::new(conf),
-        );
+        let mut proxy =
+            HttpProxy::new(EdgeProxy { body_timeout: self.limits.body_timeout, doors }, Arc::new(conf));
         let mut h2 = pingora::protocols::http::v2::server::default_h2_options();
         h2.max_concurrent_streams(self.limits.h2_streams_max);
         proxy.h2_options = Some(h2);
@@ -385,7 +403,7 @@ impl Lane {
     }
 
     /// Accepts connections until the edge stops, then closes the port.
-    async fn accept(&self, port: Port, served: &Served, connections: &TaskTracker) {
+    async fn accept(&self, port: Port, served: &Ways, connections: &TaskTracker) {
         let mut stopping = self.stopping.clone();
         loop {
             let accepted = tokio::select! {
@@ -395,14 +413,13 @@ impl Lane {
             };
             match accepted {
                 Ok((tcp, from)) => {
-                    // The limit is back pressure: connections above it wait here or in the kernel's queue and are not
-                    // dropped. It does not apply while stopping, so that accepted connections are still served.
-                    let permit = tokio::select! {
+                    // The limit does not apply while stopping, so that accepted connections are still served.
+                    let ticket = tokio::select! {
                         biased;
-                        permit = self.permits.clone().acquire_owned() => permit.ok(),
+                        ticket = self.places.ticket() => ticket,
                         _ = stopping.wait_for(|stop| *stop) => None,
                     };
-                    self.serve(tcp, from, &port, permit, served, connections);
+                    self.serve(tcp, from, &port, ticket, served, connections);
                 }
                 Err(error) => accept_failed(&error).await,
             }
@@ -418,24 +435,43 @@ impl Lane {
         tcp: TcpStream,
         from: SocketAddr,
         port: &Port,
-        permit: Option<OwnedSemaphorePermit>,
-        served: &Served,
+        ticket: Option<Ticket>,
+        served: &Ways,
         connections: &TaskTracker,
     ) {
         // The kernel's timer holds for every protocol, and costs a request nothing.
         let send_timeout_ms = u32::try_from(self.limits.send_timeout.as_millis()).unwrap_or(u32::MAX);
         let _ = rustix::net::sockopt::set_tcp_user_timeout(&tcp, send_timeout_ms);
-        let accepted = Accepted {
-            served: served.clone(),
+        let mut accepted = Accepted {
+            served: served.open.clone(),
             from,
             tls: port.tls.clone(),
             handshake_timeout: self.limits.handshake_timeout,
             clock: Arc::new(HeadClock::new(self.limits.head_timeout, self.limits.idle_timeout)),
             stopping: self.stopping.clone(),
         };
+        let (places, closed, patience) =
+            (self.places.clone(), served.closed.clone(), self.limits.queue_timeout);
         connections.spawn(async move {
-            let _permit = permit;
-            accepted.serve(tcp).await;
+            let place = match ticket {
+                Some(ticket) => {
+                    // A copy, as the connection's own must not have been marked as seen.
+                    let mut stopping = accepted.stopping.clone();
+                    tokio::select! {
+                        biased;
+                        place = places.take(ticket, accepted.clock.clone(), patience) => Some(place),
+                        _ = stopping.wait_for(|stop| *stop) => None,
+                    }
+                }
+                None => None,
+            };
+            match place {
+                Some(Err(_turned_away)) => {
+                    accepted.served = closed;
+                    let _ = Box::pin(timeout(TURN_AWAY_DEADLINE, accepted.serve(tcp))).await;
+                }
+                _place => accepted.serve(tcp).await,
+            }
         });
     }
 }

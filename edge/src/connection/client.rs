@@ -18,10 +18,16 @@ use pingora::protocols::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
+use crate::answer::ENDLESS_HEAD;
+use crate::head;
+use crate::head_clock::HeadClock;
+
 /// A client may send this much before it has its answer. After that we notice only when writing that it has gone.
 const EARLY_BYTES_MAX: usize = 64 * 1024;
 /// Most heads are shorter.
 const READ_BYTES: usize = 4 * 1024;
+/// Pingora would hold a mebibyte of each unfinished head. Those that are a little too long get a proper refusal.
+const UNFINISHED_HEAD_BYTES_MAX: usize = head::HEAD_BYTES_MAX + 2 * head::TARGET_BYTES_MAX;
 
 #[derive(Debug)]
 pub struct Client {
@@ -29,6 +35,8 @@ pub struct Client {
     /// Read from the connection, and not yet by anybody.
     unread: BytesMut,
     share: Share,
+    /// Says whether its reader is in a head. Without it, heads are not limited.
+    clock: Option<Arc<HeadClock>>,
     written_bytes: usize,
 }
 
@@ -42,7 +50,7 @@ pub enum Share {
 
 impl Client {
     pub fn new(stream: Stream) -> Client {
-        Client { stream, unread: BytesMut::new(), share: Share::Bytes(0), written_bytes: 0 }
+        Client { stream, unread: BytesMut::new(), share: Share::Bytes(0), clock: None, written_bytes: 0 }
     }
 
     pub fn unread(&self) -> &[u8] {
@@ -113,6 +121,14 @@ impl Client {
         self.share = share;
     }
 
+    pub fn limit_heads(&mut self, clock: Arc<HeadClock>) {
+        self.clock = Some(clock);
+    }
+
+    fn count_head(&self, bytes: usize) -> usize {
+        self.clock.as_ref().map_or(0, |clock| clock.count_head(bytes))
+    }
+
     /// Whether a reader has taken all of its share.
     pub fn is_shared_out(&self) -> bool {
         self.share == Share::Bytes(0)
@@ -140,6 +156,12 @@ impl AsyncRead for Client {
             Share::Bytes(bytes) => usize::try_from(bytes).unwrap_or(usize::MAX),
             Share::Everything => usize::MAX,
         };
+        if self.count_head(0) > UNFINISHED_HEAD_BYTES_MAX {
+            // As far as it goes without waiting.
+            let _ = Pin::new(&mut self.stream).poll_write(cx, ENDLESS_HEAD);
+            let _ = Pin::new(&mut self.stream).poll_flush(cx);
+            return Poll::Ready(Err(io::Error::other("the head has no end")));
+        }
         let taken = if self.unread.is_empty() {
             if share >= buf.remaining() {
                 let before = buf.filled().len();
@@ -158,6 +180,7 @@ impl AsyncRead for Client {
             self.unread.advance(taken);
             taken
         };
+        self.count_head(taken);
         if let Share::Bytes(left) = &mut self.share {
             *left -= taken as u64;
         }

@@ -77,19 +77,3 @@ async fn starting_on_a_taken_port_or_with_a_bad_configuration_is_an_error() {
     assert!(start(EdgeConfig { https: Some(any), ..config(any, DOMAIN) }).is_err());
     assert!(start(EdgeConfig { api_socket: "x".repeat(200).into(), ..config(any, DOMAIN) }).is_err());
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn above_the_cap_connections_wait_and_are_not_dropped() {
-    let world = World::with(None, EdgeLimits { connections_max: 4, ..EdgeLimits::default() }).await;
-    let mut clients = Vec::new();
-    for _ in 0..12 {
-        clients.push(world.client().await);
-    }
-
-    let mut answers = tokio::task::JoinSet::new();
-    for mut client in clients {
-        answers.spawn(async move { client.send(get_from(&preview(3000, PUBLIC), "/")).await.status });
-    }
-
-    assert_eq!(answers.join_all().await, vec![200; 12]);
-}

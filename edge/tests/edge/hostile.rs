@@ -6,6 +6,7 @@ use atoll_edge::EdgeLimits;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use crate::full::with_places;
 use crate::world::*;
 
 fn status(answer: &str) -> &str {
@@ -191,6 +192,34 @@ async fn dripping_is_cut(tcp: &mut (impl tokio::io::AsyncRead + tokio::io::Async
     tokio::time::timeout(PATIENCE, cut).await.expect("the connection is cut");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_head_without_end_is_not_read_far_beyond_the_limit() {
+    let world = World::with(None, EdgeLimits { head_timeout: 2 * PATIENCE, ..EdgeLimits::default() }).await;
+    let host = preview(3000, PUBLIC);
+    let endless = format!("GET / HTTP/1.1\r\nHost: {host}\r\nX: {}", "y".repeat(200_000));
+    // After this one the connection is Pingora's. Its body counts for no head.
+    let chunked = format!(
+        "POST /upload HTTP/1.1\r\nHost: {host}\r\nTransfer-Encoding: chunked\r\n\r\n40000\r\n{}\r\n0\r\n\r\n",
+        "x".repeat(0x40000)
+    );
+
+    for before in ["", &chunked] {
+        let mut tcp = TcpStream::connect(world.http).await.unwrap();
+        let mut answers = Vec::new();
+        if !before.is_empty() {
+            tcp.write_all(before.as_bytes()).await.unwrap();
+            assert_eq!(tcp.read(&mut [0; 9]).await.unwrap(), 9);
+            assert_eq!(tcp.read_u8().await.unwrap(), b'2');
+        }
+        let _ = tcp.write_all(endless.as_bytes()).await;
+        // What is left unread makes the end a reset.
+        let _ = tokio::time::timeout(PATIENCE, tcp.read_to_end(&mut answers)).await.expect("it is cut");
+
+        let answers = String::from_utf8_lossy(&answers);
+        assert!(answers.contains("HTTP/1.1 431"), "{answers}");
+    }
+}
+
 const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -254,7 +283,7 @@ async fn a_request_may_take_longer_than_a_head() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sandbox_whose_answers_never_end_leaves_room_for_others() {
-    let world = World::with(None, EdgeLimits { connections_max: 12, ..EdgeLimits::default() }).await;
+    let world = World::with(None, with_places(12)).await;
     let mut held = Vec::new();
 
     for number in 0..30 {
@@ -291,7 +320,7 @@ async fn a_body_that_stops_coming_is_answered_and_cut() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request() {
-    let world = World::with(None, EdgeLimits { connections_max: 1, ..EdgeLimits::default() }).await;
+    let world = World::with(None, with_places(1)).await;
     let endless = format!("GET /sse HTTP/1.1\r\nHost: {}\r\n\r\n", preview(3000, PUBLIC));
 
     for sent in ["", "GET / HT", &half_an_upload(), &endless] {
@@ -306,8 +335,7 @@ async fn a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_takes_nothing_of_its_answer_gives_its_place_up() {
-    let limits =
-        EdgeLimits { connections_max: 1, send_timeout: Duration::from_secs(1), ..EdgeLimits::default() };
+    let limits = EdgeLimits { send_timeout: Duration::from_secs(1), ..with_places(1) };
     let world = World::with(None, limits).await;
     let host = preview(3000, PUBLIC);
 

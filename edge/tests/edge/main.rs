@@ -3,6 +3,7 @@
 mod api;
 mod doors;
 mod drain;
+mod full;
 mod hostile;
 mod kept;
 mod streaming;

@@ -44,14 +44,14 @@ pub async fn offer(world: &World, host: &str, protocols: &[&str]) -> std::io::Re
     TlsConnector::from(Arc::new(config)).connect(name, tcp).await
 }
 
-async fn h2(world: &World, host: &str) -> h2::client::SendRequest<Bytes> {
+pub async fn h2(world: &World, host: &str) -> h2::client::SendRequest<Bytes> {
     let tls = connect(world, host, "h2").await;
     let (sender, connection) = h2::client::handshake(tls).await.unwrap();
     tokio::spawn(connection);
     sender.ready().await.unwrap()
 }
 
-async fn ask(
+pub async fn ask(
     sender: &h2::client::SendRequest<Bytes>,
     request: http::Request<()>,
 ) -> (http::response::Parts, Vec<u8>) {
