@@ -21,7 +21,7 @@ use tracing::info;
 
 use crate::config::{Config, Layout};
 use crate::files::private_dir;
-use crate::process::service_manager;
+use crate::process::{memory, service_manager};
 
 use control::Control;
 use doors::Doors;
@@ -67,6 +67,8 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<()> {
         Err(error) => return Err(error),
     };
     starting.abort();
+    memory::return_freed();
+    memory::unmap_program();
     service_manager::notify_ready();
     info!(http = %config.listen.http, ssh = %config.listen.ssh, mesh = %config.listen.mesh, "node serves");
 

@@ -46,10 +46,6 @@ use membership::{founding, joining};
 use process::{parent, privileges, runner, service_manager, signals};
 use traces::Traces;
 
-/// glibc's takes a seventh of a preview's time, and keeps more of what a burst has needed.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-
 fn main() -> ExitCode {
     let cli = Cli::parse();
     rustls::crypto::ring::default_provider()

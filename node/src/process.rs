@@ -1,6 +1,7 @@
 //! The two processes of a node: their users, their reports to systemd, and how they end. `runner` runs as root.
 
 pub mod account;
+pub mod memory;
 pub mod parent;
 pub mod privileges;
 pub mod runner;
