@@ -26,8 +26,8 @@ start_docker
 # ATOLL and ATOLL_BENCH: programs that were built before, instead of building them.
 if [ -z "${ATOLL:-}" ]; then
   say "building the node"
-  (cd "$root" && cargo build --release --locked -p atoll-node)
-  ATOLL=$CARGO_TARGET_DIR/release/atoll
+  (cd "$root" && cargo build --profile dist --locked -p atoll-node)
+  ATOLL=$CARGO_TARGET_DIR/dist/atoll
 fi
 if [ -z "${ATOLL_BENCH:-}" ]; then
   say "building the bench"

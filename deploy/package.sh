@@ -18,11 +18,11 @@ build() {
   "$root/deploy/dashboard.sh"
   say "building Atoll (release)"
   if [ "$arch" = "$own_arch" ]; then
-    (cd "$root" && cargo build --release --locked -p atoll-node) >&2
-    binary=$CARGO_TARGET_DIR/release/atoll
+    (cd "$root" && cargo build --profile dist --locked -p atoll-node) >&2
+    binary=$CARGO_TARGET_DIR/dist/atoll
   else
-    build_for_arm64 --release
-    binary=$CARGO_TARGET_DIR/$ARM64/release/atoll
+    build_for_arm64 --profile dist
+    binary=$CARGO_TARGET_DIR/$ARM64/dist/atoll
   fi
 }
 
