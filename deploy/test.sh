@@ -36,6 +36,9 @@ VS_CODE_SERVER=openvscode-server=1.96.0
 SSHJ=com.hierynomus:sshj:0.41.2
 H2SPEC=github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible
 SSH_AUDIT=ssh-audit==3.9.0
+# And two development servers, for previews.
+VITE=vite@6.3.5
+DJANGO=django==4.2.23
 CARGO_DENY=0.20.2
 cache=$(cache_dir)
 # A first build gains nothing by it, and what an earlier commit has left makes rustc 1.95 fail now and then.
@@ -107,6 +110,13 @@ install_checkers() {
   export ATOLL_H2SPEC=$h2spec/h2spec ATOLL_SSH_AUDIT=$ssh_audit/python/bin/ssh-audit
 }
 
+# As files that a sandbox can run.
+install_frameworks() {
+  install_node "$1" "$2"
+  install_python "$1/pip" --target "$1/python" "$3"
+  rm -r "$1/pip"
+}
+
 install_sdks() {
   local sdk folder pid pids=()
   sdks=$(kept sdks "$PYTHON_SDK" "$NODE_SDK" "${NODE_TOOLS[@]}")
@@ -122,6 +132,9 @@ install_sdks() {
     folder=$(kept sdk "$NEWEST_PYTHON_SDK")
     install_once "$folder" install_python "$NEWEST_PYTHON_SDK" & pids+=($!)
     export ATOLL_NEWEST_PYTHON=$folder/python/bin/python
+    folder=$(kept frameworks "$VITE" "$DJANGO")
+    install_once "$folder" install_frameworks "$VITE" "$DJANGO" & pids+=($!)
+    export ATOLL_FRAMEWORKS=$folder
   fi
   second_pythons=()
   for sdk in "${SECOND_PYTHON_SDKS[@]}"; do

@@ -1,4 +1,4 @@
-//! A certificate that browsers trust, from an ACME authority: Pebble and a DNS server for it, both on this machine.
+//! A certificate that browsers trust, from an ACME authority: Pebble and a DNS server for it, both on this machine. And one from files.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
@@ -47,14 +47,15 @@ fn play(programs: &Path) {
             (path, text)
         })
         .collect();
+    let configure = |node: usize, section: &str| {
+        let (path, text) = &configs[node];
+        std::fs::write(path, format!("{text}\n[certificate]\n{section}\n")).unwrap();
+        world.cluster.stop(node).unwrap();
+        world.cluster.restart(node).unwrap();
+    };
     let ask_for = |section: &str| {
-        for (node, (path, text)) in configs.iter().enumerate() {
-            let acme =
-                format!("acme = '{}'\nacme_ca_file = '{}'", authority.directory, authority.ca.display());
-            std::fs::write(path, format!("{text}\n[certificate]\n{acme}\n{section}\n")).unwrap();
-            world.cluster.stop(node).unwrap();
-            world.cluster.restart(node).unwrap();
-        }
+        let acme = format!("acme = '{}'\nacme_ca_file = '{}'", authority.directory, authority.ca.display());
+        (0..NODES).for_each(|node| configure(node, &format!("{acme}\n{section}")));
     };
     let is_served = |node: usize, host: &str| {
         let port = port_of(&world.cluster.node(node).https);
@@ -89,17 +90,48 @@ fn play(programs: &Path) {
     assert!(world.atoll(&["domain", "list"]).unwrap().contains("issued"));
     world.atoll(&["domain", "delete", "www.shop.test"]).unwrap();
 
-    let first = serial(&world, 0);
+    let (first, issued) = (serial(&world, 0), authority.issued());
     world.eventually(ISSUED_WITHIN, || {
-        let now = serial(&world, 0);
-        (!now.is_empty() && now != first, now)
+        let now = [serial(&world, 0), serial(&world, 1)];
+        (!now[0].is_empty() && now[0] != first && now[0] == now[1], now)
     });
+    assert!(issued >= 2 && authority.issued() <= issued + 1, "more than one node has renewed it");
 
     ask_for(&format!("names = ['atoll.test', '*.p.atoll.test']\ndns_hook = '{}'", authority.hook.display()));
     (0..NODES).for_each(|node| is_served(node, "3000-x.p.atoll.test"));
 
     ask_for("names = ['by-tls.test']\ntls_alpn = true");
     (0..NODES).for_each(|node| is_served(node, "by-tls.test"));
+
+    let (chain, key) = (authority.dir.path().join("own.pem"), authority.dir.path().join("own.key"));
+    let write_files = |number: &str| {
+        make_certificate(&chain, &key, "DNS:atoll.test", number);
+        std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).unwrap();
+    };
+    let is_shown = |number: &str| {
+        world.eventually(ISSUED_WITHIN, || {
+            let now = serial(&world, 0);
+            (now == format!("serial=0{number}\n"), now)
+        })
+    };
+    write_files("1");
+    configure(0, &format!("chain_file = '{}'\nkey_file = '{}'", chain.display(), key.display()));
+    is_shown("1");
+    write_files("2");
+    is_shown("2");
+}
+
+fn make_certificate(chain: &Path, key: &Path, name: &str, serial: &str) {
+    let made = Command::new("openssl")
+        .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"])
+        .args(["-subj", "/CN=test", "-set_serial", serial, "-addext", &format!("subjectAltName={name}")])
+        .args(["-addext", "basicConstraints=critical,CA:FALSE", "-days", "2", "-keyout"])
+        .arg(key)
+        .arg("-out")
+        .arg(chain)
+        .output()
+        .expect("openssl runs");
+    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
 }
 
 fn port_of(url: &str) -> u16 {
@@ -123,7 +155,7 @@ struct Authority {
     ca: PathBuf,
     hook: PathBuf,
     programs: [Child; 2],
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl Drop for Authority {
@@ -142,16 +174,7 @@ impl Authority {
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         let file = |name: &str| dir.path().join(name);
         let (ca, key) = (file("ca.pem"), file("key.pem"));
-        let made = Command::new("openssl")
-            .args(["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"])
-            .args(["-subj", "/CN=authority", "-addext", "subjectAltName=IP:127.0.0.1"])
-            .args(["-addext", "basicConstraints=critical,CA:FALSE", "-days", "2", "-keyout"])
-            .arg(&key)
-            .arg("-out")
-            .arg(&ca)
-            .output()
-            .expect("openssl runs");
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        make_certificate(&ca, &key, "IP:127.0.0.1", "1");
 
         let [acme, management, dns, records] = free_ports();
         let local = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port)).to_string();
@@ -204,8 +227,13 @@ esac
             ca,
             hook,
             programs: [dns_server, pebble],
-            _dir: dir,
+            dir,
         }
+    }
+
+    /// How many certificates so far.
+    fn issued(&self) -> usize {
+        std::fs::read_to_string(self.dir.path().join("log")).unwrap().matches("Issued certificate").count()
     }
 
     /// It trusts nobody but this authority, and finds the host here.

@@ -44,6 +44,15 @@ fn leads(world: &World) {
     tenant.ask(US, Method::DELETE, "/domains/app.shop.test", None).expect(404);
     assert_eq!(tenant.ask(US, Method::GET, "/domains", None).json(), json!([]));
 
+    let one_more = |number: usize| {
+        let to = Some(json!({ "sandbox": theirs["id"], "port": 80 }));
+        tenant.ask(EU[0], Method::PUT, &format!("/domains/n{number}.shop.test"), to)
+    };
+    (0..100).for_each(|number| drop(one_more(number).expect(204)));
+    let refused = one_more(100);
+    assert!(refused.status / 100 == 4 && refused.body.contains("100"), "{}", refused.body);
+    world.atoll(&["organization", "domains", &tenant.name]).unwrap();
+
     world.atoll(&["organization", "domains", own]).unwrap();
     world.eventually(Duration::from_secs(10), || {
         let answer = world.send(visit());

@@ -18,6 +18,7 @@ mod domains;
 mod doors;
 mod editors;
 mod events;
+mod frameworks;
 mod internet;
 mod isolation;
 mod links;
@@ -175,6 +176,7 @@ fn main() -> ExitCode {
         queue::trials(),
         moves::trials(),
         restarts::trials(),
+        frameworks::trials(),
     ]
     .map(|trials| !libtest_mimic::run(&one_by_one, trials).has_failed());
     if ended.iter().chain(&well).all(|well| *well) { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -114,7 +114,7 @@ fn woken(world: &World) {
         assert!(watched.status >= 400, "{}", watched.body);
         std::thread::scope(|scope| {
             for number in 0..4 {
-                let request = ask(&format!("echo {number}"));
+                let request = ask(&format!("echo {number} | tee -a /dev/shm/{rest}"));
                 scope.spawn(move || {
                     let answer = world.send(request).expect(200).json();
                     assert_eq!(answer["result"], format!("{number}\n"), "after {rest}");
@@ -122,6 +122,8 @@ fn woken(world: &World) {
             }
         });
         assert_eq!(world.get(1, &path).expect(200).json()["state"], "started");
+        let noted = world.exec(other, &sandbox, &format!("grep -c . /dev/shm/{rest}")).1;
+        assert_eq!(noted, "4\n", "a second start would have emptied it");
     }
     let (token, ssh) = (world.preview_token(&sandbox, 8000), Ssh::to(world, &sandbox, other));
     world.serve(&sandbox, 8000, "python3 -m http.server 8000");

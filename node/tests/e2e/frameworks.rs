@@ -1,0 +1,116 @@
+//! Development servers that refuse hosts they do not know, as they come, behind a preview domain that is not below `localhost`.
+//! `deploy/test.sh --all` installs and runs them.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use atoll_chaos_tests::all_are_wanted;
+use atoll_chaos_tests::dev::{DevCluster, Runtime};
+use futures_util::StreamExt;
+use libtest_mimic::Trial;
+use reqwest::{Method, RequestBuilder};
+use serde_json::json;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
+
+use crate::caught;
+use crate::sdk::provided;
+use crate::world::{Made, World};
+
+const DOMAIN: &str = "preview.example.test";
+/// It does not own the sandbox.
+const DOOR: usize = 1;
+
+pub fn trials() -> Vec<Trial> {
+    let trial = Trial::test("frameworks::vite_and_django_work_below_a_real_domain", || {
+        let Some(installed) = provided("ATOLL_FRAMEWORKS") else { return Ok(()) };
+        let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
+        let cluster =
+            DevCluster::start(atoll, Runtime::Embedded, 2, "eu").map_err(|error| format!("{error:#}"))?;
+        let world = World::new(cluster);
+        caught(|| {
+            give_domain(&world);
+            let sandbox = world.create_with(0, json!({ "public": true }));
+            let packed = Command::new("tar").args(["-c", "-C", &installed, "."]).output().unwrap().stdout;
+            let upload = world.toolbox(0, &sandbox, Method::POST, "/files/upload-v2?path=all.tar");
+            world.send(upload.body(packed)).expect(200);
+            assert_eq!(world.exec(0, &sandbox, "tar -xf all.tar"), (0, String::new()));
+            vite(&world, &sandbox);
+            django(&world, &sandbox);
+        })
+    });
+    vec![trial.with_ignored_flag(!all_are_wanted())]
+}
+
+fn give_domain(world: &World) {
+    let file = world.cluster.node(DOOR).restart_command.last().expect("its file");
+    let mut config: toml::Table = std::fs::read_to_string(file).unwrap().parse().unwrap();
+    config.insert("preview_domain".into(), DOMAIN.into());
+    std::fs::write(file, config.to_string()).unwrap();
+    world.cluster.stop(DOOR).unwrap();
+    world.cluster.restart(DOOR).unwrap();
+    world.eventually(Duration::from_secs(60), || {
+        let answer = world.try_send(visit(world, "localhost", Method::GET, "/api/health"));
+        (answer.is_ok_and(|answer| answer.status == 200), ())
+    });
+}
+
+fn host(sandbox: &Made<'_>, port: u16) -> String {
+    format!("{port}-{}.{DOMAIN}", sandbox.id)
+}
+
+fn visit(world: &World, host: &str, method: Method, path: &str) -> RequestBuilder {
+    world.http.request(method, format!("{}{path}", world.cluster.node(DOOR).http)).header("host", host)
+}
+
+/// What the program would say if the edge passed the visitor's host on.
+fn status_without_the_edge(world: &World, sandbox: &Made<'_>, port: u16) -> String {
+    let host = host(sandbox, port);
+    let ask = format!("curl -s -o /dev/null -w '%{{http_code}}' -H 'Host: {host}' http://127.0.0.1:{port}/");
+    world.exec(0, sandbox, &ask).1
+}
+
+fn vite(world: &World, sandbox: &Made<'_>) {
+    world.serve(sandbox, 5173, "cd node; echo '<h1>mine</h1>' > index.html; npx vite --host 127.0.0.1");
+    let host = host(sandbox, 5173);
+    assert_eq!(status_without_the_edge(world, sandbox, 5173), "403");
+
+    assert!(world.send(visit(world, &host, Method::GET, "/")).expect(200).body.contains("<h1>mine</h1>"));
+
+    let client = world.send(visit(world, &host, Method::GET, "/@vite/client")).expect(200).body;
+    let token = client.split("wsToken = \"").nth(1).and_then(|rest| rest.split('"').next()).expect("a token");
+    let url = format!("{}/?token={token}", world.cluster.node(DOOR).http.replacen("http", "ws", 1));
+    let mut request = url.into_client_request().unwrap();
+    let origin = format!("http://{host}");
+    for (name, value) in [("host", &*host), ("origin", &origin), ("sec-websocket-protocol", "vite-hmr")] {
+        request.headers_mut().insert(name, value.parse().unwrap());
+    }
+    let (mut reloads, _) = world.block_on(tokio_tungstenite::connect_async(request)).unwrap();
+    let mut hear = |word: &str| {
+        let heard = async { while !reloads.next().await.unwrap().unwrap().to_string().contains(word) {} };
+        world.block_on(async { tokio::time::timeout(Duration::from_secs(60), heard).await }).expect(word);
+    };
+    hear("connected");
+    world.exec(0, sandbox, "echo changed | tee node/index.html");
+    hear("full-reload");
+}
+
+fn django(world: &World, sandbox: &Made<'_>) {
+    let start = "export PYTHONPATH=$PWD/python; python3 -m django startproject shop; cd shop; \
+        python3 manage.py migrate; python3 manage.py runserver --noreload 8000";
+    world.serve(sandbox, 8000, start);
+    let host = host(sandbox, 8000);
+    assert_eq!(status_without_the_edge(world, sandbox, 8000), "400");
+
+    let form = world.send(visit(world, &host, Method::GET, "/admin/login/")).expect(200);
+
+    let cookie = form.headers["set-cookie"].to_str().unwrap().split(';').next().unwrap();
+    let token = cookie.strip_prefix("csrftoken=").expect("its own cookie");
+    let login = visit(world, &host, Method::POST, "/admin/login/")
+        .header("origin", format!("http://{host}"))
+        .header("cookie", cookie)
+        .header("content-type", "application/x-www-form-urlencoded")
+        .body(format!("csrfmiddlewaretoken={token}&username=a&password=b"));
+    // It has passed the check against forgery.
+    assert!(world.send(login).expect(200).body.contains("correct username and password"));
+}
