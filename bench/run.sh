@@ -4,7 +4,7 @@
 #
 #   bench/run.sh                  everything
 #   bench/run.sh create delete    only these; the other sections stay
-#                                 (see ALL below; only when named: gvisor, which needs runsc)
+#                                 (see ALL below; only when named: gvisor, which needs runsc, and mixed, which takes an hour)
 #
 # RUNTIME=docker    measures the docker runtime's nodes instead of the embedded runtime's
 # MANY=500          idle sandboxes kept at once
@@ -13,7 +13,7 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
 need_root
-ALL=(create starts warm burst delete exec files live idle commit month preview connections ssh secrets keys checkpoints loss records)
+ALL=(create starts warm burst delete exec files live idle commit month preview connections hostile ssh secrets keys checkpoints loss records)
 [ $# -gt 0 ] || set -- "${ALL[@]}"
 ulimit -n "$(ulimit -Hn)"
 results=$root/bench/RESULTS.md

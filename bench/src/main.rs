@@ -25,10 +25,12 @@ mod delete;
 mod exec;
 mod files;
 mod gvisor;
+mod hostile;
 mod idle;
 mod keys;
 mod live;
 mod loss;
+mod mixed;
 mod month;
 mod preview;
 mod records;
@@ -135,9 +137,13 @@ enum Measurement {
     Commit,
     /// Disk and memory over a million writes.
     Month,
+    /// A node's memory over an hour of use. Only when it is named.
+    Mixed,
     Preview,
     /// The memory of idle ones.
     Connections,
+    /// Clients that try to fill a node.
+    Hostile,
     /// Only when it is named, as the nodes need `runsc`.
     Gvisor,
     Ssh,
@@ -228,7 +234,7 @@ async fn run(args: RunArgs) -> Result<()> {
     let image = args.base.image.as_str();
     let all = Measurement::value_variants();
     let wanted = all.iter().filter(|one| match args.what.is_empty() {
-        true => !matches!(one, Measurement::Records | Measurement::Gvisor),
+        true => !matches!(one, Measurement::Records | Measurement::Gvisor | Measurement::Mixed),
         false => args.what.contains(one),
     });
     let mut processes = Processes::of(&cluster);
@@ -256,8 +262,10 @@ async fn run(args: RunArgs) -> Result<()> {
             Measurement::Commit => commit::measure(&cluster, &work_dir, effort, &mut report).await,
             Measurement::Preview => preview::measure(&cluster, image, &work_dir, effort, &mut report).await,
             Measurement::Connections => connections::measure(&cluster, effort, &mut report).await,
+            Measurement::Hostile => hostile::measure(&cluster, effort, &mut report).await,
             Measurement::Gvisor => gvisor::measure(&cluster, image, &work_dir, effort, &mut report).await,
             Measurement::Month => month::measure(&cluster, effort, &mut report).await,
+            Measurement::Mixed => mixed::measure(&cluster, effort, &mut report).await,
             Measurement::Ssh => ssh::measure(&cluster, &work_dir, effort, &mut report).await,
             Measurement::Checkpoints => checkpoints::measure(&cluster, effort, &mut report).await,
             Measurement::Keys => keys::measure(&cluster, effort, &mut report).await,

@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use crate::Effort;
 use crate::background::{Background, until_listening};
-use crate::cluster::{Cluster, good, remove};
+use crate::cluster::{Cluster, Sandbox, good, remove};
 use crate::measure::{Samples, timed};
 use crate::ports;
 use crate::report::Report;
@@ -24,14 +24,9 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(30);
 pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report: &mut Report) -> Result<()> {
     let sshd = Sshd::start(work_dir).await?;
     let sandbox = cluster.create(0).await?;
-    let issue = cluster.api(sandbox.owner, Method::POST, &format!("/sandbox/{}/ssh-access", sandbox.id));
-    let access: Value = serde_json::from_str(&good(issue).await?)?;
-    let token = access["token"].as_str().context("the answer has no token")?;
-    let login = |node: usize| -> Result<Login> {
-        let (host, port) = cluster.nodes()[node].ssh.rsplit_once(':').context("an SSH address has a port")?;
-        Ok(Login { port: port.to_owned(), destination: format!("{token}@{host}"), key: None })
-    };
-    let (by_owner, by_other) = (login(sandbox.owner)?, login(cluster.another_than(sandbox.owner))?);
+    let token = token_for(cluster, sandbox.owner, &sandbox).await?;
+    let by_owner = Login::through(cluster, sandbox.owner, &token)?;
+    let by_other = Login::through(cluster, cluster.another_than(sandbox.owner), &token)?;
 
     let (mut owner, mut other, mut reference) = (vec![], vec![], vec![]);
     for round in 0..WARM_UPS + effort.samples(ROUNDS) {
@@ -77,14 +72,26 @@ pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report:
     Ok(())
 }
 
-struct Login {
+/// It replaces the one before.
+pub async fn token_for(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<String> {
+    let issue = cluster.api(node, Method::POST, &format!("/sandbox/{}/ssh-access", sandbox.id));
+    let access: Value = serde_json::from_str(&good(issue).await?)?;
+    Ok(access["token"].as_str().context("the answer has no token")?.to_owned())
+}
+
+pub struct Login {
     port: String,
     destination: String,
     key: Option<String>,
 }
 
 impl Login {
-    async fn run(&self, program: &str) -> Result<()> {
+    pub fn through(cluster: &Cluster, node: usize, token: &str) -> Result<Login> {
+        let (host, port) = cluster.nodes()[node].ssh.rsplit_once(':').context("an SSH address has a port")?;
+        Ok(Login { port: port.to_owned(), destination: format!("{token}@{host}"), key: None })
+    }
+
+    pub async fn run(&self, program: &str) -> Result<()> {
         let mut command = Command::new("ssh");
         command.args(["-F", "none", "-p", &self.port]);
         for option in
