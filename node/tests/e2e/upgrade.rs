@@ -174,8 +174,18 @@ pub fn joined_by_the_other(released: &OsStr) {
         let shown = world.send(request.bearer_auth(&world.cluster.ready.api_key)).expect(200).json();
         assert_eq!(shown["state"], "started");
         // What is decided with it as a member: it holds the log, too.
-        let later = world.create(1);
-        assert_eq!(world.exec(2, &later, "echo new"), (0, "new\n".to_owned()));
+        // It may be placed on the new node.
+        let later = world.api(1, Method::POST, "/sandbox", Some(json!({}))).expect(200).json();
+        let url = format!(
+            "{}/toolbox/{}/process/execute",
+            world.cluster.node(2).http,
+            later["id"].as_str().unwrap()
+        );
+        let request = world.http.post(url).bearer_auth(&world.cluster.ready.api_key);
+        assert_eq!(
+            world.send(request.json(&json!({ "command": "echo new" }))).expect(200).json()["result"],
+            "new\n"
+        );
     }
 }
 
