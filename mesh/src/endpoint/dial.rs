@@ -21,7 +21,7 @@ use tracing::{debug, info};
 use super::{Members, Shared, expel, lock, not_a_member, warn_unusable_identity};
 use crate::link::LinkError;
 use crate::quic::transport::{Role, transport};
-use crate::quic::{CloseCode, alpn, link_error};
+use crate::quic::{CloseCode, allowance, alpn, link_error};
 use crate::stream::StreamClass;
 
 /// A peer that has not answered an attempt for this long is unreachable to those who wait. The attempt goes on.
@@ -277,7 +277,10 @@ async fn connect_to(
         .map_err(|e| link_error(peer, &e))?;
     let mut welcome = connection.accept_uni().await.map_err(|e| link_error(peer, &e))?;
     match welcome.read_to_end(WELCOME.len()).await {
-        Ok(said) if said == WELCOME => Ok(connection),
+        Ok(said) if said == WELCOME => {
+            allowance::announce(&connection);
+            Ok(connection)
+        }
         Ok(_) | Err(_) => {
             if let Some(closed) = connection.close_reason() {
                 return Err(link_error(peer, &closed));
