@@ -41,6 +41,7 @@ use crate::routing::activity::Activity;
 
 /// How often idle sandboxes are looked for. With the 5 s that programs get to end, a stop is done within 10 s of being due.
 const IDLE_TICK: Duration = Duration::from_secs(3);
+const FORGET_EVERY: Duration = Duration::from_secs(60);
 const WISHES_IN_FLIGHT_MAX: usize = 64;
 const COPIES_TICK: Duration = Duration::from_secs(30);
 /// Reports proposed at the same time. More wait in the runner's bounded channel.
@@ -60,6 +61,16 @@ pub struct Owner {
 }
 
 impl Owner {
+    /// Keeps the last uses of deleted sandboxes from adding up.
+    pub async fn forget_gone(self: Arc<Self>, cancel: CancellationToken) {
+        while cancel.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
+            self.activity.forget(|mut known| {
+                self.region.read(|state| known.retain(|sandbox_id| state.is_gone(*sandbox_id)));
+                known
+            });
+        }
+    }
+
     /// Pauses, stops, archives or deletes sandboxes that have been idle for the interval set for that.
     pub async fn retire_idle(self: Arc<Self>, cancel: CancellationToken) {
         let began_at_ms = now_ms();

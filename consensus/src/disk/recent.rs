@@ -31,7 +31,9 @@ impl Recent {
         };
         for change in changes {
             match change {
-                Change::Put { key, value } => {
+                Change::Put { key, mut value } => {
+                    // It has grown by doubling, and stays for long.
+                    value.shrink_to_fit();
                     pairs.insert(key, Some(value));
                 }
                 Change::RemoveRange(range) if range.start < range.end => {

@@ -279,6 +279,7 @@ impl Control {
         });
         tasks.spawn(owner.clone().follow_placements(cancel.clone()));
         tasks.spawn(owner.clone().retire_idle(cancel.clone()));
+        tasks.spawn(owner.clone().forget_gone(cancel.clone()));
         tasks.spawn(owner.clone().restore_copies(cancel.clone()));
         tasks.spawn(owner.clone().confirm_checkpoints(cancel.clone()));
         tasks.spawn(owner.clone().propose_reports(reports, cancel.clone()));

@@ -10,9 +10,11 @@ use tracing::warn;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Freed memory is kept for a second instead of ten, and each thread keeps only small pieces for itself.
+/// Freed memory is kept for a second instead of ten, and each thread keeps only a few small pieces for itself. Each core has one arena instead of
+/// four.
 #[unsafe(export_name = "_rjem_malloc_conf")]
-static SETTINGS: &u8 = &c"dirty_decay_ms:1000,tcache_max:8192".to_bytes_with_nul()[0];
+static SETTINGS: &u8 =
+    &c"dirty_decay_ms:1000,tcache_max:8192,tcache_nslots_small_max:64,narenas_ratio:1".to_bytes_with_nul()[0];
 
 /// Starts a thread that returns freed memory. Without it each thread does so only while it allocates, and keeps what its last burst has needed.
 /// Not for a process that has yet to change its user, or that copies itself: those must have one thread.

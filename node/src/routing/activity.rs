@@ -131,6 +131,16 @@ impl Activity {
         }
     }
 
+    /// Forgets those that `deleted` picks of all that are known.
+    pub fn forget(&self, deleted: impl FnOnce(Vec<SandboxId>) -> Vec<SandboxId>) {
+        let known = self.seen.lock().expect("no holder panics").last_ms.keys().copied().collect();
+        let deleted = deleted(known);
+        let mut seen = self.seen.lock().expect("no holder panics");
+        for sandbox_id in deleted {
+            seen.last_ms.remove(&sandbox_id);
+        }
+    }
+
     /// A sandbox without a last use was not used since then.
     pub fn known_since_ms(&self) -> u64 {
         self.seen.lock().expect("no holder panics").since_ms
@@ -177,6 +187,16 @@ mod tests {
 
         assert_eq!(there.last_ms(sandbox(1)), here.last_ms(sandbox(1)));
         assert_eq!((here.news(), there.news()), (None, None), "it is said once, and not handed on");
+    }
+
+    #[test]
+    fn forgetting_a_deleted_sandbox_says_nothing_of_the_others() {
+        let activity = Activity::default();
+        activity.recall(vec![LastUses { since_ms: 5, used_at_ms: vec![(sandbox(1), 7), (sandbox(2), 8)] }]);
+
+        activity.forget(|known| known.into_iter().filter(|it| *it == sandbox(2)).collect());
+
+        assert_eq!(activity.last_uses(), LastUses { since_ms: 5, used_at_ms: vec![(sandbox(1), 7)] });
     }
 
     #[test]

@@ -232,7 +232,12 @@ impl RegionState {
         Some(item)
     }
 
-    /// The same of all sandboxes and volumes of an organization.
+    /// Whether the sandbox is known to have been there, and is gone. One that is merely unknown may be newer than this replica.
+    pub fn is_gone(&self, sandbox_id: SandboxId) -> bool {
+        !self.sandboxes.contains_key(&sandbox_id) && self.itemized.items.contains_key(&sandbox_id)
+    }
+
+    /// [`RegionState::item`] of all sandboxes and volumes of an organization.
     pub fn items(
         &self,
         organization_id: OrganizationId,

@@ -49,6 +49,7 @@ struct Inner {
 #[derive(Default)]
 struct Memory {
     holders: HashMap<Digest, (NodeId, Instant)>,
+    swept_at: Option<Instant>,
     silent: HashMap<NodeId, Instant>,
 }
 
@@ -231,8 +232,9 @@ impl PeerStores {
 
     fn remember(&self, digest: Digest, peer: NodeId) {
         let mut memory = self.memory();
-        if memory.holders.len() >= HOLDERS_MAX {
+        if memory.swept_at.is_none_or(|at| at.elapsed() >= HOLDER_FOR / 10) {
             memory.holders.retain(|_, (_, at)| at.elapsed() < HOLDER_FOR);
+            memory.swept_at = Some(Instant::now());
         }
         if memory.holders.len() < HOLDERS_MAX {
             memory.holders.insert(digest, (peer, Instant::now()));

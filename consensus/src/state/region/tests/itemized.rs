@@ -47,9 +47,11 @@ fn the_use_of_a_sandbox_is_known_from_its_creation_until_weeks_after_it_is_delet
 
     world.accept(wish(1, Desired::Stopped, 10));
     world.accept(wish(1, Desired::Deleted, 14));
+    assert!(!world.state.is_gone(sandbox_id(1)));
     let report = report_deleted(1, at(1, 1));
     world.accept(report);
 
+    assert!(world.state.is_gone(sandbox_id(1)) && !world.state.is_gone(sandbox_id(2)));
     let all = [(0, 10, [10, 10, 30]), (10, 14, [0, 0, 12])];
     assert_eq!(spans(&world, 1, 99), all);
     let items: Vec<SandboxId> = world.state.items(organization(1), after(99)).map(|(id, _)| id).collect();
