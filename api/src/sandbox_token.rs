@@ -189,14 +189,19 @@ impl SandboxToken {
 
     /// Whether it says of itself that it is for this sandbox and now. Only [`SandboxToken::verify`] knows.
     pub fn claims_to_open(&self, sandbox_id: SandboxId, now_ms: u64) -> bool {
-        let Some((claims, signature)) = self.0.strip_prefix(PREFIX).and_then(|rest| rest.split_once('.'))
-        else {
-            return false;
-        };
-        let claims =
-            URL_SAFE_NO_PAD.decode(claims).ok().and_then(|claims| wire::decode::<Claims>(&claims).ok());
-        URL_SAFE_NO_PAD.decode(signature).is_ok_and(|signature| signature.len() == MAC_BYTES)
-            && claims.is_some_and(|claims| claims.sandbox_id == sandbox_id && now_ms < claims.expires_at_ms)
+        self.claims().is_some_and(|claims| claims.sandbox_id == sandbox_id && now_ms < claims.expires_at_ms)
+    }
+
+    /// Whether the text begins with one that a node could have made, for whichever sandbox.
+    pub fn begins(text: &str) -> bool {
+        let token = text.find('.').and_then(|dot| text.get(..=dot + (MAC_BYTES * 4).div_ceil(3)));
+        token.and_then(|token| token.parse::<SandboxToken>().ok()?.claims()).is_some()
+    }
+
+    fn claims(&self) -> Option<Claims> {
+        let (claims, signature) = self.0.strip_prefix(PREFIX)?.split_once('.')?;
+        URL_SAFE_NO_PAD.decode(signature).ok().filter(|signature| signature.len() == MAC_BYTES)?;
+        wire::decode(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
     }
 
     pub fn reveal(&self) -> &str {

@@ -18,11 +18,14 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::approach::Peer;
 use crate::connection::Connection;
+use crate::connection::client::Client;
 use crate::cookie::Transport;
 use crate::forward::Forwarder;
 use crate::head_clock::HeadClock;
+use crate::of_connection::OfConnection;
 use crate::proxy::EdgeProxy;
 use crate::tcp;
+use crate::unsent::Unsent;
 
 /// For a client of HTTP/2 that was told to go, to take the rest of its answers.
 const GOAWAY_GRACE: Duration = Duration::from_secs(2);
@@ -55,6 +58,7 @@ pub struct Accepted {
     pub tls: Option<Arc<Tls>>,
     pub handshake_timeout: Duration,
     pub clock: Arc<HeadClock>,
+    pub unsent: Arc<Unsent>,
     pub stopping: watch::Receiver<bool>,
 }
 
@@ -71,10 +75,10 @@ impl Accepted {
             },
         };
         let peer = self.peer();
-        let Accepted { served: Served { proxy, forwarder }, clock, stopping, .. } = self;
+        let Accepted { served: Served { proxy, forwarder }, clock, unsent, stopping, .. } = self;
         clock.connected();
         if stream.selected_alpn_proto() == Some(ALPN::H2) {
-            return Box::pin(serve_h2(&proxy, stream, &clock, stopping)).await;
+            return Box::pin(serve_h2(&proxy, stream, &clock, unsent, stopping)).await;
         }
         let requests = Connection { proxy, forwarder, clock: clock.clone(), peer, stopping }.serve(stream);
         tokio::select! {
@@ -105,14 +109,16 @@ impl Accepted {
         Peer::new(Some(self.from.ip()), transport, &self.served.forwarder.doors.trusted_proxies)
     }
 
-    /// Attaches the client's address, which Pingora would not know otherwise, and the clock, so that each request finds it.
+    /// Attaches the client's address, which Pingora would not know otherwise, and what each request must find.
     fn described(&self, tcp: TcpStream) -> L4Stream {
         let _ = tcp.set_nodelay(true);
         let digest = SocketDigest::from_raw_fd(tcp.as_raw_fd());
         let _ = digest.peer_addr.set(Some(self.from.into()));
         let mut stream: L4Stream = tcp.into();
         stream.set_socket_digest(digest);
-        stream.set_proxy_digest(self.clock.clone().into_digest());
+        stream.set_proxy_digest(
+            OfConnection { clock: self.clock.clone(), unsent: self.unsent.clone() }.into_digest(),
+        );
         stream
     }
 }
@@ -122,10 +128,12 @@ async fn serve_h2(
     proxy: &Arc<HttpProxy<EdgeProxy>>,
     stream: Stream,
     clock: &HeadClock,
+    unsent: Arc<Unsent>,
     mut stopping: watch::Receiver<bool>,
 ) {
     let (go_away, told) = watch::channel(false);
-    let mut served = pin!(proxy.process_new(stream, &told));
+    let client = Box::new(Client::of_h2(stream, unsent.clone()));
+    let mut served = pin!(unsent.follow(proxy.process_new(client, &told)));
     let is_unwanted = tokio::select! {
         biased;
         () = clock.run_out() => true,
@@ -134,5 +142,5 @@ async fn serve_h2(
     };
     go_away.send_replace(true);
     // Who stops has a deadline of its own.
-    while timeout(GOAWAY_GRACE, served.as_mut()).await.is_err() && (!is_unwanted || clock.has_requests()) {}
+    while timeout(GOAWAY_GRACE, served.as_mut()).await.is_err() && (!is_unwanted || clock.requests() > 0) {}
 }

@@ -35,7 +35,7 @@ impl Doors {
         let facts = self.facts(sandbox_id).await?;
         let now = unix_now();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        let mut denial = Refusal::Unauthorized;
+        let (mut denial, mut is_key_unknown) = (Refusal::Unauthorized, false);
         for shown in shown {
             // Where nothing is needed nothing is judged, and it may be closed tomorrow.
             let wins_cookie =
@@ -45,7 +45,10 @@ impl Doors {
             let credential = match shown {
                 Shown::ApiKey(key) => match self.api_key(&key).await {
                     Ok(caller) => Credential::Caller(caller),
-                    Err(DirectoryError::NotFound) => continue,
+                    Err(DirectoryError::NotFound) => {
+                        is_key_unknown = true;
+                        continue;
+                    }
                     Err(error) => return Err(error.into()),
                 },
                 Shown::Login(login) => match self.login(&login).await {
@@ -115,7 +118,15 @@ impl Doors {
                     let caller = (target == Target::Daemon).then(|| ledger::by(credential, &facts));
                     let seat =
                         self.shares.take(facts.organization_id, sandbox_id).ok_or(Refusal::Overloaded)?;
-                    return Ok(Admitted { sandbox, seat, is_running, is_proven, set_cookie, caller });
+                    return Ok(Admitted {
+                        sandbox,
+                        seat,
+                        is_running,
+                        is_proven,
+                        is_key_unknown,
+                        set_cookie,
+                        caller,
+                    });
                 }
                 // Keep the first specific reason: the last attempt, without a credential, says less.
                 Err(reason) if denial == Refusal::Unauthorized => denial = reason.into(),
@@ -173,6 +184,8 @@ pub struct Admitted {
     pub is_running: bool,
     /// Whether the client itself has put something into the request that opens what is closed to others.
     pub is_proven: bool,
+    /// Whether it has shown an API key that the cluster does not have.
+    pub is_key_unknown: bool,
     /// Earned by what the client has shown.
     pub set_cookie: Option<String>,
     /// Who uses the toolbox.

@@ -19,6 +19,11 @@ pub struct Answer {
 }
 
 impl Answer {
+    pub fn without_body(mut self) -> Answer {
+        self.headers.retain(|(name, _)| !name.starts_with("content-"));
+        Answer { body: Vec::new(), ..self }
+    }
+
     pub fn head(&self, request_id: &RequestId) -> Response {
         let mut fields = Fields::with_capacity(self.headers.len(), 0);
         for (name, value) in &self.headers {

@@ -5,13 +5,10 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use pingora::http::ResponseHeader;
-use pingora::protocols::http::ServerSession;
-use pingora::protocols::raw_connect::ProxyDigest;
 use tokio::time::{Instant, sleep_until};
 
 /// One per connection. It runs while we wait for the head of a request, and is stopped during the request.
@@ -85,8 +82,9 @@ impl HeadClock {
         state.head_bytes.unwrap_or(0)
     }
 
-    pub fn has_requests(&self) -> bool {
-        self.state().requests > 0
+    /// In progress.
+    pub fn requests(&self) -> usize {
+        self.state().requests
     }
 
     pub fn idle_since(&self) -> Option<Instant> {
@@ -144,18 +142,5 @@ impl HeadClock {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// A `ProxyDigest` is the only data of ours that Pingora passes from a connection to its requests, also with TLS
-    /// and HTTP/2. Pingora itself uses it for proxies on the way to an upstream, of which we have none.
-    pub fn into_digest(self: Arc<Self>) -> ProxyDigest {
-        let unused = ResponseHeader::build(http::StatusCode::OK, Some(0)).expect("200 is a status");
-        ProxyDigest::new(Box::new(unused), Some(Box::new(self)))
-    }
-
-    /// The clock of the connection that a request arrived on.
-    pub fn of(downstream: &ServerSession) -> Option<&HeadClock> {
-        let digest = downstream.digest()?.proxy_digest.as_deref()?;
-        digest.user_data.as_ref()?.downcast_ref::<Arc<HeadClock>>().map(Arc::as_ref)
     }
 }

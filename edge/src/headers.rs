@@ -24,6 +24,8 @@ pub enum Audience {
 pub struct Forwarded<'a> {
     /// A signature of the request is for the host that the client asked.
     pub is_signed: bool,
+    /// See [`credentials::are_ours`].
+    pub is_key_unknown: bool,
     pub approach: &'a Approach,
     /// What the client calls us.
     pub host: &'a str,
@@ -34,6 +36,7 @@ impl<'a> Forwarded<'a> {
     pub fn of(visit: &'a Visit, is_signed: bool) -> Forwarded<'a> {
         Forwarded {
             is_signed,
+            is_key_unknown: visit.is_key_unknown,
             approach: &visit.approach,
             host: visit.public_host(),
             request_id: &visit.request_id,
@@ -42,7 +45,7 @@ impl<'a> Forwarded<'a> {
 }
 
 pub fn change(fields: &mut Fields, audience: Audience, forwarded: &Forwarded<'_>) {
-    let has_our_key = credentials::are_ours(fields);
+    let has_our_key = credentials::are_ours(fields, forwarded.is_key_unknown);
     fields.remove_if(|name| is_withheld(name, audience, has_our_key));
     if let Audience::UserCode { port } = audience {
         change_for_program(fields, port, forwarded);
@@ -138,7 +141,7 @@ fn is_withheld(name: &[u8], audience: Audience, has_our_key: bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::approach::Peer;
+    use crate::approach::{Peer, TrustedProxies};
     use crate::cookie::Transport;
 
     const USER_CODE: Audience = Audience::UserCode { port: 3000 };
@@ -146,9 +149,16 @@ mod tests {
     fn seen(given: &[(&str, &str)], audience: Audience) -> Vec<String> {
         let mut fields = Fields::of(given);
         let request_id = "r1".parse().unwrap();
-        let approach = Peer::new(Some("192.0.2.1".parse().unwrap()), Transport::Tls, &[]).approach(&fields);
-        let forwarded =
-            Forwarded { is_signed: false, approach: &approach, host: "H:1", request_id: &request_id };
+        let approach =
+            Peer::new(Some("192.0.2.1".parse().unwrap()), Transport::Tls, &TrustedProxies::default())
+                .approach(&fields);
+        let forwarded = Forwarded {
+            is_signed: false,
+            is_key_unknown: false,
+            approach: &approach,
+            host: "H:1",
+            request_id: &request_id,
+        };
         change(&mut fields, audience, &forwarded);
         let mut lines = fields.as_lines();
         lines.sort();

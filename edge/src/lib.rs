@@ -3,7 +3,7 @@
 //! A request (`message`, `fields`) is checked (`head`), routed by host and path (`route`, `target`), authorized (`admission`, with
 //! `credentials` and `cookie`), connected (`receive`) and forwarded with the headers that its receiver may see
 //! (`headers`, `cors`, `destination`). `answer` turns refusals into responses and is the only file that maps them to status codes.
-//! `server` listens, `places` limits connections, `accepted` finds the protocol, and `connection` takes requests: `forward` carries out the simple ones, and Pingora the others, by calling `proxy`.
+//! `server` listens, `places` limits connections and `budget` the requests of HTTP/2, `accepted` finds the protocol, and `connection` takes requests: `forward` carries out the simple ones, and Pingora the others, by calling `proxy`.
 //! `tcp` carries what is no HTTP.
 //! `visit` is what a request leaves behind in the log, the counters and an operator's collector (`span`); `ledger` notes who changes what,
 //! and `access_log` every request.
@@ -21,6 +21,7 @@ mod warning;
 mod admission;
 mod api;
 mod approach;
+mod budget;
 mod cookie;
 mod credentials;
 mod file_link;
@@ -28,6 +29,7 @@ mod keys;
 mod login;
 mod places;
 mod shares;
+mod unsent;
 
 mod cors;
 mod destination;
@@ -44,6 +46,7 @@ mod connection;
 mod forward;
 mod head_clock;
 mod ledger;
+mod of_connection;
 mod proxy;
 mod receive;
 mod span;
@@ -56,6 +59,7 @@ mod server;
 mod traffic;
 
 pub use access_log::{Access, AccessLog};
+pub use approach::TrustedProxies;
 pub use cookie::CookieKey;
 pub use keys::EdgeKeys;
 pub use ledger::{Ledger, ToolboxCall};

@@ -4,7 +4,7 @@
 use atoll_api::preview_host::{PreviewHost, PreviewHostError, PreviewSubject};
 
 use crate::fields::{Fields, Name};
-use crate::head::{Host, parse_host};
+use crate::head::parse_host;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Page {
@@ -21,7 +21,8 @@ pub enum Page {
 }
 
 impl Page {
-    pub fn of(fields: &Fields, asked: Option<&Host>, preview: &PreviewHost, domain: &str) -> Page {
+    /// `asked`: what the client calls us.
+    pub fn of(fields: &Fields, asked: &str, preview: &PreviewHost, domain: &str) -> Page {
         let site = fields.text(Name::FetchSite);
         // No page can write that. A page may hide its name, also from its own host.
         if site == Some("same-origin") {
@@ -37,7 +38,7 @@ impl Page {
         };
         let host = source.split_once("://").and_then(|(_, rest)| parse_host(rest.split('/').next()?));
         let Some(host) = host else { return Page::Foreign };
-        if asked.is_some_and(|asked| asked.name == host.name) {
+        if parse_host(asked).is_some_and(|asked| asked.name == host.name) {
             return Page::Own;
         }
         let is_named = matches!(preview.subject, PreviewSubject::Sandbox(_));
@@ -99,9 +100,9 @@ mod tests {
             (vec![("sec-fetch-site", "same-site"), script], Page::Foreign),
             (vec![("sec-fetch-site", "same-origin"), script], Page::Own),
         ] {
-            let host = parse_host(&format!("8000-{ID}.{DOMAIN}:8443")).unwrap();
-            let preview = PreviewHost::parse(&host.name, DOMAIN).unwrap();
-            assert_eq!(Page::of(&Fields::of(&given), Some(&host), &preview, DOMAIN), expected, "{given:?}");
+            let host = format!("8000-{ID}.{DOMAIN}:8443");
+            let preview = PreviewHost::parse(&parse_host(&host).unwrap().name, DOMAIN).unwrap();
+            assert_eq!(Page::of(&Fields::of(&given), &host, &preview, DOMAIN), expected, "{given:?}");
         }
     }
 }

@@ -9,7 +9,6 @@ use atoll_api::preview_host::{PreviewHost, PreviewHostError};
 use atoll_mesh::dial::{Dial, Directory};
 use bytes::Bytes;
 use http::{Method, header};
-use ipnet::IpNet;
 use pingora::http::{RequestHeader, ResponseHeader};
 use pingora::modules::http::HttpModules;
 use pingora::proxy::{FailToProxy, ProxyHttp, ProxyWarnLogContext, Session};
@@ -19,16 +18,17 @@ use tokio::time::timeout;
 
 use crate::access_log::AccessLog;
 use crate::answer::{self, Answer, Format};
-use crate::approach::Peer;
+use crate::approach::{Peer, TrustedProxies};
+use crate::budget::{Budget, Held};
 use crate::cookie::Transport;
 use crate::cors;
 use crate::destination::Destination;
 use crate::fields::Name;
-use crate::head_clock::HeadClock;
 use crate::headers::Audience;
 use crate::keys::EdgeKeys;
 use crate::ledger::Ledger;
 use crate::message::Request;
+use crate::of_connection::OfConnection;
 use crate::receive::Received;
 use crate::refusal::Refusal;
 use crate::shares::Shares;
@@ -56,7 +56,7 @@ pub struct Doors {
     pub preview_tcp: bool,
     /// Where browsers are sent that come to a private preview without a credential. `None`: they are refused.
     pub login_page: Option<String>,
-    pub trusted_proxies: Vec<IpNet>,
+    pub trusted_proxies: TrustedProxies,
     pub api_socket: PathBuf,
     pub keys: EdgeKeys,
     pub directory: Arc<dyn Directory>,
@@ -93,6 +93,8 @@ impl Doors {
 /// One per thread, because each keeps its own connections to the API.
 pub struct EdgeProxy {
     pub body_timeout: Duration,
+    pub send_timeout: Duration,
+    pub budget: Arc<Budget>,
     pub doors: Arc<Doors>,
 }
 
@@ -102,6 +104,8 @@ pub struct Exchanged {
     pub request: Request,
     pub visit: Visit,
     pub journey: Journey,
+    /// Only for HTTP/2.
+    held: Option<Held>,
 }
 
 /// Where the request is forwarded to.
@@ -136,6 +140,15 @@ impl EdgeProxy {
             let _ = timeout(DRAIN_TIMEOUT, drain(session)).await;
         }
         Ok(())
+    }
+
+    fn admit_stream(&self, session: &mut Session, ctx: &mut Exchanged) -> bool {
+        // The kernel's timer does not see a client that takes every packet and opens no window.
+        session.as_downstream_mut().set_write_timeout(Some(self.send_timeout));
+        let connection = OfConnection::of(session.as_downstream());
+        let requests = connection.map_or(1, |its| its.clock.requests() + its.unsent.count());
+        ctx.held = self.budget.take(&ctx.request, requests.saturating_sub(1));
+        ctx.held.is_some()
     }
 
     /// Finds out where the request goes, and connects to there. Returns a response if the edge answers by itself.
@@ -176,15 +189,15 @@ impl ProxyHttp for EdgeProxy {
     type CTX = Exchanged;
 
     fn new_ctx(&self) -> Exchanged {
-        Exchanged { request: Request::default(), visit: Visit::new(), journey: Journey::Here }
+        Exchanged { request: Request::default(), visit: Visit::new(), journey: Journey::Here, held: None }
     }
 
     /// No modules: nothing may be compressed or buffered.
     fn init_downstream_modules(&self, _modules: &mut HttpModules) {}
 
     async fn early_request_filter(&self, session: &mut Session, ctx: &mut Exchanged) -> pingora::Result<()> {
-        if let Some(clock) = HeadClock::of(session.as_downstream()) {
-            clock.received();
+        if let Some(connection) = OfConnection::of(session.as_downstream()) {
+            connection.clock.received();
         }
         let peer = session.client_addr().and_then(|address| address.as_inet()).map(|address| address.ip());
         let downstream = session.as_downstream_mut();
@@ -201,6 +214,11 @@ impl ProxyHttp for EdgeProxy {
     }
 
     async fn request_filter(&self, session: &mut Session, ctx: &mut Exchanged) -> pingora::Result<bool> {
+        if session.as_downstream().is_http2() && !self.admit_stream(session, ctx) {
+            // A body would wait for the client's window, too.
+            let answer = self.doors.refusal(&ctx.request, &ctx.visit, &Refusal::Full).without_body();
+            return self.send(session, ctx, answer).await.map(|()| true);
+        }
         match self.prepare(session, ctx).await {
             Ok(None) => Ok(false),
             Ok(Some(answer)) => {
@@ -280,6 +298,19 @@ impl ProxyHttp for EdgeProxy {
         })
     }
 
+    fn upstream_response_body_filter(
+        &self,
+        _session: &mut Session,
+        piece: &mut Option<Bytes>,
+        _is_last: bool,
+        ctx: &mut Exchanged,
+    ) -> pingora::Result<Option<Duration>> {
+        if let (Some(held), Some(piece)) = (&mut ctx.held, piece) {
+            held.note_piece_of_answer(piece.len());
+        }
+        Ok(None)
+    }
+
     /// Called when forwarding fails. If no response has begun, the edge sends an error.
     async fn fail_to_proxy(&self, session: &mut Session, error: &Error, ctx: &mut Exchanged) -> FailToProxy {
         let refusal = failure(error, &ctx.journey);
@@ -313,10 +344,14 @@ impl ProxyHttp for EdgeProxy {
                 error: error.map(|error| error as _),
             },
         );
-        match (HeadClock::of(session.as_downstream()), session.as_downstream().as_http1()) {
-            (Some(clock), Some(_)) => clock.answered(),
-            (Some(clock), None) => clock.stream_answered(),
-            (None, _) => {}
+        let Some(OfConnection { clock, unsent }) = OfConnection::of(session.as_downstream()) else { return };
+        if session.as_downstream().is_http2() {
+            clock.stream_answered();
+        } else {
+            clock.answered();
+        }
+        if let Some(held) = ctx.held.take() {
+            unsent.add(held);
         }
     }
 

@@ -80,7 +80,7 @@ impl Doors {
                     .map(Received::Answered);
             }
             Route::Preview(preview) => {
-                let page = Page::of(&request.fields, visit.host.as_ref(), &preview, &self.preview_domain);
+                let page = Page::of(&request.fields, visit.public_host(), &preview, &self.preview_domain);
                 let host = self.preview_warning.then(|| visit.public_host().to_owned());
                 let warning = host.as_deref().map(|host| Warning { host, folder: "", keys: &self.keys });
                 if let Some(warning) = &warning
@@ -115,7 +115,7 @@ impl Doors {
                 if rest.first() != Some(&b'/') {
                     return Ok(Received::Answered(answer::moved(&prefix, rest)));
                 }
-                let page = Page::of(&request.fields, visit.host.as_ref(), &preview, &self.preview_domain);
+                let page = Page::of(&request.fields, visit.public_host(), &preview, &self.preview_domain);
                 let host = visit.public_host().to_owned();
                 let warning = Warning { host: &host, folder: &prefix, keys: &self.keys };
                 if let Some(answer) = warning.accepted(request, rest, page, visit.approach.transport) {
@@ -225,6 +225,7 @@ impl Doors {
         if let Some(caller) = admitted.caller.filter(|_| ledger::is_change(request)) {
             self.ledger.note(ledger::call(caller, sandbox_id, request, &target, visit));
         }
+        visit.is_key_unknown = admitted.is_key_unknown;
         if admitted.is_proven
             && let Some(host) = told_host(&request.fields)
         {

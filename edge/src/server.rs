@@ -13,7 +13,6 @@ use std::time::Duration;
 use anyhow::Context;
 use atoll_api::file_link::SigningSecret;
 use atoll_mesh::dial::{Dial, Directory};
-use ipnet::IpNet;
 use pingora::apps::{HttpServerApp, HttpServerOptions};
 use pingora::proxy::HttpProxy;
 use pingora::server::configuration::ServerConf;
@@ -24,6 +23,8 @@ use tokio_util::task::TaskTracker;
 
 use crate::accepted::{Accepted, Served, Tls};
 use crate::access_log::AccessLog;
+use crate::approach::TrustedProxies;
+use crate::budget::Budget;
 use crate::cookie::CookieKey;
 use crate::forward::Forwarder;
 use crate::head_clock::HeadClock;
@@ -35,6 +36,7 @@ use crate::proxy::{Doors, EdgeProxy};
 use crate::shares::Shares;
 use crate::span::Traces;
 use crate::traffic::Traffic;
+use crate::unsent::Unsent;
 
 /// Linux's `sun_path` holds 108 bytes, the last a NUL.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
@@ -44,6 +46,8 @@ const OUT_OF_FILES_PAUSE: Duration = Duration::from_millis(50);
 const API_CONNECTIONS_KEPT: usize = 64;
 /// Attempts per request: the API may have closed a kept-alive connection meanwhile.
 const API_TRIES: usize = 2;
+/// Of each answer, while its client's connection takes nothing.
+const H2_SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// For a connection without a place to send its request and take the refusal.
 const TURN_AWAY_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -61,8 +65,7 @@ pub struct EdgeConfig {
     pub preview_tcp: bool,
     /// Where browsers are sent that come to a private preview without a credential. `None`: they are refused.
     pub login_page: Option<String>,
-    /// Proxies in front of this node, whose `X-Forwarded-*` headers are believed.
-    pub trusted_proxies: Vec<IpNet>,
+    pub trusted_proxies: TrustedProxies,
     /// The Unix socket of this node's API, which gets every request that is not for a sandbox.
     pub api_socket: PathBuf,
     /// Signs preview cookies. The same on every node, so that a browser may continue at another one.
@@ -103,6 +106,8 @@ pub struct EdgeLimits {
     pub idle_timeout: Duration,
     /// Maximum concurrent requests on one HTTP/2 connection.
     pub h2_streams_max: u32,
+    /// What the requests of all HTTP/2 connections may hold: see `budget`.
+    pub h2_request_bytes_max: usize,
     /// An HTTP/2 connection without a request is closed after this.
     pub h2_idle_timeout: Duration,
 }
@@ -118,6 +123,7 @@ impl Default for EdgeLimits {
             send_timeout: Duration::from_secs(900),
             idle_timeout: Duration::from_secs(75),
             h2_streams_max: 256,
+            h2_request_bytes_max: 1024 * 1024 * 1024,
             h2_idle_timeout: Duration::from_secs(120),
         }
     }
@@ -223,6 +229,7 @@ impl Edge {
         });
         let acceptor = tls.map(|tls| Arc::new(Tls::new(tls)));
         let places = Places::new(limits.connections_max);
+        let budget = Budget::new(limits.h2_request_bytes_max);
         let (stop, stopping) = watch::channel(false);
         let (deadline, cut_at) = watch::channel(None);
 
@@ -234,6 +241,7 @@ impl Edge {
                 threads: count,
                 doors: doors.clone(),
                 places: places.clone(),
+                budget: budget.clone(),
                 limits: limits.clone(),
                 stopping: stopping.clone(),
                 cut_at: cut_at.clone(),
@@ -320,6 +328,7 @@ struct Lane {
     threads: usize,
     doors: Arc<Doors>,
     places: Arc<Places>,
+    budget: Arc<Budget>,
     limits: EdgeLimits,
     stopping: watch::Receiver<bool>,
     cut_at: watch::Receiver<Option<Instant>>,
@@ -390,10 +399,12 @@ impl Lane {
             ca_file: Some("/dev/null".to_owned()),
             ..ServerConf::default()
         };
-        let mut proxy =
-            HttpProxy::new(EdgeProxy { body_timeout: self.limits.body_timeout, doors }, Arc::new(conf));
+        let EdgeLimits { body_timeout, send_timeout, .. } = self.limits;
+        let edge = EdgeProxy { body_timeout, send_timeout, budget: self.budget.clone(), doors };
+        let mut proxy = HttpProxy::new(edge, Arc::new(conf));
         let mut h2 = pingora::protocols::http::v2::server::default_h2_options();
         h2.max_concurrent_streams(self.limits.h2_streams_max);
+        h2.max_send_buffer_size(H2_SEND_BUFFER_BYTES);
         proxy.h2_options = Some(h2);
         let mut options = HttpServerOptions::default();
         options.h2_idle_timeout = Some(self.limits.h2_idle_timeout);
@@ -448,6 +459,7 @@ impl Lane {
             tls: port.tls.clone(),
             handshake_timeout: self.limits.handshake_timeout,
             clock: Arc::new(HeadClock::new(self.limits.head_timeout, self.limits.idle_timeout)),
+            unsent: Arc::new(Unsent::new(self.limits.h2_streams_max as usize)),
             stopping: self.stopping.clone(),
         };
         let (places, closed, patience) =

@@ -23,6 +23,8 @@ pub struct Visit {
     pub door: Door,
     /// Whose program or daemon it is for, once it may go there.
     pub sandbox_id: Option<SandboxId>,
+    /// What looks like an API key is none of this cluster, and so the program's own.
+    pub is_key_unknown: bool,
     /// For the operator's collector. Disabled if there is none.
     pub traced: Span,
 }
@@ -45,6 +47,7 @@ impl Visit {
             host: None,
             door: Door::NONE,
             sandbox_id: None,
+            is_key_unknown: false,
             traced: Span::none(),
         }
     }

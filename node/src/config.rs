@@ -52,6 +52,10 @@ pub struct Config {
     /// links are `https`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub trusted_proxies: Vec<String>,
+    /// Whether their `X-Forwarded-Host` is believed, too: programs, links and redirects then have that name. Only for proxies that always set it
+    /// themselves; many load balancers pass on what the client has sent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_forwarded_host: bool,
     /// Whether people who open a preview in a browser first see a page that says whose words come next, once a day. Programs and their tools never do.
     #[serde(default)]
     pub preview_warning: bool,

@@ -1,5 +1,5 @@
 //! A client's HTTP/1 connection, from which we and Pingora take turns in reading requests. Pingora gets no byte of a request that is not its own,
-//! so whatever a client sends early stays here.
+//! so whatever a client sends early stays here. One of HTTP/2 is Pingora's alone, and only watched.
 
 use std::future::poll_fn;
 use std::io;
@@ -21,6 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use crate::answer::ENDLESS_HEAD;
 use crate::head;
 use crate::head_clock::HeadClock;
+use crate::unsent::Unsent;
 
 /// A client may send this much before it has its answer. After that we notice only when writing that it has gone.
 const EARLY_BYTES_MAX: usize = 64 * 1024;
@@ -37,6 +38,8 @@ pub struct Client {
     share: Share,
     /// Says whether its reader is in a head. Without it, heads are not limited.
     clock: Option<Arc<HeadClock>>,
+    /// Is told whether writing has to wait.
+    unsent: Option<Arc<Unsent>>,
     written_bytes: usize,
 }
 
@@ -50,7 +53,18 @@ pub enum Share {
 
 impl Client {
     pub fn new(stream: Stream) -> Client {
-        Client { stream, unread: BytesMut::new(), share: Share::Bytes(0), clock: None, written_bytes: 0 }
+        Client {
+            stream,
+            unread: BytesMut::new(),
+            share: Share::Bytes(0),
+            clock: None,
+            unsent: None,
+            written_bytes: 0,
+        }
+    }
+
+    pub fn of_h2(stream: Stream, unsent: Arc<Unsent>) -> Client {
+        Client { share: Share::Everything, unsent: Some(unsent), ..Client::new(stream) }
     }
 
     pub fn unread(&self) -> &[u8] {
@@ -129,6 +143,14 @@ impl Client {
         self.clock.as_ref().map_or(0, |clock| clock.count_head(bytes))
     }
 
+    fn watched<T>(&mut self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
+        let written = write(Pin::new(&mut self.stream));
+        if let Some(unsent) = &self.unsent {
+            unsent.note_write(written.is_pending());
+        }
+        written
+    }
+
     /// Whether a reader has taken all of its share.
     pub fn is_shared_out(&self) -> bool {
         self.share == Share::Bytes(0)
@@ -178,6 +200,8 @@ impl AsyncRead for Client {
             let taken = share.min(self.unread.len()).min(buf.remaining());
             buf.put_slice(&self.unread[..taken]);
             self.unread.advance(taken);
+            // Its reader has a copy now.
+            self.rest();
             taken
         };
         self.count_head(taken);
@@ -190,13 +214,13 @@ impl AsyncRead for Client {
 
 impl AsyncWrite for Client {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
+        let written = ready!(self.watched(|stream| stream.poll_write(cx, bytes)))?;
         self.written_bytes = self.written_bytes.wrapping_add(written);
         Poll::Ready(Ok(written))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        self.watched(|stream| stream.poll_flush(cx))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -208,7 +232,7 @@ impl AsyncWrite for Client {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+        self.watched(|stream| stream.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {

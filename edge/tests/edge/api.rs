@@ -96,7 +96,7 @@ async fn without_an_api_the_edge_still_answers() {
         preview_warning: false,
         preview_tcp: false,
         login_page: None,
-        trusted_proxies: Vec::new(),
+        trusted_proxies: atoll_edge::TrustedProxies::default(),
         api_socket: "/nonexistent/api.sock".into(),
         cookie_key: CookieKey::new([5; 32]),
         signing_secret: signing_secret(),

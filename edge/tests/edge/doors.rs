@@ -628,6 +628,44 @@ async fn a_program_gets_its_own_credentials_and_a_host_that_it_knows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_a_program() {
+    let world = World::new().await;
+    let (ours, unknown) = (bearer(&key_of(2)), bearer(&ApiKey::from_random([9; 32])));
+    let claims = Claims {
+        sandbox_id: sandbox_id(PRIVATE),
+        operations: [Operation::Files].into(),
+        ports: None,
+        expires_at_ms: u64::MAX,
+        issuer: None,
+    };
+    let of_another =
+        format!("Bearer {}", SandboxToken::sign(&signing_secret(), 0, &claims).unwrap().reveal());
+    let seen = async |method, values: &[&str]| {
+        let request = get_from(&preview(3000, PUBLIC), "/").method(method);
+        let request = values.iter().fold(request, |request, value| request.header("authorization", *value));
+        let answer = world.send(request).await;
+        assert_eq!(answer.status, 200);
+        answer.saw("authorization")
+    };
+
+    // The second is Pingora's.
+    for method in ["GET", "PROPFIND"] {
+        for own in [&*unknown, "Bearer dtn_test", "Bearer sbx_a.b"] {
+            assert_eq!(seen(method, &[own]).await.as_deref(), Some(own));
+        }
+        for valid in [
+            &[&*ours][..],
+            &[&*format!("{ours}\"")],
+            &[&*of_another],
+            &[&*format!("{of_another}x")],
+            &[&*unknown, &*ours],
+        ] {
+            assert_eq!(seen(method, valid).await, None, "{valid:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_them() {
     let world = World::new().await;
     let own =

@@ -57,7 +57,7 @@ async fn starting_on_a_taken_port_or_with_a_bad_configuration_is_an_error() {
         preview_warning: false,
         preview_tcp: false,
         login_page: None,
-        trusted_proxies: Vec::new(),
+        trusted_proxies: atoll_edge::TrustedProxies::default(),
         api_socket: "/tmp/api.sock".into(),
         cookie_key: CookieKey::new([5; 32]),
         signing_secret: signing_secret(),

@@ -180,6 +180,95 @@ async fn an_http2_connection_has_so_many_requests_at_once_and_is_closed_when_it_
     assert!(tokio::time::timeout(PATIENCE, connection).await.is_ok(), "it stays open");
 }
 
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// Opens no window for the bodies of its answers.
+async fn deaf_h2(world: &World, host: &str) -> h2::client::SendRequest<Bytes> {
+    let tls = connect(world, host, "h2").await;
+    let (sender, connection) =
+        h2::client::Builder::new().initial_window_size(0).handshake(tls).await.unwrap();
+    tokio::spawn(connection);
+    sender.ready().await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn http2_requests_whose_answers_nobody_takes_hold_a_share_of_a_budget() {
+    let limits = EdgeLimits { h2_request_bytes_max: 8 << 20, ..EdgeLimits::default() };
+    let world = World::with(Some(server()), limits).await;
+    let host = preview(3000, PUBLIC);
+    let request = |path| http::Request::builder().uri(format!("https://{host}{path}")).body(()).unwrap();
+    let (mut deaf, mut answers) = (deaf_h2(&world, &host).await, Vec::new());
+
+    for _ in 0..100 {
+        deaf = deaf.ready().await.unwrap();
+        answers.push(deaf.send_request(request("/"), true).unwrap().0.await.unwrap());
+    }
+
+    let (served, refused) = answers.split_at_mut(32);
+    assert!(served.iter().all(|answer| answer.status() == 200));
+    for answer in refused {
+        assert!(answer.status() == 503 && answer.headers().contains_key("retry-after"), "{answer:?}");
+        let body = async {
+            while let Some(piece) = answer.body_mut().data().await {
+                piece.unwrap();
+            }
+        };
+        tokio::time::timeout(PATIENCE, body).await.expect("it waits for no window");
+    }
+    let neighbour = h2(&world, &host).await;
+    let asked = futures_util::future::join_all((0..8).map(|_| ask(&neighbour, request("/")))).await;
+    assert!(asked.iter().all(|(head, _)| head.status == 200));
+}
+
+/// Its windows are wide open, so each answer ends at once for Pingora, and stays in the connection's buffers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn http2_answers_count_until_their_connection_has_taken_them() {
+    use tokio::io::AsyncWriteExt;
+    let limits = EdgeLimits { h2_request_bytes_max: 1 << 20, h2_streams_max: 1_000, ..EdgeLimits::default() };
+    let world = World::with(Some(server()), limits).await;
+    let host = preview(3000, PUBLIC);
+    let mut deaf = connect(&world, &host, "h2").await;
+    let wide = (1_u32 << 30).to_be_bytes();
+    let begin = [PREFACE, &frame(4, 0, 0, &[&[0, 4][..], &wide].concat()), &frame(8, 0, 0, &wide)];
+    deaf.write_all(&begin.concat()).await.unwrap();
+    let literal = |name: u8, value: &str| [&[name, value.len() as u8], value.as_bytes()].concat();
+    let head = [&[0x82, 0x87][..], &literal(4, "/download/60000"), &literal(1, &host)].concat();
+
+    // One after the other, so that only those can count that have ended. The kernel takes some megabytes first.
+    let mut statuses = Vec::new();
+    while statuses.last() != Some(&503) {
+        assert!(statuses.len() < 900, "none is refused");
+        deaf.write_all(&frame(1, 5, 2 * statuses.len() as u32 + 1, &head)).await.unwrap();
+        deaf.flush().await.unwrap();
+        statuses.push(world.accesses.all(statuses.len() + 1).await.last().unwrap().status.unwrap());
+    }
+
+    assert!(statuses.len() > 8, "{statuses:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_http2_answer_that_gets_no_window_is_cut() {
+    let limits = EdgeLimits { send_timeout: Duration::from_secs(1), ..EdgeLimits::default() };
+    let world = World::with(Some(server()), limits).await;
+
+    // The second is the edge's own refusal.
+    for sandbox in [PUBLIC, PRIVATE] {
+        let host = preview(3000, sandbox);
+        let request = http::Request::builder().uri(format!("https://{host}/")).body(()).unwrap();
+        let mut deaf = deaf_h2(&world, &host).await;
+        let mut body = deaf.send_request(request, true).unwrap().0.await.unwrap().into_body();
+
+        let cut = tokio::time::timeout(PATIENCE, body.data()).await.expect("it is cut");
+
+        assert!(cut.unwrap().unwrap_err().is_reset());
+    }
+}
+
 /// A field that was sent once costs a byte each time after that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on() {
@@ -223,17 +312,13 @@ async fn a_flood_of_requests_that_are_taken_back_hurts_nobody_else() {
 async fn a_head_without_end_is_cut_on_http2_too() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     const SENT_BYTES_MAX: usize = 4 << 20;
-    let frame = |kind: u8, stream: u8, payload: &[u8]| {
-        let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
-        [&length[1..], &[kind, 0, 0, 0, 0, stream], payload].concat()
-    };
     let world = World::with(Some(server()), EdgeLimits::default()).await;
     let host = preview(3000, PUBLIC);
     let (mut answers, mut asks) = tokio::io::split(connect(&world, &host, "h2").await);
     // GET / by https, and then `x: aaa…` again and again, but never the end of the head.
-    let begin = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &*frame(4, 0, &[]), &frame(1, 1, &[0x82, 0x84, 0x87])];
+    let begin = [PREFACE, &frame(4, 0, 0, &[]), &frame(1, 0, 1, &[0x82, 0x84, 0x87])];
     let field = [&[0, 1, b'x', 0x7f, 0x81, 0x7c][..], &[b'a'; 16_000]].concat();
-    let more = frame(9, 1, &field);
+    let more = frame(9, 0, 1, &field);
 
     let flooding = async {
         let mut sent = 0;

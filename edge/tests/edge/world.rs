@@ -113,7 +113,7 @@ impl World {
             preview_warning: true,
             preview_tcp: true,
             login_page: None,
-            trusted_proxies: Vec::new(),
+            trusted_proxies: atoll_edge::TrustedProxies::default(),
             api_socket,
             cookie_key: CookieKey::new([5; 32]),
             signing_secret: signing_secret(),

@@ -11,7 +11,7 @@ use atoll_api::ids::NodeId;
 use atoll_api::rest::OidcConfig;
 use atoll_certs::public_tls::edge_server_config;
 use atoll_consensus::{ClusterGroup, RegionGroup};
-use atoll_edge::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic};
+use atoll_edge::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic, TrustedProxies};
 use atoll_reconciler::RunnerHandle;
 use atoll_ssh::{SshConfig, SshHandle, SshServer};
 use rustix::process::{Resource, getrlimit};
@@ -123,7 +123,10 @@ impl Doors {
             preview_warning: config.preview_warning,
             preview_tcp: config.preview_tcp,
             login_page: config.login.as_ref().map(|_| login_page(config)),
-            trusted_proxies: config.trusted_proxies()?,
+            trusted_proxies: TrustedProxies {
+                networks: config.trusted_proxies()?,
+                tell_host: config.trust_forwarded_host,
+            },
             api_socket: layout.api_socket(),
             cookie_key: cookie_key(&replicas.secrets.now()),
             signing_secret: signing_secret(&replicas.secrets.now()),

@@ -115,6 +115,7 @@ fn config_without_node(args: &DoctorArgs) -> Config {
         preview_tcp: false,
         names_per_region: false,
         trusted_proxies: Vec::new(),
+        trust_forwarded_host: false,
         default_snapshot: default_snapshot(),
         runtime,
         capacity: Capacity::default(),

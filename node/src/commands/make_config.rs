@@ -53,6 +53,7 @@ pub fn given_or_made(
         preview_tcp: false,
         names_per_region: false,
         trusted_proxies: Vec::new(),
+        trust_forwarded_host: false,
         default_snapshot: default_snapshot(),
         runtime: RuntimeConfig {
             kind: make.runtime,

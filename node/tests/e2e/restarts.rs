@@ -45,6 +45,7 @@ fn configure(world: &World, node: usize) {
     let access_log = node.data_dir.join(ACCESS_LOG).display().to_string();
     assert_eq!(config.insert("access_log".into(), access_log.into()), None, "it is off by default");
     config.insert("trusted_proxies".into(), vec!["127.0.0.1"].into());
+    config.insert("trust_forwarded_host".into(), true.into());
     config.insert("preview_tcp".into(), true.into());
     std::fs::write(file, config.to_string()).unwrap();
 }
@@ -104,6 +105,13 @@ fn settings_hold(world: &World, sandbox: &Made<'_>, node: usize) {
         link_through(sandbox.owner)["url"].as_str().unwrap().starts_with("http://"),
         "that one trusts nobody"
     );
+    let toolbox_through = |node| {
+        let url = format!("{}/sandbox/{}/toolbox-proxy-url", world.cluster.api(node), sandbox.id);
+        let request = world.http.get(url).bearer_auth(&world.cluster.ready.api_key);
+        world.send(request.header("x-forwarded-host", "front.example")).expect(200).json().to_string()
+    };
+    assert!(toolbox_through(node).contains("//front.example/"));
+    assert!(!toolbox_through(sandbox.owner).contains("front.example"));
 
     let noted = world.eventually(SOON, || {
         let log =
