@@ -4,7 +4,7 @@
 #
 #   bench/run.sh                  everything
 #   bench/run.sh create delete    only these; the other sections stay
-#                                 (see ALL below; only when named: gvisor, which needs runsc, and mixed, which takes an hour)
+#                                 (see ALL below; only when named: gvisor, which needs runsc, and mixed, which takes 80 minutes)
 #
 # RUNTIME=docker    measures the docker runtime's nodes instead of the embedded runtime's
 # MANY=500          idle sandboxes kept at once
@@ -84,6 +84,8 @@ say "beside Docker $(docker version --format '{{.Server.Version}}'), etcd $(etcd
 failed=0
 # Each has a new cluster, so that its figures do not depend on what was measured before.
 for what in "$@"; do
+  # As after a reboot. A program that was just linked lies in the page cache in large pieces, of which the kernel maps some 3 MiB more.
+  if [ "$what" = mixed ]; then sync "$ATOLL" && dd if="$ATOLL" iflag=nocache count=0 status=none; fi
   start_nodes
   if ! "$ATOLL_BENCH" run --ready-file "$dir/ready.json" --many "$MANY" --seed "$(cache_dir)/base/atoll-base.oci" ${SMOKE:+--smoke} "$what" >"$dir/figures.md"; then
     failed=1

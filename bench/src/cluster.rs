@@ -21,6 +21,7 @@ struct Ready {
     preview_domain: String,
     default_snapshot: String,
     organization_id: String,
+    ca_cert: PathBuf,
     nodes: Vec<Node>,
 }
 
@@ -31,6 +32,7 @@ pub struct Node {
     pub region: String,
     pub pid: i32,
     pub http: String,
+    pub https: String,
     /// `host:port`.
     pub ssh: String,
     pub data_dir: PathBuf,
@@ -112,6 +114,10 @@ impl Cluster {
 
     pub fn preview_domain(&self) -> &str {
         &self.ready.preview_domain
+    }
+
+    pub fn ca_cert(&self) -> &Path {
+        &self.ready.ca_cert
     }
 
     pub fn organization_id(&self) -> &str {

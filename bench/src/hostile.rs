@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
+use tokio_rustls::TlsConnector;
 
 use crate::Effort;
 use crate::cluster::{Cluster, remove};
@@ -13,32 +14,52 @@ use crate::measure::{Samples, timed};
 use crate::process::Process;
 use crate::report::Report;
 
+mod http2;
+
 const WATCHED_FOR: Duration = Duration::from_secs(15);
 /// Until a node has given back what it has freed.
 const RECOVERY: Duration = Duration::from_secs(15);
 
 pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
     let (tenant, neighbour) = (cluster.create(0).await?, cluster.create(0).await?);
-    cluster.exec(0, &tenant.id, "truncate -s 1G large").await?;
+    cluster.exec(0, &tenant.id, "truncate -s 1G large; truncate -s 60000 small").await?;
     let door = cluster.another_than(tenant.owner);
     let (node, (address, key)) = (Process::of(cluster.nodes()[door].pid)?, cluster.door(door)?);
-    let head = format!("GET /toolbox/{}/files/download?path=large HTTP/1.1\r\nHost: a\r\n", tenant.id);
-    let attacks = [
+    let download = |name| format!("/toolbox/{}/files/download?path={name}", tenant.id);
+    let head = format!("GET {} HTTP/1.1\r\nHost: a\r\n", download("large"));
+    let of_http1 = [
         ("heads without end", 4_000, format!("{head}X: {}", "x".repeat(90_000))),
         ("heads of a megabyte", 4_000, format!("{head}X: {}", "x".repeat(1_000_000))),
         ("silent connections, more than the node takes", 6_000, String::new()),
         ("downloads that nobody reads", 800, format!("{head}Authorization: Bearer {key}\r\n\r\n")),
     ];
-    for (what, count, sent) in attacks {
+    let of_http2 = [
+        ("heads of HTTP/2 without end", 4_000, http2::endless_head()),
+        ("connections of 2,000 requests that are taken back", 1_000, http2::rapid_resets()),
+        ("connections of 256 packed heads, and no window", 1_000, http2::packed_heads()),
+        ("connections of 256 downloads, and no window", 50, http2::downloads(&download("large"), key, 0)),
+        (
+            "connections of 256 small downloads that nobody reads",
+            200,
+            http2::downloads(&download("small"), key, 1 << 30),
+        ),
+    ];
+    let (tls, https) = (http2::connector(cluster.ca_cert())?, &cluster.nodes()[door].https);
+    let of_http1 = of_http1.map(|(what, count, sent)| (what, count, sent.into_bytes(), address, None));
+    let of_http2 = of_http2
+        .map(|(what, count, sent)| (what, count, sent, https.trim_start_matches("https://"), Some(&tls)));
+    for (what, count, sent, address, tls) in of_http1.into_iter().chain(of_http2) {
         let (count, before) = (effort.samples(count), node.memory()?.anonymous);
-        let mut open = Vec::new();
+        let (mut open, mut most) = (Vec::new(), 0.0_f64);
         for _ in 0..count {
-            let mut stream = connect(address).await?;
+            let mut stream = connect(address, tls).await?;
             // The node may have cut it.
-            let _ = stream.write_all(sent.as_bytes()).await;
+            let _ = stream.write_all(&sent).await;
+            let _ = stream.flush().await;
             open.push(stream);
+            most = most.max(node.memory()?.anonymous - before);
         }
-        let (end, mut latencies, mut most) = (Instant::now() + WATCHED_FOR, Vec::new(), 0.0_f64);
+        let (end, mut latencies) = (Instant::now() + WATCHED_FOR, Vec::new());
         while Instant::now() < end {
             let served = timed(cluster.exec(door, &neighbour.id, "true")).await;
             latencies.push(served.with_context(|| format!("serve a neighbour beside {what}"))?.0);
@@ -68,8 +89,12 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
 }
 
 /// With little room of its own for what it is sent.
-async fn connect(address: &str) -> Result<TcpStream> {
+async fn connect(address: &str, tls: Option<&TlsConnector>) -> Result<Box<dyn AsyncWrite + Unpin>> {
     let socket = TcpSocket::new_v4()?;
     socket.set_recv_buffer_size(4096)?;
-    socket.connect(address.parse()?).await.context("connect")
+    let tcp = socket.connect(address.parse()?).await.context("connect")?;
+    Ok(match tls {
+        Some(tls) => Box::new(tls.connect("localhost".try_into()?, tcp).await.context("shake hands")?),
+        None => Box::new(tcp),
+    })
 }

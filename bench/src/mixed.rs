@@ -1,4 +1,4 @@
-//! An hour of what agents do, at the pace of a busy day in that hour: how much memory a node has then, and whether it still grows.
+//! What agents do, at the pace of a busy day in an hour: how much memory a node has after that hour, and whether it grows after it.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -17,7 +17,8 @@ use crate::process::Process;
 use crate::report::{Breakdown, Report};
 use crate::ssh::{Login, token_for};
 
-const PERIODS: u32 = 6;
+/// The first six are the hour.
+const PERIODS: u32 = 8;
 const PERIOD_S: usize = 600;
 const AGENTS: u32 = 12;
 /// Of one sandbox: long enough for a checkpoint.
