@@ -17,6 +17,9 @@ pub mod memory;
 mod recent;
 pub mod sled;
 
+/// The keys of a log's entries begin with this. Unlike other pairs, they are soon removed again.
+pub const ENTRY: &[u8] = b"log/";
+
 pub trait Disk: Send + Sync + 'static {
     /// Names of all spaces that were ever written to.
     fn spaces(&self) -> io::Result<Vec<String>>;

@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use atoll_consensus::disk::journaled::JournaledDisk;
-use atoll_consensus::disk::{Change, Disk};
+use atoll_consensus::disk::{Change, Disk, ENTRY};
 use atoll_faulty_disk::FaultyDisk;
 
 const SPACE: &str = "cluster";
@@ -44,23 +44,30 @@ fn what_was_synced_survives_and_what_was_not_is_lost() {
 
 #[test]
 fn what_was_synced_survives_although_the_journal_was_full_meanwhile() {
+    // Few enough to be carried over to the next run, and too many.
+    for kept in [30, 50] {
+        a_log_survives_of_which_so_many_entries_are(kept);
+    }
+}
+
+fn a_log_survives_of_which_so_many_entries_are(kept: u8) {
     let Some(power) = Powered::on() else { return };
     let disk = JournaledDisk::open(&power.path().join("data")).unwrap();
-    let content = |number: u8| vec![number; 100_000];
-    for number in 0..250u8 {
-        let removed = Change::RemoveRange(vec![number.saturating_sub(60)]..vec![number.saturating_sub(50)]);
-        let added = Change::Put { key: vec![number], value: content(number) };
-        disk.write(SPACE, vec![removed, added]).unwrap();
+    let key = |number: u8| [ENTRY, &[number]].concat();
+    let pair = |number: u8| (key(number), vec![number; 100_000]);
+    // Written once, three runs before the end.
+    disk.write(SPACE, vec![Change::Put { key: key(255), value: pair(255).1 }]).unwrap();
+    for number in 0..=250u8 {
+        let (removed, (key, value)) = (key(0)..key(number.saturating_sub(kept)), pair(number));
+        disk.write(SPACE, vec![Change::RemoveRange(removed), Change::Put { key, value }]).unwrap();
         disk.sync().unwrap();
-        if number % 30 == 29 {
+        // The first run ends at one of those in the middle.
+        if number % 50 == 0 || (82..86).contains(&number) {
             let after = power.after_power_loss();
             let disk = JournaledDisk::open(&after.path().join("data")).unwrap();
-            let kept = disk.scan(SPACE, vec![0]..vec![0xff], usize::MAX).unwrap();
-            let expected = number.saturating_sub(50)..=number;
-            assert!(
-                kept.into_iter().eq(expected.map(|number| (vec![number], content(number)))),
-                "after {number}"
-            );
+            let found = disk.scan(SPACE, vec![0]..vec![0xff], usize::MAX).unwrap();
+            let expected = (number.saturating_sub(kept)..=number).chain([255]);
+            assert!(found.into_iter().eq(expected.map(pair)), "after {number}");
         }
     }
 }

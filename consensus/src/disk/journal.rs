@@ -26,8 +26,9 @@ pub struct Journal {
     lengths: [u64; 2],
     run: u64,
     offset: u64,
-    /// A run ends after so many.
+    /// A run ends after so many, besides those that it carries over from the one before.
     run_bytes: u64,
+    carried_bytes: u64,
     /// For good: after a failed write nobody can tell what is there.
     failed: bool,
 }
@@ -41,7 +42,16 @@ impl Journal {
             Ok(file)
         };
         let files = [create(NAMES[0])?, create(NAMES[1])?];
-        Ok(Journal { key, files, lengths: [0; 2], run: 1, offset: 0, run_bytes, failed: false })
+        Ok(Journal {
+            key,
+            files,
+            lengths: [0; 2],
+            run: 1,
+            offset: 0,
+            run_bytes,
+            carried_bytes: 0,
+            failed: false,
+        })
     }
 
     /// The bodies of all records of the last two runs, in order.
@@ -68,7 +78,7 @@ impl Journal {
     }
 
     pub fn is_full(&self) -> bool {
-        self.offset >= self.run_bytes
+        self.offset >= self.carried_bytes + self.run_bytes
     }
 
     /// What earlier runs hold is not to be written over: the database has not taken it in.
@@ -96,6 +106,9 @@ impl Journal {
         record.extend_from_slice(body);
         record.resize(record.len().next_multiple_of(ALIGNMENT), 0);
         let (turn, end) = ((self.run % 2) as usize, self.offset + record.len() as u64);
+        if self.offset == 0 && self.lengths[turn] > 0 {
+            self.end_earlier_run(turn)?;
+        }
         if end > self.lengths[turn] {
             self.lengths[turn] = end.next_multiple_of(GROWTH_BYTES);
             // The kernel keeps what one call writes in one piece, and a later write into it makes all of that piece dirty.
@@ -109,8 +122,15 @@ impl Journal {
         Ok(())
     }
 
-    /// What comes next goes to the other file: the database must have taken in all that it holds.
-    pub fn begin_run(&mut self) {
+    /// Any pages of a record may be those that reach the disk. If its first did not, the earlier run would be read with a hole in it.
+    fn end_earlier_run(&self, turn: usize) -> io::Result<()> {
+        self.files[turn].write_all_at(&[0; HEAD_BYTES], 0)?;
+        self.files[turn].sync_data()
+    }
+
+    /// What comes next goes to the other file: what that holds must be in the database, or again in this run.
+    pub fn begin_run(&mut self, carried_bytes: u64) {
+        self.carried_bytes = carried_bytes;
         self.run += 1;
         self.offset = 0;
     }
@@ -183,6 +203,20 @@ mod tests {
     }
 
     #[test]
+    fn a_runs_first_record_may_reach_the_disk_without_its_first_page() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut journal = Journal::create(dir.path(), KEY, 0).unwrap();
+        (0..20).for_each(|_| journal.append(&[1; 1_000]).unwrap());
+        journal.begin_run(0);
+        journal.append(b"second").unwrap();
+
+        journal.end_earlier_run(1).unwrap();
+        journal.files[1].write_all_at(&[3; PAGE_BYTES as usize], PAGE_BYTES).unwrap();
+
+        assert_eq!(read(dir.path()), [b"second"]);
+    }
+
+    #[test]
     fn all_records_of_the_last_two_runs_are_read_in_order() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::create(dir.path(), KEY, 0).unwrap();
@@ -192,7 +226,7 @@ mod tests {
             }
             let last = |run: u8| (0..run).map(move |number| vec![number; usize::from(run) * 11]);
             assert_eq!(read(dir.path()), last(run - 1).chain(last(run)).collect::<Vec<_>>());
-            journal.begin_run();
+            journal.begin_run(0);
         }
     }
 

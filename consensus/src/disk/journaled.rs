@@ -4,7 +4,8 @@
 //! write ─▶ recent (in memory) ─sync─▶ journal ─full─▶ settling ─▶ sled
 //! read  ─▶ recent, else settling, else sled
 //! ```
-//! One append and one fdatasync do for all that waits, and most of a Raft log is purged before sled ever sees it. A folder that an earlier release
+//! One append and one fdatasync do for all that waits. Most of a Raft log is purged within a run, and the rest is written again at the start of the
+//! next one unless it is large: sled would keep several times its size in memory, for entries that are about to go. A folder that an earlier release
 //! has written goes on without a journal, which that release could not read, until [`Disk::modernize`].
 
 use std::io;
@@ -296,14 +297,15 @@ impl Disk for JournaledDisk {
         let written = memory.writes;
         // Together with what goes into this run, and nothing else: sled may keep only what the journal has.
         let settling = settles.then(|| {
-            memory.settling = Arc::new(std::mem::take(&mut memory.recent));
-            Arc::clone(&memory.settling)
+            let (settling, carried) = memory.recent.take_settling((self.run_bytes / 2) as usize);
+            (memory.settling, memory.pending) = (Arc::new(settling), carried);
+            (Arc::clone(&memory.settling), memory.pending.len() as u64)
         });
         drop(memory);
         journal.append(&pending)?;
         *writes = written;
-        if let Some(settling) = settling {
-            journal.begin_run();
+        if let Some((settling, carried_bytes)) = settling {
+            journal.begin_run(carried_bytes);
             let shared = Arc::clone(&self.shared);
             let settle = move || {
                 shared.settle(&settling)?;
@@ -347,6 +349,7 @@ impl Drop for JournaledDisk {
 mod tests {
     use proptest::prelude::*;
 
+    use super::super::ENTRY;
     use super::super::memory::MemoryDisk;
     use super::*;
 
@@ -362,7 +365,7 @@ mod tests {
     }
 
     fn key() -> impl Strategy<Value = Vec<u8>> {
-        (0..24u8).prop_map(|number| vec![b'k', number])
+        (0..24u8).prop_map(|number| [if number < 6 { b"k" } else { ENTRY }, &[number]].concat())
     }
 
     fn range() -> impl Strategy<Value = Range<Vec<u8>>> {
@@ -370,7 +373,7 @@ mod tests {
     }
 
     fn step() -> impl Strategy<Value = Step> {
-        let put = (key(), 0..5_000usize, any::<u8>())
+        let put = (key(), prop_oneof![0..500usize, 0..5_000usize], any::<u8>())
             .prop_map(|(key, length, byte)| Change::Put { key, value: vec![byte; length] });
         let change = prop_oneof![4 => put, 1 => range().prop_map(Change::RemoveRange)];
         prop_oneof![
@@ -414,6 +417,32 @@ mod tests {
                 prop_assert_eq!(disk.scan(space, all.clone(), usize::MAX).unwrap(), model.scan(space, all, usize::MAX).unwrap());
             }
         }
+    }
+
+    #[test]
+    fn a_short_log_outlasts_many_runs_without_sled_and_a_long_one_goes_there() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = JournaledDisk::open_with_runs_of(9_000, dir.path()).unwrap();
+        let entries =
+            |disk: &dyn Disk| disk.scan("cluster", ENTRY.to_vec()..b"log0".to_vec(), usize::MAX).unwrap();
+        let put = |disk: &JournaledDisk, key: &[u8], bytes| {
+            disk.write("cluster", vec![Change::Put { key: key.to_vec(), value: vec![1; bytes] }]).unwrap();
+            disk.sync().unwrap();
+            let settler = disk.syncing().settler.take();
+            settler.into_iter().for_each(|settler| settler.join().unwrap().unwrap());
+        };
+        put(&disk, b"log/1", 100);
+
+        (0..20).for_each(|_| put(&disk, b"meta/vote", 4_000));
+
+        assert_eq!(entries(&disk.shared.sled), []);
+        assert!(disk.shared.sled.get("cluster", b"meta/vote").unwrap().is_some());
+        drop(disk);
+        let disk = JournaledDisk::open_with_runs_of(9_000, dir.path()).unwrap();
+        assert_eq!(entries(&disk), [(b"log/1".to_vec(), vec![1; 100])]);
+        put(&disk, b"log/2", 9_000);
+        put(&disk, b"log/3", 100);
+        assert_eq!(entries(&disk.shared.sled).len(), 3);
     }
 
     #[test]

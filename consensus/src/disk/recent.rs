@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
-use super::Change;
+use super::{Change, ENTRY};
 
 const PUT: u8 = 1;
 const REMOVE: u8 = 2;
@@ -49,26 +49,51 @@ impl Recent {
         }
         Ok(())
     }
+
+    /// Takes out what is for the database. The entries of logs stay if they fit into `bytes_max`: then the second part is a record's body that
+    /// writes them again.
+    pub fn take_settling(&mut self, bytes_max: usize) -> (Recent, Vec<u8>) {
+        let stays = |key: &[u8], value: &Option<Vec<u8>>| key.starts_with(ENTRY) && value.is_some();
+        let entries = || {
+            let pairs =
+                self.spaces.iter().flat_map(|(space, pairs)| pairs.iter().map(move |pair| (space, pair)));
+            pairs.filter(|(_, (key, value))| stays(key, value)).map(|(space, (key, value))| {
+                [&[PUT], space.as_bytes(), key, value.as_deref().unwrap_or_default()]
+            })
+        };
+        let bytes = entries().flatten().map(|part| size_of::<u32>() + part.len()).sum();
+        let mut body = Vec::with_capacity(bytes_max.min(bytes));
+        if bytes > bytes_max || entries().flatten().try_for_each(|part| encode_part(part, &mut body)).is_err()
+        {
+            return (std::mem::take(self), Vec::new());
+        }
+        let others = |(space, pairs): (&String, &mut Pairs)| {
+            let (staying, others) =
+                std::mem::take(pairs).into_iter().partition(|(key, value)| stays(key, value));
+            *pairs = staying;
+            (space.clone(), others)
+        };
+        (Recent { spaces: self.spaces.iter_mut().map(others).collect() }, body)
+    }
 }
 
 /// Appends the changes to a record's body.
 pub fn encode(space: &str, changes: &[Change], to: &mut Vec<u8>) -> io::Result<()> {
-    let mut part = |bytes: &[u8]| -> io::Result<()> {
-        let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-        to.extend_from_slice(&length.to_be_bytes());
-        to.extend_from_slice(bytes);
-        Ok(())
-    };
     for change in changes {
         let (kind, first, second) = match change {
             Change::Put { key, value } => (PUT, key, value),
             Change::RemoveRange(range) => (REMOVE, &range.start, &range.end),
         };
-        part(&[kind])?;
-        part(space.as_bytes())?;
-        part(first)?;
-        part(second)?;
+        for part in [&[kind], space.as_bytes(), first, second] {
+            encode_part(part, to)?;
+        }
     }
+    Ok(())
+}
+
+fn encode_part(part: &[u8], to: &mut Vec<u8>) -> io::Result<()> {
+    to.extend_from_slice(&u32::try_from(part.len()).map_err(io::Error::other)?.to_be_bytes());
+    to.extend_from_slice(part);
     Ok(())
 }
 

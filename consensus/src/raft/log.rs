@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use super::overlap::Overlap;
 use super::tail::Tail;
 use super::types::{Entry, LogId, StorageError, TypeConfig, Vote};
-use crate::disk::{Change, Disk, DiskWork};
+use crate::disk::{Change, Disk, DiskWork, ENTRY};
 
 /// A follower that lags gets at most about this much in one message.
 const READ_BYTES_MAX: usize = 1024 * 1024;
@@ -22,7 +22,6 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 const VOTE: &[u8] = b"meta/vote";
 const COMMITTED: &[u8] = b"meta/committed";
 const PURGED: &[u8] = b"meta/purged";
-const ENTRY: &[u8] = b"log/";
 const AFTER_ENTRIES: &[u8] = b"log0";
 
 /// Clones read and write the same log.
