@@ -109,6 +109,16 @@ impl SandboxId {
         let bytes = self.0.as_bytes();
         RegionOrdinal(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
+
+    pub fn to_bytes(self) -> [u8; 16] {
+        self.0.into_bytes()
+    }
+
+    /// `None` if they are not one of our ids.
+    pub fn from_bytes(bytes: [u8; 16]) -> Option<SandboxId> {
+        let id = SandboxId(Uuid::from_bytes(bytes));
+        (id.0.get_version_num() == 8 && id.region().value() < RegionOrdinal::COUNT).then_some(id)
+    }
 }
 
 impl FromStr for SandboxId {
@@ -121,9 +131,7 @@ impl FromStr for SandboxId {
             return Err(ERROR);
         }
         let uuid = Uuid::try_parse(text).map_err(|_| ERROR)?;
-        let id = SandboxId(uuid);
-        let ours = uuid.get_version_num() == 8 && id.region().value() < RegionOrdinal::COUNT;
-        ours.then_some(id).ok_or(ERROR)
+        SandboxId::from_bytes(uuid.into_bytes()).ok_or(ERROR)
     }
 }
 

@@ -133,8 +133,8 @@ pub(super) enum Expiring {
     PreviewToken(TokenHash),
     Tombstone(SandboxId),
     TimedOut(OrganizationId, SandboxId),
-    /// What a deleted sandbox has used.
-    Item(SandboxId),
+    /// What its sandboxes have used that were deleted on one day.
+    Items(OrganizationId),
 }
 
 impl Index {
@@ -155,9 +155,7 @@ impl Index {
         for (sandbox_id, record) in state.timed_out.values().flatten() {
             index.expiries.extend(expiry_of(*sandbox_id, record));
         }
-        for (sandbox_id, item) in &state.itemized.items {
-            index.add_item(*sandbox_id, item);
-        }
+        index.add_items(&state.itemized);
         index
     }
 

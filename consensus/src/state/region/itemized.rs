@@ -1,12 +1,15 @@
 //! What each sandbox and volume has used, from its creation until a while after it is deleted. Like what organizations use it is counted where it
 //! changes, so that it costs no entries of the log; a sandbox whose use has never changed has nothing stored, as its record says it all.
 
+mod deleted;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::sandbox::Desired;
 use serde::{Deserialize, Serialize};
 
+use self::deleted::{Deleted, Shelf};
 use super::index::{Expiring, Index, NodeUsage};
 use super::meter::{MS_PER_DAY, Used};
 use super::{RegionState, SandboxRecord};
@@ -19,11 +22,34 @@ pub const DELETED_KEPT_DAYS: u64 = 35;
 pub const DELETED_MAX: usize = 50_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredItemized")]
 pub struct Itemized {
     /// See [`super::RegionCommand::FoundRegion`].
     pub since_ms: Option<u64>,
-    /// Only of sandboxes whose use has changed.
-    pub(super) items: BTreeMap<SandboxId, Item>,
+    /// Only of sandboxes whose use has changed, and that are not deleted.
+    items: BTreeMap<SandboxId, Item>,
+    deleted: Deleted,
+}
+
+#[derive(Deserialize)]
+struct StoredItemized {
+    since_ms: Option<u64>,
+    /// Has the deleted ones too where there is no `deleted`.
+    items: BTreeMap<SandboxId, Item>,
+    #[serde(default)]
+    deleted: Deleted,
+}
+
+impl From<StoredItemized> for Itemized {
+    fn from(StoredItemized { since_ms, items, mut deleted }: StoredItemized) -> Itemized {
+        let (items, mut ended): (Vec<_>, Vec<_>) =
+            items.into_iter().partition(|(_, item)| item.deleted_at_ms.is_none());
+        ended.sort_by_key(|(_, item)| item.deleted_at_ms);
+        for (sandbox_id, item) in ended {
+            deleted.add(sandbox_id, &item, item.deleted_at_ms.unwrap_or_default());
+        }
+        Itemized { since_ms, items: items.into_iter().collect(), deleted }
+    }
 }
 
 /// One sandbox. Members of warm pools have none: what they use is their organization's.
@@ -125,44 +151,39 @@ impl Item {
         let used = all.filter(|span| span.used != Used::default());
         used.filter_map(move |span| span.within(from_ms, until_ms))
     }
-
-    fn expiry(&self, sandbox_id: SandboxId) -> Option<(u64, Expiring)> {
-        // All of a day go together, so that it costs one entry of the log.
-        let day = self.deleted_at_ms? / MS_PER_DAY + DELETED_KEPT_DAYS + 1;
-        Some((day.saturating_mul(MS_PER_DAY), Expiring::Item(sandbox_id)))
-    }
 }
 
-/// The deleted ones, each with when it was deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DeletedItems {
-    by_organization: BTreeMap<OrganizationId, BTreeSet<(u64, SandboxId)>>,
-    count: usize,
+    ids: BTreeSet<SandboxId>,
+    /// Those that have none have no entry.
+    counts: BTreeMap<OrganizationId, usize>,
+}
+
+fn expiry_of(shelf: Shelf) -> (u64, Expiring) {
+    (shelf.until_ms, Expiring::Items(shelf.organization_id))
 }
 
 impl Index {
-    /// Does nothing with one that is not deleted.
-    pub(super) fn add_item(&mut self, sandbox_id: SandboxId, item: &Item) {
-        let Some(deleted_at_ms) = item.deleted_at_ms else { return };
-        self.expiries.extend(item.expiry(sandbox_id));
-        let theirs = self.deleted_items.by_organization.entry(item.organization_id).or_default();
-        theirs.insert((deleted_at_ms, sandbox_id));
-        self.deleted_items.count += 1;
+    pub(super) fn add_items(&mut self, itemized: &Itemized) {
+        for (shelf, sandbox_id) in itemized.deleted.all() {
+            self.add_item(shelf, sandbox_id);
+        }
     }
 
-    fn drop_item(&mut self, sandbox_id: SandboxId, item: &Item) {
-        let (Some(deleted_at_ms), Some(expiry)) = (item.deleted_at_ms, item.expiry(sandbox_id)) else {
-            return;
-        };
-        self.expiries.remove(&expiry);
-        let DeletedItems { by_organization, count } = &mut self.deleted_items;
-        if let Some(theirs) = by_organization.get_mut(&item.organization_id) {
-            theirs.remove(&(deleted_at_ms, sandbox_id));
-            if theirs.is_empty() {
-                by_organization.remove(&item.organization_id);
-            }
+    fn add_item(&mut self, shelf: Shelf, sandbox_id: SandboxId) {
+        self.expiries.insert(expiry_of(shelf));
+        self.deleted_items.ids.insert(sandbox_id);
+        *self.deleted_items.counts.entry(shelf.organization_id).or_default() += 1;
+    }
+
+    fn drop_item(&mut self, organization_id: OrganizationId, sandbox_id: SandboxId) {
+        let DeletedItems { ids, counts } = &mut self.deleted_items;
+        ids.remove(&sandbox_id);
+        match counts.get_mut(&organization_id) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(counts.remove(&organization_id)),
         }
-        *count -= 1;
     }
 }
 
@@ -183,25 +204,45 @@ impl RegionState {
         let Some(deleted_at_ms) = self.sandboxes.get(&sandbox_id).map(|record| record.updated_at_ms) else {
             return;
         };
-        let Some(item) = self.itemized.items.get_mut(&sandbox_id) else { return };
-        if item.deleted_at_ms.is_some() {
-            return;
-        }
-        item.deleted_at_ms = Some(deleted_at_ms);
-        self.index.add_item(sandbox_id, item);
-        let DeletedItems { by_organization, count } = &self.index.deleted_items;
-        if *count > DELETED_MAX
-            && let Some(most) = by_organization.values().max_by_key(|theirs| theirs.len())
-            && let Some((_, oldest)) = most.first().copied()
-        {
-            self.forget_item(oldest);
+        if let Some(item) = self.itemized.items.remove(&sandbox_id) {
+            self.keep_deleted(sandbox_id, &item, deleted_at_ms);
         }
     }
 
-    pub(super) fn forget_item(&mut self, sandbox_id: SandboxId) {
-        if let Some(item) = self.itemized.items.remove(&sandbox_id) {
-            self.index.drop_item(sandbox_id, &item);
+    fn keep_deleted(&mut self, sandbox_id: SandboxId, item: &Item, deleted_at_ms: u64) {
+        let Some(shelf) = self.itemized.deleted.add(sandbox_id, item, deleted_at_ms) else { return };
+        self.index.add_item(shelf, sandbox_id);
+        let DeletedItems { ids, counts } = &self.index.deleted_items;
+        if ids.len() > DELETED_MAX
+            && let Some((most, _)) = counts.iter().max_by_key(|(_, count)| **count)
+            && let Some((shelf, oldest)) = self.itemized.deleted.oldest_of(*most)
+        {
+            self.forget_on(shelf, oldest);
         }
+    }
+
+    /// Of a deleted sandbox.
+    pub(super) fn forget_item(&mut self, sandbox_id: SandboxId) {
+        if let Some((shelf, _)) = self.deleted_item(sandbox_id) {
+            self.forget_on(shelf, sandbox_id);
+        }
+    }
+
+    fn forget_on(&mut self, shelf: Shelf, sandbox_id: SandboxId) {
+        self.index.drop_item(shelf.organization_id, sandbox_id);
+        if self.itemized.deleted.remove(shelf, sandbox_id) {
+            self.index.expiries.remove(&expiry_of(shelf));
+        }
+    }
+
+    pub(super) fn expire_items(&mut self, organization_id: OrganizationId, until_ms: u64) {
+        for sandbox_id in self.itemized.deleted.clear(Shelf { organization_id, until_ms }) {
+            self.index.drop_item(organization_id, sandbox_id);
+        }
+    }
+
+    fn deleted_item(&self, sandbox_id: SandboxId) -> Option<(Shelf, Item)> {
+        self.index.deleted_items.ids.get(&sandbox_id).and_then(|_| self.itemized.deleted.find(sandbox_id))
     }
 
     /// The state was saved at the first of these times, and nothing has run from then until the second.
@@ -221,20 +262,20 @@ impl RegionState {
     /// What a sandbox has used until now. `None`: there is none, or it was forgotten.
     pub fn item(&self, sandbox_id: SandboxId, now_ms: u64) -> Option<Item> {
         let since_ms = self.itemized.since_ms?;
-        let known = self.itemized.items.get(&sandbox_id);
         let record = self.sandboxes.get(&sandbox_id);
         let Some(record) = record.filter(|it| it.desired != Desired::Deleted && it.member_of().is_none())
         else {
-            return known.cloned();
+            return self.deleted_item(sandbox_id).map(|(_, item)| item);
         };
-        let mut item = known.cloned().unwrap_or_else(|| Item::new(record, since_ms));
+        let mut item =
+            self.itemized.items.get(&sandbox_id).cloned().unwrap_or_else(|| Item::new(record, since_ms));
         item.count(NodeUsage::by(record), now_ms);
         Some(item)
     }
 
     /// Whether the sandbox is known to have been there, and is gone. One that is merely unknown may be newer than this replica.
     pub fn is_gone(&self, sandbox_id: SandboxId) -> bool {
-        !self.sandboxes.contains_key(&sandbox_id) && self.itemized.items.contains_key(&sandbox_id)
+        !self.sandboxes.contains_key(&sandbox_id) && self.index.deleted_items.ids.contains(&sandbox_id)
     }
 
     /// [`RegionState::item`] of all sandboxes and volumes of an organization.
@@ -245,21 +286,26 @@ impl RegionState {
     ) -> impl Iterator<Item = (SandboxId, Item)> {
         let living = self.of_organization(organization_id).chain(self.volumes(organization_id));
         let living = living.filter(|(_, record)| record.desired != Desired::Deleted).map(|(id, _)| id);
-        let deleted = self.index.deleted_items.by_organization.get(&organization_id).into_iter().flatten();
-        let all = living.chain(deleted.map(|(_, sandbox_id)| *sandbox_id));
-        all.filter_map(move |sandbox_id| Some((sandbox_id, self.item(sandbox_id, now_ms)?)))
+        let living = living.filter_map(move |sandbox_id| Some((sandbox_id, self.item(sandbox_id, now_ms)?)));
+        living.chain(self.itemized.deleted.of(organization_id))
     }
 
     pub(super) fn check_items(&self) {
-        assert!(self.index.deleted_items.count <= DELETED_MAX, "what deleted sandboxes have used is bounded");
-        for (sandbox_id, item) in &self.itemized.items {
+        let DeletedItems { ids, counts } = &self.index.deleted_items;
+        assert!(ids.len() <= DELETED_MAX, "what deleted sandboxes have used is bounded");
+        assert_eq!(ids.len(), counts.values().sum::<usize>(), "each is there once");
+        let deleted = counts.keys().flat_map(|organization_id| self.itemized.deleted.of(*organization_id));
+        for (sandbox_id, item) in self.itemized.items.clone().into_iter().chain(deleted) {
             assert!(item.periods.len() <= PERIODS_MAX, "{sandbox_id} has few periods");
             let ends = item.periods.iter().map(|period| period.until_ms);
             let times: Vec<u64> = std::iter::once(item.since_ms).chain(ends).collect();
             assert!(times.windows(2).all(|pair| pair[0] < pair[1]), "{sandbox_id}: one after the other");
             let lives =
-                self.sandboxes.get(sandbox_id).is_some_and(|record| record.desired != Desired::Deleted);
+                self.sandboxes.get(&sandbox_id).is_some_and(|record| record.desired != Desired::Deleted);
             assert_eq!(lives, item.deleted_at_ms.is_none(), "{sandbox_id} will be forgotten");
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

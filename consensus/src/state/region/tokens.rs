@@ -143,7 +143,7 @@ impl RegionState {
                 Expiring::TimedOut(organization_id, sandbox_id) => {
                     self.forget_timed_out(organization_id, sandbox_id);
                 }
-                Expiring::Item(sandbox_id) => self.forget_item(sandbox_id),
+                Expiring::Items(organization_id) => self.expire_items(organization_id, expires_at_ms),
             }
         }
         Ok(())

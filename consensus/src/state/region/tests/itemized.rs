@@ -60,7 +60,8 @@ fn the_use_of_a_sandbox_is_known_from_its_creation_until_weeks_after_it_is_delet
     world.accept(RegionCommand::ExpireTokens { now_ms: after(14 + 24 * DELETED_KEPT_DAYS) });
     assert_eq!(spans(&world, 1, 99), all);
     world.accept(RegionCommand::ExpireTokens { now_ms: after(14 + 24 * (DELETED_KEPT_DAYS + 1)) });
-    assert_eq!(world.state.itemized.items.len(), 0);
+    assert_eq!(world.state.items(organization(1), after(99)).count(), 0);
+    assert!(!world.state.is_gone(sandbox_id(1)));
 }
 
 #[test]

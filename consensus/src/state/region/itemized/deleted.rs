@@ -1,0 +1,132 @@
+//! What deleted sandboxes have used. A busy region has a hundred times more of these than of sandboxes, and they never change, so they are packed:
+//! some 50 bytes each, in memory and in a snapshot.
+
+use std::collections::BTreeMap;
+
+use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::wire;
+use serde::{Deserialize, Serialize};
+
+use super::{DELETED_KEPT_DAYS, Item, MS_PER_DAY, Period, Used};
+use crate::sessions::Bytes;
+
+/// By when they are forgotten. All of a day go together, so that it costs one entry of the log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Deleted(BTreeMap<OrganizationId, BTreeMap<u64, Day>>);
+
+/// Never empty. In the order of deletion, each as `id ‖ length (u16) ‖ Packed`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Day(Bytes);
+
+/// Since when it was counted, when it was deleted, and its periods. The later times are from the first, which makes them short.
+type Packed = (u64, u64, Vec<(u64, Used)>);
+
+const HEAD_BYTES: usize = 16 + 2;
+
+/// Where an item is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Shelf {
+    pub(super) organization_id: OrganizationId,
+    pub(super) until_ms: u64,
+}
+
+impl Deleted {
+    pub(super) fn add(&mut self, sandbox_id: SandboxId, item: &Item, deleted_at_ms: u64) -> Option<Shelf> {
+        let after = |at_ms: u64| at_ms.wrapping_sub(item.since_ms);
+        let periods = item.periods.iter().map(|period| (after(period.until_ms), period.used)).collect();
+        let packed = wire::encode::<Packed>(&(item.since_ms, after(deleted_at_ms), periods)).ok()?;
+        let length = u16::try_from(packed.len()).ok()?;
+        let until_ms = (deleted_at_ms / MS_PER_DAY + DELETED_KEPT_DAYS + 1).saturating_mul(MS_PER_DAY);
+        let Day(Bytes(day)) = self.0.entry(item.organization_id).or_default().entry(until_ms).or_default();
+        day.extend(sandbox_id.to_bytes().into_iter().chain(length.to_be_bytes()).chain(packed));
+        Some(Shelf { organization_id: item.organization_id, until_ms })
+    }
+
+    /// Looks through all of them.
+    pub(super) fn find(&self, sandbox_id: SandboxId) -> Option<(Shelf, Item)> {
+        self.days().find_map(|(shelf, day)| {
+            let (_, packed) = day.records().find(|(found, _)| *found == sandbox_id)?;
+            Some((shelf, unpack(shelf.organization_id, packed)?))
+        })
+    }
+
+    pub(super) fn of(&self, organization_id: OrganizationId) -> impl Iterator<Item = (SandboxId, Item)> {
+        let days = self.0.get(&organization_id).into_iter().flat_map(BTreeMap::values);
+        let records = days.flat_map(Day::records);
+        records.filter_map(move |(sandbox_id, packed)| Some((sandbox_id, unpack(organization_id, packed)?)))
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = (Shelf, SandboxId)> {
+        self.days().flat_map(|(shelf, day)| day.records().map(move |(sandbox_id, _)| (shelf, sandbox_id)))
+    }
+
+    pub(super) fn oldest_of(&self, organization_id: OrganizationId) -> Option<(Shelf, SandboxId)> {
+        let (until_ms, day) = self.0.get(&organization_id)?.first_key_value()?;
+        Some((Shelf { organization_id, until_ms: *until_ms }, day.records().next()?.0))
+    }
+
+    /// Returns whether the shelf is empty now.
+    pub(super) fn remove(&mut self, shelf: Shelf, sandbox_id: SandboxId) -> bool {
+        let days = self.0.get_mut(&shelf.organization_id);
+        let Some(day) = days.and_then(|days| days.get_mut(&shelf.until_ms)) else { return true };
+        day.remove(sandbox_id);
+        let is_empty = day.records().next().is_none();
+        if is_empty {
+            self.clear(shelf);
+        }
+        is_empty
+    }
+
+    /// Returns those that were on it.
+    pub(super) fn clear(&mut self, shelf: Shelf) -> Vec<SandboxId> {
+        let Some(days) = self.0.get_mut(&shelf.organization_id) else { return Vec::new() };
+        let day = days.remove(&shelf.until_ms).unwrap_or_default();
+        if days.is_empty() {
+            self.0.remove(&shelf.organization_id);
+        }
+        day.records().map(|(sandbox_id, _)| sandbox_id).collect()
+    }
+
+    fn days(&self) -> impl Iterator<Item = (Shelf, &Day)> {
+        self.0.iter().flat_map(|(&organization_id, days)| {
+            days.iter().map(move |(&until_ms, day)| (Shelf { organization_id, until_ms }, day))
+        })
+    }
+}
+
+impl Day {
+    fn records(&self) -> impl Iterator<Item = (SandboxId, &[u8])> {
+        let mut rest = self.0.0.as_slice();
+        std::iter::from_fn(move || {
+            let (id, after_id) = rest.split_first_chunk()?;
+            let (length, body) = after_id.split_first_chunk()?;
+            let (packed, later) = body.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
+            rest = later;
+            Some((SandboxId::from_bytes(*id)?, packed))
+        })
+    }
+
+    fn remove(&mut self, sandbox_id: SandboxId) {
+        let mut end = 0;
+        let found = self.records().find_map(|(found, packed)| {
+            let start = end;
+            end += HEAD_BYTES + packed.len();
+            (found == sandbox_id).then_some(start..end)
+        });
+        if let Some(range) = found {
+            self.0.0.drain(range);
+        }
+    }
+}
+
+fn unpack(organization_id: OrganizationId, packed: &[u8]) -> Option<Item> {
+    let (since_ms, deleted_after_ms, periods): Packed = wire::decode(packed).ok()?;
+    let period = |(after_ms, used)| Period { until_ms: since_ms.wrapping_add(after_ms), used };
+    let deleted_at_ms = Some(since_ms.wrapping_add(deleted_after_ms));
+    Some(Item {
+        organization_id,
+        since_ms,
+        periods: periods.into_iter().map(period).collect(),
+        deleted_at_ms,
+    })
+}
