@@ -263,6 +263,7 @@ fn registry(
         region: replicas.region.clone(),
         builds: builds.as_ref().map(|images| images.host.clone()),
         budget_bytes: config.store_budget_bytes(),
+        surely_in_use: Default::default(),
     };
     tasks.spawn(upkeep.run(cancel.clone()));
     registry

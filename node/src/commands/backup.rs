@@ -54,39 +54,38 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     write_state(&mut out, &state)?;
     let (mut images, mut saved, mut missing) = (0, BTreeSet::new(), Vec::new());
     let mut told_at = Instant::now();
-    for round in 0..if with_disks { ROUNDS } else { 0 } {
-        if round > 0 {
-            // Checkpoints have been replaced by newer ones meanwhile.
-            let (state, newer) = read_state(&client).await?;
-            write_newer_state(&mut out, &state)?;
-            backup = newer;
-        }
+    for round in 1..=if with_disks { ROUNDS } else { 0 } {
+        images = 0;
         missing.clear();
-        images = backup.images().len();
-        for (at, image) in backup.images().into_iter().enumerate() {
+        let all = backup.images();
+        for (at, image) in all.iter().enumerate() {
             if told_at.elapsed() >= TELL_EVERY {
-                eprintln!("{at} of {images} images are saved");
+                eprintln!("{at} of {} images are saved", all.len());
                 told_at = Instant::now();
             }
             let saved = save_image(&client, image, &mut saved, &mut out).await;
-            if let Some(error) = saved.with_context(|| format!("save {image}"))? {
-                missing.push(format!("{image}: {error:#}"));
+            match saved.with_context(|| format!("save {image}"))? {
+                Some(error) => missing.push(format!("{image}: {error:#}")),
+                None => images += 1,
             }
         }
         if missing.is_empty() {
             break;
         }
+        let (state, newer) = read_state(&client).await?;
+        forget_deleted(&mut missing, &newer.images());
+        if missing.is_empty() || round == ROUNDS {
+            break;
+        }
+        // Checkpoints have been replaced by newer ones meanwhile.
+        write_newer_state(&mut out, &state)?;
+        backup = newer;
     }
     let out: File = out.finish().context("write the backup")?;
     out.sync_all()?;
     let bytes = out.metadata()?.len();
     std::fs::rename(&partial, file).with_context(|| format!("rename it to {}", file.display()))?;
-    println!(
-        "{}: {}, {:.1} MB",
-        file.display(),
-        contents(&backup, images - missing.len()),
-        bytes as f64 / 1e6
-    );
+    println!("{}: {}, {:.1} MB", file.display(), contents(&backup, images), bytes as f64 / 1e6);
     ensure!(
         missing.is_empty(),
         "no node that answers has these images, so what was made of them is not in the backup:\n{}",
@@ -107,6 +106,15 @@ pub fn passphrase(file: &Path) -> Result<String> {
     let passphrase = text.trim_end_matches(['\r', '\n']);
     ensure!(!passphrase.is_empty(), "{} is empty: a passphrase is needed", file.display());
     Ok(passphrase.to_owned())
+}
+
+/// Nobody misses the disk of a sandbox that was deleted while the backup was made. Each of `missing` begins with an image.
+fn forget_deleted(missing: &mut Vec<String>, images_now: &BTreeSet<&str>) {
+    fn repository(image: &str) -> &str {
+        image.split_once('@').map_or(image, |(repository, _)| repository)
+    }
+    let alive: BTreeSet<&str> = images_now.iter().copied().map(repository).collect();
+    missing.retain(|image| alive.contains(repository(image)));
 }
 
 /// The manifest last, so that a restored image is whole or not there. Returns why a part of it cannot be had.
@@ -164,5 +172,20 @@ impl Client {
         let status = answer.status();
         let said: serde_json::Value = answer.json().await.unwrap_or_default();
         anyhow::bail!("{}", said["message"].as_str().unwrap_or(status.as_str()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_missed_only_while_its_sandbox_has_one() {
+        let mut missing =
+            ["a/sandbox-1@sha256:1: gone", "a/sandbox-2@sha256:2: gone"].map(str::to_owned).to_vec();
+
+        forget_deleted(&mut missing, &["a/sandbox-2@sha256:3"].into());
+
+        assert_eq!(missing, ["a/sandbox-2@sha256:2: gone"]);
     }
 }

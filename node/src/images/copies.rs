@@ -154,9 +154,7 @@ pub async fn serve_hold(store: &Store, runner: &RunnerHandle, mut stream: ByteSt
         read_message(&mut stream, MESSAGE_BYTES_MAX).await?;
     let holding = async {
         hold(store, &reference, is_unnamed).await?;
-        if let Some(old) = old {
-            retire(store, old, reference.clone()).await;
-        }
+        supersede(store, old.as_deref());
         if is_unpacked {
             runner.provide(&reference).await.map_err(|error| error.to_string())?;
         }
@@ -173,12 +171,11 @@ pub async fn serve_hold(store: &Store, runner: &RunnerHandle, mut stream: ByteSt
     Ok(answer(&mut stream, &held).await?)
 }
 
-/// Lets the store drop what only the older of two pinned images has. A sandbox that writes much has a new one every minute.
-pub async fn retire(store: &Store, old: String, new: String) {
-    let digest = |name: &str| name.parse::<Reference>().ok()?.digest();
-    let (Some(old), Some(new)) = (digest(&old), digest(&new)) else { return };
-    let store = store.clone();
-    let _ = tokio::task::spawn_blocking(move || store.retire(old, Some(new))).await;
+/// Lets the store drop the older of a sandbox's checkpoints when room is short. One that writes much has a new one every minute.
+pub fn supersede(store: &Store, old: Option<&str>) {
+    if let Some(old) = old.and_then(|old| old.parse().ok()) {
+        store.supersede(&old);
+    }
 }
 
 /// Lets the store drop a pinned image as soon as nobody needs it.
@@ -186,21 +183,21 @@ pub async fn forget(store: &Store, image: &str) {
     let digest = image.parse::<Reference>().ok().and_then(|reference| reference.digest());
     let store = store.clone();
     if let Some(digest) = digest {
-        let _ = tokio::task::spawn_blocking(move || store.retire(digest, None)).await;
+        let _ = tokio::task::spawn_blocking(move || store.retire(digest)).await;
     }
 }
 
 async fn hold(store: &Store, reference: &str, is_unnamed: bool) -> HoldAnswer {
     let name: Reference = reference.parse().map_err(|error| format!("{error}"))?;
-    if !name.is_local() || name.digest().is_none() {
+    let Some(digest) = name.digest().filter(|_| name.is_local()) else {
         return Err("only pinned images of the nodes' own are copied".to_owned());
+    };
+    if is_unnamed {
+        return store.pull_unnamed(&name, digest).await.map_err(|error| error.to_string());
     }
     let pulled = store.pull(reference, None, Progress::default()).await.map_err(|error| error.to_string())?;
     if store.word_here(&name).is_some_and(|word| word.is_removed()) {
         return Err("the image was removed meanwhile".to_owned());
-    }
-    if is_unnamed {
-        return Ok(());
     }
     // The image stays while the cluster's records refer to it. After that it may be evicted, like any fetched image.
     store.set_name(&name, pulled.digest, Origin::Fetched).map(drop).map_err(|error| error.to_string())

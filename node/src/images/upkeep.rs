@@ -11,13 +11,19 @@ use atoll_consensus::state::cluster::SnapshotRecord;
 use atoll_images::store::{LOCAL_HOST, Reference, Store, StoreError};
 use atoll_reconciler::build_host::SandboxBuildHost;
 use atoll_runtime::Digest;
+use tokio::time::Interval;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::doors::registry::Registry;
 use crate::images::blobs::{PeerStores, names_of};
+use crate::owner::captures::sandbox_of;
 
 const COLLECT_EVERY: Duration = Duration::from_secs(600);
+/// How often the checkpoints of deleted sandboxes are looked for. If there are any, the store is collected early.
+const LOOK_EVERY: Duration = Duration::from_secs(20);
+/// After an early collection, the next one waits so many times as long as it took: each reads the whole store.
+const REST_TIMES: u32 = 100;
 /// After this many collections, the other nodes are asked for newer records of the names that are here.
 const RECONCILE_EVERY: u32 = 6;
 
@@ -30,16 +36,17 @@ pub struct Upkeep {
     /// Their cached layers are kept while there is room.
     pub builds: Option<SandboxBuildHost>,
     pub budget_bytes: u64,
+    /// As of the last collection at which both replicas were up to date.
+    pub surely_in_use: BTreeSet<String>,
 }
 
 impl Upkeep {
-    pub async fn run(self, cancel: CancellationToken) {
+    pub async fn run(mut self, cancel: CancellationToken) {
         let mut tick = tokio::time::interval_at(tokio::time::Instant::now() + COLLECT_EVERY, COLLECT_EVERY);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         for round in 0u32.. {
-            tokio::select! {
-                _ = cancel.cancelled() => return,
-                _ = tick.tick() => {}
+            if cancel.run_until_cancelled(self.collect_early_until(&mut tick)).await.is_none() {
+                return;
             }
             self.registry.uploads.expire(Instant::now());
             self.forget_deleted_organizations().await;
@@ -50,6 +57,17 @@ impl Upkeep {
                 }
             }
             self.collect().await;
+        }
+    }
+
+    async fn collect_early_until(&mut self, tick: &mut Interval) {
+        let mut rest = LOOK_EVERY;
+        while tokio::time::timeout(rest, tick.tick()).await.is_err() {
+            let began = Instant::now();
+            if self.store.unnamed_repositories().iter().any(|it| is_abandoned(&self.region, it)) {
+                self.collect().await;
+            }
+            rest = LOOK_EVERY.max(began.elapsed() * REST_TIMES);
         }
     }
 
@@ -87,7 +105,17 @@ impl Upkeep {
         }
     }
 
-    async fn collect(&self) {
+    /// The repositories of deleted sandboxes.
+    async fn abandoned(&self) -> BTreeSet<String> {
+        let store = self.store.clone();
+        let listed = tokio::task::spawn_blocking(move || store.retirable_repositories()).await;
+        // The collection reads the same names, and says what is wrong with them.
+        let Ok(Ok(mut repositories)) = listed else { return BTreeSet::new() };
+        repositories.retain(|repository| is_abandoned(&self.region, repository));
+        repositories
+    }
+
+    fn images_in_use(&self) -> BTreeSet<String> {
         let mut images = self.cluster.read(|state| {
             let memory = |snapshot: &SnapshotRecord| Some(snapshot.memory.as_ref()?.image.clone());
             let images = state
@@ -103,11 +131,30 @@ impl Upkeep {
             images.extend(checkpoints.map(|checkpoint| checkpoint.image.clone()));
             images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.memory.clone()));
         });
+        images
+    }
+
+    async fn collect(&mut self) {
+        // First, so that the records have every snapshot and fork that was made of them.
+        let abandoned = self.abandoned().await;
+        // A replica that is behind does not know all that the copies here are for.
+        let (of_region, of_cluster) = tokio::join!(self.region.linearize(), self.cluster.linearize());
+        if let Err(error) = of_region {
+            return info!(%error, "image blobs are not collected now");
+        }
+        let mut images = self.images_in_use();
+        // While the region is cut off from the others, it may have missed a snapshot of what was in use then.
+        match of_cluster {
+            Ok(()) => self.surely_in_use.clone_from(&images),
+            Err(_) => images.extend(self.surely_in_use.iter().cloned()),
+        }
         let (store, budget_bytes) = (self.store.clone(), self.budget_bytes);
         let builds = self.builds.clone();
         let collect = move || {
             let wished = builds.iter().flat_map(SandboxBuildHost::cached_blobs).collect();
-            store.collect(&needed(&store, &images), &wished, budget_bytes)
+            let needed = needed(&store, &images);
+            store.retire_all_of(&abandoned, &needed)?;
+            store.collect(&needed, &wished, budget_bytes)
         };
         match tokio::task::spawn_blocking(collect).await {
             Ok(Ok(collected)) if collected.blobs > 0 => {
@@ -125,6 +172,10 @@ impl Upkeep {
             Err(error) => warn!(%error, "the collection of image blobs ended early"),
         }
     }
+}
+
+fn is_abandoned(region: &RegionGroup, repository: &str) -> bool {
+    sandbox_of(repository).is_some_and(|sandbox_id| region.read(|state| state.is_gone(sandbox_id)))
 }
 
 fn forget_names_of(store: &Store, organizations: &[OrganizationId]) -> Result<(), StoreError> {

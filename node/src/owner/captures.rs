@@ -13,13 +13,13 @@ use atoll_consensus::state::cluster::{
 use atoll_consensus::state::region::{
     CaptureOutcome, CapturePurpose, Checkpoint, MemoryOutcome, RegionCommand, RegionOutcome, SandboxRecord,
 };
-use atoll_images::store::{LOCAL_HOST, Store};
+use atoll_images::store::{LOCAL_HOST, Origin, Reference, Store};
 use atoll_reconciler::{Captured, CheckpointTaken};
 use atoll_runtime::Kept;
 use tracing::{debug, info, warn};
 
 use crate::clock::now_ms;
-use crate::images::copies::{Copies, forget, retire};
+use crate::images::copies::{Copies, forget, supersede};
 use crate::leader::duties::CHECKPOINTS_SINCE;
 
 pub struct Captures {
@@ -35,6 +35,11 @@ pub struct Captures {
 /// Name of the image of a sandbox's disk, without a version.
 pub fn image_name(organization_id: OrganizationId, sandbox_id: SandboxId) -> String {
     format!("{LOCAL_HOST}/{organization_id}/sandbox-{sandbox_id}")
+}
+
+/// Whose disks are in a repository of ours. See [`image_name`].
+pub fn sandbox_of(repository: &str) -> Option<SandboxId> {
+    repository.split_once('/')?.1.strip_prefix("sandbox-")?.parse().ok()
 }
 
 impl Captures {
@@ -83,9 +88,7 @@ impl Captures {
         let old = last.map(|last| last.image);
         let mut holders = self.copies.copy_unnamed(&reference, &near, copies, old.as_deref()).await;
         holders.insert(self.me);
-        if let Some(old) = old {
-            retire(&self.store, old, reference.clone()).await;
-        }
+        supersede(&self.store, old.as_deref());
         // The region remembers which one the bucket has.
         let checkpoint = Checkpoint { image: reference, bytes, taken_at_ms, holders, mark, in_bucket: None };
         self.report_checkpoint(sandbox_id, generation, checkpoint).await;
@@ -138,6 +141,16 @@ impl Captures {
         }
     }
 
+    /// So that the image lasts until its snapshot is entered, even if the sandbox is deleted meanwhile.
+    fn name_here(&self, image: &str) {
+        let named = image.parse::<Reference>().and_then(|name| {
+            name.digest().map(|digest| self.store.set_name(&name, digest, Origin::Given)).transpose()
+        });
+        if let Err(error) = named {
+            warn!(image, %error, "cannot keep the name of a snapshot's memory");
+        }
+    }
+
     async fn settle_alone(
         &self,
         sandbox_id: SandboxId,
@@ -170,8 +183,8 @@ impl Captures {
                 if let Some(SnapshotMemory { image, .. }) = &of_snapshot
                     && is_memory_kept
                 {
-                    let copies = record.durability().copies;
-                    self.copies.copy_unnamed(image, &BTreeSet::new(), copies, None).await;
+                    self.name_here(image);
+                    self.copies.copy(image, record.durability().copies).await;
                 }
                 // What must outlive this node is copied first. A fork soon has a disk of its own.
                 let is_to_last = asked.iter().any(|purpose| !matches!(purpose, CapturePurpose::Fork { .. }));

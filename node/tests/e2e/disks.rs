@@ -1,5 +1,6 @@
 //! What is made of a sandbox's disk: snapshots, forks, archives. Every file is as it was, on whichever node.
 
+use std::fs::{self, DirEntry};
 use std::time::Duration;
 
 use atoll_chaos_tests::dev::Runtime;
@@ -14,6 +15,7 @@ pub const RULES: &[Rule] = &[
     ("a_fork_begins_with_the_same_tree_and_goes_its_own_way", fork),
     ("an_archived_sandbox_comes_back_with_its_files_id_and_links", archive),
     ("a_disk_is_saved_when_somebody_asks_for_it", saved),
+    ("a_deleted_sandboxs_checkpoints_leave_the_disks_of_all_nodes", left),
     ("what_cannot_be_archived_or_copied_is_refused_with_the_reason", refusals),
 ];
 
@@ -69,6 +71,32 @@ fn saved(world: &World) {
 
     assert_ne!(second, first);
     assert_eq!(save().0, second, "nothing has changed since");
+}
+
+fn left(world: &World) {
+    if world.cluster.runtime == Runtime::Docker {
+        return;
+    }
+    let sandbox = world.create(0);
+    let word = format!("written by {}", sandbox.id);
+    assert_eq!(world.exec(0, &sandbox, &format!("echo {word} > /tmp/word")).0, 0);
+    post(world, 0, &sandbox, "backup", json!({})).expect(200);
+    let holders = || {
+        let has_word = |blob: &DirEntry| {
+            let is_small = blob.metadata().is_ok_and(|it| it.len() < 256 * 1024);
+            is_small && fs::read(blob.path()).is_ok_and(|it| String::from_utf8_lossy(&it).contains(&word))
+        };
+        let stores = world.cluster.ready.nodes.iter().map(|node| node.data_dir.join("store/blobs/sha256"));
+        stores.filter(|blobs| fs::read_dir(blobs).unwrap().flatten().any(|blob| has_word(&blob))).count()
+    };
+    assert_eq!(holders(), 2);
+
+    drop(sandbox);
+
+    world.eventually(Duration::from_secs(240), || {
+        std::thread::sleep(Duration::from_secs(1));
+        (holders() == 0, "a node still has it")
+    });
 }
 
 fn of_root(world: &World, node: usize) -> Made<'_> {

@@ -29,7 +29,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(4);
 /// How long a node is skipped after it did not answer.
 const SHUNNED_FOR: Duration = Duration::from_secs(5);
 /// How long a node that had a blob is asked for it first.
-const HOLDER_FOR: Duration = Duration::from_secs(600);
+const HOLDER_FOR: Duration = Duration::from_secs(120);
 const HOLDERS_MAX: usize = 10_000;
 /// Rounds of asking all nodes while those that have the blob are sending too many already.
 const BUSY_ROUNDS_MAX: usize = 20;

@@ -26,6 +26,7 @@ impl Bucket {
     /// the region knows.
     pub async fn keep(&self, store: &Store, image: &str, earlier: Option<&str>) -> Result<(), BucketError> {
         let manifest = digest_of(image)?;
+        let _in_use = store.keep_while_used(manifest);
         let json = read_manifest(store, manifest).await?;
         self.put_small(&self.upload_path(&manifest), json.clone()).await?;
         let announced_at = Instant::now();

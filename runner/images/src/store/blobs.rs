@@ -59,16 +59,15 @@ impl Blobs {
         Some((file, metadata.len()))
     }
 
-    /// Every blob with its length and last use.
-    pub fn list(&self) -> io::Result<Vec<(Digest, u64, SystemTime)>> {
-        let mut found = Vec::new();
-        for entry in fs::read_dir(&self.dir)? {
+    /// Every blob with its length and last use, as they are when its turn comes.
+    pub fn list(&self) -> io::Result<impl Iterator<Item = io::Result<(Digest, u64, SystemTime)>>> {
+        let read = |entry: io::Result<fs::DirEntry>| {
             let entry = entry?;
             let digest = entry.file_name().to_str().and_then(|hex| format!("sha256:{hex}").parse().ok());
-            let (Some(digest), Ok(metadata)) = (digest, entry.metadata()) else { continue };
-            found.push((digest, metadata.len(), metadata.modified()?));
-        }
-        Ok(found)
+            let (Some(digest), Ok(metadata)) = (digest, entry.metadata()) else { return Ok(None) };
+            Ok(Some((digest, metadata.len(), metadata.modified()?)))
+        };
+        Ok(fs::read_dir(&self.dir)?.filter_map(move |entry| read(entry).transpose()))
     }
 
     pub fn remove(&self, digest: &Digest) -> io::Result<()> {

@@ -6,9 +6,11 @@ use std::time::{Duration, SystemTime};
 use atoll_runtime::Digest;
 
 use super::fetch::Store;
+use super::in_use::InUse;
 use super::layout::read_small;
 use super::manifest::Parsed;
 use super::names::{Named, Origin, millis, now_ms};
+use super::reference::Reference;
 use super::{MANIFEST_BYTES_MAX, StoreError};
 
 /// Blobs that were used more recently stay, because a blob may arrive before the manifest that refers to it.
@@ -41,8 +43,8 @@ fn stays(named: &Named) -> bool {
 
 impl Store {
     /// Removes blobs to which no name and no manifest in `needed` leads, except those in `wished`. While the rest takes
-    /// more than `budget_bytes`, also removes wished blobs, and then names that may go and are not needed, each least
-    /// recently used first. Blocks on the disk.
+    /// more than `budget_bytes`, also removes superseded images, then wished blobs, and then names that may go and are not
+    /// needed, each least recently used first. Blocks on the disk.
     pub fn collect(
         &self,
         needed: &BTreeSet<Digest>,
@@ -59,7 +61,13 @@ impl Store {
         budget_bytes: u64,
         grace: Duration,
     ) -> Result<Collected, StoreError> {
+        // Before the sweep: later ones may be newer than `needed`.
+        let superseded = self.unnamed().superseded();
         let mut collected = self.sweep(needed, wished, grace)?;
+        if collected.left_bytes > budget_bytes && !superseded.is_empty() {
+            superseded.into_iter().for_each(|manifest| self.retire(manifest));
+            collected.add(self.sweep(needed, wished, grace)?);
+        }
         let mut wished: Vec<Digest> = wished.iter().copied().collect();
         wished.sort_by_key(|digest| self.last_use(digest));
         // Half of them at a time, because each sweep reads everything.
@@ -76,11 +84,10 @@ impl Store {
         }
         let mut kept = needed.clone();
         kept.extend(names.iter().filter(|named| stays(named)).map(|named| named.digest));
-        let is_idle = |digest: &Digest| {
-            SystemTime::now().duration_since(self.last_use(digest)).is_ok_and(|ago| ago >= grace)
-        };
         let may_go = |named: &Named| {
-            named.origin != Origin::Removed && !kept.contains(&named.digest) && is_idle(&named.digest)
+            named.origin != Origin::Removed
+                && !kept.contains(&named.digest)
+                && self.is_idle(&named.digest, grace)
         };
         let mut leaving: Vec<Named> = names.into_iter().filter(may_go).collect();
         leaving.sort_by_key(|named| self.last_use(&named.digest));
@@ -95,11 +102,20 @@ impl Store {
         Ok(collected)
     }
 
-    /// Lets the next collection remove what `old` refers to and `new` does not, however lately it was used. Both are manifests. What anything
-    /// else refers to stays.
-    pub fn retire(&self, old: Digest, new: Option<Digest>) {
-        let kept = self.led_to(new);
-        for digest in self.led_to([old]).difference(&kept) {
+    pub fn keep_while_used(&self, manifest: Digest) -> InUse {
+        self.uses().begin(manifest)
+    }
+
+    /// A newer image without a name takes the place of this pinned one. Its hour, in which a backup may still ask for it, ends when room is short.
+    pub fn supersede(&self, old: &Reference) {
+        if let Some(manifest) = old.digest() {
+            self.unnamed().supersede(&old.repository, manifest);
+        }
+    }
+
+    /// Lets the next collection remove what a manifest refers to, however lately it was used. What anything else refers to stays.
+    pub fn retire(&self, manifest: Digest) {
+        for digest in &self.led_to([manifest]) {
             let long_ago = std::fs::FileTimes::new().set_modified(SystemTime::UNIX_EPOCH);
             let file = std::fs::File::open(self.blobs().path(digest));
             if let Err(error) = file.and_then(|file| file.set_times(long_ago)) {
@@ -108,16 +124,60 @@ impl Store {
         }
     }
 
+    /// The repositories of which images were lately stored without a name.
+    pub fn unnamed_repositories(&self) -> Vec<String> {
+        self.unnamed().repositories()
+    }
+
+    /// The repositories of which [`Store::retire_all_of`] would find something. Blocks on the disk.
+    pub fn retirable_repositories(&self) -> Result<BTreeSet<String>, StoreError> {
+        let named = self.settled_pins()?.into_iter().map(|(name, _)| name.repository);
+        Ok(named.chain(self.unnamed_repositories()).collect())
+    }
+
+    /// Our own names with a digest that are an hour old. Until then, whoever set one may yet have a record refer to it.
+    fn settled_pins(&self) -> Result<Vec<(Reference, Digest)>, StoreError> {
+        let set_before = now_ms().saturating_sub(millis(GRACE));
+        let settled = self.names_here()?.into_iter().filter(|named| named.set_ms < set_before);
+        let names = settled.filter_map(|named| named.name.parse::<Reference>().ok());
+        Ok(names.filter(Reference::is_local).filter_map(|name| name.digest().map(|it| (name, it))).collect())
+    }
+
+    /// Retires the images without a tag of these repositories of ours, except those in `needed`. Blocks on the disk.
+    pub fn retire_all_of(
+        &self,
+        repositories: &BTreeSet<String>,
+        needed: &BTreeSet<Digest>,
+    ) -> Result<(), StoreError> {
+        let mut manifests: Vec<Digest> = repositories.iter().flat_map(|it| self.unnamed().take(it)).collect();
+        for (name, manifest) in self.settled_pins()? {
+            if repositories.contains(&name.repository) && !needed.contains(&manifest) {
+                self.remove_name(&name)?;
+                manifests.push(manifest);
+            }
+        }
+        for manifest in manifests.into_iter().filter(|manifest| !needed.contains(manifest)) {
+            self.retire(manifest);
+        }
+        Ok(())
+    }
+
     fn sweep(
         &self,
         needed: &BTreeSet<Digest>,
         wished: &BTreeSet<Digest>,
         grace: Duration,
     ) -> Result<Collected, StoreError> {
+        // Before the names: a pull ends its use when it has set one.
+        let in_use = self.uses().manifests();
         let stands = self.names().list()?.into_iter().filter(|named| named.origin != Origin::Removed);
-        let marked = self.led_to(stands.map(|named| named.digest).chain(needed.iter().copied()));
+        // No record refers to them yet, and they may share a blob with one that was retired.
+        let newest = self.unnamed().prune(|manifest| self.is_idle(manifest, grace));
+        let roots = stands.map(|named| named.digest).chain(newest).chain(in_use);
+        let marked = self.led_to(roots.chain(needed.iter().copied()));
         let mut collected = Collected::default();
-        for (digest, bytes, used) in self.blobs().list()? {
+        for blob in self.blobs().list()? {
+            let (digest, bytes, used) = blob?;
             let is_old = SystemTime::now().duration_since(used).is_ok_and(|ago| ago >= grace);
             if marked.contains(&digest) || wished.contains(&digest) || !is_old {
                 collected.left_bytes += bytes;
@@ -154,6 +214,10 @@ impl Store {
         let file = std::fs::File::open(self.blobs().path(digest)).ok()?;
         file.metadata().ok().filter(|metadata| metadata.len() <= MANIFEST_BYTES_MAX)?;
         Parsed::read(&read_small(file, digest, MANIFEST_BYTES_MAX).ok()?).ok()
+    }
+
+    fn is_idle(&self, digest: &Digest, since: Duration) -> bool {
+        SystemTime::now().duration_since(self.last_use(digest)).is_ok_and(|ago| ago >= since)
     }
 
     pub(super) fn last_use(&self, digest: &Digest) -> SystemTime {

@@ -16,11 +16,13 @@ use tokio::sync::Semaphore;
 use super::access::{Credentials, Identity, KnownCredentials, Registries};
 use super::blobs::{BlobWriter, Blobs};
 use super::commit::ConfigChange;
+use super::in_use::Uses;
 use super::layout::{Layout, read_small};
 use super::manifest::{self, Manifest, Parsed};
 use super::names::{Named, Names, Origin};
 use super::reference::{Reference, Version};
 use super::registry::{Place, RegistryClient};
+use super::unnamed::Unnamed;
 use super::{BLOB_BYTES_MAX, CONFIG_BYTES_MAX, MANIFEST_BYTES_MAX, StoreError};
 use crate::source::ImageSource;
 
@@ -120,6 +122,8 @@ pub struct Store(Arc<Inner>);
 struct Inner {
     blobs: Blobs,
     names: Names,
+    unnamed: Unnamed,
+    uses: Uses,
     seeds: Vec<Layout>,
     registry: RegistryClient,
     peers: OnceLock<Arc<dyn Peers>>,
@@ -149,6 +153,8 @@ impl Store {
         Ok(Store(Arc::new(Inner {
             blobs: Blobs::open(&config.dir)?,
             names: Names::open(&config.dir)?,
+            unnamed: Unnamed::default(),
+            uses: Uses::default(),
             seeds: config.seeds.iter().map(|dir| Layout::at(dir)).collect(),
             registry: RegistryClient::new(Arc::new(config.registries))?,
             peers: OnceLock::new(),
@@ -195,6 +201,14 @@ impl Store {
 
     pub(super) fn names(&self) -> &Names {
         &self.0.names
+    }
+
+    pub(super) fn unnamed(&self) -> &Unnamed {
+        &self.0.unnamed
+    }
+
+    pub(super) fn uses(&self) -> &Uses {
+        &self.0.uses
     }
 
     pub(super) fn seeds(&self) -> &[Layout] {
@@ -289,18 +303,9 @@ impl Store {
                 (Some(place), digest)
             }
         };
+        let _in_use = self.keep_while_used(top);
         let (digest, manifest, image) = self.read_image(reference, top, place.as_ref()).await?;
-        let layers = futures_util::stream::iter(
-            manifest
-                .layers
-                .clone()
-                .into_iter()
-                .map(|layer| self.fetch(layer.digest, Some(layer.size), place.clone(), &progress)),
-        );
-        let mut layers = layers.buffer_unordered(LAYERS_AT_ONCE);
-        while let Some(fetched) = layers.next().await {
-            fetched?;
-        }
+        self.fetch_layers(&manifest, place.as_ref(), &progress).await?;
         if place.is_some() && matches!(name.version, Version::Tag(_)) {
             self.set_name(&name, top, Origin::Fetched)?;
         }
@@ -313,6 +318,30 @@ impl Store {
             image,
             bytes: manifest.layers.iter().map(|layer| layer.size).sum(),
         })
+    }
+
+    /// Fetches a complete image of the nodes' own, and keeps no name for it: it stays for as long as it is needed.
+    pub async fn pull_unnamed(&self, name: &Reference, digest: Digest) -> Result<(), StoreError> {
+        let _in_use = self.keep_while_used(digest);
+        let (_, manifest, _) = self.read_image(&name.to_string(), digest, None).await?;
+        self.unnamed().note(&name.repository, digest);
+        self.fetch_layers(&manifest, None, &Progress::default()).await
+    }
+
+    async fn fetch_layers(
+        &self,
+        manifest: &Manifest,
+        place: Option<&Place>,
+        progress: &Progress,
+    ) -> Result<(), StoreError> {
+        let layers = manifest.layers.clone().into_iter();
+        let fetches =
+            layers.map(|layer| self.fetch(layer.digest, Some(layer.size), place.cloned(), progress));
+        let mut fetches = futures_util::stream::iter(fetches).buffer_unordered(LAYERS_AT_ONCE);
+        while let Some(fetched) = fetches.next().await {
+            fetched?;
+        }
+        Ok(())
     }
 
     /// Fetches a part of an image from wherever it is. Without `bytes` or `place`, no registry is asked.
@@ -672,6 +701,7 @@ impl ImageSource for Store {
         let name: Reference = name.parse()?;
         let layers: Vec<Layer> = below.iter().copied().chain([self.finish_layer(layer).await?]).collect();
         let (digest, _) = self.commit_image(Some(base), &layers, ConfigChange::Keep).await?;
+        self.unnamed().note(&name.repository, digest);
         let bytes = layers.iter().map(|layer| layer.blob_bytes).sum();
         Ok(Kept { reference: name.pinned(digest).to_string(), bytes })
     }
@@ -679,6 +709,6 @@ impl ImageSource for Store {
     async fn let_go(&self, image: &Image) {
         let digest = image.reference.parse::<Reference>().ok().and_then(|name| name.digest());
         let (store, Some(digest)) = (self.clone(), digest) else { return };
-        let _ = tokio::task::spawn_blocking(move || store.retire(digest, None)).await;
+        let _ = tokio::task::spawn_blocking(move || store.retire(digest)).await;
     }
 }

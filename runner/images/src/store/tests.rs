@@ -1,3 +1,4 @@
+mod abandoned;
 mod mirrors;
 mod peers;
 
@@ -488,25 +489,6 @@ async fn what_no_name_leads_to_is_collected_and_fetched_images_go_first_when_dis
         assert_eq!(store.open_here(&digest).is_some(), is_there, "{digest}");
     }
     assert!(given_image.layers.iter().all(|layer| store.open_here(&layer.blob).is_some()));
-}
-
-#[tokio::test]
-async fn a_replaced_checkpoint_goes_with_the_next_collection_and_what_the_new_one_shares_stays() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = store_at(dir.path());
-    let (old, _) = image(&store, &[("shared", b"shared"), ("a", &noise(50_000))], "A=1").await;
-    let (new, new_image) = image(&store, &[("shared", b"shared"), ("b", b"b")], "A=2").await;
-    let (needed, none) = (BTreeSet::from([new]), BTreeSet::new());
-    assert_eq!(store.collect(&needed, &none, u64::MAX).unwrap().blobs, 0, "all of it is new");
-
-    store.retire(old, Some(new));
-
-    assert_eq!(
-        store.collect(&needed, &none, u64::MAX).unwrap().blobs,
-        3,
-        "manifest, configuration, own layer"
-    );
-    assert!(new_image.layers.iter().all(|layer| store.open_here(&layer.blob).is_some()));
 }
 
 #[tokio::test]

@@ -1,0 +1,32 @@
+//! Images that somebody is reading or fetching. A collection leaves all their parts alone, even those that were retired with another image.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use atoll_runtime::Digest;
+
+/// Keeps an image until it is dropped.
+#[must_use]
+pub struct InUse {
+    _manifest: Arc<Digest>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Uses(Mutex<Vec<Weak<Digest>>>);
+
+impl Uses {
+    pub(super) fn begin(&self, manifest: Digest) -> InUse {
+        let manifest = Arc::new(manifest);
+        let mut uses = self.lock();
+        uses.retain(|it| it.strong_count() > 0);
+        uses.push(Arc::downgrade(&manifest));
+        InUse { _manifest: manifest }
+    }
+
+    pub(super) fn manifests(&self) -> Vec<Digest> {
+        self.lock().iter().filter_map(|it| it.upgrade().as_deref().copied()).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Weak<Digest>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,86 @@
+//! What is left of a sandbox's disk when it has a newer checkpoint, or is gone.
+
+use super::*;
+
+const NONE: &BTreeSet<Digest> = &BTreeSet::new();
+
+/// As on a node that keeps a copy of it.
+async fn checkpoint(store: &Store, of: &str, layers: &[(&str, &[u8])]) -> (Digest, Image) {
+    let (digest, image) = image(store, layers, &format!("OF={of}")).await;
+    store.pull_unnamed(&pinned(of, digest), digest).await.unwrap();
+    (digest, image)
+}
+
+fn pinned(of: &str, digest: Digest) -> Reference {
+    Reference::local("org", of, Version::Digest(digest)).unwrap()
+}
+
+fn collect_without(store: &Store, gone: &str, needed: &BTreeSet<Digest>) -> u64 {
+    let mut repositories = store.retirable_repositories().unwrap();
+    repositories.retain(|repository| *repository == format!("org/{gone}"));
+    store.retire_all_of(&repositories, needed).unwrap();
+    store.collect(needed, NONE, u64::MAX).unwrap().blobs
+}
+
+#[tokio::test]
+async fn its_checkpoints_go_at_once_but_not_what_anothers_newest_shares_with_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_at(dir.path());
+    checkpoint(&store, "gone", &[("shared", b"shared")]).await;
+    checkpoint(&store, "gone", &[("shared", b"shared"), ("a", b"a")]).await;
+    let (_, unreported) = checkpoint(&store, "lives", &[("shared", b"shared"), ("b", b"b")]).await;
+    assert_eq!(store.names_here().unwrap(), []);
+
+    assert_eq!(collect_without(&store, "gone", NONE), 5, "two manifests and configurations, one layer");
+
+    assert!(unreported.layers.iter().all(|layer| store.open_here(&layer.blob).is_some()));
+    assert_eq!(store.unnamed_repositories(), ["org/lives"]);
+}
+
+#[tokio::test]
+async fn a_superseded_checkpoint_goes_when_room_is_short_and_what_the_new_one_shares_stays() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_at(dir.path());
+    let (old, _) = checkpoint(&store, "lives", &[("shared", b"shared"), ("a", b"a")]).await;
+    let (new, image) = checkpoint(&store, "lives", &[("shared", b"shared"), ("b", b"b")]).await;
+    let collect =
+        |needed: Digest, budget_bytes| store.collect(&[needed].into(), NONE, budget_bytes).unwrap().blobs;
+    assert_eq!(collect(new, 0), 0, "all of it is new");
+
+    store.supersede(&pinned("lives", old));
+
+    assert_eq!(collect(new, u64::MAX), 0, "a backup may ask for it");
+    assert_eq!(collect(old, 0), 0, "the record still has it");
+    assert_eq!(collect(new, 0), 3, "manifest, configuration, own layer");
+    assert!(image.layers.iter().all(|layer| store.open_here(&layer.blob).is_some()));
+}
+
+#[tokio::test]
+async fn an_image_that_is_being_fetched_keeps_what_it_shares_with_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_at(dir.path());
+    checkpoint(&store, "gone", &[("base", b"base")]).await;
+    let (fetched, _) = image(&store, &[("base", b"base"), ("b", b"b")], "A=1").await;
+
+    let in_use = store.keep_while_used(fetched);
+
+    assert_eq!(collect_without(&store, "gone", NONE), 2, "manifest and configuration");
+    drop(in_use);
+    assert_eq!(collect_without(&store, "gone", NONE), 1);
+}
+
+#[tokio::test]
+async fn what_was_captured_has_an_hour_and_stays_while_a_snapshot_needs_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_at(dir.path());
+    let (captured, _) = checkpoint(&store, "gone", &[("a", b"a")]).await;
+    let named = store.set_name(&pinned("gone", captured), captured, Origin::Given).unwrap();
+    assert_eq!(collect_without(&store, "gone", NONE), 0, "its snapshot may yet be entered");
+
+    store.names().set(&Named { set_ms: named.set_ms - 3_601_000, ..named }).unwrap();
+
+    assert_eq!(collect_without(&store, "another", NONE), 0);
+    assert_eq!(collect_without(&store, "gone", &[captured].into()), 0);
+    assert_eq!(collect_without(&store, "gone", NONE), 3);
+    assert_eq!(store.names_here().unwrap(), []);
+}

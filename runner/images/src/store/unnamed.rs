@@ -1,0 +1,69 @@
+//! Images that were lately stored without a name, such as checkpoints. Nothing on disk says whose they are, and a record for each would cost two
+//! syncs. After a restart they go like any other blob that nothing needs.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use atoll_runtime::Digest;
+
+/// By repository, the newest last.
+#[derive(Debug, Default)]
+pub(super) struct Unnamed(Mutex<BTreeMap<String, Vec<Stored>>>);
+
+#[derive(Debug)]
+struct Stored {
+    manifest: Digest,
+    is_superseded: bool,
+}
+
+impl Unnamed {
+    pub(super) fn note(&self, repository: &str, manifest: Digest) {
+        let mut all = self.lock();
+        let images = all.entry(repository.to_owned()).or_default();
+        images.retain(|image| image.manifest != manifest);
+        images.push(Stored { manifest, is_superseded: false });
+    }
+
+    pub(super) fn supersede(&self, repository: &str, manifest: Digest) {
+        let mut all = self.lock();
+        let older =
+            all.get_mut(repository).and_then(|images| images.split_last_mut()).map(|(_, older)| older);
+        for image in older.into_iter().flatten() {
+            image.is_superseded |= image.manifest == manifest;
+        }
+    }
+
+    pub(super) fn superseded(&self) -> Vec<Digest> {
+        self.lock()
+            .values()
+            .flatten()
+            .filter(|image| image.is_superseded)
+            .map(|image| image.manifest)
+            .collect()
+    }
+
+    pub(super) fn repositories(&self) -> Vec<String> {
+        self.lock().keys().cloned().collect()
+    }
+
+    pub(super) fn take(&self, repository: &str) -> Vec<Digest> {
+        self.lock().remove(repository).into_iter().flatten().map(|image| image.manifest).collect()
+    }
+
+    /// Forgets those that are over, and returns the newest that is left of each repository. Nobody waits for `is_over`.
+    pub(super) fn prune(&self, is_over: impl Fn(&Digest) -> bool) -> Vec<Digest> {
+        let mut over: Vec<Digest> = self.lock().values().flatten().map(|image| image.manifest).collect();
+        over.retain(is_over);
+        over.sort_unstable();
+        let mut all = self.lock();
+        all.retain(|_, images| {
+            images.retain(|image| over.binary_search(&image.manifest).is_err());
+            !images.is_empty()
+        });
+        all.values().filter_map(|images| Some(images.last()?.manifest)).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Stored>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
