@@ -39,7 +39,7 @@ SSH_AUDIT=ssh-audit==3.9.0
 # And two development servers, for previews.
 VITE=vite@6.3.5
 DJANGO=django==4.2.23
-CARGO_DENY=0.20.2
+CARGO_DENY=0.19.0
 cache=$(cache_dir)
 # A first build gains nothing by it, and what an earlier commit has left makes rustc 1.95 fail now and then.
 export CARGO_INCREMENTAL=0
@@ -50,6 +50,7 @@ check_format() { say "cargo fmt --check" && cargo fmt --all --check; }
 check_lints() { say "cargo clippy" && cargo clippy --workspace --all-targets --locked -- -D warnings; }
 check_tree() {
   say "cargo deny"
+  if command -v micromamba >/dev/null; then provide cargo-deny "cargo-deny=$CARGO_DENY"; fi
   # It runs once, which is not worth the time to optimize it.
   command -v cargo-deny >/dev/null || cargo install --locked --debug "cargo-deny@$CARGO_DENY"
   # Advisories need their database from outside: run `cargo deny check advisories` where it can be had.
