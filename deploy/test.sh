@@ -43,11 +43,17 @@ CARGO_DENY=0.19.0
 cache=$(cache_dir)
 # A first build gains nothing by it, and what an earlier commit has left makes rustc 1.95 fail now and then.
 export CARGO_INCREMENTAL=0
+# A panic names its line without them.
+export CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-false}
 # Property tests try the same cases each time. Without it, they try new ones.
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
 check_format() { say "cargo fmt --check" && cargo fmt --all --check; }
-check_lints() { say "cargo clippy" && cargo clippy --workspace --all-targets --locked -- -D warnings; }
+# With the processor time that the tests leave: many of them wait. Not before they run, as cargo would wait for its lock.
+check_lints() {
+  until grep -q '^running ' "$log"; do sleep 1; done
+  say "cargo clippy" && chrt --idle 0 cargo clippy --workspace --all-targets --locked -- -D warnings
+}
 check_tree() {
   say "cargo deny"
   if command -v micromamba >/dev/null; then provide cargo-deny "cargo-deny=$CARGO_DENY"; fi
@@ -189,10 +195,10 @@ count_tests() {
   say "$passed tests passed"
 }
 
-# Beside the making of snapshots and the installing of clients: those mostly wait, or use one processor.
+# begin_to_compile COMMAND…: in the background.
 begin_to_compile() {
   set -m
-  { check_lints && cargo test --workspace --locked --no-run; } >"$compiler_log" 2>&1 </dev/null &
+  "$@" >"$compiler_log" 2>&1 </dev/null &
   compiler=$!
   set +m
 }
@@ -219,7 +225,8 @@ install_npm
 timed dashboard deploy/dashboard.sh
 install_rust
 timed format check_format
-begin_to_compile
+# Beside the making of snapshots and the installing of clients: those mostly wait, or use one processor.
+begin_to_compile cargo test --workspace --locked --no-run
 timed "desktop packages" install_packages $(cat deploy/base/desktop.txt)
 timed "typescript-language-server" install_typescript_server
 timed docker start_docker
@@ -233,8 +240,10 @@ if [ -n "${ATOLL_TESTS_ALL:-}" ]; then
   timed editors install_editors
   timed checkers install_checkers
 fi
-timed "rest of lints and build" finish_compiling
+timed "rest of the build" finish_compiling
+begin_to_compile check_lints
 timed tests run_tests
+timed "rest of the lints" finish_compiling
 # The program as the tests have it: an optimized one would take longer to build than it saves.
 if [ -n "${ATOLL_TESTS_ALL:-}" ]; then
   timed "ordinary machine" env ATOLL_BINARY="$CARGO_TARGET_DIR/debug/atoll" deploy/vm/test.sh
