@@ -45,6 +45,7 @@ const LONG: &[&str] = &[
     "the_larger_of_two_halves_goes_on_and_nothing_runs_in_both",
     "a_node_with_a_full_disk_says_so_and_works_again_when_there_is_room",
     "writes_go_on_when_the_leaders_disk_is_slow",
+    "writes_go_on_when_the_leader_hears_nobody_or_is_heard_by_nobody",
     "timers_keep_their_time_when_the_owner_restarts",
     "an_expired_certificate_is_renewed_through_another_fault",
     "two_faults_at_a_time_lose_nothing_and_start_nothing_twice",

@@ -128,6 +128,14 @@ const NOT_ON_GVISOR: [&str; 4] = [
     "a_build_that_nobody_waits_for_is_given_up_and_begins_again_when_asked_for",
 ];
 
+/// They take long, and the embedded runtime has them each time.
+const LONG_ON_DOCKER: [&str; 4] = [
+    "a_sandbox_ends_when_its_time_is_over_whatever_it_does",
+    "every_method_of_a_sandbox_itself_works_from_every_python_sdk",
+    "every_method_of_a_sandbox_itself_works_from_the_npm_sdk",
+    "every_operation_of_the_toolbox_is_served_as_documented",
+];
+
 /// What the nodes and the daemon do by themselves, whoever makes the sandboxes.
 const OF_ANY_RUNTIME: [&[Rule]; 8] = [
     events::RULES,
@@ -161,7 +169,9 @@ fn main() -> ExitCode {
         }
         play(&arguments, runtime)
     });
-    // These start clusters of their own.
+    // These start clusters of their own. The first two mostly wait for their time.
+    let waiting = certificate::trials().into_iter().chain(queue::trials()).collect();
+    let has_waited_well = !libtest_mimic::run(&arguments, waiting).has_failed();
     let one_by_one = Arguments { test_threads: Some(1), ..arguments };
     let well = [
         traces::trials(),
@@ -169,17 +179,16 @@ fn main() -> ExitCode {
         bucket::trials(),
         internet::trials("secrets", secrets::RULES),
         internet::trials("docker_inside", docker_inside::RULES),
-        certificate::trials(),
         logins::trials(),
         manual::trials(),
         webhooks::trials(),
-        queue::trials(),
         moves::trials(),
         restarts::trials(),
         frameworks::trials(),
     ]
     .map(|trials| !libtest_mimic::run(&one_by_one, trials).has_failed());
-    if ended.iter().chain(&well).all(|well| *well) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let all_are_well = has_waited_well && ended.iter().chain(&well).all(|well| *well);
+    if all_are_well { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Whether all went well.
@@ -187,10 +196,15 @@ fn play(arguments: &Arguments, runtime: Runtime) -> bool {
     let cluster = Arc::new(Cluster { runtime, world: Mutex::default() });
     let run = |arguments: &Arguments, trials: Vec<Trial>| libtest_mimic::run(arguments, trials).has_failed();
     let trials = |rules: &[Rule]| rules.iter().map(|rule| trial(*rule, cluster.clone())).collect::<Vec<_>>();
-    let mut together = trials(&rules(runtime));
-    if runtime == Runtime::Gvisor {
-        together = together.into_iter().map(|trial| trial.with_ignored_flag(!all_are_wanted())).collect();
-    }
+    let is_long = |(name, _): &Rule| match runtime {
+        Runtime::Embedded => false,
+        Runtime::Gvisor => true,
+        Runtime::Docker => LONG_ON_DOCKER.contains(name),
+    };
+    let mut together: Vec<_> = rules(runtime)
+        .iter()
+        .map(|rule| trial(*rule, cluster.clone()).with_ignored_flag(is_long(rule) && !all_are_wanted()))
+        .collect();
     if runtime == Runtime::Docker {
         let long = trials(&OF_ANY_RUNTIME.concat()).into_iter();
         together.extend(long.map(|trial| trial.with_ignored_flag(!all_are_wanted())));

@@ -30,6 +30,7 @@ mod volumes;
 use std::path::Path;
 use std::process::ExitCode;
 
+use atoll_chaos_tests::all_are_wanted;
 use libtest_mimic::{Arguments, Failed, Trial};
 
 use host::Host;
@@ -91,7 +92,11 @@ fn main() -> ExitCode {
     let asked = [gvisor::RULES, bombs::ON_GVISOR, suspending::RULES].concat();
     let asked = asked.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::OwnIfAsked, *rule));
     let rules = shared.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::Shared, *rule));
+    // The others are repeated there by `deploy/test.sh --all`.
+    let always_on_gvisor = [life::RULES, isolation::RULES, refused::RULES, neighbours::RULES].concat();
     let trials = rules.chain(asked).chain(on_gvisor).map(|(name, kernel, rule)| {
+        let repeated = name.strip_prefix("gvisor::");
+        let is_long = repeated.is_some_and(|name| always_on_gvisor.iter().all(|(kept, _)| *kept != name));
         Trial::test(name, move || {
             let gvisor = match kernel {
                 Kernel::Shared => None,
@@ -110,6 +115,7 @@ fn main() -> ExitCode {
                 Failed::from(said.or(panic.downcast_ref::<&str>().copied()).unwrap_or("panicked").to_owned())
             })
         })
+        .with_ignored_flag(is_long && !all_are_wanted())
     });
     libtest_mimic::run(&arguments, trials.collect()).exit_code()
 }
