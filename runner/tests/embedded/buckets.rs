@@ -23,6 +23,8 @@ pub const RULES: &[Rule] = &[
 ];
 
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
+/// More than the kernel closes by itself before their mount is gone.
+const LEFT_OPEN: u32 = 40;
 
 struct Service {
     s3: S3,
@@ -113,15 +115,18 @@ fn are_shared(host: &Host) {
         let kept = Command::new("grep").args(["-rlF", SECRET_KEY]).arg(state).output().unwrap().stdout;
         assert_eq!(String::from_utf8_lossy(&kept), "");
 
-        // Written a moment before the end, and by a program that never closed it.
-        run(&world.runner, 1, "(exec 3> /mnt/data/last; echo late >&3; sleep 1000) > /dev/null 2>&1 &").await;
-        run(&world.runner, 1, "until grep -q late /mnt/data/last; do sleep 0.1; done").await;
+        // Written a moment before the end, and by programs that never closed them.
+        let each = format!("for n in $(seq {LEFT_OPEN}); do");
+        run(&world.runner, 1, &format!("{each} (exec 3> /mnt/data/last$n; echo late >&3; exec sleep 1000) > /dev/null 2>&1 & done")).await;
+        run(&world.runner, 1, &format!("{each} until grep -q late /mnt/data/last$n; do sleep 0.1; done; done")).await;
         for number in 1..=4 {
             world.wish(number, Desired::Deleted);
             world.until_deleted(number).await;
         }
         eventually("the client ends", async || rclones(&service).is_empty()).await;
-        assert_eq!(fs::read_to_string(service.object("last")).unwrap(), "late\n");
+        for number in 1..=LEFT_OPEN {
+            assert_eq!(fs::read_to_string(service.object(&format!("last{number}"))).unwrap(), "late\n");
+        }
         world.runner.destroy_all().await.unwrap();
     });
     assert_eq!(host.left(), Vec::<String>::new());

@@ -8,7 +8,7 @@
 //! ```
 //! The layouts are those of `linux/fuse.h` from version 7.9 on.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 /// For a program that is to end or stand still while it waits for the server. The kernel lets it do so only after an answer, and a sandbox has two
@@ -55,6 +55,9 @@ pub(super) struct Relay {
     greeting: Greeting,
     mounts: BTreeMap<u64, Mount>,
     asked: HashMap<u64, Asked>,
+    /// Nodes that the server has counted and no kernel knows, each with how often. It works on requests side by side, and refuses to close a file
+    /// that it has forgotten a moment before. So it is told when it has nothing more to do with them.
+    unknown: HashMap<u64, u64>,
     last_number: u64,
 }
 
@@ -129,9 +132,10 @@ impl Relay {
             waiting.retain(|(by, _)| *by != mount);
         }
         let Some(Mount { nodes, open, .. }) = self.mounts.remove(&mount) else { return Vec::new() };
-        let closed: Vec<Vec<u8>> = open.into_iter().map(|(file, open)| self.close(file, open, now)).collect();
-        let forgotten = nodes.into_iter().map(|(node, times)| self.forget(node, times));
-        closed.into_iter().chain(forgotten.collect::<Vec<_>>()).collect()
+        for (node, times) in nodes {
+            *self.unknown.entry(node).or_default() += times;
+        }
+        open.into_iter().map(|(file, open)| self.close(file, open, now)).collect()
     }
 
     pub(super) fn has_mounts(&self) -> bool {
@@ -232,7 +236,7 @@ impl Relay {
         Answer::Pass { mount }
     }
 
-    /// Answers for the server where that takes too long. An error: the server will not answer any more.
+    /// Answers for the server where that takes too long, and tells it what it may forget. An error: the server will not answer any more.
     pub(super) fn overdue(&mut self, now: Instant) -> Result<Vec<Message>, Silent> {
         let mut answers = Vec::new();
         for asked in self.asked.values_mut() {
@@ -245,14 +249,17 @@ impl Relay {
                 answers.push(Message::ToMount(mount, answer(unique, libc::EINTR)));
             }
         }
+        let in_use: HashSet<u64> = self.asked.values().map(|asked| asked.node).collect();
+        let unused: Vec<_> = self.unknown.extract_if(|node, _| !in_use.contains(node)).collect();
+        answers.extend(unused.into_iter().map(|(node, times)| Message::ToServer(self.forget(node, times))));
         Ok(answers)
     }
 
     fn undo(&mut self, made: Made, now: Instant) -> Vec<Message> {
-        let closed: Vec<Vec<u8>> =
-            made.open.into_iter().map(|(file, open)| self.close(file, open, now)).collect();
-        let forgotten: Vec<Vec<u8>> = made.node.into_iter().map(|node| self.forget(node, 1)).collect();
-        closed.into_iter().chain(forgotten).map(Message::ToServer).collect()
+        if let Some(node) = made.node {
+            *self.unknown.entry(node).or_default() += 1;
+        }
+        made.open.into_iter().map(|(file, open)| Message::ToServer(self.close(file, open, now))).collect()
     }
 
     fn close(&mut self, file: u64, open: Open, now: Instant) -> Vec<u8> {

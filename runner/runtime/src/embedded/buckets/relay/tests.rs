@@ -84,7 +84,7 @@ fn the_server_is_greeted_once() {
 }
 
 #[test]
-fn what_a_mount_leaves_is_closed_and_forgotten() {
+fn what_a_mount_leaves_is_closed_and_only_then_forgotten() {
     let mut world = World::new();
     for unique in [2, 4] {
         let number = world.ask(1, LOOKUP, unique, 1, &[]);
@@ -96,12 +96,17 @@ fn what_a_mount_leaves_is_closed_and_forgotten() {
 
     let left = world.relay.leave(1, world.now);
 
-    let said: Vec<_> =
-        left.iter().map(|it| (u32_at(it, 4), u64_at(it, 16), u64_at(it, HEADER_BYTES))).collect();
-    assert_eq!(said, [(Some(RELEASE), Some(FILE), Some(HANDLE)), (Some(FORGET), Some(FILE), Some(1))]);
+    let [close] = &left[..] else { panic!("{left:?}") };
+    let number = u64_at(close, 8).unwrap();
+    assert_eq!(*close, request(RELEASE, number, FILE, &[HANDLE, 0, 0]));
     assert!(world.relay.is_busy(), "the file is being closed");
-    let (told, _) = world.tell(answer(u64_at(&left[0], 8).unwrap(), 0));
+    assert_eq!(world.relay.overdue(world.now), Ok(Vec::new()));
+
+    let (told, _) = world.tell(answer(number, 0));
     assert_eq!((told, world.relay.is_busy()), (Answer::Messages(Vec::new()), false));
+    let forget = Message::ToServer(request(FORGET, number + 2, FILE, &[1]));
+    assert_eq!(world.relay.overdue(world.now), Ok(vec![forget]));
+    assert_eq!(world.relay.overdue(world.now), Ok(Vec::new()));
 }
 
 #[test]
@@ -122,6 +127,22 @@ fn a_program_that_is_told_to_end_need_not_wait_for_the_server() {
     let Answer::Messages(messages) = told else { panic!("{told:?}") };
     let [Message::ToServer(close)] = &messages[..] else { panic!("{messages:?}") };
     assert_eq!((u32_at(close, 4), u64_at(close, HEADER_BYTES)), (Some(RELEASE), Some(HANDLE)));
+}
+
+#[test]
+fn a_file_that_is_made_for_a_mount_that_has_gone_is_closed_and_only_then_forgotten() {
+    let mut world = World::new();
+    let number = world.ask(1, CREATE, 2, 1, &[]);
+    world.relay.leave(1, world.now);
+
+    let (told, _) = world.tell([World::entry(number), HANDLE.to_ne_bytes().to_vec()].concat());
+
+    let close = Message::ToServer(request(RELEASE, number + 2, FILE, &[HANDLE, 0, 0]));
+    assert_eq!(told, Answer::Messages(vec![close]));
+    assert_eq!(world.relay.overdue(world.now), Ok(Vec::new()));
+    world.tell(answer(number + 2, 0));
+    let forget = Message::ToServer(request(FORGET, number + 4, FILE, &[1]));
+    assert_eq!(world.relay.overdue(world.now), Ok(vec![forget]));
 }
 
 #[test]
