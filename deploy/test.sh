@@ -43,8 +43,6 @@ CARGO_DENY=0.19.0
 cache=$(cache_dir)
 # A first build gains nothing by it, and what an earlier commit has left makes rustc 1.95 fail now and then.
 export CARGO_INCREMENTAL=0
-# A panic names its line without them.
-export CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-false}
 # Property tests try the same cases each time. Without it, they try new ones.
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 
