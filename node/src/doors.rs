@@ -1,10 +1,7 @@
 //! The HTTP APIs behind the edge. Each parses, asks `control` or the store, and presents the answer.
 
 pub mod acme;
-pub mod dashboard;
 pub mod events;
-mod files;
-pub mod manual;
 pub mod mcp;
 pub mod objects;
 pub mod registry;

@@ -23,7 +23,6 @@ use bytes::Bytes;
 use tracing::{info, warn};
 
 use crate::config::{Config, RuntimeKind};
-use crate::process::runtimes;
 
 /// Blocks on the disk for a moment. Must run as the node's user, to whom everything in the store belongs.
 pub fn open_store(config: &Config) -> Result<Store> {
@@ -90,13 +89,13 @@ impl ImageBuilds {
         config: &Config,
         runtime: Arc<dyn Runtime>,
         store: &Store,
+        daemon: Bytes,
     ) -> Result<Option<ImageBuilds>> {
         if config.runtime.kind == RuntimeKind::Docker {
             return Ok(None);
         }
         let layout = config.layout();
-        let mut steps =
-            SandboxBuildConfig::new(layout.build_steps_dir(), Bytes::from_static(runtimes::DAEMON));
+        let mut steps = SandboxBuildConfig::new(layout.build_steps_dir(), daemon);
         steps.cache.bytes_max = u64::from(config.runtime.builds_budget_gib) << 30;
         let host = SandboxBuildHost::open(runtime, store.clone(), steps).await.context("open the builds")?;
         let builds = Builds::open(Arc::new(host.clone()), layout.builds_dir(), BuildLimits::default());

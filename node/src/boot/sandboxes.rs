@@ -22,7 +22,7 @@ use crate::images::credentials::RegistryPasswords;
 use crate::images::{self, ImageBuilds};
 use crate::membership::heartbeat::Heartbeats;
 use crate::membership::peers::Load;
-use crate::process::{runner, runtimes};
+use crate::process::runner;
 use crate::routing::activity::Activity;
 
 /// For the runner's process, which starts at the same time. After that, the node serves what needs no sandbox.
@@ -57,11 +57,12 @@ impl Sandboxes {
         let store = images::open_store(config)?;
         let passwords = RegistryPasswords { cluster: cluster.clone(), secrets: secrets.clone() };
         store.set_known_credentials(Arc::new(passwords.clone()));
-        let builds = ImageBuilds::open(config, runtime.clone(), &store).await?;
+        let daemon = Bytes::from_static(atoll_assets::daemon()?);
+        let builds = ImageBuilds::open(config, runtime.clone(), &store, daemon.clone()).await?;
         let source = images::source(config, &store);
         let roots =
             tokio::task::spawn_blocking(WorldRoots::load).await.context("read the system's authorities")?;
-        let runner = Runner::start(runner_config(config, &roots), runtime, source, reports_out)
+        let runner = Runner::start(runner_config(config, &roots, daemon), runtime, source, reports_out)
             .await
             .context("open the folder of this node's sandboxes")?;
         let looked = cancel.run_until_cancelled(runner.until_looked());
@@ -116,12 +117,12 @@ async fn region_bucket(process: &Process, cluster: &ClusterGroup) -> Result<Opti
     cluster.read(|state| Bucket::of_region(config, state))
 }
 
-fn runner_config(config: &Config, roots: &WorldRoots) -> RunnerConfig {
+fn runner_config(config: &Config, roots: &WorldRoots, daemon: Bytes) -> RunnerConfig {
     RunnerConfig {
         after_restart: config.runtime.after_restart,
         roots_pem: roots.pem.clone(),
         probe_image: config.runtime.image.clone(),
-        ..RunnerConfig::new(config.layout().runner_dir(), Bytes::from_static(runtimes::DAEMON))
+        ..RunnerConfig::new(config.layout().runner_dir(), daemon)
     }
 }
 

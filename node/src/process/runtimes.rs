@@ -1,4 +1,4 @@
-//! Opens the runtime that runs sandboxes, and embeds the daemon put into each. `atoll node` itself never opens one.
+//! Opens the runtime that runs sandboxes. `atoll node` itself never opens one.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -15,8 +15,6 @@ use bytes::Bytes;
 
 use crate::config::{Config, RuntimeKind};
 
-/// The in-sandbox daemon: a static binary, built by `build.rs`. A `const` would be copied to each place that uses it.
-pub static DAEMON: &[u8] = include_bytes!(env!("ATOLL_DAEMON_BINARY"));
 /// The subcommand that makes this program the embedded runtime's zygote.
 pub const ZYGOTE: &str = "zygote";
 /// The same for what mounts buckets.
@@ -56,7 +54,7 @@ pub fn open_in(
                 bucket_client: vec![program.clone().into_os_string(), OsString::from(BUCKET_CLIENT)],
                 bucket_networks: runtime.bucket_networks()?,
                 zygote: vec![program.into_os_string(), OsString::from(ZYGOTE)],
-                daemon_binary: Bytes::from_static(DAEMON),
+                daemon_binary: Bytes::from_static(atoll_assets::daemon()?),
                 cgroup_parent,
                 uid_base: runtime.uid_base,
                 network: NetworkConfig { range, ..NetworkConfig::new(node_id) },

@@ -52,7 +52,7 @@ pub fn pages(docs: &Path) -> Vec<File> {
         ("search.json", "application/json", index.as_bytes()),
         ("search.js", "text/javascript; charset=utf-8", include_bytes!("manual/search.js")),
         ("style.css", "text/css; charset=utf-8", include_bytes!("manual/style.css")),
-        ("icon.svg", "image/svg+xml", include_bytes!("../../dashboard/public/icon.svg")),
+        ("icon.svg", "image/svg+xml", include_bytes!("../../../dashboard/public/icon.svg")),
     ] {
         files.push(File { path: path.to_owned(), media_type, content: content.to_vec() });
     }

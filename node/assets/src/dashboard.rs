@@ -6,9 +6,9 @@ use axum::extract::Path;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
-use reqwest::Url;
+use url::Url;
 
-use super::files::File;
+use crate::file::File;
 
 include!(concat!(env!("OUT_DIR"), "/dashboard.rs"));
 

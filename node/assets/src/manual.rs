@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 
-use super::files::File;
+use crate::file::File;
 
 include!(concat!(env!("OUT_DIR"), "/manual.rs"));
 
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn the_list_of_pages_has_all() {
-        let docs = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs")).unwrap();
+        let docs = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs")).unwrap();
         let names = docs.map(|file| file.unwrap().file_name().into_string().unwrap());
         for name in names.filter(|name| name.ends_with(".md") && name != "SUMMARY.md") {
             assert!(page(&name).is_some(), "docs/SUMMARY.md lacks {name}");

@@ -104,7 +104,9 @@ fn media_type(path: &str) -> &'static str {
         Some("js") => "text/javascript; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
-        Some(other) => panic!("what is a .{other} file for a browser? Say it in node/build/dashboard.rs"),
+        Some(other) => {
+            panic!("what is a .{other} file for a browser? Say it in node/assets/build/dashboard.rs")
+        }
         None => panic!("{path} has no extension"),
     }
 }

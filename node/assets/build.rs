@@ -27,7 +27,7 @@ fn main() {
     println!("cargo::rerun-if-env-changed=ATOLL_DAEMON_PREBUILT");
     println!("cargo::rerun-if-env-changed=ATOLL_DAEMON_PROFILE");
     let manifest_dir = PathBuf::from(env::var("CARGO_MANIFEST_DIR").expect("cargo sets it"));
-    let workspace = manifest_dir.parent().expect("node/ is in the workspace").to_owned();
+    let workspace = manifest_dir.ancestors().nth(2).expect("node/assets is in the workspace").to_owned();
     for input in ["daemon/src", "daemon/Cargo.toml", "api/src", "api/Cargo.toml", "Cargo.lock"] {
         println!("cargo::rerun-if-changed={}", workspace.join(input).display());
     }
