@@ -67,7 +67,8 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<()> {
         Err(error) => return Err(error),
     };
     starting.abort();
-    memory::return_freed();
+    #[cfg(feature = "jemalloc")]
+    crate::process::allocator::return_freed();
     memory::unmap_program();
     service_manager::notify_ready();
     info!(http = %config.listen.http, ssh = %config.listen.ssh, mesh = %config.listen.mesh, "node serves");
