@@ -5,7 +5,8 @@
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 port=${ATOLL_BASE_PORT:-19100}
-export CARGO_INCREMENTAL=0
+# A debug build embeds the daemon only on request.
+export CARGO_INCREMENTAL=0 ATOLL_DAEMON_PROFILE=daemon-dev
 
 # Not the folder itself: cargo would take what is built of the commit for what is in the tree.
 copy_target() {

@@ -173,8 +173,9 @@ install_typescript_server() { command -v typescript-language-server >/dev/null |
 
 run_tests() {
   say "cargo test"
-  # Built by node/build.rs.
-  export ATOLL_DAEMON_BINARY=$CARGO_TARGET_DIR/daemon-static/$(uname -m)-unknown-linux-gnu/${ATOLL_DAEMON_PROFILE:-daemon-dev}/atoll-daemon
+  if [ -n "${ATOLL_DAEMON_PROFILE:-}" ]; then
+    export ATOLL_DAEMON_BINARY=$CARGO_TARGET_DIR/daemon-static/$(uname -m)-unknown-linux-gnu/$ATOLL_DAEMON_PROFILE/atoll-daemon
+  fi
   export ATOLL_BINARY=$CARGO_TARGET_DIR/debug/atoll
   export ATOLL_TESTS_REQUIRE_ALL=1 ATOLL_PYTHON=$sdks/python/bin/python ATOLL_NODE_MODULES=$sdks/node/node_modules
   export ATOLL_SECOND_PYTHONS="${second_pythons[*]}" ATOLL_OLDER_PYTHONS="${older_pythons[*]}"

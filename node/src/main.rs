@@ -182,6 +182,8 @@ fn on_threads(threads: Threads, work: impl Future<Output = Result<ExitCode>>) ->
 fn node_process(mut config: Config, path: &Path, life: &LifeArgs) -> Result<(Config, Option<Traces>)> {
     let traces = Traces::of(&config)?;
     log_to_stderr(traces.as_ref());
+    // A debug build reads the daemon from a directory that may be closed to the node's user.
+    atoll_assets::daemon()?;
     if life.with_runner {
         runner::spawn_child(path)?;
     }

@@ -216,10 +216,7 @@ pub async fn post(
 
 fn daemon_binary() -> Option<Bytes> {
     // Beside the folder that cargo gives to tests, wherever the target folder is.
-    let built = concat!(
-        env!("CARGO_TARGET_TMPDIR"),
-        "/../daemon-static/x86_64-unknown-linux-gnu/daemon-dev/atoll-daemon"
-    );
+    let built = concat!(env!("CARGO_TARGET_TMPDIR"), "/../debug/atoll-daemon");
     let path = std::env::var_os("ATOLL_DAEMON_BINARY").map_or_else(|| PathBuf::from(built), PathBuf::from);
     std::fs::read(path).ok().map(Bytes::from)
 }

@@ -1,0 +1,57 @@
+//! Decides where the sandbox daemon comes from, and builds it if it is to be embedded.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::{profile_dir, shared_dir};
+
+/// Sets `ATOLL_DAEMON_BINARY` to the daemon's path, and `cfg(embedded_daemon)` if that file is to be embedded.
+pub fn provide(workspace: &Path) {
+    println!("cargo::rustc-check-cfg=cfg(embedded_daemon)");
+    let embedded = to_embed(workspace);
+    if embedded.is_some() {
+        println!("cargo::rustc-cfg=embedded_daemon");
+    }
+    let path = embedded.unwrap_or_else(|| profile_dir().join("atoll-daemon"));
+    println!("cargo::rustc-env=ATOLL_DAEMON_BINARY={}", path.display());
+}
+
+/// Returns `None` for a debug build, which reads the workspace's own build of the daemon at run time.
+fn to_embed(workspace: &Path) -> Option<PathBuf> {
+    println!("cargo::rerun-if-env-changed=ATOLL_DAEMON_PREBUILT");
+    println!("cargo::rerun-if-env-changed=ATOLL_DAEMON_PROFILE");
+    if let Some(path) = env::var_os("ATOLL_DAEMON_PREBUILT") {
+        return Some(path.into());
+    }
+    let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
+    let profile =
+        env::var("ATOLL_DAEMON_PROFILE").ok().or_else(|| is_release.then(|| "daemon".to_owned()))?;
+    for input in ["daemon/src", "daemon/Cargo.toml", "api/src", "api/Cargo.toml", "Cargo.lock"] {
+        println!("cargo::rerun-if-changed={}", workspace.join(input).display());
+    }
+    Some(build(workspace, &profile))
+}
+
+/// Uses a separate target directory, because the calling cargo holds the lock on its own.
+fn build(workspace: &Path, profile: &str) -> PathBuf {
+    let target_dir = shared_dir("daemon-static");
+    let arch = env::var("CARGO_CFG_TARGET_ARCH").expect("cargo sets it");
+    let triple = format!("{arch}-unknown-linux-gnu");
+    let status = Command::new(env::var("CARGO").expect("cargo sets it"))
+        .current_dir(workspace)
+        .args(["build", "--locked", "-p", "atoll-daemon", "--profile", profile, "--target", &triple])
+        .arg("--target-dir")
+        .arg(&target_dir)
+        .env("CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS", "-C target-feature=+crt-static")
+        .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUSTFLAGS", "-C target-feature=+crt-static")
+        .env_remove("RUSTFLAGS")
+        .env_remove("CARGO_ENCODED_RUSTFLAGS")
+        // Under clippy these would have the daemon linted instead of built.
+        .env_remove("RUSTC_WORKSPACE_WRAPPER")
+        .env_remove("RUSTC_WRAPPER")
+        .status()
+        .expect("cargo can be run");
+    assert!(status.success(), "the sandbox daemon did not build");
+    target_dir.join(&triple).join(profile).join("atoll-daemon")
+}

@@ -1,0 +1,61 @@
+//! Prepares the sandbox daemon, the dashboard and the pages of the manual for embedding.
+
+use std::fmt::Write as _;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::{env, fs};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+
+mod daemon;
+mod dashboard;
+mod manual;
+
+/// What a node serves below one address.
+struct File {
+    path: String,
+    media_type: &'static str,
+    content: Vec<u8>,
+}
+
+fn main() {
+    let manifest_dir = PathBuf::from(env::var("CARGO_MANIFEST_DIR").expect("cargo sets it"));
+    let workspace = manifest_dir.ancestors().nth(2).expect("node/assets is in the workspace");
+    daemon::provide(workspace);
+    embed("dashboard", dashboard::files(&workspace.join("dashboard")));
+    let docs = workspace.join("docs");
+    println!("cargo::rerun-if-changed={}", docs.display());
+    embed("manual", manual::pages(&docs));
+}
+
+/// Writes `NAME.rs`, which has a list of the files, and the files, compressed.
+fn embed(name: &str, files: Vec<File>) {
+    let out_dir = PathBuf::from(env::var("OUT_DIR").expect("cargo sets it"));
+    let mut source = "static FILES: &[File] = &[\n".to_owned();
+    for (index, File { path, media_type, content }) in files.into_iter().enumerate() {
+        let compressed = out_dir.join(format!("{name}-{index}.gz"));
+        let file = fs::File::create(&compressed).expect("write a compressed file");
+        let mut encoder = GzEncoder::new(file, Compression::best());
+        encoder.write_all(&content).expect("compress");
+        encoder.finish().expect("compress");
+        writeln!(
+            source,
+            "File {{ path: {path:?}, media_type: {media_type:?}, gzipped: include_bytes!({compressed:?}) }},"
+        )
+        .expect("a string takes it");
+    }
+    source.push_str("];\n");
+    fs::write(out_dir.join(format!("{name}.rs")), source).expect("write the list of files");
+}
+
+/// Returns the directory in which cargo puts this build's binaries. `OUT_DIR` is `<profile>/build/<crate>/out`.
+fn profile_dir() -> PathBuf {
+    let out_dir = PathBuf::from(env::var("OUT_DIR").expect("cargo sets it"));
+    out_dir.ancestors().nth(3).expect("OUT_DIR is three levels below the profile").to_owned()
+}
+
+/// Returns a directory that all profiles share.
+fn shared_dir(name: &str) -> PathBuf {
+    profile_dir().with_file_name(name)
+}
