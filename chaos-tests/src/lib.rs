@@ -1,13 +1,4 @@
-//! What the fault tests stand on: real clusters of `atoll dev`, and the simulated tier.
+//! Checkers for the histories that the fault tests record.
 
-pub mod dev;
 pub mod history;
-pub mod host_sandboxes;
 pub mod linearize;
-pub mod network;
-pub mod s3;
-
-/// Whether the trials that take long are wanted, too (`deploy/test.sh --all`). Else they are listed as ignored.
-pub fn all_are_wanted() -> bool {
-    std::env::var_os("ATOLL_TESTS_ALL").is_some()
-}

@@ -2,14 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// One container as the engine has it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Container {
-    pub sandbox_id: String,
-    pub node_id: String,
-    pub generation: u64,
-    pub running: bool,
-}
+use atoll_testkit::host_sandboxes::Container;
 
 /// A sandbox that clients see as started.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use atoll_chaos_tests::host_sandboxes;
+use atoll_testkit::host_sandboxes;
 use rand::Rng;
 use reqwest::Method;
 

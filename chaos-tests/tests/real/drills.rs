@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use atoll_chaos_tests::dev::{free_base_port, gone};
+use atoll_testkit::dev::{free_base_port, gone};
 use reqwest::Method;
 use serde_json::{Value, json};
 

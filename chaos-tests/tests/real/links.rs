@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use atoll_chaos_tests::network::Link;
+use atoll_testkit::network::Link;
 use rand::Rng;
 use rand::seq::SliceRandom;
 use reqwest::Method;

@@ -21,8 +21,8 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use atoll_chaos_tests::dev::{DevCluster, Runtime};
-use atoll_chaos_tests::{all_are_wanted, network};
+use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::{all_are_wanted, network};
 use libtest_mimic::{Arguments, Failed, Trial};
 
 use scenarios::Scenario;

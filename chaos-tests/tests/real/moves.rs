@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use atoll_chaos_tests::host_sandboxes;
+use atoll_testkit::host_sandboxes;
 use reqwest::Method;
 use serde_json::Value;
 use tokio::process::Command;

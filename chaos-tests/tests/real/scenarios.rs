@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use atoll_chaos_tests::host_sandboxes::{self, Run};
+use atoll_testkit::host_sandboxes::{self, Run};
 use rand::seq::IndexedRandom;
 use reqwest::Method;
 use serde_json::json;

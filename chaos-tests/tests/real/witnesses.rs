@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use atoll_chaos_tests::host_sandboxes;
+use atoll_testkit::host_sandboxes;
 use reqwest::Method;
 use tokio::task::JoinSet;
 

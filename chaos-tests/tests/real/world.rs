@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use atoll_chaos_tests::dev::DevCluster;
 use atoll_chaos_tests::history::containers::{self, Started};
 use atoll_chaos_tests::history::judge::judge;
 use atoll_chaos_tests::history::{Answered, Asked, Recorder};
-use atoll_chaos_tests::host_sandboxes;
-use atoll_chaos_tests::network::Links;
+use atoll_testkit::dev::DevCluster;
+use atoll_testkit::host_sandboxes;
+use atoll_testkit::network::Links;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use reqwest::Method;

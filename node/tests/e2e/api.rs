@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_chaos_tests::host_sandboxes;
+use atoll_testkit::host_sandboxes;
 use reqwest::Method;
 use serde_json::json;
 

@@ -4,7 +4,7 @@
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use atoll_chaos_tests::all_are_wanted;
+use atoll_testkit::all_are_wanted;
 use reqwest::Method;
 use serde_json::{Value, json};
 

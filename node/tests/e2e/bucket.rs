@@ -10,9 +10,9 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use atoll_chaos_tests::all_are_wanted;
-use atoll_chaos_tests::dev::{DevCluster, Runtime};
-use atoll_chaos_tests::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
+use atoll_testkit::all_are_wanted;
+use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::json;

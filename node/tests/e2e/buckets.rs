@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use atoll_chaos_tests::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
+use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use reqwest::Method;
 use serde_json::{Value, json};
 

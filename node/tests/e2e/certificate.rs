@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use atoll_chaos_tests::dev::{DevCluster, Runtime};
+use atoll_testkit::dev::{DevCluster, Runtime};
 use libtest_mimic::Trial;
 use reqwest::{Certificate, Client};
 use serde_json::json;

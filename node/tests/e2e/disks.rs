@@ -3,7 +3,7 @@
 use std::fs::{self, DirEntry};
 use std::time::Duration;
 
-use atoll_chaos_tests::dev::Runtime;
+use atoll_testkit::dev::Runtime;
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use atoll_chaos_tests::all_are_wanted;
-use atoll_chaos_tests::dev::{DevCluster, Runtime};
+use atoll_testkit::all_are_wanted;
+use atoll_testkit::dev::{DevCluster, Runtime};
 use futures_util::StreamExt;
 use libtest_mimic::Trial;
 use reqwest::{Method, RequestBuilder};

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use atoll_chaos_tests::network::apart;
+use atoll_testkit::network::apart;
 use libtest_mimic::Trial;
 use serde_json::Value;
 

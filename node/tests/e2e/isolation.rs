@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_chaos_tests::dev::Runtime;
+use atoll_testkit::dev::Runtime;
 use futures_util::{SinkExt, StreamExt};
 use reqwest::Method;
 use serde_json::{Value, json};

@@ -51,8 +51,8 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use atoll_chaos_tests::all_are_wanted;
-use atoll_chaos_tests::dev::{DevCluster, Runtime};
+use atoll_testkit::all_are_wanted;
+use atoll_testkit::dev::{DevCluster, Runtime};
 use libtest_mimic::{Arguments, Failed, Trial};
 
 use world::World;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use atoll_chaos_tests::dev::{DevCluster, Runtime};
+use atoll_testkit::dev::{DevCluster, Runtime};
 use libtest_mimic::Trial;
 
 use crate::cli::User;

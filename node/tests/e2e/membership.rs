@@ -6,9 +6,9 @@ use std::process::{Child, Command, Output};
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
-use atoll_chaos_tests::dev;
 use atoll_runtime::Runtime;
 use atoll_runtime::docker::{DockerConfig, DockerRuntime};
+use atoll_testkit::dev;
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ mod apart;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
-use atoll_chaos_tests::host_sandboxes;
+use atoll_testkit::host_sandboxes;
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -6,8 +6,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use atoll_chaos_tests::dev::{DevCluster, gone};
-use atoll_chaos_tests::host_sandboxes;
+use atoll_testkit::dev::{DevCluster, gone};
+use atoll_testkit::host_sandboxes;
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use atoll_chaos_tests::dev::DevCluster;
+use atoll_testkit::dev::DevCluster;
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use atoll_chaos_tests::dev::{DevCluster, Runtime};
 use atoll_images::store::{ConfigChange, Registries, Store, StoreConfig};
 use atoll_runtime::{Digest, ImageConfig};
+use atoll_testkit::dev::{DevCluster, Runtime};
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -3,8 +3,8 @@
 use std::process::Command;
 use std::time::Duration;
 
-use atoll_chaos_tests::dev::Runtime;
-use atoll_chaos_tests::host_sandboxes;
+use atoll_testkit::dev::Runtime;
+use atoll_testkit::host_sandboxes;
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use atoll_chaos_tests::dev::{DevCluster, Runtime};
+use atoll_testkit::dev::{DevCluster, Runtime};
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};

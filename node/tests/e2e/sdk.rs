@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use atoll_chaos_tests::all_are_wanted;
+use atoll_testkit::all_are_wanted;
 use reqwest::Method;
 use serde_json::json;
 

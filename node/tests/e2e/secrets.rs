@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use atoll_chaos_tests::dev::{DevCluster, Runtime};
+use atoll_testkit::dev::{DevCluster, Runtime};
 use reqwest::Method;
 use serde_json::{Value, json};
 

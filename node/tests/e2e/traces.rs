@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use atoll_chaos_tests::dev::{DevCluster, Runtime};
+use atoll_testkit::dev::{DevCluster, Runtime};
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::State;

@@ -8,7 +8,7 @@ use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use atoll_chaos_tests::dev::{DevCluster, Runtime, signal};
+use atoll_testkit::dev::{DevCluster, Runtime, signal};
 use reqwest::Method;
 use serde_json::{Value, json};
 

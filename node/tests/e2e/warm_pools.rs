@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use atoll_chaos_tests::dev::DevCluster;
+use atoll_testkit::dev::DevCluster;
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use atoll_chaos_tests::dev::{DevCluster, Runtime};
-use atoll_chaos_tests::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
+use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use libtest_mimic::Trial;
 use reqwest::Method;
 use reqwest::header::{HeaderMap, HeaderName};

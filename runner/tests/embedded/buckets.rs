@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use atoll_api::buckets::{BucketAccess, BucketMount};
 use atoll_api::sandbox::{Desired, SandboxSpec, VolumeMount};
-use atoll_chaos_tests::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use atoll_reconciler::ReportKind;
 use atoll_runtime::Runtime;
+use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::Rule;

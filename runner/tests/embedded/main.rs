@@ -30,7 +30,7 @@ mod volumes;
 use std::path::Path;
 use std::process::ExitCode;
 
-use atoll_chaos_tests::all_are_wanted;
+use atoll_testkit::all_are_wanted;
 use libtest_mimic::{Arguments, Failed, Trial};
 
 use host::Host;

@@ -5,11 +5,11 @@ use std::path::Path as FilePath;
 use std::sync::Mutex as Shared;
 
 use atoll_api::ids::NodeId;
-use atoll_chaos_tests::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use atoll_images::ImageSource;
 use atoll_images::store::{Parsed, Reference, Registries, Store, StoreConfig};
 use atoll_mesh::sim::{SimNetwork, Weather};
 use atoll_runtime::RuntimeError;
+use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use futures_util::FutureExt;
 use serde_json::json;
 

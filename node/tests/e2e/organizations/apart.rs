@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use atoll_chaos_tests::dev::Runtime;
+use atoll_testkit::dev::Runtime;
 use reqwest::Method;
 use serde_json::json;
 

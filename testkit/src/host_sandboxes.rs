@@ -10,7 +10,15 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::dev::{DevCluster, Runtime};
-use crate::history::containers::Container;
+
+/// One instance of a sandbox on the host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Container {
+    pub sandbox_id: String,
+    pub node_id: String,
+    pub generation: u64,
+    pub running: bool,
+}
 
 /// A run of a sandbox: changes when it is started again or made anew.
 #[derive(Debug, Clone, PartialEq, Eq)]
