@@ -23,7 +23,7 @@ use crate::files::workers::Workers;
 use crate::identity::Rooms;
 use crate::launch::Launcher;
 use crate::reaper::Reaper;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::write_signals::WriteSignals;
 use crate::{gate, identity, info, inherited, polled, processes, relay, shells, web_terminal, write_signals};
 

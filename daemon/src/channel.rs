@@ -24,7 +24,7 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
 
 use crate::errors::ApiError;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use frames::{Frame, FrameReader, write_frames};
 
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);

@@ -22,7 +22,7 @@ use atoll_api::access::{NOVNC_PORT, VNC_PORT};
 
 use crate::environment::Variables;
 use crate::errors::ApiError;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 pub use session::{Desktop, ProgramStatus, SIZE_VARIABLE, size};
 
 const DISPLAY: &str = ":1";

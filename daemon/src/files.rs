@@ -17,7 +17,7 @@ pub mod workers;
 use std::path::{Component, Path, PathBuf};
 
 use crate::errors::ApiError;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// The kernel takes no longer ones.
 const PATH_BYTES_MAX: usize = 4096;

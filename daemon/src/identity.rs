@@ -16,7 +16,8 @@ use axum::routing::post;
 use crate::environment::Variables;
 use crate::errors::JsonBody;
 use crate::gate::Secret;
-use crate::routes::{self, Daemon, IdentityError};
+use crate::routes;
+use crate::state::{Daemon, IdentityError};
 use crate::trust;
 
 /// Which of them a connection has shown the preamble of.

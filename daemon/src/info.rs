@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::environment::{Update, first_invalid};
 use crate::errors::{ApiError, JsonBody};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 

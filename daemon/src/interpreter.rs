@@ -29,7 +29,7 @@ use time::OffsetDateTime;
 use tokio::sync::{mpsc, watch};
 
 use crate::environment::Variables;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 pub use frames::Frame;
 use process::{Left, Process, StartError};
 

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde_json::{Value, json};
 
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use connection::CallError;
 use server::Server;
 

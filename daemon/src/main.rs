@@ -19,8 +19,10 @@ mod processes;
 mod programs;
 mod reaper;
 mod shells;
+mod state;
 mod unread;
 mod utf8;
+mod v1;
 mod v2;
 mod write_signals;
 

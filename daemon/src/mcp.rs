@@ -20,7 +20,7 @@ use crate::errors::{ApiError, JsonBody, Params};
 use crate::files::routes as files;
 use crate::output::Bounded;
 use crate::process;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::utf8::boundary_at_most;
 
 /// The newest first. Clients take what they are given if they know it.

@@ -14,7 +14,7 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::errors::ApiError;
 use crate::processes;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// Asked again sooner, the last figure stands.
 const WINDOW_MIN: Duration = Duration::from_millis(200);

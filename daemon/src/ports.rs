@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use serde_json::{Value, json};
 
 use crate::errors::ApiError;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// The only ones that may be asked about singly.
 const ASKABLE: std::ops::RangeInclusive<u16> = 3000..=9999;

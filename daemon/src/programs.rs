@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::environment::Variables;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// Looked for as the user: a PATH may begin with folders that only root may enter.
 pub async fn first_in_path(

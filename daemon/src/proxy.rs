@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
 use crate::errors::{ApiError, Verbatim};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 /// They speak of one connection, and there are two.

@@ -19,7 +19,7 @@ use crate::interpreter::InterpreterError;
 use crate::jobs::{follow, routes as jobs};
 use crate::process::checked_envs;
 use crate::programs::first_in_path;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::{interpreter, mcp, metrics};
 
 pub fn router() -> Router<Arc<Daemon>> {

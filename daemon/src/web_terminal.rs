@@ -34,7 +34,7 @@ use tower_service::Service;
 
 use crate::errors::{self, ApiError};
 use crate::identity::Rooms;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::websocket::accept;
 
 const CONNECTIONS_MAX: usize = 64;

@@ -22,7 +22,7 @@ use super::tunnel::Connection;
 use crate::accounts::Account;
 use crate::as_user::as_user;
 use crate::files::workers::Workers;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// Connections to one listener that the door has not taken yet. More wait with the kernel.
 const WAITING_MAX: usize = 16;

@@ -19,7 +19,7 @@ use crate::output::Stream;
 use crate::pty::Shown;
 use crate::pty::tty::{self, Master, Size};
 use crate::reaper::{Exit, ExitWatch};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// Frames of input that wait for the program, of at most 64 KiB each.
 const INPUT_FRAMES_MAX: usize = 4;

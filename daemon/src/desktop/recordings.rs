@@ -20,7 +20,7 @@ use crate::launch::{Input, Output, Running};
 use crate::output::Stream;
 use crate::programs::first_in_path;
 use crate::reaper::{Exit, ExitWatch};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::utf8::boundary_at_most;
 
 /// Remembered; the file of each stays until it is deleted.

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::agent::{Ask, Format, Region, Wanted};
 use crate::errors::{ApiError, Params};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 type Reply<T> = Result<T, ApiError>;
 

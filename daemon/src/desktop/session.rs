@@ -20,7 +20,7 @@ use super::{DISPLAY, Installed, NOVNC_PAGES, NOVNC_PORT, VNC_PORT, not_installed
 use crate::environment::{Update, Variables};
 use crate::errors::ApiError;
 use crate::launch::Launch;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// Of each program, from its start.
 const READY_DEADLINE: Duration = Duration::from_secs(20);

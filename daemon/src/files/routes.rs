@@ -26,7 +26,7 @@ use super::upload::Upload;
 use super::walk::Ended;
 use super::{PATH_BYTES_MAX, base_name, edit, is_root, listing, parse_mode, parse_path, parse_tail, search};
 use crate::errors::{ApiError, JsonBody, Params, Verbatim, drain};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// Of one bulk request.
 const BULK_FILES_MAX: usize = 100_000;

@@ -26,7 +26,7 @@ use super::workers::Workers;
 use crate::errors::{ApiError, Params};
 use crate::jobs::start::now_ms;
 use crate::polled;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// With its own. The kernel has a limit for each user, too.
 const FOLDERS_MAX: usize = 4_096;

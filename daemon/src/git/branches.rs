@@ -11,7 +11,7 @@ use super::Kind;
 use super::names::{Branch, Revision};
 use super::program::{Call, Git};
 use crate::errors::{ApiError, JsonBody, Params};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 #[derive(Deserialize)]
 pub struct Query {

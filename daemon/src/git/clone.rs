@@ -19,7 +19,7 @@ use super::remotes::offer;
 use super::{Claim, Kind};
 use crate::errors::{ApiError, JsonBody};
 use crate::files::parse_path;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 const REMOTE: &str = "origin";
 

@@ -12,7 +12,7 @@ use super::credentials::{Credentials, Secret};
 use super::names::{ConfigKey, check_identity, unless_empty};
 use super::program::{Call, Git};
 use crate::errors::{ApiError, JsonBody, Params};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// Which of git's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use super::Kind;
 use super::branches;
 use super::program::{Call, Git};
 use crate::errors::{ApiError, Params};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// The interface has no pages, so the oldest of more are left out.
 const COMMITS_MAX: usize = 10_000;

@@ -19,7 +19,7 @@ use crate::launch::{Input, Launch, Output};
 use crate::output::{Bounded, Stream};
 use crate::processes;
 use crate::reaper::Reaper;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 /// For all processes of one operation together. A sandbox with larger repositories sets the variable, in seconds.
 const LOCAL_DEADLINE: Duration = Duration::from_secs(10 * 60);

@@ -13,7 +13,7 @@ use super::credentials::{Credentials, Offer};
 use super::names;
 use super::program::{Call, Git};
 use crate::errors::{ApiError, JsonBody, Params};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 #[derive(Deserialize)]
 pub struct Query {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::Kind;
 use super::program::{Call, Git};
 use crate::errors::{ApiError, Params};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 #[derive(Deserialize)]
 pub struct Query {

@@ -13,7 +13,7 @@ use super::names::{Branch, Remote, unless_empty};
 use super::program::{Call, Git};
 use super::remotes::{Direction, address_of, offer};
 use crate::errors::{ApiError, JsonBody};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 const ORIGIN: &str = "origin";
 

@@ -25,7 +25,7 @@ use crate::launch::{Input, Launch, Output};
 use crate::output::CHUNK_BYTES;
 use crate::programs::first_in_path;
 use crate::reaper::{Exit, ExitWatch, Reaper};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::unread::Spared;
 
 /// What its program is called, and what that runs.

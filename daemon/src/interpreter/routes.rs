@@ -14,7 +14,7 @@ use time::format_description::well_known::Rfc3339;
 use super::socket::{self, REQUEST_BYTES_MAX};
 use super::{Context, InterpreterError, Language};
 use crate::errors::{ApiError, JsonBody};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::websocket::{accept, choose_first_protocol};
 
 impl From<InterpreterError> for ApiError {

@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use super::{End, Language, Said, Wish};
 use crate::process::checked_envs;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::websocket::close;
 
 /// Code beyond this is refused; it belongs into a file.

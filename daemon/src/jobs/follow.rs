@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use super::routes::{cursor, feed, shown};
 use super::{CursorError, Encoding, Job};
 use crate::errors::{ApiError, Params};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::websocket::{accept, choose_first_protocol, close};
 
 /// Of one event. Clients refuse long ones.

@@ -23,7 +23,7 @@ use super::{About, Body, CursorError, Encoding, Job, JobError, KeepLogs, Kind, f
 use crate::errors::{ApiError, JsonBody, Params, Verbatim};
 use crate::process::{checked_envs, checked_envs_of_program};
 use crate::pty::tty::Size;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 const NAME_CHARS_MAX: usize = 128;
 const FRAMES_DEFAULT: usize = 10_000;

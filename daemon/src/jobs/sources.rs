@@ -13,8 +13,8 @@ use super::{About, Body, Channel, End, Job, Reason};
 use crate::environment::Variables;
 use crate::errors::ApiError;
 use crate::interpreter::{self, Frame, Language, Said};
-use crate::routes::Daemon;
 use crate::session::{Command, Pieces, Source};
+use crate::state::Daemon;
 
 /// After a command's time is over.
 const KILLED_WITHIN: Duration = Duration::from_secs(2);

@@ -15,7 +15,7 @@ use crate::programs::in_path;
 use crate::pty::Shown;
 use crate::pty::tty::{self, Master, Size};
 use crate::reaper::ExitWatch;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 pub fn now_ms() -> i64 {
     let now = OffsetDateTime::now_utc();

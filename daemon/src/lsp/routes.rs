@@ -16,7 +16,7 @@ use super::server::Server;
 use super::{Key, Language, LspError, project, uri};
 use crate::errors::{ApiError, JsonBody, Params};
 use crate::files::parse_path;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 type Reply<T> = Result<T, ApiError>;
 

@@ -20,7 +20,7 @@ use crate::errors::{ApiError, JsonBody};
 use crate::interpreter::Language;
 use crate::launch::Launch;
 use crate::programs::first_in_path;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 #[derive(Deserialize)]
 pub struct Request {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use super::{OUTPUT_BYTES_MAX, Run, checked_envs, run, timeout_of};
 use crate::command_line;
 use crate::errors::{ApiError, JsonBody};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 #[derive(Deserialize)]
 pub struct Request {

@@ -22,7 +22,7 @@ use crate::environment::Variables;
 use crate::errors::{ApiError, JsonBody, Params};
 use crate::login::Speaker;
 use crate::process::checked_envs_of_program;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::websocket::{Seat, accept};
 
 const EXIT_CONTROL_PROTOCOL: &str = "X-Daytona-Pty-Exit-Control";

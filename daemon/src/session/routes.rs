@@ -21,7 +21,7 @@ use super::{Command, ENTRYPOINT, Session, SessionError};
 use crate::errors::{ApiError, JsonBody, Params};
 use crate::launch::Launch;
 use crate::long_json::{LongJson, plain_text};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::websocket::{accept, choose_first_protocol, close};
 
 /// A follower that takes nothing for this long is gone.

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::pty::tty::Size;
 use crate::pty::{Attached, PtyExit, Terminal, routes};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 use crate::utf8::Decoder;
 use crate::websocket::close;
 

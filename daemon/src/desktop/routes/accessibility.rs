@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::Reply;
 use crate::desktop::accessibility::ask;
 use crate::errors::{ApiError, JsonBody, Params};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{Reply, ask};
 use crate::desktop::agent::{self, Ask, Button, Direction, Point, Press};
 use crate::errors::{ApiError, JsonBody};
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 const CLICKS_MAX: u32 = 10;
 const SCROLL_MAX: u32 = 100;

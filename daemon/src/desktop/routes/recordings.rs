@@ -13,7 +13,7 @@ use super::Reply;
 use crate::desktop::recordings::{Recording, RecordingError};
 use crate::errors::{ApiError, JsonBody};
 use crate::files;
-use crate::routes::Daemon;
+use crate::state::Daemon;
 
 impl From<RecordingError> for ApiError {
     fn from(error: RecordingError) -> ApiError {

@@ -1,0 +1,195 @@
+//! The state that all request handlers share.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use crate::accounts::{AccountError, Accounts};
+use crate::channel::Arrivals;
+use crate::desktop::Desktop;
+use crate::environment::{Environment, Variables};
+use crate::files::workers::Workers;
+use crate::git;
+use crate::interpreter::Interpreters;
+use crate::jobs::Jobs;
+use crate::launch::{Launch, Launcher};
+use crate::login::LoginShells;
+use crate::lsp::LanguageServers;
+use crate::metrics::Sampler;
+use crate::pty::Terminals;
+use crate::session::Sessions;
+use crate::shells::Shells;
+use crate::websocket::Sockets;
+
+pub struct Daemon {
+    pub launcher: Launcher,
+    pub environment: Environment,
+    pub shells: Shells,
+    pub login_shells: LoginShells,
+    pub workers: Workers,
+    pub sessions: Arc<Sessions>,
+    pub terminals: Arc<Terminals>,
+    pub interpreters: Arc<Interpreters>,
+    pub jobs: Arc<Jobs>,
+    pub language_servers: Arc<LanguageServers>,
+    pub desktop: Arc<Desktop>,
+    pub metrics: Arc<Sampler>,
+    pub git: Arc<git::Operations>,
+    pub sockets: Arc<Sockets>,
+    pub arrivals: Arc<Arrivals>,
+    pub work_dir: PathBuf,
+    /// What the image says; the user's home is next.
+    image_work_dir: Option<PathBuf>,
+    accounts_dir: PathBuf,
+    own_port: AtomicU16,
+    web_terminal_port: AtomicU16,
+}
+
+impl Daemon {
+    #[allow(clippy::too_many_arguments, reason = "called once, at boot, where each has its name")]
+    pub fn new(
+        launcher: Launcher,
+        accounts_dir: PathBuf,
+        environment: Environment,
+        shells: Shells,
+        workers: Workers,
+        image_work_dir: Option<PathBuf>,
+        own_port: u16,
+        state_dir: PathBuf,
+    ) -> anyhow::Result<Daemon> {
+        use anyhow::Context;
+        let sessions = Sessions::new(state_dir.clone())
+            .with_context(|| format!("make the state folder {}", state_dir.display()))?;
+        let login_shells = LoginShells::new(&state_dir).context("write the startup file of login shells")?;
+        let work_dir = first_existing([image_work_dir.clone(), Some(launcher.account().home.clone())]);
+        Ok(Daemon {
+            launcher,
+            environment,
+            shells,
+            login_shells,
+            workers,
+            sessions: Arc::new(sessions),
+            terminals: Arc::default(),
+            interpreters: Arc::default(),
+            jobs: Arc::default(),
+            language_servers: Arc::default(),
+            desktop: Arc::default(),
+            metrics: Arc::default(),
+            git: Arc::default(),
+            sockets: Arc::default(),
+            arrivals: Arc::default(),
+            work_dir,
+            image_work_dir,
+            accounts_dir,
+            own_port: AtomicU16::new(own_port),
+            web_terminal_port: AtomicU16::new(0),
+        })
+    }
+
+    /// The same sandbox for another user and environment. What runs already goes on as it is.
+    pub fn become_another(&self, user: &str, variables: &Variables) -> Result<Daemon, IdentityError> {
+        let account = self.accounts().resolve(user)?;
+        let is_same = account == *self.launcher.account();
+        let shells = Shells::read(&self.accounts_dir, &account);
+        let environment = Environment::of_user(&account, &shells, variables);
+        let workers = if is_same { self.workers.clone() } else { Workers::start(&account)? };
+        let work_dir = match is_same {
+            true => self.work_dir.clone(),
+            false => first_existing([self.image_work_dir.clone(), Some(account.home.clone())]),
+        };
+        Ok(Daemon {
+            launcher: self.launcher.of(account),
+            environment,
+            shells,
+            login_shells: self.login_shells.clone(),
+            workers,
+            sessions: self.sessions.clone(),
+            terminals: self.terminals.clone(),
+            interpreters: self.interpreters.clone(),
+            jobs: self.jobs.clone(),
+            language_servers: self.language_servers.clone(),
+            desktop: self.desktop.clone(),
+            metrics: self.metrics.clone(),
+            git: self.git.clone(),
+            sockets: self.sockets.clone(),
+            arrivals: self.arrivals.clone(),
+            work_dir,
+            image_work_dir: self.image_work_dir.clone(),
+            accounts_dir: self.accounts_dir.clone(),
+            own_port: AtomicU16::new(self.own_port()),
+            web_terminal_port: AtomicU16::new(self.web_terminal_port()),
+        })
+    }
+
+    pub fn change_environment(&self, before: &Variables, after: &Variables) {
+        self.environment.exchange(before, after);
+    }
+
+    /// The port, once it is known: 0 asks the kernel for one.
+    pub fn listening_on(&self, port: u16) {
+        self.own_port.store(port, Ordering::Relaxed);
+    }
+
+    pub fn own_port(&self) -> u16 {
+        self.own_port.load(Ordering::Relaxed)
+    }
+
+    pub fn web_terminal_on(&self, port: u16) {
+        self.web_terminal_port.store(port, Ordering::Relaxed);
+    }
+
+    /// 0 when there is none.
+    pub fn web_terminal_port(&self) -> u16 {
+        self.web_terminal_port.load(Ordering::Relaxed)
+    }
+
+    /// Absolute paths stay; others are below the working directory; the empty one is that.
+    pub fn resolve(&self, path: &str) -> PathBuf {
+        if path.is_empty() || path == "." {
+            self.work_dir.clone()
+        } else {
+            self.work_dir.join(Path::new(path))
+        }
+    }
+
+    /// As they are now: users come and go.
+    pub fn accounts(&self) -> Accounts {
+        Accounts::read(&self.accounts_dir)
+    }
+
+    /// A command that can't be started is the image's fault; the sandbox serves without it.
+    pub async fn start_entrypoint(&self, command: &[String]) {
+        let Some((program, args)) = command.split_first() else { return };
+        let launch = Launch {
+            program: program.into(),
+            arg0: None,
+            args: args.to_vec(),
+            env: self.environment.with(&Default::default()),
+            cwd: self.resolve(""),
+        };
+        if let Err(error) =
+            self.sessions.start_entrypoint(&self.launcher, launch, command.join(" "), &self.workers)
+        {
+            tracing::warn!(%error, program, "start the entrypoint");
+        }
+    }
+
+    pub fn forget_state(&self) {
+        self.sessions.forget();
+    }
+}
+
+/// Why a sandbox cannot be for somebody else.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    /// The caller's: the image has no such user.
+    #[error("{0}")]
+    Account(#[from] AccountError),
+    /// The sandbox's: no threads, no rights.
+    #[error("start file workers as the user: {0}")]
+    Workers(#[from] std::io::Error),
+}
+
+pub fn first_existing<const N: usize>(candidates: [Option<PathBuf>; N]) -> PathBuf {
+    candidates.into_iter().flatten().find(|dir| dir.is_dir()).unwrap_or_else(|| PathBuf::from("/"))
+}
