@@ -16,16 +16,21 @@ use tokio::io::unix::AsyncFd;
 use tokio::net::{TcpListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::accounts::Accounts;
 use crate::docker::Docker;
-use crate::environment::{Environment, Variables};
+use crate::docker::relay;
+use crate::exec::environment::{Environment, Variables};
+use crate::exec::launch::Launcher;
+use crate::exec::output::write_signals;
+use crate::exec::output::write_signals::WriteSignals;
+use crate::exec::reaper::Reaper;
+use crate::exec::shells;
 use crate::files::workers::Workers;
-use crate::identity::Rooms;
-use crate::launch::Launcher;
-use crate::reaper::Reaper;
+use crate::http::identity::Rooms;
+use crate::http::{identity, info, server};
 use crate::state::Daemon;
-use crate::write_signals::WriteSignals;
-use crate::{gate, identity, info, inherited, polled, processes, relay, shells, web_terminal, write_signals};
+use crate::sys::accounts::Accounts;
+use crate::sys::{async_fd, inherited_fd, process_table};
+use crate::web_terminal;
 
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2280);
 /// Root's, and the user's shells may pass through it: see `session`.
@@ -73,7 +78,7 @@ impl Source {
     fn open(&self) -> std::io::Result<std::fs::File> {
         match self {
             Source::Path(path) => std::fs::File::open(path),
-            Source::Inherited(number) => Ok(inherited::take(*number)?.into()),
+            Source::Inherited(number) => Ok(inherited_fd::take(*number)?.into()),
         }
     }
 
@@ -81,7 +86,7 @@ impl Source {
         match self {
             Source::Path(path) => UnixStream::connect(path).await,
             Source::Inherited(number) => {
-                let stream = std::os::unix::net::UnixStream::from(inherited::take(*number)?);
+                let stream = std::os::unix::net::UnixStream::from(inherited_fd::take(*number)?);
                 stream.set_nonblocking(true)?;
                 UnixStream::from_std(stream)
             }
@@ -150,11 +155,11 @@ pub fn run(options: Options) -> Result<()> {
 async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()> {
     let signals = SignalFd::with_flags(&handled, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
         .context("make a descriptor for signals")?;
-    let signals = polled::signals(signals).context("listen for signals")?;
+    let signals = async_fd::signals(signals).context("listen for signals")?;
     // gVisor drops what a first process has no handler for, even if it waits for it in this way. The handler is never called.
     let _handled = signal(SignalKind::terminate()).context("handle signals")?;
     let config = read_config(&options)?;
-    let secret = gate::Secret::new(&config.secret);
+    let secret = server::Secret::new(&config.secret);
     let secret = secret.with_context(|| format!("the secret in {} is not 64 hex digits", options.config))?;
     let secret = Arc::new(secret);
     let accounts = Accounts::read(&options.accounts_dir);
@@ -215,7 +220,7 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
         }
     };
     tokio::select! {
-        never = gate::serve(listener, secret, rooms.clone()) => match never {},
+        never = server::serve(listener, secret, rooms.clone()) => match never {},
         never = terminal_served => match never {},
         never = writes.run() => match never {},
         ended = &mut reaping => ended.context("reaper")?.context("wait for children")?,
@@ -324,17 +329,17 @@ async fn stop_everyone() {
         }
     };
     // A stopped process sees nothing before SIGCONT.
-    send(processes::descendants(), &[Signal::TERM, Signal::CONT]);
+    send(process_table::descendants(), &[Signal::TERM, Signal::CONT]);
     // Interactive shells ignore SIGTERM. What tidies up after SIGTERM would be ended by SIGHUP, so the rest gets it late.
-    send(processes::at_terminals(), &[Signal::HUP]);
+    send(process_table::at_terminals(), &[Signal::HUP]);
     let mut hang_up_at = Some(Instant::now() + HANG_UP_AFTER);
-    while !processes::descendants().is_empty() && Instant::now() < deadline {
+    while !process_table::descendants().is_empty() && Instant::now() < deadline {
         if hang_up_at.take_if(|at| *at <= Instant::now()).is_some() {
-            send(processes::descendants(), &[Signal::HUP]);
+            send(process_table::descendants(), &[Signal::HUP]);
         }
         tokio::time::sleep(STOP_POLL).await;
     }
-    for pid in processes::descendants() {
+    for pid in process_table::descendants() {
         let _ = rustix::process::kill_process(pid, Signal::KILL);
     }
 }

@@ -23,7 +23,7 @@ use axum::response::Response;
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
 
-use crate::errors::ApiError;
+use crate::http::errors::ApiError;
 use crate::state::Daemon;
 use frames::{Frame, FrameReader, write_frames};
 

@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 
 use atoll_api::access::{NOVNC_PORT, VNC_PORT};
 
-use crate::environment::Variables;
-use crate::errors::ApiError;
+use crate::exec::environment::Variables;
+use crate::http::errors::ApiError;
 use crate::state::Daemon;
 pub use session::{Desktop, ProgramStatus, SIZE_VARIABLE, size};
 
@@ -49,7 +49,7 @@ impl Installed {
             let mut find = |name, candidates: &[&str]| {
                 let found = candidates.iter().find_map(|candidate| match candidate.starts_with('/') {
                     true => Some(PathBuf::from(candidate)).filter(|path| path.is_file()),
-                    false => crate::programs::in_path(&path, candidate),
+                    false => crate::sys::path_lookup::in_path(&path, candidate),
                 });
                 found.unwrap_or_else(|| {
                     missing.push(name);

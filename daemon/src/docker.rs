@@ -1,6 +1,8 @@
 //! Runs the image's Docker Engine by socket activation, as systemd would. The socket is there before the sandbox says hello, so a first `docker`
 //! waits for the engine and does not fail; and an engine that is installed later, or has ended, is started by the next one.
 
+pub mod relay;
+
 use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::io;
@@ -16,9 +18,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use crate::environment::Variables;
-use crate::launch::{Launch, Launcher};
-use crate::polled;
+use crate::exec::environment::Variables;
+use crate::exec::launch::{Launch, Launcher};
+use crate::sys::async_fd;
 
 const SOCKET: &str = "/var/run/docker.sock";
 const START: &str = include_str!("docker/start.sh");
@@ -40,7 +42,7 @@ impl Docker {
     /// Everybody in the sandbox may use it.
     pub fn listen(as_root: Launcher, env: Variables) -> io::Result<Docker> {
         let socket = bind()?;
-        let clients = polled::descriptor(socket.try_clone()?.into())?;
+        let clients = async_fd::descriptor(socket.try_clone()?.into())?;
         Ok(Docker { socket, clients, as_root, env })
     }
 

@@ -16,7 +16,7 @@ pub mod workers;
 
 use std::path::{Component, Path, PathBuf};
 
-use crate::errors::ApiError;
+use crate::http::errors::ApiError;
 use crate::state::Daemon;
 
 /// The kernel takes no longer ones.

@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tracing::Instrument;
 
-use crate::errors::ApiError;
+use crate::http::errors::ApiError;
 
 /// Of each kind, so that clones that hang keep nobody from asking for a status.
 const RUNNING_MAX: usize = 8;

@@ -3,10 +3,10 @@
 //!   start ──▶ launched ──initialize──▶ ready ──stop: shutdown, exit, kill──▶ gone
 //!                └──deadline, death──▶ gone    └──death──▶ told to the next caller, then gone
 
-mod answers;
 mod connection;
 mod framing;
 mod project;
+mod responses;
 pub mod routes;
 mod server;
 mod uri;
@@ -215,9 +215,9 @@ impl LanguageServers {
 async fn launch(key: &Key, daemon: &Daemon) -> Result<Server, LspError> {
     let env = daemon.environment.with(&Default::default());
     let (names, args) = key.language.program();
-    let found = crate::programs::first_in_path(daemon, &env, names).await;
+    let found = crate::sys::path_lookup::first_in_path(daemon, &env, names).await;
     let (_, program) = found.ok_or(LspError::Missing(names[0], key.language.how_to_install()))?;
-    let launch = crate::launch::Launch {
+    let launch = crate::exec::launch::Launch {
         program,
         arg0: None,
         args: args.iter().map(|arg| (*arg).to_owned()).collect(),

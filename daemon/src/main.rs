@@ -1,60 +1,23 @@
 //! The process inside a sandbox: toolbox HTTP, sessions, terminals, files and SSH channels for its own node.
 //!
-//! It knows one sandbox, itself. Its runtime has one thread (see [`reaper`] for what rests on that); file work runs on a few
+//! It knows one sandbox, itself. Its runtime has one thread (see [`exec::reaper`] for what rests on that); file work runs on a few
 //! threads that act as the user (see [`files::workers`]).
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 mod boot;
-
-mod accounts;
-mod as_user;
-mod command_line;
-mod environment;
-mod inherited;
-mod launch;
-mod login;
-mod polled;
-mod processes;
-mod programs;
-mod reaper;
-mod shells;
-mod state;
-mod unread;
-mod utf8;
-mod v1;
-mod v2;
-mod write_signals;
-
-mod errors;
-mod gate;
-mod identity;
-mod linger;
-mod relay;
-mod routes;
-mod websocket;
-
+mod ca_trust;
 mod channel;
 mod desktop;
 mod docker;
+mod exec;
 mod files;
 mod git;
-mod guests;
-mod info;
-mod interleaved;
-mod interpreter;
-mod jobs;
-mod long_json;
+mod http;
 mod lsp;
-mod mcp;
 mod metrics;
-mod output;
-mod ports;
-mod process;
-mod proxy;
-mod pty;
-mod session;
-mod trust;
+mod state;
+mod sys;
 mod web_terminal;
 
 use std::process::ExitCode;
@@ -70,7 +33,7 @@ fn main() -> ExitCode {
         Some("sftp-server") => channel::sftp::serve_stdio(),
         Some("desktop-agent") => desktop::agent::serve_stdio(),
         Some("--version") => {
-            println!("atoll-daemon {}", info::VERSION);
+            println!("atoll-daemon {}", http::info::VERSION);
             Ok(())
         }
         Some("--help" | "-h") => {

@@ -12,9 +12,9 @@ use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::errors::ApiError;
-use crate::processes;
+use crate::http::errors::ApiError;
 use crate::state::Daemon;
+use crate::sys::process_table;
 
 /// Asked again sooner, the last figure stands.
 const WINDOW_MIN: Duration = Duration::from_millis(200);
@@ -135,7 +135,7 @@ async fn measure(daemon: &Daemon, sampler: &Sampler) -> Result<Metrics, ApiError
     let disk = daemon.workers.run(|| rustix::fs::statvfs("/")).await;
     let disk = disk.map_err(|error| ApiError::internal(format!("statvfs: {error}")))?;
     let (limit, cpu_used) = match cpus() {
-        Some(cpus) => (cpus as f64, processes::cpu_used()),
+        Some(cpus) => (cpus as f64, process_table::cpu_used()),
         None => {
             let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get()) as f64;
             (cpu_limit().unwrap_or(cpus).min(cpus), cpu_used().unwrap_or_default())
@@ -208,7 +208,7 @@ fn memory() -> (u64, u64, u64) {
         let limit = if is_shown() { total } else { limit };
         // The host's cache is not the sandbox's.
         let cache = if total <= limit { of_host("Cached:") } else { 0 };
-        return (limit, processes::memory_used_bytes().min(limit), cache);
+        return (limit, process_table::memory_used_bytes().min(limit), cache);
     }
     let group = |prefix: &str, max: &str, current: &str| {
         let stat = read(format!("{prefix}.stat"))?;

@@ -4,22 +4,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use crate::accounts::{AccountError, Accounts};
 use crate::channel::Arrivals;
 use crate::desktop::Desktop;
-use crate::environment::{Environment, Variables};
+use crate::exec::environment::{Environment, Variables};
+use crate::exec::interpreter::Interpreters;
+use crate::exec::jobs::Jobs;
+use crate::exec::launch::{Launch, Launcher};
+use crate::exec::login_shell::LoginShells;
+use crate::exec::pty::Terminals;
+use crate::exec::session::Sessions;
+use crate::exec::shells::Shells;
 use crate::files::workers::Workers;
 use crate::git;
-use crate::interpreter::Interpreters;
-use crate::jobs::Jobs;
-use crate::launch::{Launch, Launcher};
-use crate::login::LoginShells;
+use crate::http::websocket::Sockets;
 use crate::lsp::LanguageServers;
 use crate::metrics::Sampler;
-use crate::pty::Terminals;
-use crate::session::Sessions;
-use crate::shells::Shells;
-use crate::websocket::Sockets;
+use crate::sys::accounts::{AccountError, Accounts};
 
 pub struct Daemon {
     pub launcher: Launcher,

@@ -32,10 +32,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tower_service::Service;
 
-use crate::errors::{self, ApiError};
-use crate::identity::Rooms;
+use crate::http::errors::{self, ApiError};
+use crate::http::identity::Rooms;
+use crate::http::websocket::accept;
 use crate::state::Daemon;
-use crate::websocket::accept;
 
 const CONNECTIONS_MAX: usize = 64;
 const HEADER_DEADLINE: Duration = Duration::from_secs(30);

@@ -19,10 +19,10 @@ use uuid::Uuid;
 
 use super::frames::{Frame, FrameReader};
 use super::tunnel::Connection;
-use crate::accounts::Account;
-use crate::as_user::as_user;
 use crate::files::workers::Workers;
 use crate::state::Daemon;
+use crate::sys::accounts::Account;
+use crate::sys::as_user::as_user;
 
 /// Connections to one listener that the door has not taken yet. More wait with the kernel.
 const WAITING_MAX: usize = 16;

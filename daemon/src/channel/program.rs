@@ -12,13 +12,13 @@ use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
 
 use super::frames::{Frame, FrameReader};
-use crate::command_line;
-use crate::launch::{Input, Launch, Output};
-use crate::login::Speaker;
-use crate::output::Stream;
-use crate::pty::Shown;
-use crate::pty::tty::{self, Master, Size};
-use crate::reaper::{Exit, ExitWatch};
+use crate::exec::command_line;
+use crate::exec::launch::{Input, Launch, Output};
+use crate::exec::login_shell::Speaker;
+use crate::exec::output::Stream;
+use crate::exec::pty::Shown;
+use crate::exec::pty::tty::{self, Master, Size};
+use crate::exec::reaper::{Exit, ExitWatch};
 use crate::state::Daemon;
 
 /// Frames of input that wait for the program, of at most 64 KiB each.
@@ -109,7 +109,7 @@ fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
         &open
             .env
             .iter()
-            .filter(|(name, value)| crate::environment::is_identifier(name) && !value.contains('\0'))
+            .filter(|(name, value)| crate::exec::environment::is_identifier(name) && !value.contains('\0'))
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect(),
     );

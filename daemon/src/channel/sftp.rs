@@ -19,7 +19,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
-use crate::accounts::Accounts;
+use crate::sys::accounts::Accounts;
 
 /// What one packet may hold, with its head.
 const PACKET_BYTES_MAX: u32 = 256 * 1024;

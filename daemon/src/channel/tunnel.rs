@@ -14,9 +14,9 @@ use tokio::sync::{Notify, mpsc};
 
 use super::frames::{Frame, FrameReader};
 use super::resolve::resolve;
-use crate::accounts::Account;
-use crate::as_user::as_user;
-use crate::output::CHUNK_BYTES;
+use crate::exec::output::CHUNK_BYTES;
+use crate::sys::accounts::Account;
+use crate::sys::as_user::as_user;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(15);
 

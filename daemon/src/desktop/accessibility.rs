@@ -9,8 +9,8 @@ use serde_json::value::RawValue;
 
 use super::helper::HelperError;
 use super::session::Live;
-use crate::errors::ApiError;
-use crate::programs::in_path;
+use crate::http::errors::ApiError;
+use crate::sys::path_lookup::in_path;
 
 const SCRIPT: &str = include_str!("accessibility.py");
 /// Longer than what the script allows itself.

@@ -4,8 +4,8 @@
 
 mod keyboard;
 mod keys;
-mod picture;
 mod pointer;
+mod screenshot;
 mod windows;
 
 use std::io::{BufRead, Write};

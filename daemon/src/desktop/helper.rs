@@ -10,8 +10,8 @@ use serde_json::value::RawValue;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 
-use crate::launch::{Input, Launch, Launcher, Output};
-use crate::reaper::Reaper;
+use crate::exec::launch::{Input, Launch, Launcher, Output};
+use crate::exec::reaper::Reaper;
 
 /// A picture of a large screen, in Base64, and more than any tree that is not cut off before.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;

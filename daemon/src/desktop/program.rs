@@ -9,9 +9,9 @@ use rustix::process::{Pid, Signal};
 use tokio::task::AbortHandle;
 
 use super::log::Log;
-use crate::launch::{Input, Launch, Launcher, Output, Running};
-use crate::output::Stream;
-use crate::reaper::{ExitWatch, Reaper};
+use crate::exec::launch::{Input, Launch, Launcher, Output, Running};
+use crate::exec::output::Stream;
+use crate::exec::reaper::{ExitWatch, Reaper};
 
 /// Before the first new start; each further one waits twice as long,
 const RESTART_FIRST: Duration = Duration::from_millis(500);

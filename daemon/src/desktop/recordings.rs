@@ -16,12 +16,12 @@ use time::format_description::well_known::Rfc3339;
 
 use super::log::Log;
 use super::session::Live;
-use crate::launch::{Input, Output, Running};
-use crate::output::Stream;
-use crate::programs::first_in_path;
-use crate::reaper::{Exit, ExitWatch};
+use crate::exec::launch::{Input, Output, Running};
+use crate::exec::output::Stream;
+use crate::exec::output::utf8::boundary_at_most;
+use crate::exec::reaper::{Exit, ExitWatch};
 use crate::state::Daemon;
-use crate::utf8::boundary_at_most;
+use crate::sys::path_lookup::first_in_path;
 
 /// Remembered; the file of each stays until it is deleted.
 const RECORDINGS_MAX: usize = 100;

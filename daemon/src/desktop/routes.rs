@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::agent::{Ask, Format, Region, Wanted};
-use crate::errors::{ApiError, Params};
+use crate::http::errors::{ApiError, Params};
 use crate::state::Daemon;
 
 type Reply<T> = Result<T, ApiError>;

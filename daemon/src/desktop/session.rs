@@ -17,9 +17,9 @@ use super::program::{Program, Role};
 use super::recordings::Recordings;
 use super::settings;
 use super::{DISPLAY, Installed, NOVNC_PAGES, NOVNC_PORT, VNC_PORT, not_installed};
-use crate::environment::{Update, Variables};
-use crate::errors::ApiError;
-use crate::launch::Launch;
+use crate::exec::environment::{Update, Variables};
+use crate::exec::launch::Launch;
+use crate::http::errors::ApiError;
 use crate::state::Daemon;
 
 /// Of each program, from its start.

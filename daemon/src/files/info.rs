@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::base_name;
-use crate::accounts::Accounts;
+use crate::sys::accounts::Accounts;
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]

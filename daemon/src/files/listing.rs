@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::info::FileInfo;
 use super::walk::{Visit, walk};
-use crate::accounts::Accounts;
+use crate::sys::accounts::Accounts;
 
 /// Of one answer; a folder with more is cut.
 const LISTED_MAX: usize = 100_000;

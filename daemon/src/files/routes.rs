@@ -25,7 +25,7 @@ use super::tree::{self, Recursive};
 use super::upload::Upload;
 use super::walk::Ended;
 use super::{PATH_BYTES_MAX, base_name, edit, is_root, listing, parse_mode, parse_path, parse_tail, search};
-use crate::errors::{ApiError, JsonBody, Params, Verbatim, drain};
+use crate::http::errors::{ApiError, JsonBody, Params, Verbatim, drain};
 use crate::state::Daemon;
 
 /// Of one bulk request.

@@ -23,10 +23,10 @@ use tokio::io::unix::AsyncFd;
 
 use super::parse_path;
 use super::workers::Workers;
-use crate::errors::{ApiError, Params};
-use crate::jobs::start::now_ms;
-use crate::polled;
+use crate::exec::jobs::start::now_ms;
+use crate::http::errors::{ApiError, Params};
 use crate::state::Daemon;
+use crate::sys::async_fd;
 
 /// With its own. The kernel has a limit for each user, too.
 const FOLDERS_MAX: usize = 4_096;
@@ -49,7 +49,7 @@ pub async fn watch(
     let is_recursive = query.recursive == Some(true);
     let begun = daemon.workers.run(move || Watch::begin(root, is_recursive)).await;
     let (watch, changes) = begun.map_err(|error| ApiError::from_io(&error, &shown))?;
-    let changes = polled::descriptor(changes).map_err(|error| ApiError::from_io(&error, &shown))?;
+    let changes = async_fd::descriptor(changes).map_err(|error| ApiError::from_io(&error, &shown))?;
     let told = stream::unfold((watch, changes, daemon.workers.clone()), next);
     let start = stream::once(std::future::ready(event("start", &json!({}))));
     let mut response = Response::new(Body::from_stream(start.chain(told).map(Ok::<_, Infallible>)));

@@ -13,8 +13,8 @@ use rustix::process::Gid;
 use rustix::thread::set_thread_groups;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::accounts::Account;
-use crate::as_user::take_effective_ids;
+use crate::sys::accounts::Account;
+use crate::sys::as_user::take_effective_ids;
 
 const WORKERS: usize = 3;
 const WAITING_MAX: usize = 64;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::Kind;
 use super::names::{Branch, Revision};
 use super::program::{Call, Git};
-use crate::errors::{ApiError, JsonBody, Params};
+use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::state::Daemon;
 
 #[derive(Deserialize)]

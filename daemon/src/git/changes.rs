@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::Kind;
 use super::names::{Branch, Files, Revision, check_identity, unless_empty};
 use super::program::{Call, Git};
-use crate::errors::{ApiError, JsonBody};
 use crate::files::parse_path;
+use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 
 /// Before the command. A file's name is no pattern; said so for these commands only, as a hook would inherit it.

@@ -17,8 +17,8 @@ use super::names::{Branch, CommitId, unless_empty};
 use super::program::{Call, Git};
 use super::remotes::offer;
 use super::{Claim, Kind};
-use crate::errors::{ApiError, JsonBody};
 use crate::files::parse_path;
+use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 
 const REMOTE: &str = "origin";

@@ -11,7 +11,7 @@ use super::address::is_host;
 use super::credentials::{Credentials, Secret};
 use super::names::{ConfigKey, check_identity, unless_empty};
 use super::program::{Call, Git};
-use crate::errors::{ApiError, JsonBody, Params};
+use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::state::Daemon;
 
 /// Which of git's files.

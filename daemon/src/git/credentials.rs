@@ -12,8 +12,8 @@ use rustix::process::{Gid, Uid};
 use serde::{Deserialize, Deserializer};
 
 use super::address::Origin;
-use crate::accounts::Account;
-use crate::errors::ApiError;
+use crate::http::errors::ApiError;
+use crate::sys::accounts::Account;
 
 /// With a token for a password the servers want any name, but one.
 const ANY_USERNAME: &str = "git";

@@ -1,6 +1,6 @@
 //! What git said when it failed, in words for the caller: a documented code, and git's own lines. Reads the C locale's sentences.
 
-use crate::errors::ApiError;
+use crate::http::errors::ApiError;
 
 const MESSAGE_CHARS_MAX: usize = 2000;
 

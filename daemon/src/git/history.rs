@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::Kind;
 use super::branches;
 use super::program::{Call, Git};
-use crate::errors::{ApiError, Params};
+use crate::http::errors::{ApiError, Params};
 use crate::state::Daemon;
 
 /// The interface has no pages, so the oldest of more are left out.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Deserializer};
 
-use crate::errors::ApiError;
+use crate::http::errors::ApiError;
 
 const WORD_BYTES_MAX: usize = 1024;
 

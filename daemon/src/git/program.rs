@@ -12,14 +12,14 @@ use tokio::time::Instant;
 use super::Kind;
 use super::credentials::{Credentials, Offer};
 use super::failure;
-use crate::environment::Variables;
-use crate::errors::ApiError;
+use crate::exec::environment::Variables;
+use crate::exec::launch::{Input, Launch, Output};
+use crate::exec::output::{Bounded, Stream};
+use crate::exec::reaper::Reaper;
 use crate::files::parse_path;
-use crate::launch::{Input, Launch, Output};
-use crate::output::{Bounded, Stream};
-use crate::processes;
-use crate::reaper::Reaper;
+use crate::http::errors::ApiError;
 use crate::state::Daemon;
+use crate::sys::process_table;
 
 /// For all processes of one operation together. A sandbox with larger repositories sets the variable, in seconds.
 const LOCAL_DEADLINE: Duration = Duration::from_secs(10 * 60);
@@ -148,7 +148,7 @@ impl Git {
     pub async fn at(daemon: &Arc<Daemon>, cwd: PathBuf, kind: Kind) -> Result<Git, ApiError> {
         let env = environment(daemon);
         let path = env.get("PATH").cloned().unwrap_or_default();
-        let find = move || crate::programs::in_path(&path, "git");
+        let find = move || crate::sys::path_lookup::in_path(&path, "git");
         let program = daemon.workers.run(find).await.ok_or_else(|| {
             ApiError::unprocessable(
                 "git is not in the sandbox's PATH: install it, or use an image that has it",
@@ -169,7 +169,7 @@ impl Git {
         self.secrets.extend(credentials.secrets().filter(|secret| !secret.is_empty()).map(str::to_owned));
     }
 
-    pub fn account(&self) -> &crate::accounts::Account {
+    pub fn account(&self) -> &crate::sys::accounts::Account {
         self.daemon.launcher.account()
     }
 
@@ -289,13 +289,13 @@ impl Leader<'_> {
     }
 
     /// Nothing of it is left afterwards, and nothing writes any more.
-    async fn end(&mut self, mut exit: crate::reaper::ExitWatch) {
+    async fn end(&mut self, mut exit: crate::exec::reaper::ExitWatch) {
         self.signal(Signal::TERM);
         let _ = tokio::time::timeout(GRACE, exit.exited()).await;
         self.signal(Signal::KILL);
         let gone = async {
             exit.exited().await;
-            while !processes::of_session(self.pid).is_empty() {
+            while !process_table::of_session(self.pid).is_empty() {
                 tokio::time::sleep(GONE_POLL).await;
             }
         };

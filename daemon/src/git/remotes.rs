@@ -12,7 +12,7 @@ use super::address::Address;
 use super::credentials::{Credentials, Offer};
 use super::names;
 use super::program::{Call, Git};
-use crate::errors::{ApiError, JsonBody, Params};
+use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::state::Daemon;
 
 #[derive(Deserialize)]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Kind;
 use super::program::{Call, Git};
-use crate::errors::{ApiError, Params};
+use crate::http::errors::{ApiError, Params};
 use crate::state::Daemon;
 
 #[derive(Deserialize)]

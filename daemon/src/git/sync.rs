@@ -12,7 +12,7 @@ use super::credentials::{Credentials, Offer, Secret};
 use super::names::{Branch, Remote, unless_empty};
 use super::program::{Call, Git};
 use super::remotes::{Direction, address_of, offer};
-use crate::errors::{ApiError, JsonBody};
+use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 
 const ORIGIN: &str = "origin";

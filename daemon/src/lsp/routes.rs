@@ -10,12 +10,12 @@ use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::answers::{AnyCompletions, AnySymbol, Completions, Position, Symbol, completions, symbols};
 use super::connection::CallError;
+use super::responses::{AnyCompletions, AnySymbol, Completions, Position, Symbol, completions, symbols};
 use super::server::Server;
 use super::{Key, Language, LspError, project, uri};
-use crate::errors::{ApiError, JsonBody, Params};
 use crate::files::parse_path;
+use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::state::Daemon;
 
 type Reply<T> = Result<T, ApiError>;

@@ -18,10 +18,10 @@ use tokio::time::timeout;
 
 use super::connection::{CallError, Connection, Wire, pair};
 use super::{Language, LspError, uri};
+use crate::exec::launch::{Input, Launch, Launcher, Output, Running};
+use crate::exec::output::Stream;
+use crate::exec::reaper::{Exit, ExitWatch, Reaper};
 use crate::files::workers::Workers;
-use crate::launch::{Input, Launch, Launcher, Output, Running};
-use crate::output::Stream;
-use crate::reaper::{Exit, ExitWatch, Reaper};
 
 /// From its start to its answer to `initialize`.
 const START_DEADLINE: Duration = Duration::from_secs(30);

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 
-use crate::errors::ApiError;
+use crate::http::errors::ApiError;
 
 const PATH_BYTES_MAX: usize = 4096;
 

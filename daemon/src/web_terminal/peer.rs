@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use crate::processes;
+use crate::sys::process_table;
 
 /// What the kernel shows for a uid that this user namespace has no number for.
 const OVERFLOW: u32 = 65534;
@@ -17,7 +17,7 @@ pub fn may_open(peer: SocketAddr, own: SocketAddr, user: u32) -> bool {
         let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
         map.split_ascii_whitespace().nth(2) != Some("4294967295")
     };
-    uid == 0 || uid == user || (uid == OVERFLOW && has_outside() && !processes::has_process_of(OVERFLOW))
+    uid == 0 || uid == user || (uid == OVERFLOW && has_outside() && !process_table::has_process_of(OVERFLOW))
 }
 
 /// `None` when the connection has gone meanwhile.

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::Reply;
 use crate::desktop::accessibility::ask;
-use crate::errors::{ApiError, JsonBody, Params};
+use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::state::Daemon;
 
 #[derive(Deserialize, Serialize)]

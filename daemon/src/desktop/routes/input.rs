@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{Reply, ask};
 use crate::desktop::agent::{self, Ask, Button, Direction, Point, Press};
-use crate::errors::{ApiError, JsonBody};
+use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 
 const CLICKS_MAX: u32 = 10;

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::Reply;
 use crate::desktop::recordings::{Recording, RecordingError};
-use crate::errors::{ApiError, JsonBody};
 use crate::files;
+use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 
 impl From<RecordingError> for ApiError {

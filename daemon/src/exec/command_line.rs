@@ -1,0 +1,103 @@
+//! A command for a shell, and its environment, of any length. Linux gives a program no argument and no variable of more than 128 KiB,
+//! and people send whole files within a command. What is longer travels in pieces, which the shell puts together:
+//!
+//!   sh -c COMMAND   ─▶   sh -c 'atoll_command=${1}${2}; set --; eval "$atoll_command"' sh COMM AND
+//!
+//! All that differs is the word `eval` in the shell's own messages: of bash in those about the syntax, of dash in all. A variable that is too long is one of the shell, and not of the
+//! programs that the command starts: no shell could give it to them.
+
+use std::borrow::Cow;
+use std::path::{Path, PathBuf};
+
+use super::environment::Variables;
+use super::launch::{Launch, WORD_BYTES_MAX, is_variable_too_long};
+use super::output::utf8::boundary_at_most;
+use super::shells::Family;
+
+/// `shell -c command`.
+pub fn launch(shell: &Path, command: String, mut env: Variables, cwd: PathBuf) -> Launch {
+    let long = take_long_variables(&mut env);
+    let is_short = command.len() < WORD_BYTES_MAX && long.is_empty();
+    let args = match is_short || Family::of(shell) == Family::Other {
+        true => vec!["-c".into(), command],
+        false => in_pieces(shell, &command, &long),
+    };
+    Launch { program: shell.to_owned(), arg0: None, args, env, cwd }
+}
+
+/// Those that no program can be started with.
+pub fn take_long_variables(env: &mut Variables) -> Variables {
+    let (long, rest) =
+        std::mem::take(env).into_iter().partition(|(name, value)| is_variable_too_long(name, value));
+    *env = rest;
+    long
+}
+
+/// Older SDKs send `sh -c "echo '<base64>' | base64 -d | sh"` for every command. The inner `sh` would be refused what the outer one was given.
+fn without_inner_shell(command: &str) -> Cow<'_, str> {
+    match command.strip_prefix("sh -c ") {
+        Some(text) if text.starts_with('"') && text.ends_with("| base64 -d | sh\"") => {
+            format!("eval {text}").into()
+        }
+        _ => command.into(),
+    }
+}
+
+fn in_pieces(shell: &Path, command: &str, variables: &Variables) -> Vec<String> {
+    let mut words = Vec::new();
+    let mut script = String::new();
+    let command = without_inner_shell(command);
+    let own = ("atoll_command", &*command);
+    for (name, text) in variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).chain([own]) {
+        script += name;
+        script.push('=');
+        let mut rest = text;
+        while !rest.is_empty() {
+            let (word, after) = rest.split_at(boundary_at_most(rest, WORD_BYTES_MAX - 1));
+            words.push(word.to_owned());
+            script += &format!("${{{}}}", words.len());
+            rest = after;
+        }
+        script.push(';');
+    }
+    script += r#"set --;eval "$atoll_command""#;
+    let name = shell.to_string_lossy().into_owned();
+    ["-c".to_owned(), script, name].into_iter().chain(words).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_short_stays_as_it_is() {
+        let env: Variables = [("A".to_owned(), "b".to_owned())].into();
+
+        let launch = launch(Path::new("/bin/sh"), "x".repeat(WORD_BYTES_MAX - 1), env.clone(), "/".into());
+
+        assert_eq!((launch.args.len(), &launch.env), (2, &env));
+    }
+
+    #[test]
+    fn what_is_long_is_put_together_again() {
+        let shell = Path::new("/bin/sh");
+        let long = "ä'\"$x`\\\n".repeat(40_000);
+        let env: Variables = [("LONG".to_owned(), long.clone()), ("A".to_owned(), "b".to_owned())].into();
+        let command = format!(
+            ": '{}'\nprintf %s \"$LONG\"; printf '|%s|' $# \"$0\" \"$A\"; exit 3",
+            "x".repeat(300_000)
+        );
+
+        let launch = launch(shell, command, env, "/".into());
+
+        assert!(launch.args.iter().all(|arg| arg.len() < WORD_BYTES_MAX));
+        let ran = std::process::Command::new(shell)
+            .args(&launch.args)
+            .env_clear()
+            .envs(&launch.env)
+            .output()
+            .unwrap();
+        assert_eq!(ran.status.code(), Some(3));
+        assert_eq!(String::from_utf8(ran.stdout).unwrap(), format!("{long}|0||/bin/sh||b|"));
+    }
+}

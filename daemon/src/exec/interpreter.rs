@@ -1,0 +1,357 @@
+//! Interpreter contexts: one long-lived python3 or node each, whose runs come one after the other and share their variables.
+//!
+//!   execute ──▶ queue ──▶ python3 driver.py ──▶ frames ──▶ the client's WebSocket
+//!                         node driver.js
+//!                             descriptors 1 and 2: pipes, read here; also what child processes write is seen
+//!                             a socket of its own: code in, errors and ends out; printing can't forge them
+//!
+//! - Within a stream the order of frames is exact; between stdout and stderr it is the order of arrival.
+//! - A run's time begins when its turn comes. When it is over, or when the client has gone (nobody else could stop the run, and
+//!   the default context can't be deleted), the process group gets SIGINT and, after a grace, SIGKILL.
+//! - A context whose process was killed or has died goes on: its next run starts another one, without the variables.
+//!   The client whose run ended so is told that they are lost; in the list the context is not `active` until then.
+//! - Deleting a context, and the death of its process, end everything that its code has started and not moved to another session.
+
+mod frames;
+mod process;
+pub mod routes;
+mod socket;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde::Deserialize;
+use time::OffsetDateTime;
+use tokio::sync::{mpsc, watch};
+
+use super::environment::Variables;
+use crate::state::Daemon;
+pub use frames::Frame;
+use process::{Left, Process, StartError};
+
+/// Besides the default ones. Each is a process of some 10 MB, or 40 in JavaScript.
+const CONTEXTS_MAX: usize = 64;
+/// Runs that wait for one context. Beyond it execute is refused.
+const QUEUE_MAX: usize = 32;
+/// Frames on their way to one client.
+const FRAMES_MAX: usize = 16;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Language {
+    #[default]
+    Python,
+    Javascript,
+    Typescript,
+}
+
+impl Language {
+    const ALL: [Language; 3] = [Language::Python, Language::Javascript, Language::Typescript];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Language::Python => "python",
+            Language::Javascript => "javascript",
+            Language::Typescript => "typescript",
+        }
+    }
+
+    /// The context of whoever names none. It is made when first used, not listed and not deleted.
+    fn default_context(self) -> &'static str {
+        match self {
+            Language::Python => "default",
+            Language::Javascript => "default-javascript",
+            Language::Typescript => "default-typescript",
+        }
+    }
+
+    fn of_default_context(id: &str) -> Option<Language> {
+        Language::ALL.into_iter().find(|language| language.default_context() == id)
+    }
+}
+
+impl FromStr for Language {
+    type Err = InterpreterError;
+
+    /// Some clients send an empty text for none.
+    fn from_str(name: &str) -> Result<Language, InterpreterError> {
+        let mut known = Language::ALL.into_iter();
+        let found =
+            if name.is_empty() { Some(Language::default()) } else { known.find(|one| one.name() == name) };
+        found.ok_or_else(|| InterpreterError::Language(name.to_owned()))
+    }
+}
+
+fn is_default(id: &str) -> bool {
+    Language::of_default_context(id).is_some()
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum InterpreterError {
+    /// The caller's.
+    #[error("no interpreter context {0:?}")]
+    Unknown(String),
+    #[error("there is an interpreter context {0:?} already")]
+    Exists(String),
+    #[error("a default context can't be deleted")]
+    Reserved,
+    #[error("language is python, javascript or typescript, not {0:?}")]
+    Language(String),
+    #[error("at most {CONTEXTS_MAX} interpreter contexts")]
+    TooMany,
+    #[error("the context waits for {QUEUE_MAX} runs already")]
+    QueueFull,
+    /// The caller's folder, or the image's lack of an interpreter.
+    #[error("{0}")]
+    Start(#[from] StartError),
+}
+
+#[derive(Default)]
+pub struct Interpreters {
+    contexts: Mutex<BTreeMap<String, Arc<Context>>>,
+}
+
+pub struct Context {
+    pub id: String,
+    pub language: Language,
+    pub cwd: PathBuf,
+    /// Of all its runs.
+    envs: Variables,
+    pub created_at: OffsetDateTime,
+    queue: mpsc::Sender<Run>,
+    closing: watch::Sender<bool>,
+    active: Arc<AtomicBool>,
+}
+
+pub struct Wish {
+    pub code: String,
+    /// For this run only, as is the folder.
+    pub envs: Variables,
+    pub cwd: Option<PathBuf>,
+    pub timeout: Option<Duration>,
+    /// Figures, and the value of the last expression, as [`Frame::Display`] and [`Frame::Result`].
+    pub shows_results: bool,
+}
+
+/// One piece of code on its way through a context.
+pub struct Run {
+    pub wish: Wish,
+    /// As it was for the caller; a process that must be started anew becomes its user, in its environment.
+    pub daemon: Arc<Daemon>,
+    frames: mpsc::Sender<Said>,
+}
+
+pub enum Said {
+    Frame(Frame),
+    /// The last.
+    End(End),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum End {
+    Done,
+    TimedOut,
+    TimedOutAndKilled,
+    /// With the reason.
+    Died(String),
+    Deleted,
+}
+
+impl Interpreters {
+    /// With its process, so that a folder or an image that can't have one is refused here.
+    pub async fn create(
+        &self,
+        daemon: &Daemon,
+        language: Language,
+        id: Option<String>,
+        cwd: PathBuf,
+        envs: Variables,
+    ) -> Result<Arc<Context>, InterpreterError> {
+        let id = id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
+        if is_default(&id) || self.lock().contains_key(&id) {
+            return Err(InterpreterError::Exists(id));
+        }
+        if self.list().len() >= CONTEXTS_MAX {
+            return Err(InterpreterError::TooMany);
+        }
+        let process = Process::start(daemon, language, &cwd).await?;
+        let mut contexts = self.lock();
+        // Others may have come while it started; dropping the process ends it.
+        if contexts.keys().filter(|id| !is_default(id)).count() >= CONTEXTS_MAX {
+            return Err(InterpreterError::TooMany);
+        }
+        if contexts.contains_key(&id) {
+            return Err(InterpreterError::Exists(id));
+        }
+        let context = Context::begin(id, language, cwd, envs, Some(process));
+        contexts.insert(context.id.clone(), context.clone());
+        Ok(context)
+    }
+
+    pub fn language_of(&self, id: &str) -> Option<Language> {
+        let found = self.lock().get(id).map(|context| context.language);
+        found.or_else(|| Language::of_default_context(id))
+    }
+
+    /// Without the default ones.
+    pub fn list(&self) -> Vec<Arc<Context>> {
+        let mut listed: Vec<_> =
+            self.lock().values().filter(|context| !is_default(&context.id)).cloned().collect();
+        listed.sort_by_key(|context| context.created_at);
+        listed
+    }
+
+    /// Returns when its processes have been killed.
+    pub async fn delete(&self, id: &str) -> Result<(), InterpreterError> {
+        if is_default(id) {
+            return Err(InterpreterError::Reserved);
+        }
+        let context = self.lock().remove(id).ok_or_else(|| InterpreterError::Unknown(id.to_owned()))?;
+        context.closing.send_replace(true);
+        context.queue.closed().await;
+        Ok(())
+    }
+
+    /// Queues a run; what it says comes out of the receiver, and dropping that stops it. The language counts where no context is named.
+    pub fn submit(
+        &self,
+        daemon: &Arc<Daemon>,
+        language: Language,
+        id: Option<&str>,
+        mut wish: Wish,
+    ) -> Result<mpsc::Receiver<Said>, InterpreterError> {
+        let id = id.filter(|id| !id.is_empty()).unwrap_or(language.default_context());
+        let context = {
+            let mut contexts = self.lock();
+            match contexts.get(id) {
+                Some(context) => context.clone(),
+                None => {
+                    let language = Language::of_default_context(id)
+                        .ok_or_else(|| InterpreterError::Unknown(id.to_owned()))?;
+                    let cwd = daemon.resolve("");
+                    let context = Context::begin(id.to_owned(), language, cwd, Variables::new(), None);
+                    contexts.insert(id.to_owned(), context.clone());
+                    context
+                }
+            }
+        };
+        for (name, value) in &context.envs {
+            wish.envs.entry(name.clone()).or_insert_with(|| value.clone());
+        }
+        let (frames, said) = mpsc::channel(FRAMES_MAX);
+        let run = Run { wish, daemon: daemon.clone(), frames };
+        context.queue.try_send(run).map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => InterpreterError::QueueFull,
+            mpsc::error::TrySendError::Closed(_) => InterpreterError::Unknown(id.to_owned()),
+        })?;
+        Ok(said)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Context>>> {
+        self.contexts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Context {
+    fn begin(
+        id: String,
+        language: Language,
+        cwd: PathBuf,
+        envs: Variables,
+        process: Option<Process>,
+    ) -> Arc<Context> {
+        let (queue, waiting) = mpsc::channel(QUEUE_MAX);
+        let (closing, is_closing) = watch::channel(false);
+        let active = Arc::new(AtomicBool::new(process.is_some()));
+        // Ends when the context is deleted, or with the daemon.
+        tokio::spawn(work(waiting, is_closing, process, (language, cwd.clone()), active.clone()));
+        Arc::new(Context {
+            id,
+            language,
+            cwd,
+            envs,
+            created_at: OffsetDateTime::now_utc(),
+            queue,
+            closing,
+            active,
+        })
+    }
+
+    /// Whether it has a process.
+    pub fn is_active(&self) -> bool {
+        self.active.load(Ordering::Relaxed)
+    }
+}
+
+/// Owns a context's process: one run at a time, in the order they came.
+async fn work(
+    mut waiting: mpsc::Receiver<Run>,
+    mut closing: watch::Receiver<bool>,
+    mut process: Option<Process>,
+    next: (Language, PathBuf),
+    active: Arc<AtomicBool>,
+) {
+    loop {
+        active.store(process.is_some(), Ordering::Relaxed);
+        let run = tokio::select! {
+            biased;
+            () = asked_to_close(&mut closing) => break,
+            () = idle(&mut process) => {
+                process = None;
+                continue;
+            }
+            run = waiting.recv() => match run {
+                Some(run) => run,
+                None => break,
+            },
+        };
+        if run.frames.is_closed() {
+            continue;
+        }
+        let end = perform(&mut process, &run, &mut closing, &next, &active).await;
+        // Bounded by the socket, which lets a slow client go.
+        let _ = run.frames.send(Said::End(end)).await;
+    }
+    // Those who still wait find their channel closed.
+    drop(process);
+}
+
+async fn perform(
+    process: &mut Option<Process>,
+    run: &Run,
+    closing: &mut watch::Receiver<bool>,
+    (language, cwd): &(Language, PathBuf),
+    active: &AtomicBool,
+) -> End {
+    let mut living = match process.take() {
+        Some(living) => living,
+        None => match Process::start(&run.daemon, *language, cwd).await {
+            Ok(started) => started,
+            Err(error) => return End::Died(error.to_string()),
+        },
+    };
+    active.store(true, Ordering::Relaxed);
+    match living.run(run, closing).await {
+        Left::Alive(end) => {
+            *process = Some(living);
+            end
+        }
+        Left::Dead(end) => end,
+    }
+}
+
+async fn idle(process: &mut Option<Process>) {
+    match process {
+        Some(process) => process.idle().await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn asked_to_close(closing: &mut watch::Receiver<bool>) {
+    // Also when the context itself has gone.
+    let _ = closing.wait_for(|closing| *closing).await;
+}

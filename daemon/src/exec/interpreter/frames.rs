@@ -1,0 +1,147 @@
+//! What a run says. Clients keep few messages that nobody has read, some only ten: what is written together comes as one.
+
+use std::collections::VecDeque;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::exec::output::utf8::{Decoder, boundary_at_most};
+
+/// Of one message's text. Escaped it is still far below what a client takes.
+pub const TEXT_BYTES_MAX: usize = 64 * 1024;
+
+/// One message to the client. Fields that say nothing are left out.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+pub enum Frame {
+    Stdout {
+        text: String,
+    },
+    Stderr {
+        text: String,
+    },
+    /// Something to see, by kinds of content. Only for who asks for it.
+    Display {
+        data: Value,
+    },
+    /// What the code comes to; the same.
+    Result {
+        data: Value,
+    },
+    Error {
+        name: String,
+        value: String,
+        traceback: String,
+    },
+    Control {
+        text: Control,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Control {
+    Completed,
+    Interrupted,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    Stdout,
+    Stderr,
+}
+
+impl Source {
+    fn frame(self, text: String) -> Frame {
+        match self {
+            Source::Stdout => Frame::Stdout { text },
+            Source::Stderr => Frame::Stderr { text },
+        }
+    }
+
+    /// What the frame says, if it is of this stream.
+    fn text_of(self, frame: &mut Frame) -> Option<&mut String> {
+        match (self, frame) {
+            (Source::Stdout, Frame::Stdout { text }) | (Source::Stderr, Frame::Stderr { text }) => Some(text),
+            _ => None,
+        }
+    }
+}
+
+/// Makes frames of one stream's bytes. What has no newline yet is sent as it is: whoever flushed it wants it seen.
+pub struct Cutter {
+    source: Source,
+    decoder: Decoder,
+}
+
+impl Cutter {
+    pub fn new(source: Source) -> Cutter {
+        Cutter { source, decoder: Decoder::default() }
+    }
+
+    /// Goes on in the last frame, if that is of this stream and has room.
+    pub fn cut(&mut self, bytes: &[u8], frames: &mut VecDeque<Frame>) {
+        let text = self.decoder.decode(bytes);
+        self.say(&text, frames);
+    }
+
+    pub fn finish(&mut self, frames: &mut VecDeque<Frame>) {
+        let text = self.decoder.finish();
+        self.say(&text, frames);
+    }
+
+    fn say(&self, mut text: &str, frames: &mut VecDeque<Frame>) {
+        if let Some(begun) = frames.back_mut().and_then(|last| self.source.text_of(last)) {
+            let (now, after) = text.split_at(boundary_at_most(text, TEXT_BYTES_MAX - begun.len()));
+            begun.push_str(now);
+            text = after;
+        }
+        while !text.is_empty() {
+            let (now, after) = text.split_at(boundary_at_most(text, TEXT_BYTES_MAX));
+            frames.push_back(self.source.frame(now.to_owned()));
+            text = after;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_comes_together_is_one_frame_until_it_is_full() {
+        let (mut stdout, mut stderr) = (Cutter::new(Source::Stdout), Cutter::new(Source::Stderr));
+        let mut frames = VecDeque::new();
+        for _ in 0..20 {
+            stdout.cut(b"line\n", &mut frames);
+        }
+        stderr.cut(b"oh\n", &mut frames);
+        stdout.cut("ä".repeat(TEXT_BYTES_MAX).as_bytes(), &mut frames);
+        stdout.cut(b"end", &mut frames);
+
+        let lengths: Vec<_> = frames
+            .iter()
+            .map(|frame| match frame {
+                Frame::Stdout { text } | Frame::Stderr { text } => text.len(),
+                other => panic!("{other:?}"),
+            })
+            .collect();
+
+        assert_eq!(lengths, [100, 3, TEXT_BYTES_MAX, TEXT_BYTES_MAX, 3]);
+    }
+
+    #[test]
+    fn frames_are_the_documented_objects() {
+        let mut frames = VecDeque::new();
+        let mut cutter = Cutter::new(Source::Stderr);
+        cutter.cut(b"a\n\xc3", &mut frames);
+        cutter.finish(&mut frames);
+        frames.push_back(Frame::Control { text: Control::Interrupted });
+
+        let shown: Vec<_> = frames.iter().map(|frame| serde_json::to_string(frame).unwrap()).collect();
+        assert_eq!(
+            shown,
+            ["{\"type\":\"stderr\",\"text\":\"a\\n\u{fffd}\"}", r#"{"type":"control","text":"interrupted"}"#]
+        );
+    }
+}

@@ -1,0 +1,304 @@
+//! Processes that outlive the request that started them, each with a record and a log: `/v2/processes`.
+//!
+//!   POST ─▶ [`start`] ─▶ Job ◀── output ── a program, a terminal, code in an interpreter, or a command of a shell session
+//!                          │
+//!                          └─▶ log in memory ─▶ pages, and followers ([`follow`])
+//!
+//! A job that has ended is remembered with its log for a while, or until somebody deletes it.
+
+pub mod follow;
+mod log;
+pub mod routes;
+mod sources;
+pub mod start;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use rustix::process::Pid;
+use time::OffsetDateTime;
+use tokio::net::unix::pipe;
+use tokio::sync::watch;
+
+use log::Room;
+pub use log::{Channel, CursorError, Encoding, Log};
+
+use super::launch::Launcher;
+use super::output::utf8::boundary_at_most;
+use super::pty::tty::Master;
+use super::reaper::Exit;
+
+/// Living ones, and those that are remembered. The oldest that has ended goes first.
+const JOBS_MAX: usize = 1_000;
+/// Of what a record says that a job runs.
+const TEXT_BYTES_MAX: usize = 64 * 1024;
+const LIVING_MAX: usize = 256;
+/// For a job whose log is to be kept for a while.
+const REMEMBERED_FOR: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    Exec,
+    Pty,
+    Code,
+    Session,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeepLogs {
+    UntilCleanup,
+    OnExitTtl,
+    None,
+}
+
+/// How a job ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    Exited,
+    Signaled,
+    TimedOut,
+    /// It could not be run: the interpreter died, or there is none.
+    Failed,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct End {
+    pub reason: Reason,
+    pub exit_code: Option<i32>,
+    pub signal: Option<&'static str>,
+}
+
+impl End {
+    pub fn of(exit: Exit) -> End {
+        let exit_code = Some(exit.shell_code());
+        match exit {
+            Exit::Code(_) => End { reason: Reason::Exited, exit_code, signal: None },
+            Exit::Signal(number) => End {
+                reason: Reason::Signaled,
+                exit_code,
+                signal: Signal::try_from(number).ok().map(Signal::as_str),
+            },
+        }
+    }
+
+    pub fn timed_out(self) -> End {
+        End { reason: Reason::TimedOut, ..self }
+    }
+
+    pub fn failed() -> End {
+        End { reason: Reason::Failed, exit_code: None, signal: None }
+    }
+}
+
+/// What the record repeats of the request.
+#[derive(Debug, Clone)]
+pub struct About {
+    pub kind: Kind,
+    pub shell_command: Option<String>,
+    pub argv: Option<Vec<String>>,
+    pub code: Option<String>,
+    pub language: Option<String>,
+    pub cwd: String,
+    pub shell: Option<String>,
+    pub name: Option<String>,
+    pub tag: Option<String>,
+    pub session_id: Option<String>,
+    pub timeout: Option<Duration>,
+    pub keep_logs: KeepLogs,
+    pub has_input: bool,
+}
+
+impl About {
+    /// Some send whole files in a command, and its record is kept for long. What runs has texts of its own.
+    fn shortened(mut self) -> About {
+        let (mut argv, mut left) = (self.argv.take(), TEXT_BYTES_MAX);
+        if let Some(argv) = &mut argv {
+            argv.retain_mut(|argument| {
+                let is_kept = left > 0;
+                argument.truncate(boundary_at_most(argument, left));
+                left = left.saturating_sub(argument.len() + 1);
+                is_kept
+            });
+        }
+        for text in self.shell_command.iter_mut().chain(&mut self.code) {
+            text.truncate(boundary_at_most(text, TEXT_BYTES_MAX));
+        }
+        About { argv, ..self }
+    }
+}
+
+pub struct Job {
+    pub id: String,
+    pub about: About,
+    pub created_at: OffsetDateTime,
+    pub log: Log,
+    pub body: Body,
+    end: watch::Sender<Option<(End, OffsetDateTime)>>,
+    ended_at: Mutex<Option<Instant>>,
+}
+
+/// What the job is, and how it is spoken to.
+pub enum Body {
+    Program {
+        leader: Pid,
+        input: tokio::sync::Mutex<Option<pipe::Sender>>,
+    },
+    Terminal {
+        leader: Pid,
+        /// Gone with its last program: what it leaves behind loses its terminal.
+        master: Weak<Master>,
+    },
+    /// In an interpreter or a shell session. Whoever reads it passes signals on.
+    Guest {
+        signals: watch::Sender<Option<Signal>>,
+    },
+    /// A shell whose commands are jobs of their own.
+    Shell,
+}
+
+impl Job {
+    pub fn end(&self) -> Option<(End, OffsetDateTime)> {
+        *self.end.borrow()
+    }
+
+    /// Once its whole output is in the log.
+    pub async fn ended(&self) -> End {
+        let mut end = self.end.subscribe();
+        // The sender lives in the job, which the caller holds.
+        match end.wait_for(Option::is_some).await.as_deref() {
+            Ok(Some((end, _))) => *end,
+            _ => End::failed(),
+        }
+    }
+
+    pub fn finish(&self, end: End) {
+        self.log.close();
+        *held(&self.ended_at) = Some(Instant::now());
+        self.end.send_replace(Some((end, OffsetDateTime::now_utc())));
+    }
+
+    pub fn leader(&self) -> Option<Pid> {
+        match &self.body {
+            Body::Program { leader, .. } | Body::Terminal { leader, .. } => Some(*leader),
+            Body::Guest { .. } | Body::Shell => None,
+        }
+    }
+
+    /// To the program and its group; on a terminal, also to what Ctrl+C would reach.
+    pub fn signal(&self, launcher: &Launcher, signal: Signal) {
+        match &self.body {
+            Body::Program { leader, .. } => launcher.reaper.send_to_group(*leader, signal),
+            Body::Terminal { leader, master } => {
+                let foreground = master.upgrade().and_then(|master| master.foreground());
+                if let Some(foreground) = foreground.filter(|foreground| foreground != leader) {
+                    let foreground = nix::unistd::Pid::from_raw(foreground.as_raw_nonzero().get());
+                    let _ = nix::sys::signal::killpg(foreground, signal);
+                }
+                launcher.reaper.send_to_group(*leader, signal);
+            }
+            Body::Guest { signals } => drop(signals.send_replace(Some(signal))),
+            Body::Shell => {}
+        }
+    }
+
+    /// Everything that it has started and not moved to another session.
+    pub fn kill(&self, launcher: &Launcher) {
+        self.signal(launcher, Signal::SIGKILL);
+        if let Some(leader) = self.leader() {
+            launcher.reaper.signal_session(leader, rustix::process::Signal::KILL);
+        }
+    }
+
+    fn is_forgotten(&self) -> bool {
+        let ended_at = *held(&self.ended_at);
+        self.about.keep_logs != KeepLogs::UntilCleanup
+            && ended_at.is_some_and(|at| at.elapsed() > REMEMBERED_FOR)
+    }
+}
+
+#[derive(Default)]
+pub struct Jobs {
+    jobs: Mutex<BTreeMap<String, Arc<Job>>>,
+    room: Arc<Room>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum JobError {
+    #[error("no process {0:?}")]
+    Unknown(String),
+    #[error("a living process is named {0:?} already")]
+    NameTaken(String),
+    #[error("{LIVING_MAX} processes run already: end some first")]
+    TooMany,
+}
+
+impl Jobs {
+    /// To be asked before anything is started.
+    pub fn judge(&self, name: Option<&str>) -> Result<(), JobError> {
+        let mut jobs = held(&self.jobs);
+        jobs.retain(|_, job| !job.is_forgotten());
+        let living = || jobs.values().filter(|job| job.end().is_none());
+        if let Some(name) = name.filter(|name| living().any(|job| job.about.name.as_deref() == Some(*name))) {
+            return Err(JobError::NameTaken(name.to_owned()));
+        }
+        if living().count() >= LIVING_MAX {
+            return Err(JobError::TooMany);
+        }
+        let mut ended: Vec<_> = jobs.values().filter(|job| job.end().is_some()).cloned().collect();
+        ended.sort_by_key(|job| job.end().map(|(_, at)| at));
+        for job in ended {
+            if jobs.len() >= JOBS_MAX {
+                jobs.remove(&job.id);
+            } else if self.room.lacks_one() {
+                job.log.forget();
+            } else {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn add(&self, id: String, about: About, body: Body) -> Arc<Job> {
+        let about = about.shortened();
+        let job = Arc::new(Job {
+            log: Log::new(about.keep_logs != KeepLogs::None, self.room.clone()),
+            id,
+            about,
+            created_at: OffsetDateTime::now_utc(),
+            body,
+            end: watch::Sender::new(None),
+            ended_at: Mutex::default(),
+        });
+        held(&self.jobs).insert(job.id.clone(), job.clone());
+        job
+    }
+
+    /// By id, or by the name of a living one.
+    pub fn find(&self, id_or_name: &str) -> Result<Arc<Job>, JobError> {
+        let jobs = held(&self.jobs);
+        let named =
+            || jobs.values().find(|job| job.end().is_none() && job.about.name.as_deref() == Some(id_or_name));
+        let found = jobs.get(id_or_name).or_else(named).cloned();
+        found.ok_or_else(|| JobError::Unknown(id_or_name.to_owned()))
+    }
+
+    /// The oldest first.
+    pub fn list(&self) -> Vec<Arc<Job>> {
+        let mut all: Vec<_> = held(&self.jobs).values().filter(|job| !job.is_forgotten()).cloned().collect();
+        all.sort_by_key(|job| job.created_at);
+        all
+    }
+
+    pub fn remove(&self, id: &str) {
+        held(&self.jobs).remove(id);
+    }
+}
+
+fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

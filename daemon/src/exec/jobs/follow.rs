@@ -1,0 +1,174 @@
+//! A job's output as it comes: as events, or as the raw bytes of a WebSocket that also takes input.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::ws::rejection::WebSocketUpgradeRejection;
+use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade, close_code};
+use axum::extract::{Path, State};
+use axum::http::{HeaderValue, header};
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::stream::{self, Stream};
+use futures_util::{SinkExt, StreamExt};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::routes::{cursor, feed, shown};
+use super::{CursorError, Encoding, Job};
+use crate::http::errors::{ApiError, Params};
+use crate::http::websocket::{accept, choose_first_protocol, close};
+use crate::state::Daemon;
+
+/// Of one event. Clients refuse long ones.
+const FRAMES_AT_ONCE: usize = 64;
+/// So that nobody between takes a silent process for a broken connection.
+const STILL_THERE_EVERY: Duration = Duration::from_secs(15);
+/// A client that takes nothing for this long is gone.
+const SEND_DEADLINE: Duration = Duration::from_secs(60);
+const INPUT_BYTES_MAX: usize = 64 * 1024;
+
+/// Server-sent events: `log` for each frame, and `eof` at the end.
+pub fn events(job: Arc<Job>, cursor: Option<u64>, encoding: Encoding) -> Response {
+    let mut response = Response::new(Body::from_stream(told(job, cursor, encoding)));
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    response
+}
+
+fn told(
+    job: Arc<Job>,
+    cursor: Option<u64>,
+    encoding: Encoding,
+) -> impl Stream<Item = Result<Bytes, Infallible>> {
+    stream::unfold(Some(cursor), move |place| {
+        let job = job.clone();
+        async move {
+            let mut changes = job.log.changes();
+            let mut cursor = place?;
+            loop {
+                changes.borrow_and_update();
+                let page = match job.log.page(cursor, FRAMES_AT_ONCE, encoding) {
+                    Ok(page) => page,
+                    Err(CursorError::Expired { first_available }) => {
+                        let first = first_available.to_string();
+                        let message = "what followed the cursor is no longer kept";
+                        let warning =
+                            json!({ "message": message, "firstAvailableCursor": first, "cursor": first });
+                        return Some((Ok(event("warning", &first, &warning)), Some(Some(first_available))));
+                    }
+                    Err(CursorError::Unknown) => {
+                        let end = job.log.end().to_string();
+                        let error =
+                            json!({ "message": "no such cursor", "cursor": end, "code": "INVALID_CURSOR" });
+                        return Some((Ok(event("error", &end, &error)), None));
+                    }
+                };
+                let next = page.next;
+                let mut text = Vec::new();
+                for frame in page.frames {
+                    let id = frame.cursor.to_string();
+                    text.extend_from_slice(&event("log", &id, &shown(frame, encoding)));
+                }
+                if page.is_last {
+                    text.extend_from_slice(&event(
+                        "eof",
+                        &next.to_string(),
+                        &json!({ "cursor": next.to_string() }),
+                    ));
+                    return Some((Ok(text.into()), None));
+                }
+                if !text.is_empty() {
+                    return Some((Ok(text.into()), Some(Some(next))));
+                }
+                cursor = Some(next);
+                if tokio::time::timeout(STILL_THERE_EVERY, changes.changed()).await.is_err() {
+                    return Some((Ok(Bytes::from_static(b": still there\n\n")), Some(cursor)));
+                }
+            }
+        }
+    })
+}
+
+fn event(kind: &str, id: &str, data: &Value) -> Bytes {
+    format!("event: {kind}\nid: {id}\ndata: {data}\n\n").into()
+}
+
+#[derive(Deserialize)]
+pub struct AttachQuery {
+    cursor: Option<String>,
+}
+
+pub async fn attach(
+    State(daemon): State<Arc<Daemon>>,
+    Path(id): Path<String>,
+    Params(query): Params<AttachQuery>,
+    upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+) -> Result<Response, ApiError> {
+    let mut upgrade = upgrade.map_err(|_| ApiError::bad_request("this route is a WebSocket"))?;
+    choose_first_protocol(&mut upgrade);
+    let job = daemon.jobs.find(&id)?;
+    let cursor = cursor(query.cursor.as_deref())?;
+    let seat = daemon.sockets.seat()?;
+    Ok(accept(upgrade, seat, INPUT_BYTES_MAX, move |socket| converse(socket, job, cursor)))
+}
+
+/// Reading goes on beside writing: input must reach a program whose output waits, and reading is what answers pings.
+async fn converse(socket: WebSocket, job: Arc<Job>, mut cursor: Option<u64>) {
+    let (mut sink, mut stream) = socket.split();
+    let typed = async {
+        while let Some(Ok(message)) = stream.next().await {
+            let bytes = match message {
+                Message::Binary(bytes) => bytes,
+                Message::Text(text) => text.into(),
+                Message::Ping(_) | Message::Pong(_) => continue,
+                Message::Close(_) => break,
+            };
+            // What has ended, or has no input, takes none; its output still comes. Whoever reads late gets it late.
+            tokio::select! {
+                _ = feed(&job, &bytes, false) => {}
+                _ = job.ended() => {}
+            }
+        }
+    };
+    let printed = async {
+        let mut changes = job.log.changes();
+        loop {
+            changes.borrow_and_update();
+            let page = match job.log.page(cursor, FRAMES_AT_ONCE, Encoding::Base64) {
+                Ok(page) => page,
+                // A terminal that was left alone for long goes on with what there is.
+                Err(CursorError::Expired { first_available }) => {
+                    cursor = Some(first_available);
+                    continue;
+                }
+                Err(CursorError::Unknown) => return close_code::POLICY,
+            };
+            let bytes: Vec<u8> = page.frames.into_iter().flat_map(|frame| frame.bytes).collect();
+            cursor = Some(page.next);
+            let is_all = bytes.is_empty();
+            if !is_all {
+                let sending = sink.send(Message::Binary(bytes.into()));
+                if !matches!(tokio::time::timeout(SEND_DEADLINE, sending).await, Ok(Ok(()))) {
+                    return close_code::POLICY;
+                }
+            }
+            if page.is_last {
+                return close_code::NORMAL;
+            }
+            if is_all && changes.changed().await.is_err() {
+                return close_code::AWAY;
+            }
+        }
+    };
+    let code = tokio::select! {
+        code = printed => code,
+        () = typed => return,
+    };
+    if let Ok(socket) = stream.reunite(sink) {
+        close(socket, code, String::new()).await;
+    }
+}

@@ -1,0 +1,537 @@
+//! `/v2/processes…`: translates between HTTP and [`super::Jobs`].
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use nix::sys::signal::Signal;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+use tokio::io::AsyncWriteExt;
+
+use super::log::Frame;
+use super::start::{Command, launch_of, program, run_on_terminal, run_program};
+use super::{About, Body, CursorError, Encoding, Job, JobError, KeepLogs, Kind, follow, sources};
+use crate::exec::process::{checked_envs, checked_envs_of_program};
+use crate::exec::pty::tty::Size;
+use crate::http::errors::{ApiError, JsonBody, Params, Verbatim};
+use crate::state::Daemon;
+
+const NAME_CHARS_MAX: usize = 128;
+const FRAMES_DEFAULT: usize = 10_000;
+/// Longer waits than this end sooner; clients ask again.
+const WAIT_DEFAULT: Duration = Duration::from_secs(60);
+/// How long input may wait for a program that doesn't read.
+const INPUT_DEADLINE: Duration = Duration::from_secs(5);
+const KILLED_WITHIN_DEFAULT_MS: u64 = 10_000;
+const KILLED_WITHIN_MAX_MS: u64 = 60_000;
+const ESCALATE_AFTER_MAX_MS: u64 = 600_000;
+
+impl From<JobError> for ApiError {
+    fn from(error: JobError) -> ApiError {
+        let message = error.to_string();
+        match error {
+            JobError::Unknown(_) => ApiError::process_not_found(message),
+            JobError::NameTaken(_) => ApiError::name_conflict(message),
+            JobError::TooMany => ApiError::conflict(message),
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CreateRequest {
+    kind: Option<Kind>,
+    shell_command: Option<String>,
+    argv: Option<Vec<String>>,
+    code: Option<String>,
+    language: Option<String>,
+    cwd: Option<String>,
+    env: Option<HashMap<String, String>>,
+    user: Option<String>,
+    shell: Option<String>,
+    login: Option<bool>,
+    stdin: Option<Stdin>,
+    timeout_ms: Option<u64>,
+    keep_logs: Option<KeepLogs>,
+    name: Option<String>,
+    tag: Option<String>,
+    session_id: Option<String>,
+    terminal: Option<Terminal>,
+}
+
+#[derive(Deserialize, Clone, Copy, PartialEq, Eq)]
+#[serde(rename_all = "lowercase")]
+enum Stdin {
+    Open,
+    Closed,
+}
+
+#[derive(Deserialize)]
+pub struct Terminal {
+    cols: i64,
+    rows: i64,
+}
+
+impl Terminal {
+    fn size(&self) -> Result<Size, ApiError> {
+        Size::new(self.cols, self.rows)
+            .ok_or_else(|| ApiError::bad_request("cols and rows are from 1 to 1000"))
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CreateQuery {
+    wait_ms: Option<u64>,
+    logs: Option<String>,
+}
+
+pub async fn create(
+    State(daemon): State<Arc<Daemon>>,
+    Params(query): Params<CreateQuery>,
+    JsonBody(request): JsonBody<CreateRequest>,
+) -> Result<(StatusCode, Json<Value>), ApiError> {
+    let logs = query.logs.as_deref().map(encoding).transpose()?;
+    let job = start(&daemon, request).await?;
+    if let Some(wait_ms) = query.wait_ms {
+        let _ = tokio::time::timeout(Duration::from_millis(wait_ms).min(WAIT_DEFAULT), job.ended()).await;
+    }
+    let mut record = record(&job);
+    if let Some(encoding) = logs {
+        record["logs"] = page(&job, None, FRAMES_DEFAULT, encoding)?;
+    }
+    Ok((StatusCode::CREATED, Json(record)))
+}
+
+async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>, ApiError> {
+    let own_user = &daemon.launcher.account().name;
+    if let Some(user) = request.user.as_ref().filter(|user| !user.is_empty() && *user != own_user) {
+        let message = format!("programs run as {own_user}: create a sandbox for the user {user}");
+        return Err(ApiError::unsupported(message));
+    }
+    for (field, text) in [("name", &request.name), ("tag", &request.tag)] {
+        let is_word = |text: &String| {
+            (1..=NAME_CHARS_MAX).contains(&text.len())
+                && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'))
+        };
+        if text.as_ref().is_some_and(|text| !is_word(text)) {
+            let message = format!("{field} must be 1 to {NAME_CHARS_MAX} letters, digits, '.', '_' or '-'");
+            return Err(ApiError::bad_request(message));
+        }
+    }
+    let kind = request.kind.unwrap_or(if request.code.is_some() { Kind::Code } else { Kind::Exec });
+    let given = [request.shell_command.is_some(), request.argv.is_some(), request.code.is_some()];
+    let is_clear = match (kind, given) {
+        (Kind::Exec, [true, false, false] | [false, true, false]) => true,
+        (Kind::Pty, [_, _, false]) => !(given[0] && given[1]),
+        (Kind::Code, [false, false, true]) | (Kind::Session, [false, false, false]) => true,
+        _ => false,
+    };
+    if !is_clear {
+        return Err(ApiError::bad_request(
+            "give exactly one of shellCommand, argv and code; none of them for a session, and none or a command for a terminal",
+        ));
+    }
+    let cwd = daemon.resolve(request.cwd.as_deref().unwrap_or_default());
+    let context = request.session_id.as_deref().and_then(|id| daemon.interpreters.language_of(id));
+    let language = match context {
+        Some(language) => language,
+        None => request.language.as_deref().unwrap_or_default().parse().map_err(ApiError::of_context)?,
+    };
+    let about = About {
+        kind,
+        shell_command: request.shell_command.clone(),
+        argv: request.argv.clone(),
+        code: request.code.clone(),
+        language: request.code.as_ref().map(|_| language.name().to_owned()),
+        cwd: cwd.to_string_lossy().into_owned(),
+        shell: request.shell.clone(),
+        name: request.name,
+        tag: request.tag,
+        session_id: request.session_id.filter(|id| !id.is_empty()),
+        timeout: request.timeout_ms.filter(|ms| *ms > 0).map(Duration::from_millis),
+        keep_logs: request.keep_logs.unwrap_or(KeepLogs::UntilCleanup),
+        has_input: request.stdin.map_or(kind == Kind::Pty, |stdin| stdin == Stdin::Open),
+    };
+    let command = || match (request.shell_command, request.argv) {
+        (Some(line), _) => {
+            Command::Shell { line, shell: request.shell.clone(), is_login: request.login.unwrap_or_default() }
+        }
+        (None, Some(argv)) => Command::Program(argv),
+        (None, None) => Command::LoginShell,
+    };
+    match kind {
+        Kind::Exec if about.session_id.is_some() => {
+            let line = about.shell_command.clone();
+            let line = line.ok_or_else(|| ApiError::bad_request("a session runs a shellCommand"))?;
+            sources::run_in_shell(daemon, about, line)
+        }
+        Kind::Exec => {
+            let env = daemon.environment.with(&checked_envs(request.env)?);
+            let launch = launch_of(daemon, command(), env, cwd).await?;
+            run_program(daemon, about, launch)
+        }
+        Kind::Pty => {
+            let size = request.terminal.as_ref().map_or(Ok(Size::DEFAULT), Terminal::size)?;
+            let mut env = daemon.environment.with(&[("TERM".to_owned(), "xterm-256color".to_owned())].into());
+            env.extend(checked_envs_of_program(request.env)?);
+            let launch = launch_of(daemon, command(), env, cwd).await?;
+            run_on_terminal(daemon, about, launch, size)
+        }
+        Kind::Code => {
+            let language =
+                about.language.as_deref().unwrap_or_default().parse().map_err(ApiError::of_context)?;
+            let code = request.code.unwrap_or_default();
+            let cwd = request.cwd.is_some().then_some(cwd);
+            sources::run_code(daemon, about, language, code, checked_envs(request.env)?, cwd)
+        }
+        Kind::Session => {
+            let env = daemon.environment.with(&checked_envs(request.env)?);
+            let shell = match about.shell.clone() {
+                None => daemon.shells.command().to_owned(),
+                Some(shell) => program(daemon, shell, &env).await?,
+            };
+            sources::open_shell(daemon, about, shell, request.login.unwrap_or_default(), env, cwd)
+        }
+    }
+}
+
+fn record(job: &Job) -> Value {
+    let time = |at: OffsetDateTime| at.format(&Rfc3339).unwrap_or_default();
+    let About { kind, shell_command, argv, code, language, cwd, shell, name, tag, session_id, .. } =
+        &job.about;
+    let mut record = json!({
+        "id": job.id, "kind": kind, "cwd": cwd, "keepLogs": job.about.keep_logs,
+        "stdin": if job.about.has_input { "open" } else { "closed" },
+        "state": "running", "createdAt": time(job.created_at), "startedAt": time(job.created_at),
+        "truncatedHead": job.log.first_available() > 0,
+        "firstAvailableCursor": job.log.first_available().to_string(), "lastCursor": job.log.end().to_string(),
+    });
+    let mut add = |field: &str, value: Option<Value>| {
+        if let Some(value) = value {
+            record[field] = value;
+        }
+    };
+    let text = |text: &Option<String>| text.clone().map(Value::from);
+    add("shellCommand", text(shell_command));
+    add("argv", argv.clone().map(Value::from));
+    add("code", text(code));
+    add("language", text(language));
+    add("shell", text(shell));
+    add("name", text(name));
+    add("tag", text(tag));
+    add("sessionId", text(session_id));
+    add("pid", job.leader().map(|pid| pid.as_raw_nonzero().get().into()));
+    add("timeoutMs", job.about.timeout.map(|timeout| (timeout.as_millis() as u64).into()));
+    if let Some((end, at)) = job.end() {
+        add("state", Some("terminal".into()));
+        add("exitedAt", Some(time(at).into()));
+        add("reason", Some(json!(end.reason)));
+        add("exitCode", end.exit_code.map(Value::from));
+        add("signal", end.signal.map(Value::from));
+    }
+    record
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ListQuery {
+    state: Option<String>,
+    kind: Option<Kind>,
+    session_id: Option<String>,
+    name: Option<String>,
+    tag: Option<String>,
+    pid: Option<i32>,
+}
+
+pub async fn list(
+    State(daemon): State<Arc<Daemon>>,
+    Params(query): Params<ListQuery>,
+) -> Result<Json<Value>, ApiError> {
+    let wants_ended = match query.state.as_deref() {
+        None | Some("all") => None,
+        Some("running") => Some(false),
+        Some("terminal") => Some(true),
+        Some(_) => return Err(ApiError::bad_request("state is running, terminal or all")),
+    };
+    let is = |wanted: &Option<String>, has: &Option<String>| wanted.is_none() || wanted == has;
+    let found = daemon.jobs.list().into_iter().filter(|job| {
+        wants_ended.is_none_or(|ended| ended == job.end().is_some())
+            && query.kind.is_none_or(|kind| kind == job.about.kind)
+            && is(&query.session_id, &job.about.session_id)
+            && is(&query.name, &job.about.name)
+            && is(&query.tag, &job.about.tag)
+            && query
+                .pid
+                .is_none_or(|pid| job.leader().is_some_and(|leader| leader.as_raw_nonzero().get() == pid))
+    });
+    Ok(Json(json!({ "items": found.map(|job| record(&job)).collect::<Vec<_>>() })))
+}
+
+pub async fn show(
+    State(daemon): State<Arc<Daemon>>,
+    Path(id): Path<String>,
+) -> Result<Json<Value>, ApiError> {
+    Ok(Json(record(&*daemon.jobs.find(&id)?)))
+}
+
+/// Ends what still runs.
+pub async fn delete(
+    State(daemon): State<Arc<Daemon>>,
+    Path(id): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let job = daemon.jobs.find(&id)?;
+    if matches!(job.body, Body::Shell) {
+        // It may have ended by itself.
+        let _ = daemon.sessions.delete(&job.id, &daemon.launcher).await;
+    } else if job.end().is_none() {
+        job.kill(&daemon.launcher);
+    }
+    daemon.jobs.remove(&job.id);
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WaitQuery {
+    timeout_ms: Option<u64>,
+}
+
+pub async fn wait(
+    State(daemon): State<Arc<Daemon>>,
+    Path(id): Path<String>,
+    Params(query): Params<WaitQuery>,
+) -> Result<Json<Value>, ApiError> {
+    let job = daemon.jobs.find(&id)?;
+    let end = match query.timeout_ms {
+        Some(0) => Some(job.ended().await),
+        ms => tokio::time::timeout(ms.map_or(WAIT_DEFAULT, Duration::from_millis), job.ended()).await.ok(),
+    };
+    let mut answer = json!({ "reason": end.map_or(json!("timed_out"), |end| json!(end.reason)) });
+    if let Some(exit_code) = end.and_then(|end| end.exit_code) {
+        answer["exitCode"] = exit_code.into();
+    }
+    if let Some(signal) = end.and_then(|end| end.signal) {
+        answer["signal"] = signal.into();
+    }
+    Ok(Json(answer))
+}
+
+#[derive(Deserialize)]
+pub struct LogsQuery {
+    cursor: Option<String>,
+    limit: Option<usize>,
+    encoding: Option<String>,
+    follow: Option<bool>,
+}
+
+pub async fn logs(
+    State(daemon): State<Arc<Daemon>>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    Params(query): Params<LogsQuery>,
+) -> Result<Response, ApiError> {
+    let job = daemon.jobs.find(&id)?;
+    let encoding = query.encoding.as_deref().map_or(Ok(Encoding::Text), encoding)?;
+    let seen = headers.get("last-event-id").and_then(|id| id.to_str().ok()).map(str::to_owned);
+    let is_followed = query.follow == Some(true) || seen.is_some();
+    let cursor = cursor(seen.or(query.cursor).as_deref())?;
+    if is_followed {
+        return Ok(follow::events(job, cursor, encoding));
+    }
+    let limit = query.limit.filter(|limit| *limit > 0).unwrap_or(FRAMES_DEFAULT).min(FRAMES_DEFAULT);
+    match job.log.page(cursor, limit, encoding) {
+        Err(CursorError::Expired { first_available }) => Ok(expired(first_available)),
+        _ => page(&job, cursor, limit, encoding).map(|page| Json(page).into_response()),
+    }
+}
+
+pub fn cursor(text: Option<&str>) -> Result<Option<u64>, ApiError> {
+    let text = text.filter(|text| !text.is_empty());
+    let parsed = text.map(str::parse).transpose();
+    parsed.map_err(|_| ApiError::invalid_cursor("a cursor is what an answer has given"))
+}
+
+pub fn encoding(text: &str) -> Result<Encoding, ApiError> {
+    match text {
+        "text" => Ok(Encoding::Text),
+        "base64" => Ok(Encoding::Base64),
+        _ => Err(ApiError::bad_request("logs are text or base64")),
+    }
+}
+
+/// With the place to go on from, which the usual error has no room for.
+fn expired(first_available: u64) -> Response {
+    let body = json!({
+        "code": "CURSOR_EXPIRED", "source": "DAYTONA_DAEMON", "firstAvailableCursor": first_available.to_string(),
+        "message": "what followed this cursor is no longer kept",
+    });
+    let mut response = (StatusCode::CONFLICT, Json(body)).into_response();
+    response.extensions_mut().insert(Verbatim);
+    response
+}
+
+fn page(job: &Job, cursor: Option<u64>, limit: usize, encoding: Encoding) -> Result<Value, ApiError> {
+    let page = job.log.page(cursor, limit, encoding);
+    let page = page.map_err(|_| ApiError::invalid_cursor("nothing was printed up to this cursor"))?;
+    let frames: Vec<Value> = page.frames.into_iter().map(|frame| shown(frame, encoding)).collect();
+    Ok(json!({
+        "frames": frames, "nextCursor": page.next.to_string(), "eof": page.is_last,
+        "truncatedHead": page.first_available > 0, "firstAvailableCursor": page.first_available.to_string(),
+    }))
+}
+
+pub fn shown(frame: Frame, encoding: Encoding) -> Value {
+    let data = match encoding {
+        Encoding::Base64 => STANDARD.encode(frame.bytes),
+        Encoding::Text => String::from_utf8(frame.bytes)
+            .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()),
+    };
+    json!({ "channel": frame.channel, "cursor": frame.cursor.to_string(), "data": data, "timestamp": frame.at_ms })
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SignalRequest {
+    signal: Option<String>,
+    escalate_after_ms: Option<u64>,
+    escalate_to: Option<String>,
+}
+
+pub async fn signal(
+    State(daemon): State<Arc<Daemon>>,
+    Path(id): Path<String>,
+    JsonBody(request): JsonBody<SignalRequest>,
+) -> Result<StatusCode, ApiError> {
+    let parse = |name: Option<String>, default| match name {
+        None => Ok(default),
+        Some(name) => {
+            name.parse::<Signal>().map_err(|_| ApiError::bad_request(format!("there is no signal {name}")))
+        }
+    };
+    let signal = parse(request.signal, Signal::SIGTERM)?;
+    let harder = parse(request.escalate_to, Signal::SIGKILL)?;
+    let job = daemon.jobs.find(&id)?;
+    if job.end().is_some() {
+        return Err(ApiError::process_terminal("the process has ended"));
+    }
+    job.signal(&daemon.launcher, signal);
+    if let Some(after_ms) = request.escalate_after_ms {
+        let after = Duration::from_millis(after_ms.min(ESCALATE_AFTER_MAX_MS));
+        tokio::spawn(async move {
+            if tokio::time::timeout(after, job.ended()).await.is_err() {
+                job.signal(&daemon.launcher, harder);
+            }
+        });
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize)]
+pub struct StdinRequest {
+    data: Option<String>,
+    encoding: Option<String>,
+    eof: Option<bool>,
+}
+
+pub async fn stdin(
+    State(daemon): State<Arc<Daemon>>,
+    Path(id): Path<String>,
+    JsonBody(request): JsonBody<StdinRequest>,
+) -> Result<StatusCode, ApiError> {
+    let data = request.data.unwrap_or_default();
+    let bytes = match request.encoding.as_deref().map_or(Ok(Encoding::Text), encoding)? {
+        Encoding::Text => data.into_bytes(),
+        Encoding::Base64 => STANDARD.decode(data).map_err(|_| ApiError::bad_request("data is not base64"))?,
+    };
+    let job = daemon.jobs.find(&id)?;
+    let fed = tokio::time::timeout(INPUT_DEADLINE, feed(&job, &bytes, request.eof == Some(true))).await;
+    fed.map_err(|_| ApiError::request_timeout("the process does not read its input"))??;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Waits for a process that does not read.
+pub async fn feed(job: &Job, bytes: &[u8], is_last: bool) -> Result<(), ApiError> {
+    const END_OF_TRANSMISSION: &[u8] = &[4];
+    if job.end().is_some() {
+        return Err(ApiError::process_terminal("the process has ended"));
+    }
+    match &job.body {
+        Body::Program { input, .. } => {
+            let mut input = input.lock().await;
+            let pipe = input.as_mut().ok_or_else(|| ApiError::stdin_closed("the process has no input"))?;
+            let written = pipe.write_all(bytes).await;
+            if is_last || written.is_err() {
+                input.take();
+            }
+            written.map_err(|_| ApiError::stdin_closed("the process has closed its input"))
+        }
+        Body::Terminal { master, .. } => {
+            let master = master.upgrade().ok_or_else(terminal_closed)?;
+            let end = if is_last { END_OF_TRANSMISSION } else { &[] };
+            let written = master.write_all(&[bytes, end].concat()).await;
+            written.map_err(|_| ApiError::stdin_closed("the terminal is closed"))
+        }
+        Body::Guest { .. } | Body::Shell => Err(ApiError::stdin_closed("the process has no input")),
+    }
+}
+
+fn terminal_closed() -> ApiError {
+    ApiError::process_terminal("the terminal is closed")
+}
+
+pub async fn resize(
+    State(daemon): State<Arc<Daemon>>,
+    Path(id): Path<String>,
+    JsonBody(terminal): JsonBody<Terminal>,
+) -> Result<StatusCode, ApiError> {
+    let size = terminal.size()?;
+    let job = daemon.jobs.find(&id)?;
+    let Body::Terminal { master, .. } = &job.body else {
+        return Err(ApiError::bad_request("the process has no terminal"));
+    };
+    let master = master.upgrade().ok_or_else(terminal_closed)?;
+    master.resize(size).map_err(|_| terminal_closed())?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct KillRequest {
+    tag: String,
+    timeout_ms: Option<u64>,
+}
+
+/// Answers once they are gone.
+pub async fn kill_by_tag(
+    State(daemon): State<Arc<Daemon>>,
+    JsonBody(request): JsonBody<KillRequest>,
+) -> Result<Json<Value>, ApiError> {
+    let is_meant = |job: &Arc<Job>| job.about.tag.as_ref() == Some(&request.tag) && job.end().is_none();
+    let jobs: Vec<Arc<Job>> = daemon.jobs.list().into_iter().filter(is_meant).collect();
+    for job in &jobs {
+        if matches!(job.body, Body::Shell) {
+            let _ = daemon.sessions.delete(&job.id, &daemon.launcher).await;
+        } else {
+            job.kill(&daemon.launcher);
+        }
+    }
+    let within = request.timeout_ms.unwrap_or(KILLED_WITHIN_DEFAULT_MS).min(KILLED_WITHIN_MAX_MS);
+    let all_gone = async {
+        for job in &jobs {
+            job.ended().await;
+        }
+    };
+    let gone = tokio::time::timeout(Duration::from_millis(within), all_gone).await;
+    gone.map_err(|_| ApiError::process_kill_incomplete("some processes have not ended yet"))?;
+    Ok(Json(json!({ "processIds": jobs.iter().map(|job| &job.id).collect::<Vec<_>>() })))
+}

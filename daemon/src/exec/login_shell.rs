@@ -1,0 +1,61 @@
+//! Login shells, on a terminal or fed by a pipe. They find the programs that commands find: see `startup.sh`, which they read in
+//! the place of what such a shell reads by itself.
+
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use super::environment::Variables;
+use super::launch::Launch;
+use super::shells::Family;
+
+const STARTUP: &str = include_str!("login_shell/startup.sh");
+
+#[derive(Clone)]
+pub struct LoginShells {
+    startup: PathBuf,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Speaker {
+    /// Somebody at a terminal.
+    Person,
+    /// Whatever writes to its standard input.
+    Pipe,
+}
+
+impl LoginShells {
+    /// `dir` is ours, and users may pass through it.
+    pub fn new(dir: &Path) -> io::Result<LoginShells> {
+        let startup = dir.join("login.sh");
+        let mut file =
+            std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o644).open(&startup)?;
+        file.write_all(STARTUP.as_bytes())?;
+        Ok(LoginShells { startup })
+    }
+
+    pub fn launch(&self, shell: &Path, speaker: Speaker, mut env: Variables, cwd: PathBuf) -> Launch {
+        let family = Family::of(shell);
+        let (arg0, args): (Option<String>, Vec<&str>) = match (family, speaker) {
+            // The only way in which bash is a login shell, reads the file of our choice, and no other.
+            (Family::Bash, Speaker::Person) => {
+                (Some("-bash".into()), vec!["--posix", "--noprofile", "--login", "-i"])
+            }
+            (Family::Plain, Speaker::Person) => (None, vec!["-i"]),
+            (Family::Bash | Family::Plain, Speaker::Pipe) => (None, vec!["-c", r#". "$ENV"; exec "$0""#]),
+            // Their profiles leave PATH alone, mostly.
+            (Family::Zsh | Family::Other, Speaker::Person) => (None, vec!["-i", "-l"]),
+            (Family::Zsh | Family::Other, Speaker::Pipe) => (None, vec!["-l"]),
+        };
+        if matches!(family, Family::Bash | Family::Plain) {
+            let path = env.get("PATH").cloned().unwrap_or_default();
+            let startup = self.startup.to_string_lossy().into_owned();
+            if let Some(own) = env.insert("ENV".into(), startup) {
+                env.insert("ATOLL_ENV".into(), own);
+            }
+            env.insert("ATOLL_PATH".into(), path);
+        }
+        let args = args.into_iter().map(str::to_owned).collect();
+        Launch { program: shell.to_owned(), arg0, args, env, cwd }
+    }
+}

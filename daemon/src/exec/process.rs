@@ -1,0 +1,179 @@
+//! `/process/execute` and `/process/code-run`: one program, its output, its exit code, within a time.
+//!
+//! `result` is what the program wrote to both streams, in the order in which it wrote; `stdout` and `stderr` are the same apart.
+//!
+//! Together they are bounded by [`OUTPUT_BYTES_MAX`]. The middle of more is left out, which the answer says in fields of its own.
+//! Reading goes on, so the program does not wait, and memory does not grow.
+
+mod charts;
+mod code_run;
+mod execute;
+mod transcript;
+
+pub use code_run::{Request as CodeRun, code_run};
+pub use execute::{Request as Execute, execute};
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::response::{IntoResponse, Response};
+use rustix::process::{Pid, Signal};
+use serde_json::json;
+use tokio::io::AsyncWriteExt;
+use tokio::net::unix::pipe;
+
+use super::environment::{first_invalid, first_too_long};
+use super::launch::{Input, Launch, Launcher};
+use super::output::Stream;
+use super::output::interleaved::{Interleaved, Source};
+use super::reaper::Reaper;
+use crate::http::errors::ApiError;
+use crate::http::json_stream::LongJson;
+pub use transcript::OUTPUT_BYTES_MAX;
+use transcript::Transcript;
+
+/// The answer: `exitCode` is -1 when the program could not be started; `result` then says why, and `stderr` too.
+fn not_started(exit_code: i32, result: &str) -> Response {
+    Json(json!({ "exitCode": exit_code, "result": result, "stdout": "", "stderr": result })).into_response()
+}
+
+pub struct Run {
+    pub launch: Launch,
+    /// Written to its standard input, which then ends.
+    pub input: Vec<u8>,
+    pub timeout: Option<Duration>,
+    /// The middle of more is left out.
+    pub output_bytes_max: usize,
+    /// Where a program tells of its charts: its end and ours.
+    pub charts: Option<(OwnedFd, pipe::Receiver)>,
+}
+
+/// Everything the program started in its session goes with the request: at the timeout, and when the caller has gone.
+struct KillUnlessEnded<'a> {
+    reaper: &'a Reaper,
+    leader: Pid,
+    ended: bool,
+}
+
+impl Drop for KillUnlessEnded<'_> {
+    fn drop(&mut self) {
+        if !self.ended {
+            self.reaper.signal_group(self.leader, Signal::KILL);
+            self.reaper.signal_session(self.leader, Signal::KILL);
+        }
+    }
+}
+
+pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
+    let input = if run.input.is_empty() { Input::Empty } else { Input::Piped };
+    let what = format!("{} in {}", run.launch.program.display(), run.launch.cwd.display());
+    let (theirs, ours) = run.charts.unzip();
+    let kept = theirs.as_ref().map(|descriptor| descriptor.as_fd());
+    let started = launcher.start_interleaved(run.launch, input, kept);
+    // Or we would wait for ourselves to close it.
+    drop(theirs);
+    let (mut running, output) = match started {
+        Ok(running) => running,
+        Err(error) if error.kind() == io::ErrorKind::ArgumentListTooLong => {
+            return Err(ApiError::too_large(
+                "Linux gives a program at most 6 MiB of arguments and variables; put long texts into a file",
+            ));
+        }
+        Err(error) => return Ok(not_started(-1, &format!("could not start {what}: {error}"))),
+    };
+    let mut kill = KillUnlessEnded { reaper: &launcher.reaper, leader: running.pid, ended: false };
+    let stdin = running.stdin.take();
+    let feed = async {
+        if let Some(mut stdin) = stdin {
+            // The program may end, or close its input, before it has read everything.
+            let _ = stdin.write_all(&run.input).await;
+        }
+    };
+    let stream = |pipe| Stream::new(pipe, running.exit.clone());
+    let drawn = async {
+        match ours.map(stream) {
+            Some(stream) => charts::read(stream).await,
+            None => Vec::new(),
+        }
+    };
+    let collect = async { tokio::join!(collect(output, run.output_bytes_max), drawn) };
+    let mut exit = running.exit.clone();
+    let whole = async {
+        tokio::pin!(collect);
+        let collected = tokio::select! {
+            collected = &mut collect => collected,
+            () = async { feed.await; std::future::pending().await } => unreachable!("pending"),
+        };
+        (exit.exited().await, collected)
+    };
+    let (exit, collected) = match run.timeout {
+        None => whole.await,
+        Some(timeout) => tokio::time::timeout(timeout, whole).await.map_err(|_| {
+            ApiError::execution_timeout(format!(
+                "the command ran longer than {} s and was killed",
+                timeout.as_secs()
+            ))
+        })?,
+    };
+    kill.ended = true;
+    let (transcript, charts) = collected;
+    let transcript = Arc::new(transcript);
+    let mut answer = LongJson::new()
+        .field("exitCode", &exit.shell_code())
+        .text("result", transcript.pieces(None))
+        .text("stdout", transcript.pieces(Some(Source::Stdout)))
+        .text("stderr", transcript.pieces(Some(Source::Stderr)));
+    if transcript.omitted_bytes() > 0 {
+        answer = answer.field("truncated", &true).field("omittedBytes", &transcript.omitted_bytes());
+    }
+    if !charts.is_empty() {
+        answer = answer.field("artifacts", &HashMap::from([("charts", charts)]));
+    }
+    Ok(answer.into_response().await)
+}
+
+async fn collect(mut output: Interleaved, bytes_max: usize) -> Transcript {
+    let mut transcript = Transcript::new(bytes_max);
+    while let Some((source, chunk)) = output.next().await {
+        transcript.push(source, chunk);
+    }
+    transcript
+}
+
+/// Absent and 0 mean no limit.
+fn timeout_of(seconds: Option<i64>) -> Result<Option<Duration>, ApiError> {
+    match seconds {
+        None | Some(0) => Ok(None),
+        Some(seconds) => match u32::try_from(seconds) {
+            Ok(seconds) => Ok(Some(Duration::from_secs(seconds.into()))),
+            Err(_) => Err(ApiError::bad_request("timeout is a number of seconds")),
+        },
+    }
+}
+
+pub fn checked_envs(
+    envs: Option<HashMap<String, String>>,
+) -> Result<super::environment::Variables, ApiError> {
+    let envs = envs.unwrap_or_default();
+    match first_invalid(&envs) {
+        Some(name) => Err(ApiError::bad_request(format!("not an environment variable: {name:?}"))),
+        None => Ok(envs.into_iter().collect()),
+    }
+}
+
+/// For programs that are no command's shell.
+pub fn checked_envs_of_program(
+    envs: Option<HashMap<String, String>>,
+) -> Result<super::environment::Variables, ApiError> {
+    let envs = checked_envs(envs)?;
+    match first_too_long(&envs) {
+        Some(name) => Err(ApiError::too_large(format!(
+            "the environment variable {name} is longer than the 128 KiB that Linux gives a program; put its text into a file"
+        ))),
+        None => Ok(envs),
+    }
+}

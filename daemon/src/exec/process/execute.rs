@@ -1,0 +1,39 @@
+//! `POST /process/execute`: one command line, run by the command shell.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::response::Response;
+use serde::Deserialize;
+
+use super::{OUTPUT_BYTES_MAX, Run, checked_envs, run, timeout_of};
+use crate::exec::command_line;
+use crate::http::errors::{ApiError, JsonBody};
+use crate::state::Daemon;
+
+#[derive(Deserialize)]
+pub struct Request {
+    command: String,
+    cwd: Option<String>,
+    envs: Option<HashMap<String, String>>,
+    /// Seconds.
+    timeout: Option<i64>,
+    #[serde(skip)]
+    pub output_bytes_max: Option<usize>,
+}
+
+pub async fn execute(
+    State(daemon): State<Arc<Daemon>>,
+    JsonBody(request): JsonBody<Request>,
+) -> Result<Response, ApiError> {
+    if request.command.trim().is_empty() {
+        return Err(ApiError::bad_request("command is empty"));
+    }
+    let env = daemon.environment.with(&checked_envs(request.envs)?);
+    let cwd = daemon.resolve(request.cwd.as_deref().unwrap_or_default());
+    let launch = command_line::launch(daemon.shells.command(), request.command, env, cwd);
+    let timeout = timeout_of(request.timeout)?;
+    let output_bytes_max = request.output_bytes_max.unwrap_or(OUTPUT_BYTES_MAX);
+    run(&daemon.launcher, Run { launch, input: Vec::new(), timeout, output_bytes_max, charts: None }).await
+}

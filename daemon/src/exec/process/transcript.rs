@@ -1,0 +1,162 @@
+//! What a program has printed: all of it in its order, and each stream apart. Of very much the middle is missing.
+#![allow(unsafe_code)]
+
+use std::io;
+use std::sync::Arc;
+
+use futures_util::stream::{self, Stream};
+
+use crate::exec::output::interleaved::Source;
+
+/// Of a command's answer. The first and the last half of more are kept.
+pub const OUTPUT_BYTES_MAX: usize = 32 * 1024 * 1024;
+const BLOCK_BYTES: usize = 64 * 1024;
+/// Who writes single bytes to both streams in turn fills a block by this.
+const BLOCK_RUNS_MAX: usize = 8 * 1024;
+
+pub struct Transcript {
+    half_blocks_max: usize,
+    /// The first half of them is the beginning, and stays.
+    blocks: Vec<Block>,
+    omitted: [u64; 2],
+}
+
+#[derive(Default)]
+struct Block {
+    bytes: Vec<u8>,
+    /// Whose they are, and how many of them.
+    runs: Vec<(Source, usize)>,
+}
+
+impl Block {
+    fn is_full(&self) -> bool {
+        self.bytes.len() >= BLOCK_BYTES || self.runs.len() >= BLOCK_RUNS_MAX
+    }
+
+    fn push(&mut self, source: Source, bytes: &[u8]) {
+        self.bytes.extend_from_slice(bytes);
+        match self.runs.last_mut() {
+            Some((last, length)) if *last == source => *length += bytes.len(),
+            _ => self.runs.push((source, bytes.len())),
+        }
+    }
+
+    fn of(&self, wanted: Option<Source>) -> Vec<u8> {
+        let mut rest = self.bytes.as_slice();
+        let mut found = Vec::new();
+        for (source, length) in &self.runs {
+            let (run, after) = rest.split_at(*length);
+            rest = after;
+            if wanted.is_none_or(|wanted| wanted == *source) {
+                found.extend_from_slice(run);
+            }
+        }
+        found
+    }
+}
+
+/// The C library keeps what was freed in small pieces, which these are. An idle sandbox should not pay for what was once printed.
+impl Drop for Transcript {
+    fn drop(&mut self) {
+        const BLOCKS_WORTH_IT: usize = 16;
+        if std::mem::take(&mut self.blocks).len() >= BLOCKS_WORTH_IT {
+            // SAFETY: takes a number, and touches only what nobody has allocated.
+            unsafe { nix::libc::malloc_trim(0) };
+        }
+    }
+}
+
+impl Transcript {
+    pub fn new(bytes_max: usize) -> Transcript {
+        Transcript { half_blocks_max: bytes_max / 2 / BLOCK_BYTES, blocks: Vec::new(), omitted: [0; 2] }
+    }
+
+    pub fn push(&mut self, source: Source, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let block = self.open_block();
+            let (now, after) = bytes.split_at(bytes.len().min(BLOCK_BYTES - block.bytes.len()));
+            block.push(source, now);
+            bytes = after;
+        }
+    }
+
+    /// The last one, with room.
+    fn open_block(&mut self) -> &mut Block {
+        if self.blocks.last().is_none_or(Block::is_full) {
+            if self.blocks.len() == 2 * self.half_blocks_max {
+                for (source, length) in self.blocks.remove(self.half_blocks_max).runs {
+                    self.omitted[source as usize] += length as u64;
+                }
+            }
+            self.blocks.push(Block::default());
+        }
+        self.blocks.last_mut().expect("there is one, or one was added")
+    }
+
+    /// Of both streams.
+    pub fn omitted_bytes(&self) -> u64 {
+        self.omitted.iter().sum()
+    }
+
+    /// Of one stream, or of both in their order. A line says what is missing there.
+    pub fn pieces(
+        self: &Arc<Self>,
+        wanted: Option<Source>,
+    ) -> impl Stream<Item = io::Result<Vec<u8>>> + use<> {
+        let transcript = self.clone();
+        let omitted = wanted.map_or(self.omitted_bytes(), |source| self.omitted[source as usize]);
+        stream::iter((0..self.blocks.len()).map(move |number| {
+            let mut piece = match number == transcript.half_blocks_max && omitted > 0 {
+                true => format!("\n[… {omitted} bytes omitted …]\n").into_bytes(),
+                false => Vec::new(),
+            };
+            piece.extend(transcript.blocks[number].of(wanted));
+            Ok(piece)
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt, StreamExt};
+
+    use super::*;
+
+    fn text(transcript: &Arc<Transcript>, wanted: Option<Source>) -> String {
+        let pieces: Vec<_> = transcript.pieces(wanted).collect().now_or_never().unwrap();
+        String::from_utf8(pieces.into_iter().flat_map(Result::unwrap).collect()).unwrap()
+    }
+
+    #[test]
+    fn streams_are_together_and_apart() {
+        let mut transcript = Transcript::new(OUTPUT_BYTES_MAX);
+        for _ in 0..50_000 {
+            transcript.push(Source::Stdout, b"o");
+            transcript.push(Source::Stderr, b"ee");
+        }
+        let transcript = Arc::new(transcript);
+
+        assert!(text(&transcript, None) == "oee".repeat(50_000));
+        assert!(text(&transcript, Some(Source::Stdout)) == "o".repeat(50_000));
+        assert!(text(&transcript, Some(Source::Stderr)) == "ee".repeat(50_000));
+        assert_eq!(transcript.omitted_bytes(), 0);
+    }
+
+    #[test]
+    fn of_too_much_the_beginning_and_the_end_stay() {
+        let mut transcript = Transcript::new(4 * BLOCK_BYTES);
+        let lines: String = (0..100_000).map(|number| format!("{number:06}\n")).collect();
+        transcript.push(Source::Stderr, b"first\n");
+        transcript.push(Source::Stdout, lines.as_bytes());
+        let transcript = Arc::new(transcript);
+
+        let (both, stdout) = (text(&transcript, None), text(&transcript, Some(Source::Stdout)));
+
+        let omitted = transcript.omitted_bytes();
+        let note = format!("\n[… {omitted} bytes omitted …]\n");
+        assert!(omitted > 0 && both.contains(&note) && stdout.contains(&note));
+        assert_eq!(both.len() + omitted as usize, "first\n".len() + lines.len() + note.len());
+        assert!(both.starts_with("first\n000000\n") && both.ends_with("\n099999\n"));
+        assert_eq!(text(&transcript, Some(Source::Stderr)), "first\n");
+    }
+}

@@ -1,0 +1,109 @@
+//! Whom the sandbox is for. One that was started before anybody had asked for it learns that later, from its own node. So does a fork that goes
+//! on from its parent's memory, and with it the parent's daemon, which gets a secret of its own first.
+//!
+//!   ATOLL/1 ─▶ the room of everybody: the toolbox, as the user of now
+//!   OWNER/1 ─▶ the room of the owner: `POST /identity` ─▶ another toolbox takes the first one's place
+//!                                     `POST /secret`   ─▶ connections begin with another secret
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use atoll_api::daemon::{IDENTITY_PATH, Identity, NewSecret, SECRET_PATH};
+use axum::Router;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::routing::post;
+
+use super::errors::JsonBody;
+use super::router;
+use super::server::Secret;
+use crate::ca_trust;
+use crate::exec::environment::Variables;
+use crate::state::{Daemon, IdentityError};
+
+/// Which of them a connection has shown the preamble of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Room {
+    Everybody,
+    Owner,
+}
+
+pub struct Rooms {
+    toolbox: Arc<Mutex<Toolbox>>,
+    owner: Router,
+}
+
+struct Toolbox {
+    identity: Identity,
+    /// See [`variables`].
+    variables: Variables,
+    daemon: Arc<Daemon>,
+    router: Router,
+}
+
+impl Rooms {
+    pub fn new(daemon: Arc<Daemon>, identity: Identity, variables: Variables, secret: Arc<Secret>) -> Rooms {
+        let router = router::router(daemon.clone());
+        let toolbox = Arc::new(Mutex::new(Toolbox { identity, variables, daemon, router }));
+        let renewal = Router::new().route(SECRET_PATH, post(take_secret)).with_state(secret);
+        let owner = Router::new().route(IDENTITY_PATH, post(take_identity)).with_state(toolbox.clone());
+        let owner = owner.merge(renewal);
+        Rooms { toolbox, owner }
+    }
+
+    /// As it is for whom the sandbox is now.
+    pub fn daemon(&self) -> Arc<Daemon> {
+        self.toolbox.lock().unwrap_or_else(PoisonError::into_inner).daemon.clone()
+    }
+
+    /// Asked for each request: a connection that stays open does not keep the identity of its beginning.
+    pub fn router(&self, room: Room) -> Router {
+        match room {
+            Room::Everybody => self.toolbox.lock().unwrap_or_else(PoisonError::into_inner).router.clone(),
+            Room::Owner => self.owner.clone(),
+        }
+    }
+}
+
+/// Those that its programs get, once they trust whom they have to.
+pub fn variables(identity: &Identity) -> Variables {
+    let mut variables = identity.env.clone();
+    variables.extend(ca_trust::install(identity.trust.as_ref(), &identity.env));
+    variables
+}
+
+async fn take_secret(
+    State(secret): State<Arc<Secret>>,
+    JsonBody(NewSecret { secret: text }): JsonBody<NewSecret>,
+) -> (StatusCode, String) {
+    match secret.replace(&text) {
+        true => (StatusCode::OK, String::new()),
+        false => (StatusCode::UNPROCESSABLE_ENTITY, "a secret is 64 hex digits".to_owned()),
+    }
+}
+
+/// Said again it changes nothing, so that what users have set meanwhile (`POST /env`) stays.
+async fn take_identity(
+    State(toolbox): State<Arc<Mutex<Toolbox>>>,
+    JsonBody(identity): JsonBody<Identity>,
+) -> (StatusCode, String) {
+    let mut toolbox = toolbox.lock().unwrap_or_else(PoisonError::into_inner);
+    if toolbox.identity == identity {
+        return (StatusCode::OK, String::new());
+    }
+    let variables = variables(&identity);
+    if toolbox.identity.user == identity.user {
+        toolbox.daemon.change_environment(&toolbox.variables, &variables);
+        (toolbox.identity, toolbox.variables) = (identity, variables);
+        return (StatusCode::OK, String::new());
+    }
+    match toolbox.daemon.become_another(&identity.user, &variables) {
+        Ok(daemon) => {
+            let daemon = Arc::new(daemon);
+            tracing::info!(user = identity.user, "the sandbox has a new identity");
+            *toolbox = Toolbox { router: router::router(daemon.clone()), identity, variables, daemon };
+            (StatusCode::OK, String::new())
+        }
+        Err(error @ IdentityError::Account(_)) => (StatusCode::UNPROCESSABLE_ENTITY, error.to_string()),
+        Err(error @ IdentityError::Workers(_)) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
+    }
+}

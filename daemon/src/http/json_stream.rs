@@ -1,0 +1,147 @@
+//! A JSON object with texts that may be very long: they are written while they are sent, so that memory holds none of them twice.
+
+use std::io;
+
+use axum::body::Body;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
+use serde::Serialize;
+
+use crate::exec::output::utf8::Decoder;
+
+/// What is not longer is sent in one piece, with its length.
+const WHOLE_BYTES_MAX: usize = 256 * 1024;
+
+pub struct LongJson {
+    parts: Vec<BoxStream<'static, io::Result<Vec<u8>>>>,
+}
+
+impl LongJson {
+    /// `{` and the fields of it; more may follow.
+    pub fn new() -> LongJson {
+        LongJson { parts: Vec::new() }
+    }
+
+    pub fn field(mut self, name: &str, value: &impl Serialize) -> LongJson {
+        let mut text = self.key(name);
+        text += &serde_json::to_string(value).expect("numbers, texts and lists of them are always JSON");
+        self.parts.push(stream::once(async { Ok(text.into_bytes()) }).boxed());
+        self
+    }
+
+    /// Bytes that are no UTF-8 become U+FFFD.
+    pub fn text(
+        mut self,
+        name: &str,
+        pieces: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static,
+    ) -> LongJson {
+        let begin = self.key(name) + "\"";
+        self.parts.push(stream::once(async { Ok(begin.into_bytes()) }).boxed());
+        self.parts.push(decoded(pieces).map(|text| Ok(escaped(&text?))).boxed());
+        self.parts.push(stream::once(async { Ok(b"\"".to_vec()) }).boxed());
+        self
+    }
+
+    fn key(&self, name: &str) -> String {
+        let before = if self.parts.is_empty() { '{' } else { ',' };
+        format!("{before}\"{name}\":")
+    }
+
+    pub async fn into_response(mut self) -> Response {
+        let end = if self.parts.is_empty() { "{}" } else { "}" };
+        self.parts.push(stream::once(async { Ok(end.as_bytes().to_vec()) }).boxed());
+        let body = body(stream::iter(self.parts).flatten()).await;
+        ([(CONTENT_TYPE, "application/json")], body).into_response()
+    }
+}
+
+/// The same for a text that stands alone.
+pub async fn plain_text(pieces: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static) -> Response {
+    let body = body(decoded(pieces).map(|text| text.map(String::into_bytes))).await;
+    ([(CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response()
+}
+
+async fn body(pieces: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static) -> Body {
+    let mut pieces = pieces.boxed();
+    let mut begun = Vec::new();
+    while begun.len() <= WHOLE_BYTES_MAX {
+        match pieces.next().await {
+            None => return Body::from(begun),
+            Some(Ok(piece)) => begun.extend_from_slice(&piece),
+            // The connection breaks there, which is how the caller learns that this is not the end.
+            Some(Err(error)) => return Body::from_stream(stream::iter([Ok(begun), Err(error)]).map(bytes)),
+        }
+    }
+    Body::from_stream(stream::iter([Ok(begun)]).chain(pieces).map(bytes))
+}
+
+fn bytes(piece: io::Result<Vec<u8>>) -> io::Result<Bytes> {
+    piece.map(Bytes::from)
+}
+
+fn decoded(
+    pieces: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static,
+) -> impl Stream<Item = io::Result<String>> + Send + 'static {
+    let ended = stream::once(async { None });
+    pieces.map(Some).chain(ended).scan(Decoder::default(), |decoder, piece| {
+        let text = match piece {
+            Some(piece) => piece.map(|bytes| decoder.decode(&bytes)),
+            None => Ok(decoder.finish()),
+        };
+        std::future::ready(Some(text))
+    })
+}
+
+/// As it stands between the quotation marks.
+fn escaped(text: &str) -> Vec<u8> {
+    let mut quoted = serde_json::to_vec(text).expect("a text is always JSON");
+    quoted.pop();
+    quoted.remove(0);
+    quoted
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    async fn read(response: Response) -> Value {
+        let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+        serde_json::from_slice(&bytes).unwrap()
+    }
+
+    #[tokio::test]
+    async fn it_is_the_json_of_the_whole() {
+        for (length, has_length) in [(3, true), (1_000_000, false)] {
+            let text = "a\"\n\u{1}ä€".repeat(length);
+            let pieces: Vec<_> = text.as_bytes().chunks(1000).map(|piece| Ok(piece.to_vec())).collect();
+
+            let json = LongJson::new()
+                .field("code", &7)
+                .text("text", stream::iter(pieces))
+                .text("none", stream::iter([]));
+            let response = json.into_response().await;
+
+            let size = http_body_size(&response);
+            assert_eq!(size.is_some(), has_length);
+            assert!(read(response).await == json!({ "code": 7, "text": text, "none": "" }));
+        }
+        assert_eq!(read(LongJson::new().into_response().await).await, json!({}));
+    }
+
+    fn http_body_size(response: &Response) -> Option<u64> {
+        hyper::body::Body::size_hint(response.body()).exact()
+    }
+
+    #[tokio::test]
+    async fn what_breaks_off_is_no_answer() {
+        let pieces = [Ok(b"begin".to_vec()), Err(io::Error::other("disk"))];
+
+        let response = LongJson::new().text("text", stream::iter(pieces)).into_response().await;
+
+        assert!(axum::body::to_bytes(response.into_body(), usize::MAX).await.is_err());
+    }
+}

@@ -1,0 +1,387 @@
+//! `POST /v2/mcp`: tools for agents, by the Model Context Protocol over HTTP. Each request says all that it needs, so there are no sessions, and
+//! no stream that a client could listen to.
+//!
+//! A tool is a handler of the toolbox: its arguments are that handler's request, its text what a person would want to read of the answer.
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::to_bytes;
+use axum::extract::State;
+use axum::http::header::CONTENT_LENGTH;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+use tokio::sync::Mutex;
+
+use super::errors::{ApiError, JsonBody, Params};
+use crate::exec::output::Bounded;
+use crate::exec::output::utf8::boundary_at_most;
+use crate::exec::process;
+use crate::files::routes as files;
+use crate::state::Daemon;
+
+/// The newest first. Clients take what they are given if they know it.
+const VERSIONS: [&str; 4] = ["2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05"];
+/// Of one request, as the version of March 2025 has it.
+const BATCH_MAX: usize = 32;
+/// Clients are told to wait a minute longer than this.
+const TIMEOUT_S: u64 = 600;
+/// Of an answer. A model reads no more.
+const TEXT_BYTES_MAX: usize = 256 * 1024;
+/// Of what a program prints, which has a line in it that says what is missing.
+const PRINTED_BYTES_MAX: usize = TEXT_BYTES_MAX / 2;
+/// Of a list, before it is shortened.
+const ANSWER_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Of a file that is read through for its beginning and its end.
+const READ_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+/// Of a file that is edited, which is held whole.
+const EDITED_BYTES_MAX: usize = 8 * 1024 * 1024;
+const VERSION_HEADER: &str = "mcp-protocol-version";
+
+const INVALID_REQUEST: i32 = -32600;
+const NO_SUCH_METHOD: i32 = -32601;
+const INVALID_ARGUMENTS: i32 = -32602;
+
+struct Tool {
+    name: &'static str,
+    about: &'static str,
+    changes_things: bool,
+    arguments: &'static [Argument],
+}
+
+struct Argument {
+    name: &'static str,
+    kind: &'static str,
+    about: &'static str,
+    is_required: bool,
+}
+
+const fn text(name: &'static str, about: &'static str) -> Argument {
+    Argument { name, kind: "string", about, is_required: true }
+}
+
+const PATH: Argument = text("path", "Absolute, or within the working folder");
+const FOLDER: Argument = text("path", "The folder to look in, with all below it");
+const TIMEOUT: Argument = Argument {
+    name: "timeout",
+    kind: "integer",
+    about: "Seconds; at most 600, also when left out",
+    is_required: false,
+};
+
+const TOOLS: [Tool; 8] = [
+    Tool {
+        name: "run_command",
+        about: "Runs a shell command and returns what it prints and its exit code. What it starts in the background goes on.",
+        changes_things: true,
+        arguments: &[
+            text("command", "One or more lines for the shell"),
+            Argument { name: "cwd", kind: "string", about: "The folder to run it in", is_required: false },
+            TIMEOUT,
+        ],
+    },
+    Tool {
+        name: "run_code",
+        about: "Runs a program and returns what it prints and its exit code.",
+        changes_things: true,
+        arguments: &[
+            text("code", "The source text"),
+            text("language", "python, javascript or typescript"),
+            TIMEOUT,
+        ],
+    },
+    Tool { name: "read_file", about: "Returns a text file.", changes_things: false, arguments: &[PATH] },
+    Tool {
+        name: "write_file",
+        about: "Writes a text file, also in place of another.",
+        changes_things: true,
+        arguments: &[PATH, text("content", "The whole text")],
+    },
+    Tool {
+        name: "edit_file",
+        about: "Replaces a piece of a text file, which must be there exactly once.",
+        changes_things: true,
+        arguments: &[
+            PATH,
+            text("old", "With enough around it to be found once"),
+            text("new", "In its place"),
+        ],
+    },
+    Tool { name: "list_files", about: "Lists a folder.", changes_things: false, arguments: &[PATH] },
+    Tool {
+        name: "find_files",
+        about: "Finds files by their names.",
+        changes_things: false,
+        arguments: &[FOLDER, text("pattern", "With * and ?, like *.py")],
+    },
+    Tool {
+        name: "search_files",
+        about: "Finds lines of text files.",
+        changes_things: false,
+        arguments: &[FOLDER, text("pattern", "Text that the line has in it")],
+    },
+];
+
+impl Tool {
+    fn shown(&self) -> Value {
+        let properties: Map<String, Value> = self
+            .arguments
+            .iter()
+            .map(|argument| {
+                (argument.name.to_owned(), json!({ "type": argument.kind, "description": argument.about }))
+            })
+            .collect();
+        let required: Vec<_> = self
+            .arguments
+            .iter()
+            .filter(|argument| argument.is_required)
+            .map(|argument| argument.name)
+            .collect();
+        json!({
+            "name": self.name, "description": self.about,
+            "inputSchema": { "type": "object", "properties": properties, "required": required },
+            "annotations": { "readOnlyHint": !self.changes_things, "openWorldHint": self.name.starts_with("run_") },
+        })
+    }
+}
+
+pub async fn answer(
+    State(daemon): State<Arc<Daemon>>,
+    headers: HeaderMap,
+    JsonBody(message): JsonBody<Value>,
+) -> Result<Response, ApiError> {
+    if headers.get(VERSION_HEADER).is_some_and(|asked| !VERSIONS.iter().any(|version| asked == version)) {
+        return Err(ApiError::bad_request(format!(
+            "{VERSION_HEADER} must be one of {}",
+            VERSIONS.join(", ")
+        )));
+    }
+    let Value::Array(messages) = message else {
+        return Ok(match reply(&daemon, message).await {
+            Some(reply) => Json(reply).into_response(),
+            None => StatusCode::ACCEPTED.into_response(),
+        });
+    };
+    if !(1..=BATCH_MAX).contains(&messages.len()) {
+        return Err(ApiError::bad_request(format!("a batch has 1 to {BATCH_MAX} messages")));
+    }
+    let mut replies = Vec::new();
+    for message in messages {
+        replies.extend(reply(&daemon, message).await);
+    }
+    Ok(match replies.is_empty() {
+        true => StatusCode::ACCEPTED.into_response(),
+        false => Json(replies).into_response(),
+    })
+}
+
+/// `None` for what wants no reply.
+async fn reply(daemon: &Arc<Daemon>, message: Value) -> Option<Value> {
+    let is_request = message.get("method").is_some();
+    let id = match message.get("id") {
+        Some(id) if is_request => id.clone(),
+        None if is_request => return None,
+        // A reply to something that we never asked.
+        _ if message.get("result").is_some() || message.get("error").is_some() => return None,
+        _ => Value::Null,
+    };
+    let result = match message["method"].as_str() {
+        Some("initialize") => Ok(welcome(&message["params"])),
+        Some("ping") => Ok(json!({})),
+        Some("tools/list") => Ok(json!({ "tools": TOOLS.iter().map(Tool::shown).collect::<Vec<_>>() })),
+        Some("tools/call") => call(daemon, &message["params"]).await,
+        Some(method) => Err((NO_SUCH_METHOD, format!("there is no method {method}"))),
+        None => Err((INVALID_REQUEST, "a message has a method".to_owned())),
+    };
+    Some(match result {
+        Ok(result) => json!({ "jsonrpc": "2.0", "id": id, "result": result }),
+        Err((code, message)) => {
+            json!({ "jsonrpc": "2.0", "id": id, "error": { "code": code, "message": message } })
+        }
+    })
+}
+
+fn welcome(params: &Value) -> Value {
+    let asked = VERSIONS.into_iter().find(|version| params["protocolVersion"] == **version);
+    json!({
+        "protocolVersion": asked.unwrap_or(VERSIONS[0]),
+        "capabilities": { "tools": {} },
+        "serverInfo": { "name": "atoll-sandbox", "version": env!("CARGO_PKG_VERSION") },
+        "instructions": "A sandbox of your own: run what you like. Files stay until it is deleted.",
+    })
+}
+
+/// What a tool says against its arguments, or of its failure, is for the model to read, and no error of the protocol.
+async fn call(daemon: &Arc<Daemon>, params: &Value) -> Result<Value, (i32, String)> {
+    let name = params["name"].as_str().unwrap_or_default();
+    let tool = TOOLS.iter().find(|tool| tool.name == name);
+    let tool = tool.ok_or_else(|| (INVALID_ARGUMENTS, format!("there is no tool {name}")))?;
+    let (text, is_error) = match perform(daemon, tool.name, params["arguments"].clone()).await {
+        Ok(done) => done,
+        Err(error) => (error.to_string(), true),
+    };
+    Ok(json!({ "content": [{ "type": "text", "text": shortened(text) }], "isError": is_error }))
+}
+
+/// The text, and whether it tells of a failure.
+async fn perform(daemon: &Arc<Daemon>, tool: &str, mut arguments: Value) -> Result<(String, bool), ApiError> {
+    let state = State(daemon.clone());
+    if tool.starts_with("run_") && arguments.is_object() {
+        let asked = arguments["timeout"].as_u64().filter(|seconds| (1..TIMEOUT_S).contains(seconds));
+        arguments["timeout"] = asked.unwrap_or(TIMEOUT_S).into();
+    }
+    let said = match tool {
+        "run_command" => {
+            let mut command: process::Execute = read(arguments)?;
+            command.output_bytes_max = Some(PRINTED_BYTES_MAX);
+            ended(&answer_of(process::execute(state, JsonBody(command)).await?).await?)
+        }
+        "run_code" => {
+            let mut code: process::CodeRun = read(arguments)?;
+            code.output_bytes_max = Some(PRINTED_BYTES_MAX);
+            ended(&answer_of(process::code_run(state, JsonBody(code)).await?).await?)
+        }
+        "read_file" => (text_of(files::download(state, Params(read(arguments)?)).await?).await?, false),
+        "write_file" => {
+            let Written { path, content } = read(arguments)?;
+            let bytes = files::write_text(daemon, &path, content).await?;
+            (format!("{bytes} bytes are written to {path}"), false)
+        }
+        "edit_file" => {
+            /// An agent may edit a file in several places at once.
+            static EDITING: Mutex<()> = Mutex::const_new(());
+            let Edit { path, old, new } = read(arguments)?;
+            let file = read(json!({ "path": path }))?;
+            let _alone = EDITING.lock().await;
+            let before = whole_text_of(files::download(state, Params(file)).await?).await?;
+            let places = if old.is_empty() { 0 } else { before.matches(&old).count() };
+            if places != 1 {
+                let message =
+                    format!("the text to replace is {places} times in {path}, and must be there once");
+                return Err(ApiError::bad_request(message));
+            }
+            files::write_text(daemon, &path, before.replacen(&old, &new, 1)).await?;
+            (format!("{path} is changed"), false)
+        }
+        "list_files" => {
+            let listed =
+                answer_of(files::list(state, Params(read(arguments)?)).await?.into_response()).await?;
+            (
+                lines(&listed, |file| match file["isDir"] == true {
+                    true => format!("{}/", word(&file["name"])),
+                    false => format!("{} ({} bytes)", word(&file["name"]), file["size"]),
+                }),
+                false,
+            )
+        }
+        "find_files" => {
+            let response = files::search(state, Params(read(arguments)?)).await?;
+            let cut = cut_off(&response);
+            let found = answer_of(response).await?;
+            (lines(&found["files"], |path| word(path).to_owned()) + cut, false)
+        }
+        _ => {
+            let response = files::find(state, Params(read(arguments)?)).await?;
+            let cut = cut_off(&response);
+            let found = answer_of(response).await?;
+            let line = |line: &Value| {
+                format!("{}:{}: {}", word(&line["file"]), line["line"], word(&line["content"]))
+            };
+            (lines(&found, line) + cut, false)
+        }
+    };
+    Ok(said)
+}
+
+#[derive(serde::Deserialize)]
+struct Written {
+    path: String,
+    content: String,
+}
+
+#[derive(serde::Deserialize)]
+struct Edit {
+    path: String,
+    old: String,
+    new: String,
+}
+
+fn read<T: DeserializeOwned>(arguments: Value) -> Result<T, ApiError> {
+    serde_json::from_value(arguments).map_err(|error| ApiError::bad_request(format!("arguments: {error}")))
+}
+
+async fn answer_of(response: Response) -> Result<Value, ApiError> {
+    let bytes = to_bytes(response.into_body(), ANSWER_BYTES_MAX).await.map_err(|_| too_much())?;
+    serde_json::from_slice(&bytes).map_err(|error| ApiError::internal(format!("a handler's answer: {error}")))
+}
+
+/// Of a long file the beginning and the end, whatever its length.
+async fn text_of(response: Response) -> Result<String, ApiError> {
+    let length =
+        response.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
+    if length.is_none_or(|length| length > READ_BYTES_MAX) {
+        return Err(too_much());
+    }
+    let mut body = response.into_body().into_data_stream();
+    let mut text = Bounded::new(PRINTED_BYTES_MAX);
+    while let Some(bytes) = body.next().await {
+        let bytes = bytes.map_err(|error| ApiError::internal(format!("read the file: {error}")))?;
+        if bytes.contains(&0) {
+            return Err(no_text());
+        }
+        text.push(&bytes);
+    }
+    Ok(text.into_text())
+}
+
+/// Nothing of it may be lost when it is written back.
+async fn whole_text_of(response: Response) -> Result<String, ApiError> {
+    let bytes = to_bytes(response.into_body(), EDITED_BYTES_MAX).await.map_err(|_| too_much())?;
+    String::from_utf8(bytes.into()).map_err(|_| no_text())
+}
+
+fn too_much() -> ApiError {
+    ApiError::too_large("that is too much for this tool: take a part of it by run_command")
+}
+
+fn no_text() -> ApiError {
+    ApiError::bad_request("the file is no text: use run_command to look at it")
+}
+
+/// What a search adds to its answer when it had no time for everything.
+fn cut_off(response: &Response) -> &'static str {
+    match response.headers().contains_key(files::TRUNCATED.0) {
+        true => "\n[there may be more: look in a smaller folder]",
+        false => "",
+    }
+}
+
+fn ended(answer: &Value) -> (String, bool) {
+    let printed = word(&answer["result"]);
+    match answer["exitCode"].as_i64() {
+        Some(0) => (printed.to_owned(), false),
+        code => (format!("{printed}\n[exit code {}]", code.unwrap_or(-1)), true),
+    }
+}
+
+fn word(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn lines(list: &Value, line: impl Fn(&Value) -> String) -> String {
+    let lines: Vec<String> = list.as_array().into_iter().flatten().map(line).collect();
+    if lines.is_empty() { "nothing".to_owned() } else { lines.join("\n") }
+}
+
+/// The middle of a long text is left out.
+fn shortened(text: String) -> String {
+    if text.len() <= TEXT_BYTES_MAX {
+        return text;
+    }
+    let half = TEXT_BYTES_MAX / 2;
+    let (head, tail) = (boundary_at_most(&text, half), boundary_at_most(&text, text.len() - half));
+    format!("{}\n[… {} bytes left out …]\n{}", &text[..head], tail - head, &text[tail..])
+}

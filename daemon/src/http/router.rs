@@ -1,0 +1,53 @@
+//! The toolbox's top-level router: both API versions, the channel endpoint and the shared middleware.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{DefaultBodyLimit, Request};
+use axum::http::{HeaderName, HeaderValue};
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
+use axum::routing::get;
+use tracing::Instrument;
+
+use super::{errors, v1, v2};
+use crate::channel;
+use crate::state::Daemon;
+
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+const REQUEST_ID_BYTES_MAX: usize = 128;
+
+pub fn router(daemon: Arc<Daemon>) -> Router {
+    let v1 = v1::router(daemon.clone());
+    Router::new()
+        // Routes that are the same in both versions are served by v1.
+        .nest("/v2", v2::router().fallback_service(v1.clone()))
+        .route(atoll_api::channel::CHANNEL_PATH, get(channel::open))
+        .with_state(daemon)
+        .fallback_service(v1)
+        // JSON bodies have their own limit; what is streamed to disk is limited by the disk.
+        .layer(DefaultBodyLimit::disable())
+        .layer(from_fn(errors::describe))
+        .layer(from_fn(trace))
+}
+
+/// The id that the edge gave the request, into the logs and back.
+async fn trace(request: Request, next: Next) -> Response {
+    let request_id = request.headers().get(REQUEST_ID).filter(|id| is_request_id(id)).cloned();
+    let span = tracing::info_span!(
+        "request",
+        request_id = request_id.as_ref().and_then(|id| id.to_str().ok()),
+        method = %request.method(),
+        path = request.uri().path(),
+    );
+    let mut response = next.run(request).instrument(span.clone()).await;
+    span.in_scope(|| tracing::debug!(status = response.status().as_u16(), "answered"));
+    if let Some(request_id) = request_id {
+        response.headers_mut().insert(REQUEST_ID, request_id);
+    }
+    response
+}
+
+fn is_request_id(id: &HeaderValue) -> bool {
+    id.len() <= REQUEST_ID_BYTES_MAX && id.to_str().is_ok()
+}

@@ -1,0 +1,8 @@
+//! Small interfaces to the operating system: accounts, file descriptors and the process table.
+
+pub mod accounts;
+pub mod as_user;
+pub mod async_fd;
+pub mod inherited_fd;
+pub mod path_lookup;
+pub mod process_table;

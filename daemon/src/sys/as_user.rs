@@ -1,0 +1,42 @@
+//! Single steps for which the kernel, and whoever is at the other end of a socket, must see the sandbox's user and not us.
+//!
+//! The file workers keep root's effective id (see `files::workers`), by which a socket's other end would take them for root.
+
+use std::io;
+
+use rustix::process::{Gid, Uid};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+use tokio::sync::oneshot;
+
+use super::accounts::Account;
+
+const STACK_BYTES: usize = 64 * 1024;
+
+/// Runs `work` on a thread of its own, which ends with it. It must not block.
+pub async fn as_user<T: Send + 'static>(
+    account: &Account,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let account = account.clone();
+    let (done, result) = oneshot::channel();
+    std::thread::Builder::new().name("as-user".into()).stack_size(STACK_BYTES).spawn(move || {
+        // Whoever asked may have gone.
+        let _ = done.send(take_effective_ids(&account).and_then(|()| work()));
+    })?;
+    result.await.unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()))
+}
+
+/// Of the calling thread only: raw system calls, not glibc's that change the whole process. The real and saved ids stay root's, without
+/// which the user could signal, or trace, a thread of this process.
+pub fn take_effective_ids(account: &Account) -> io::Result<()> {
+    if account.uid == 0 {
+        return Ok(());
+    }
+    let groups: Vec<_> = account.groups.iter().copied().map(Gid::from_raw).collect();
+    let (gid, uid) = (Gid::from_raw(account.gid), Uid::from_raw(account.uid));
+    set_thread_groups(&groups)?;
+    set_thread_res_gid(Gid::ROOT, gid, Gid::ROOT)?;
+    set_thread_res_uid(Uid::ROOT, uid, Uid::ROOT)?;
+    let changed = rustix::process::getegid() == gid && rustix::process::geteuid() == uid;
+    if changed { Ok(()) } else { Err(io::ErrorKind::PermissionDenied.into()) }
+}
