@@ -25,7 +25,7 @@ use crate::exec::output::write_signals::WriteSignals;
 use crate::exec::reaper::Reaper;
 use crate::exec::shells;
 use crate::files::workers::Workers;
-use crate::http::identity::Rooms;
+use crate::http::identity::Routers;
 use crate::http::{identity, info, server};
 use crate::state::Daemon;
 use crate::sys::accounts::Accounts;
@@ -212,15 +212,15 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
     say_hello(&options.hello, &hello).await;
     tracing::info!(sandbox_id = config.sandbox_id, listen = %listener.local_addr()?, "serving");
 
-    let rooms = Arc::new(Rooms::new(daemon.clone(), identity, variables, secret.clone()));
+    let routers = Arc::new(Routers::new(daemon.clone(), identity, variables, secret.clone()));
     let terminal_served = async {
         match web_terminal {
-            Some(listener) => web_terminal::serve(listener, rooms.clone()).await,
+            Some(listener) => web_terminal::serve(listener, routers.clone()).await,
             None => std::future::pending().await,
         }
     };
     tokio::select! {
-        never = server::serve(listener, secret, rooms.clone()) => match never {},
+        never = server::serve(listener, secret, routers.clone()) => match never {},
         never = terminal_served => match never {},
         never = writes.run() => match never {},
         ended = &mut reaping => ended.context("reaper")?.context("wait for children")?,

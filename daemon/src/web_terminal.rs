@@ -33,7 +33,7 @@ use tokio::task::JoinSet;
 use tower_service::Service;
 
 use crate::http::errors::{self, ApiError};
-use crate::http::identity::Rooms;
+use crate::http::identity::Routers;
 use crate::http::websocket::accept;
 use crate::state::Daemon;
 
@@ -44,13 +44,13 @@ const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
 const ACCEPT_BACK_OFF: Duration = Duration::from_millis(50);
 
 /// Serves until dropped.
-pub async fn serve(listener: TcpListener, rooms: Arc<Rooms>) -> Infallible {
+pub async fn serve(listener: TcpListener, routers: Arc<Routers>) -> Infallible {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, peer)) if connections.len() < CONNECTIONS_MAX => {
-                    connections.spawn(converse(stream, peer, rooms.daemon()));
+                    connections.spawn(converse(stream, peer, routers.daemon()));
                 }
                 Ok(_) => tracing::debug!("the web terminal has {CONNECTIONS_MAX} connections already"),
                 Err(error) => {
@@ -104,8 +104,8 @@ async fn open(
     if !is_own_page(&headers) {
         return Err(ApiError::forbidden("the web terminal is opened from its own page only"));
     }
-    let seat = daemon.sockets.seat()?;
-    Ok(accept(upgrade, seat, socket::INPUT_BYTES_MAX, |socket| socket::converse(socket, daemon)))
+    let permit = daemon.sockets.permit()?;
+    Ok(accept(upgrade, permit, socket::INPUT_BYTES_MAX, |socket| socket::converse(socket, daemon)))
 }
 
 /// A browser says which site opens a WebSocket, and sends the cookies of ours whichever it is. Who is no browser says nothing.

@@ -14,9 +14,9 @@ use tokio::sync::mpsc;
 use super::frames::{Frame, FrameReader};
 use crate::exec::command_line;
 use crate::exec::launch::{Input, Launch, Output};
-use crate::exec::login_shell::Speaker;
+use crate::exec::login_shell::ShellInput;
 use crate::exec::output::Stream;
-use crate::exec::pty::Shown;
+use crate::exec::pty::PtyReader;
 use crate::exec::pty::tty::{self, Master, Size};
 use crate::exec::reaper::{Exit, ExitWatch};
 use crate::state::Daemon;
@@ -71,7 +71,7 @@ pub async fn run<R: AsyncRead + Unpin>(
     };
     let showing = async {
         match (&terminal, shown) {
-            (Some(master), _) => show_terminal(Shown::new(master.clone(), exit.clone()), output).await,
+            (Some(master), _) => show_terminal(PtyReader::new(master.clone(), exit.clone()), output).await,
             (None, Some((stdout, stderr))) => {
                 let errors = async {
                     if let Some(stderr) = stderr {
@@ -138,7 +138,7 @@ fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
         | ChannelProgram::ConnectUnix { .. }
         | ChannelProgram::Listen(_)
         | ChannelProgram::Take { .. } => {
-            let speaker = if open.pty.is_some() { Speaker::Person } else { Speaker::Pipe };
+            let speaker = if open.pty.is_some() { ShellInput::Terminal } else { ShellInput::Pipe };
             daemon.login_shells.launch(login, speaker, env, cwd)
         }
     };
@@ -269,7 +269,7 @@ async fn show(mut stream: Stream, kind: FrameKind, output: &mpsc::Sender<Frame>)
     }
 }
 
-async fn show_terminal(mut shown: Shown, output: &mpsc::Sender<Frame>) {
+async fn show_terminal(mut shown: PtyReader, output: &mpsc::Sender<Frame>) {
     while let Some(bytes) = shown.next().await {
         if output.send(Frame::new(FrameKind::Stdout, bytes.to_vec())).await.is_err() {
             return;

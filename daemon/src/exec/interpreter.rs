@@ -127,7 +127,7 @@ pub struct Context {
     active: Arc<AtomicBool>,
 }
 
-pub struct Wish {
+pub struct RunRequest {
     pub code: String,
     /// For this run only, as is the folder.
     pub envs: Variables,
@@ -139,13 +139,13 @@ pub struct Wish {
 
 /// One piece of code on its way through a context.
 pub struct Run {
-    pub wish: Wish,
+    pub params: RunRequest,
     /// As it was for the caller; a process that must be started anew becomes its user, in its environment.
     pub daemon: Arc<Daemon>,
-    frames: mpsc::Sender<Said>,
+    frames: mpsc::Sender<RunEvent>,
 }
 
-pub enum Said {
+pub enum RunEvent {
     Frame(Frame),
     /// The last.
     End(End),
@@ -222,8 +222,8 @@ impl Interpreters {
         daemon: &Arc<Daemon>,
         language: Language,
         id: Option<&str>,
-        mut wish: Wish,
-    ) -> Result<mpsc::Receiver<Said>, InterpreterError> {
+        mut params: RunRequest,
+    ) -> Result<mpsc::Receiver<RunEvent>, InterpreterError> {
         let id = id.filter(|id| !id.is_empty()).unwrap_or(language.default_context());
         let context = {
             let mut contexts = self.lock();
@@ -240,10 +240,10 @@ impl Interpreters {
             }
         };
         for (name, value) in &context.envs {
-            wish.envs.entry(name.clone()).or_insert_with(|| value.clone());
+            params.envs.entry(name.clone()).or_insert_with(|| value.clone());
         }
         let (frames, said) = mpsc::channel(FRAMES_MAX);
-        let run = Run { wish, daemon: daemon.clone(), frames };
+        let run = Run { params, daemon: daemon.clone(), frames };
         context.queue.try_send(run).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => InterpreterError::QueueFull,
             mpsc::error::TrySendError::Closed(_) => InterpreterError::Unknown(id.to_owned()),
@@ -314,7 +314,7 @@ async fn work(
         }
         let end = perform(&mut process, &run, &mut closing, &next, &active).await;
         // Bounded by the socket, which lets a slow client go.
-        let _ = run.frames.send(Said::End(end)).await;
+        let _ = run.frames.send(RunEvent::End(end)).await;
     }
     // Those who still wait find their channel closed.
     drop(process);

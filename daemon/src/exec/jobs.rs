@@ -22,7 +22,7 @@ use time::OffsetDateTime;
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
-use log::Room;
+use log::LogBudget;
 pub use log::{Channel, CursorError, Encoding, Log};
 
 use super::launch::Launcher;
@@ -97,7 +97,7 @@ impl End {
 
 /// What the record repeats of the request.
 #[derive(Debug, Clone)]
-pub struct About {
+pub struct JobSpec {
     pub kind: Kind,
     pub shell_command: Option<String>,
     pub argv: Option<Vec<String>>,
@@ -113,9 +113,9 @@ pub struct About {
     pub has_input: bool,
 }
 
-impl About {
+impl JobSpec {
     /// Some send whole files in a command, and its record is kept for long. What runs has texts of its own.
-    fn shortened(mut self) -> About {
+    fn shortened(mut self) -> JobSpec {
         let (mut argv, mut left) = (self.argv.take(), TEXT_BYTES_MAX);
         if let Some(argv) = &mut argv {
             argv.retain_mut(|argument| {
@@ -128,13 +128,13 @@ impl About {
         for text in self.shell_command.iter_mut().chain(&mut self.code) {
             text.truncate(boundary_at_most(text, TEXT_BYTES_MAX));
         }
-        About { argv, ..self }
+        JobSpec { argv, ..self }
     }
 }
 
 pub struct Job {
     pub id: String,
-    pub about: About,
+    pub about: JobSpec,
     pub created_at: OffsetDateTime,
     pub log: Log,
     pub body: Body,
@@ -224,7 +224,7 @@ impl Job {
 #[derive(Default)]
 pub struct Jobs {
     jobs: Mutex<BTreeMap<String, Arc<Job>>>,
-    room: Arc<Room>,
+    budget: Arc<LogBudget>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -254,7 +254,7 @@ impl Jobs {
         for job in ended {
             if jobs.len() >= JOBS_MAX {
                 jobs.remove(&job.id);
-            } else if self.room.lacks_one() {
+            } else if self.budget.lacks_one() {
                 job.log.forget();
             } else {
                 break;
@@ -263,10 +263,10 @@ impl Jobs {
         Ok(())
     }
 
-    pub fn add(&self, id: String, about: About, body: Body) -> Arc<Job> {
+    pub fn add(&self, id: String, about: JobSpec, body: Body) -> Arc<Job> {
         let about = about.shortened();
         let job = Arc::new(Job {
-            log: Log::new(about.keep_logs != KeepLogs::None, self.room.clone()),
+            log: Log::new(about.keep_logs != KeepLogs::None, self.budget.clone()),
             id,
             about,
             created_at: OffsetDateTime::now_utc(),

@@ -199,8 +199,8 @@ impl Launcher {
         command.args(&launch.args).env_clear().envs(env);
         let kept = kept.map(|fd| fd.as_raw_fd());
         let stack_bytes = (launch.words_bytes() > WORDS_BYTES_USUAL).then_some(STACK_BYTES_FOR_MANY_WORDS);
-        let becoming = child::Becoming::new(&self.account, c_path(&launch.cwd)?, terminal, kept, stack_bytes);
-        child::prepare(&mut command, becoming);
+        let setup = child::ChildSetup::new(&self.account, c_path(&launch.cwd)?, terminal, kept, stack_bytes);
+        child::prepare(&mut command, setup);
         Ok(command)
     }
 

@@ -17,9 +17,9 @@ pub struct LoginShells {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Speaker {
+pub enum ShellInput {
     /// Somebody at a terminal.
-    Person,
+    Terminal,
     /// Whatever writes to its standard input.
     Pipe,
 }
@@ -34,18 +34,18 @@ impl LoginShells {
         Ok(LoginShells { startup })
     }
 
-    pub fn launch(&self, shell: &Path, speaker: Speaker, mut env: Variables, cwd: PathBuf) -> Launch {
+    pub fn launch(&self, shell: &Path, input: ShellInput, mut env: Variables, cwd: PathBuf) -> Launch {
         let family = Family::of(shell);
-        let (arg0, args): (Option<String>, Vec<&str>) = match (family, speaker) {
+        let (arg0, args): (Option<String>, Vec<&str>) = match (family, input) {
             // The only way in which bash is a login shell, reads the file of our choice, and no other.
-            (Family::Bash, Speaker::Person) => {
+            (Family::Bash, ShellInput::Terminal) => {
                 (Some("-bash".into()), vec!["--posix", "--noprofile", "--login", "-i"])
             }
-            (Family::Plain, Speaker::Person) => (None, vec!["-i"]),
-            (Family::Bash | Family::Plain, Speaker::Pipe) => (None, vec!["-c", r#". "$ENV"; exec "$0""#]),
+            (Family::Plain, ShellInput::Terminal) => (None, vec!["-i"]),
+            (Family::Bash | Family::Plain, ShellInput::Pipe) => (None, vec!["-c", r#". "$ENV"; exec "$0""#]),
             // Their profiles leave PATH alone, mostly.
-            (Family::Zsh | Family::Other, Speaker::Person) => (None, vec!["-i", "-l"]),
-            (Family::Zsh | Family::Other, Speaker::Pipe) => (None, vec!["-l"]),
+            (Family::Zsh | Family::Other, ShellInput::Terminal) => (None, vec!["-i", "-l"]),
+            (Family::Zsh | Family::Other, ShellInput::Pipe) => (None, vec!["-l"]),
         };
         if matches!(family, Family::Bash | Family::Plain) {
             let path = env.get("PATH").cloned().unwrap_or_default();

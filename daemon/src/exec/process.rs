@@ -32,7 +32,7 @@ use super::output::Stream;
 use super::output::interleaved::{Interleaved, Source};
 use super::reaper::Reaper;
 use crate::http::errors::ApiError;
-use crate::http::json_stream::LongJson;
+use crate::http::json_stream::JsonStream;
 pub use transcript::OUTPUT_BYTES_MAX;
 use transcript::Transcript;
 
@@ -122,7 +122,7 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
     kill.ended = true;
     let (transcript, charts) = collected;
     let transcript = Arc::new(transcript);
-    let mut answer = LongJson::new()
+    let mut answer = JsonStream::new()
         .field("exitCode", &exit.shell_code())
         .text("result", transcript.pieces(None))
         .text("stdout", transcript.pieces(Some(Source::Stdout)))

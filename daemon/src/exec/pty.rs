@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, watch};
 use super::environment::Variables;
 use super::launch::{Launch, Launcher};
 use super::reaper::{Exit, ExitWatch};
-pub use reader::Shown;
+pub use reader::PtyReader;
 use tty::{Master, Size};
 
 const TERMINALS_MAX: usize = 128;
@@ -89,7 +89,7 @@ pub struct Terminals {
     ended: Mutex<VecDeque<String>>,
 }
 
-pub struct Wanted {
+pub struct TerminalSpec {
     pub id: String,
     pub cwd: PathBuf,
     pub envs: Variables,
@@ -149,7 +149,7 @@ pub struct Attached {
 impl Terminals {
     pub fn create(
         self: &Arc<Self>,
-        wanted: Wanted,
+        wanted: TerminalSpec,
         launch: Launch,
         launcher: &Launcher,
     ) -> Result<Arc<Terminal>, PtyError> {
@@ -261,7 +261,7 @@ impl Terminals {
             }
             std::future::pending().await
         };
-        let mut shown = Shown::new(master.clone(), exit.clone());
+        let mut shown = PtyReader::new(master.clone(), exit.clone());
         let showing = async {
             while let Some(bytes) = shown.next().await {
                 terminal.show(Bytes::copy_from_slice(bytes)).await;

@@ -13,54 +13,54 @@ use tokio::task::AbortHandle;
 const CONNECTIONS_MAX: usize = 1024;
 
 #[derive(Default)]
-pub struct Guests {
-    oldest_first: VecDeque<Guest>,
+pub struct ConnectionTable {
+    oldest_first: VecDeque<Entry>,
 }
 
-struct Guest {
+struct Entry {
     connection: AbortHandle,
-    asking: Asking,
+    activity: ActivityGuard,
 }
 
 /// Held once by the guest, once by its connection, and once by each request until its answer is sent.
 #[derive(Clone, Default)]
-pub struct Asking(Arc<()>);
+pub struct ActivityGuard(Arc<()>);
 
-impl Guest {
+impl Entry {
     fn is_idle(&self) -> bool {
-        Arc::strong_count(&self.asking.0) <= 2
+        Arc::strong_count(&self.activity.0) <= 2
     }
 }
 
-impl Guests {
+impl ConnectionTable {
     /// Whether one more may come in.
-    pub fn make_room(&mut self) -> bool {
+    pub fn reserve(&mut self) -> bool {
         if self.oldest_first.len() < CONNECTIONS_MAX {
             return true;
         }
-        self.oldest_first.retain(|guest| !guest.connection.is_finished());
+        self.oldest_first.retain(|entry| !entry.connection.is_finished());
         if self.oldest_first.len() < CONNECTIONS_MAX {
             return true;
         }
-        let idle = self.oldest_first.iter().position(Guest::is_idle);
-        let Some(guest) = idle.and_then(|idle| self.oldest_first.remove(idle)) else { return false };
-        guest.connection.abort();
+        let idle = self.oldest_first.iter().position(Entry::is_idle);
+        let Some(entry) = idle.and_then(|idle| self.oldest_first.remove(idle)) else { return false };
+        entry.connection.abort();
         true
     }
 
-    pub fn add(&mut self, connection: AbortHandle, asking: Asking) {
+    pub fn add(&mut self, connection: AbortHandle, activity: ActivityGuard) {
         debug_assert!(self.oldest_first.len() < CONNECTIONS_MAX);
-        self.oldest_first.push_back(Guest { connection, asking });
+        self.oldest_first.push_back(Entry { connection, activity });
     }
 }
 
 /// An answer's body: the request is not over before it is.
-pub struct Answering {
+pub struct TrackedBody {
     pub body: Body,
-    pub _asking: Asking,
+    pub _activity: ActivityGuard,
 }
 
-impl hyper::body::Body for Answering {
+impl hyper::body::Body for TrackedBody {
     type Data = Bytes;
     type Error = axum::Error;
 

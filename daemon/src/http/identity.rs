@@ -22,12 +22,12 @@ use crate::state::{Daemon, IdentityError};
 
 /// Which of them a connection has shown the preamble of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Room {
-    Everybody,
+pub enum Role {
+    Client,
     Owner,
 }
 
-pub struct Rooms {
+pub struct Routers {
     toolbox: Arc<Mutex<Toolbox>>,
     owner: Router,
 }
@@ -40,14 +40,19 @@ struct Toolbox {
     router: Router,
 }
 
-impl Rooms {
-    pub fn new(daemon: Arc<Daemon>, identity: Identity, variables: Variables, secret: Arc<Secret>) -> Rooms {
+impl Routers {
+    pub fn new(
+        daemon: Arc<Daemon>,
+        identity: Identity,
+        variables: Variables,
+        secret: Arc<Secret>,
+    ) -> Routers {
         let router = router::router(daemon.clone());
         let toolbox = Arc::new(Mutex::new(Toolbox { identity, variables, daemon, router }));
         let renewal = Router::new().route(SECRET_PATH, post(take_secret)).with_state(secret);
         let owner = Router::new().route(IDENTITY_PATH, post(take_identity)).with_state(toolbox.clone());
         let owner = owner.merge(renewal);
-        Rooms { toolbox, owner }
+        Routers { toolbox, owner }
     }
 
     /// As it is for whom the sandbox is now.
@@ -56,10 +61,10 @@ impl Rooms {
     }
 
     /// Asked for each request: a connection that stays open does not keep the identity of its beginning.
-    pub fn router(&self, room: Room) -> Router {
-        match room {
-            Room::Everybody => self.toolbox.lock().unwrap_or_else(PoisonError::into_inner).router.clone(),
-            Room::Owner => self.owner.clone(),
+    pub fn router(&self, role: Role) -> Router {
+        match role {
+            Role::Client => self.toolbox.lock().unwrap_or_else(PoisonError::into_inner).router.clone(),
+            Role::Owner => self.owner.clone(),
         }
     }
 }

@@ -14,17 +14,17 @@ use crate::exec::output::utf8::Decoder;
 /// What is not longer is sent in one piece, with its length.
 const WHOLE_BYTES_MAX: usize = 256 * 1024;
 
-pub struct LongJson {
+pub struct JsonStream {
     parts: Vec<BoxStream<'static, io::Result<Vec<u8>>>>,
 }
 
-impl LongJson {
+impl JsonStream {
     /// `{` and the fields of it; more may follow.
-    pub fn new() -> LongJson {
-        LongJson { parts: Vec::new() }
+    pub fn new() -> JsonStream {
+        JsonStream { parts: Vec::new() }
     }
 
-    pub fn field(mut self, name: &str, value: &impl Serialize) -> LongJson {
+    pub fn field(mut self, name: &str, value: &impl Serialize) -> JsonStream {
         let mut text = self.key(name);
         text += &serde_json::to_string(value).expect("numbers, texts and lists of them are always JSON");
         self.parts.push(stream::once(async { Ok(text.into_bytes()) }).boxed());
@@ -36,7 +36,7 @@ impl LongJson {
         mut self,
         name: &str,
         pieces: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static,
-    ) -> LongJson {
+    ) -> JsonStream {
         let begin = self.key(name) + "\"";
         self.parts.push(stream::once(async { Ok(begin.into_bytes()) }).boxed());
         self.parts.push(decoded(pieces).map(|text| Ok(escaped(&text?))).boxed());
@@ -119,7 +119,7 @@ mod tests {
             let text = "a\"\n\u{1}ä€".repeat(length);
             let pieces: Vec<_> = text.as_bytes().chunks(1000).map(|piece| Ok(piece.to_vec())).collect();
 
-            let json = LongJson::new()
+            let json = JsonStream::new()
                 .field("code", &7)
                 .text("text", stream::iter(pieces))
                 .text("none", stream::iter([]));
@@ -129,7 +129,7 @@ mod tests {
             assert_eq!(size.is_some(), has_length);
             assert!(read(response).await == json!({ "code": 7, "text": text, "none": "" }));
         }
-        assert_eq!(read(LongJson::new().into_response().await).await, json!({}));
+        assert_eq!(read(JsonStream::new().into_response().await).await, json!({}));
     }
 
     fn http_body_size(response: &Response) -> Option<u64> {
@@ -140,7 +140,7 @@ mod tests {
     async fn what_breaks_off_is_no_answer() {
         let pieces = [Ok(b"begin".to_vec()), Err(io::Error::other("disk"))];
 
-        let response = LongJson::new().text("text", stream::iter(pieces)).into_response().await;
+        let response = JsonStream::new().text("text", stream::iter(pieces)).into_response().await;
 
         assert!(axum::body::to_bytes(response.into_body(), usize::MAX).await.is_err());
     }

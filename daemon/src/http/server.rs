@@ -18,8 +18,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tower_service::Service;
 
-use super::connections::{Answering, Asking, Guests};
-use super::identity::{Room, Rooms};
+use super::connections::{ActivityGuard, ConnectionTable, TrackedBody};
+use super::identity::{Role, Routers};
 use super::linger::Lingering;
 
 const PREAMBLE_DEADLINE: Duration = Duration::from_secs(5);
@@ -32,11 +32,11 @@ const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
 const ACCEPT_BACK_OFF: Duration = Duration::from_millis(50);
 
 /// Serves until dropped.
-pub async fn serve(listener: TcpListener, secret: Arc<Secret>, rooms: Arc<Rooms>) -> Infallible {
-    let mut greeting: JoinSet<Option<(TcpStream, Room)>> = JoinSet::new();
+pub async fn serve(listener: TcpListener, secret: Arc<Secret>, routers: Arc<Routers>) -> Infallible {
+    let mut greeting: JoinSet<Option<(TcpStream, Role)>> = JoinSet::new();
     let mut oldest_first: VecDeque<AbortHandle> = VecDeque::new();
     let mut connections: JoinSet<()> = JoinSet::new();
-    let mut guests = Guests::default();
+    let mut table = ConnectionTable::default();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
@@ -57,13 +57,13 @@ pub async fn serve(listener: TcpListener, secret: Arc<Secret>, rooms: Arc<Rooms>
             Some(greeted) = greeting.join_next() => {
                 match greeted {
                     // The owner comes in also when everybody else has filled the house.
-                    Ok(Some((stream, Room::Owner))) => {
-                        connections.spawn(converse(stream, Room::Owner, rooms.clone(), Asking::default()));
+                    Ok(Some((stream, Role::Owner))) => {
+                        connections.spawn(serve_connection(stream, Role::Owner, routers.clone(), ActivityGuard::default()));
                     }
-                    Ok(Some((stream, room))) if guests.make_room() => {
-                        let asking = Asking::default();
-                        let connection = converse(stream, room, rooms.clone(), asking.clone());
-                        guests.add(connections.spawn(connection), asking);
+                    Ok(Some((stream, role))) if table.reserve() => {
+                        let activity = ActivityGuard::default();
+                        let connection = serve_connection(stream, role, routers.clone(), activity.clone());
+                        table.add(connections.spawn(connection), activity);
                     }
                     Ok(Some(_)) => tracing::debug!("everybody in a full house is being answered"),
                     Ok(None) | Err(_) => {}
@@ -93,14 +93,14 @@ impl Secret {
         is_one
     }
 
-    fn room(&self, said: &[u8]) -> Option<Room> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).room(said)
+    fn role(&self, said: &[u8]) -> Option<Role> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).role(said)
     }
 }
 
 /// What a connection may begin with.
 struct Preambles {
-    everybody: Vec<u8>,
+    client: Vec<u8>,
     owner: Vec<u8>,
 }
 
@@ -108,17 +108,17 @@ impl Preambles {
     fn new(secret: &str) -> Option<Preambles> {
         let is_secret = secret.len() == 64 && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
         let preambles = || Preambles {
-            everybody: preamble(secret).into_bytes(),
+            client: preamble(secret).into_bytes(),
             owner: owner_preamble(secret).into_bytes(),
         };
         is_secret.then(preambles)
     }
 
-    fn room(&self, said: &[u8]) -> Option<Room> {
-        if equal_in_constant_time(said, &self.everybody) {
-            Some(Room::Everybody)
+    fn role(&self, said: &[u8]) -> Option<Role> {
+        if equal_in_constant_time(said, &self.client) {
+            Some(Role::Client)
         } else {
-            equal_in_constant_time(said, &self.owner).then_some(Room::Owner)
+            equal_in_constant_time(said, &self.owner).then_some(Role::Owner)
         }
     }
 }
@@ -129,14 +129,14 @@ fn has_spoken(stream: &TcpStream) -> bool {
     peeked.is_ok_and(|(bytes, _)| bytes == PREAMBLE_BYTES)
 }
 
-async fn authenticate(mut stream: TcpStream, secret: Arc<Secret>) -> Option<(TcpStream, Room)> {
+async fn authenticate(mut stream: TcpStream, secret: Arc<Secret>) -> Option<(TcpStream, Role)> {
     let mut said = [0; PREAMBLE_BYTES];
     let read = tokio::time::timeout(PREAMBLE_DEADLINE, stream.read_exact(&mut said)).await;
-    let room = if matches!(read, Ok(Ok(_))) { secret.room(&said) } else { None };
-    if room.is_none() {
+    let role = if matches!(read, Ok(Ok(_))) { secret.role(&said) } else { None };
+    if role.is_none() {
         tracing::debug!("connection without the preamble closed");
     }
-    Some((stream, room?))
+    Some((stream, role?))
 }
 
 /// The time taken depends on the lengths only.
@@ -145,13 +145,13 @@ fn equal_in_constant_time(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && difference == 0
 }
 
-async fn converse(stream: TcpStream, room: Room, rooms: Arc<Rooms>, asking: Asking) {
+async fn serve_connection(stream: TcpStream, role: Role, routers: Arc<Routers>, activity: ActivityGuard) {
     // Answers are small and latency counts; a failure only costs time.
     let _ = stream.set_nodelay(true);
     let service = hyper::service::service_fn(move |request: hyper::Request<Incoming>| {
-        let _asking = asking.clone();
-        let answered = rooms.router(room).call(request.map(Body::new));
-        async move { Ok::<_, Infallible>(answered.await?.map(|body| Answering { body, _asking })) }
+        let _activity = activity.clone();
+        let answered = routers.router(role).call(request.map(Body::new));
+        async move { Ok::<_, Infallible>(answered.await?.map(|body| TrackedBody { body, _activity })) }
     });
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())

@@ -23,7 +23,7 @@ const REASON_BYTES_MAX: usize = 123;
 pub struct Sockets(Arc<Semaphore>);
 
 /// Held for as long as the WebSocket is open.
-pub struct Seat {
+pub struct SocketPermit {
     _permit: OwnedSemaphorePermit,
 }
 
@@ -34,20 +34,20 @@ impl Default for Sockets {
 }
 
 impl Sockets {
-    pub fn seat(&self) -> Result<Seat, ApiError> {
+    pub fn permit(&self) -> Result<SocketPermit, ApiError> {
         let permit = self.0.clone().try_acquire_owned();
         let refused = |_| {
             ApiError::conflict(format!(
                 "this sandbox has {OPEN_MAX} WebSockets open: close one, then try again"
             ))
         };
-        Ok(Seat { _permit: permit.map_err(refused)? })
+        Ok(SocketPermit { _permit: permit.map_err(refused)? })
     }
 }
 
 pub fn accept<F: Future<Output = ()> + Send + 'static>(
     upgrade: WebSocketUpgrade,
-    seat: Seat,
+    permit: SocketPermit,
     message_bytes_max: usize,
     converse: impl FnOnce(WebSocket) -> F + Send + 'static,
 ) -> Response {
@@ -56,7 +56,7 @@ pub fn accept<F: Future<Output = ()> + Send + 'static>(
         .max_message_size(message_bytes_max)
         .max_frame_size(message_bytes_max)
         .on_upgrade(async move |socket| {
-            let _seat = seat;
+            let _permit = permit;
             converse(socket).await;
         })
 }

@@ -20,10 +20,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use super::frames::{Control, Cutter, Frame, Source};
-use super::{End, Language, Run, Said, asked_to_close};
+use super::{End, Language, Run, RunEvent, asked_to_close};
 use crate::exec::launch::{Input, Launch, Output};
 use crate::exec::output::CHUNK_BYTES;
-use crate::exec::output::drain::Spared;
+use crate::exec::output::drain::DrainOnDrop;
 use crate::exec::reaper::{Exit, ExitWatch, Reaper};
 use crate::state::Daemon;
 use crate::sys::path_lookup::first_in_path;
@@ -172,8 +172,8 @@ impl Process {
     pub async fn run(&mut self, run: &Run, closing: &mut watch::Receiver<bool>) -> Left {
         self.serial += 1;
         let mut request = json!({
-            "id": self.serial, "code": run.wish.code, "envs": run.wish.envs,
-            "cwd": run.wish.cwd.as_ref().map(|cwd| cwd.to_string_lossy()), "shows": run.wish.shows_results,
+            "id": self.serial, "code": run.params.code, "envs": run.params.envs,
+            "cwd": run.params.cwd.as_ref().map(|cwd| cwd.to_string_lossy()), "shows": run.params.shows_results,
         })
         .to_string();
         request.push('\n');
@@ -186,7 +186,7 @@ impl Process {
         // A point in time that is far enough for "never".
         let never = Instant::now() + Duration::from_secs(u32::MAX.into());
         let (mut again_at, earliest) = (never, Instant::now() + *uninterrupted);
-        let mut deadline = run.wish.timeout.map_or(never, |timeout| Instant::now() + timeout);
+        let mut deadline = run.params.timeout.map_or(never, |timeout| Instant::now() + timeout);
         let left = loop {
             let was_empty = waiting.is_empty();
             let is_gathering =
@@ -204,7 +204,7 @@ impl Process {
                 () = sleep_until(gathered_at), if !was_empty && is_gathering => {}
                 place = run.frames.reserve(), if !is_gathering && is_heard => {
                     if let (Ok(place), Some(frame)) = (place, waiting.pop_front()) {
-                        place.send(Said::Frame(frame));
+                        place.send(RunEvent::Frame(frame));
                     }
                 }
                 read = stdout.read(), if may_read => stdout.cut(read, &mut waiting),
@@ -286,7 +286,7 @@ impl Process {
         };
         let handed_over = async {
             for frame in waiting {
-                if run.frames.send(Said::Frame(frame)).await.is_err() {
+                if run.frames.send(RunEvent::Frame(frame)).await.is_err() {
                     break;
                 }
             }
@@ -335,14 +335,18 @@ impl Reports {
 }
 
 struct Pipe {
-    pipe: Spared,
+    pipe: DrainOnDrop,
     cutter: Cutter,
     buffer: Box<[u8]>,
 }
 
 impl Pipe {
     fn new(pipe: pipe::Receiver, source: Source) -> Pipe {
-        Pipe { pipe: Spared::new(pipe), cutter: Cutter::new(source), buffer: vec![0; CHUNK_BYTES].into() }
+        Pipe {
+            pipe: DrainOnDrop::new(pipe),
+            cutter: Cutter::new(source),
+            buffer: vec![0; CHUNK_BYTES].into(),
+        }
     }
     /// How much came. At the end it waits for ever; the process's own end is seen elsewhere. Cancel-safe.
     async fn read(&mut self) -> usize {

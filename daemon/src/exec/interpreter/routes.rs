@@ -92,6 +92,6 @@ pub async fn execute(
 ) -> Result<Response, ApiError> {
     let mut upgrade = upgrade.map_err(|_| ApiError::bad_request("this route is a WebSocket"))?;
     choose_first_protocol(&mut upgrade);
-    let seat = daemon.sockets.seat()?;
-    Ok(accept(upgrade, seat, REQUEST_BYTES_MAX, |socket| socket::converse(socket, daemon)))
+    let permit = daemon.sockets.permit()?;
+    Ok(accept(upgrade, permit, REQUEST_BYTES_MAX, |socket| socket::converse(socket, daemon)))
 }

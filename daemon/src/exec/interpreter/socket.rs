@@ -12,7 +12,7 @@ use axum::extract::ws::{Message, WebSocket, close_code};
 use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
 
-use super::{End, Language, Said, Wish};
+use super::{End, Language, RunEvent, RunRequest};
 use crate::exec::process::checked_envs;
 use crate::http::websocket::close;
 use crate::state::Daemon;
@@ -93,7 +93,7 @@ async fn first_message(socket: &mut WebSocket) -> Option<Result<Request, Close>>
     }
 }
 
-fn submit(daemon: &Arc<Daemon>, request: Request) -> Result<tokio::sync::mpsc::Receiver<Said>, Close> {
+fn submit(daemon: &Arc<Daemon>, request: Request) -> Result<tokio::sync::mpsc::Receiver<RunEvent>, Close> {
     let refused = |error: &dyn std::fmt::Display| Close::new(close_code::POLICY, error.to_string());
     let envs = checked_envs(request.envs).map_err(|error| refused(&error))?;
     let timeout = match request.timeout {
@@ -104,13 +104,13 @@ fn submit(daemon: &Arc<Daemon>, request: Request) -> Result<tokio::sync::mpsc::R
         }
         Some(_) => return Err(refused(&"timeout is a number of seconds")),
     };
-    let wish = Wish { code: request.code, envs, cwd: None, timeout, shows_results: false };
-    let said = daemon.interpreters.submit(daemon, Language::default(), request.context_id.as_deref(), wish);
+    let params = RunRequest { code: request.code, envs, cwd: None, timeout, shows_results: false };
+    let said = daemon.interpreters.submit(daemon, Language::default(), request.context_id.as_deref(), params);
     said.map_err(|error| refused(&error))
 }
 
 /// Reading goes on beside writing: that is what answers pings and what sees the client go. Its going drops `said`, which stops the run.
-async fn show(socket: WebSocket, mut said: tokio::sync::mpsc::Receiver<Said>) {
+async fn show(socket: WebSocket, mut said: tokio::sync::mpsc::Receiver<RunEvent>) {
     let (mut sink, mut stream) = socket.split();
     let heard = async {
         while let Some(Ok(message)) = stream.next().await {
@@ -122,8 +122,8 @@ async fn show(socket: WebSocket, mut said: tokio::sync::mpsc::Receiver<Said>) {
     let sent = async {
         loop {
             let frame = match said.recv().await {
-                Some(Said::Frame(frame)) => frame,
-                Some(Said::End(end)) => return Some(end.into()),
+                Some(RunEvent::Frame(frame)) => frame,
+                Some(RunEvent::End(end)) => return Some(end.into()),
                 None => return Some(End::Deleted.into()),
             };
             let text = serde_json::to_string(&frame).expect("a struct of strings is always JSON");

@@ -112,8 +112,8 @@ pub async fn attach(
     choose_first_protocol(&mut upgrade);
     let job = daemon.jobs.find(&id)?;
     let cursor = cursor(query.cursor.as_deref())?;
-    let seat = daemon.sockets.seat()?;
-    Ok(accept(upgrade, seat, INPUT_BYTES_MAX, move |socket| converse(socket, job, cursor)))
+    let permit = daemon.sockets.permit()?;
+    Ok(accept(upgrade, permit, INPUT_BYTES_MAX, move |socket| converse(socket, job, cursor)))
 }
 
 /// Reading goes on beside writing: input must reach a program whose output waits, and reading is what answers pings.

@@ -54,9 +54,9 @@ pub enum CursorError {
 
 /// What all logs take together.
 #[derive(Default)]
-pub struct Room(AtomicUsize);
+pub struct LogBudget(AtomicUsize);
 
-impl Room {
+impl LogBudget {
     /// Whether one more might be too much.
     pub fn lacks_one(&self) -> bool {
         self.0.load(Ordering::Relaxed) + HELD_BYTES_MAX > ALL_BYTES_MAX
@@ -75,7 +75,7 @@ impl Room {
 
 pub struct Log {
     held: Mutex<Held>,
-    room: Arc<Room>,
+    budget: Arc<LogBudget>,
     /// Changes with everything that happens.
     end: watch::Sender<u64>,
 }
@@ -121,9 +121,9 @@ pub struct Page {
 }
 
 impl Log {
-    pub fn new(keeps: bool, room: Arc<Room>) -> Log {
+    pub fn new(keeps: bool, budget: Arc<LogBudget>) -> Log {
         let held = Held { keeps, pieces: VecDeque::new(), cost: 0, first: 0, is_over: false };
-        Log { held: Mutex::new(held), room, end: watch::Sender::new(0) }
+        Log { held: Mutex::new(held), budget, end: watch::Sender::new(0) }
     }
 
     pub fn push(&self, channel: Channel, bytes: &[u8], at_ms: i64) {
@@ -138,8 +138,8 @@ impl Log {
                 true => held.push(channel, bytes, at_ms, end),
                 false => held.first = end,
             }
-            held.shorten(if self.room.is_crowded() { CROWDED_BYTES_MAX } else { HELD_BYTES_MAX });
-            self.room.change(before, held.cost);
+            held.shorten(if self.budget.is_crowded() { CROWDED_BYTES_MAX } else { HELD_BYTES_MAX });
+            self.budget.change(before, held.cost);
         }
         self.end.send_replace(end);
     }
@@ -155,7 +155,7 @@ impl Log {
         let before = std::mem::take(&mut held.cost);
         held.pieces = VecDeque::new();
         held.first = self.end();
-        self.room.change(before, 0);
+        self.budget.change(before, 0);
         before > 0
     }
 
@@ -339,15 +339,15 @@ mod tests {
 
     #[test]
     fn all_logs_together_are_bounded() {
-        let room = Arc::<Room>::default();
+        let budget = Arc::<LogBudget>::default();
         let filled = || {
-            let log = Log::new(true, room.clone());
+            let log = Log::new(true, budget.clone());
             (0..2_100).for_each(|_| log.push(Channel::Stdout, &[b'x'; PIECE_BYTES_MAX], 0));
             log
         };
-        let (logs, held) = (Vec::from_iter((0..9).map(|_| filled())), || room.0.load(Ordering::Relaxed));
+        let (logs, held) = (Vec::from_iter((0..9).map(|_| filled())), || budget.0.load(Ordering::Relaxed));
         assert!(held() < ALL_BYTES_MAX + 6 * CROWDED_BYTES_MAX, "{}", held());
-        assert!(room.lacks_one() && logs[0].forget() && !logs[0].forget());
+        assert!(budget.lacks_one() && logs[0].forget() && !logs[0].forget());
         assert_eq!(logs[0].page(None, 1, Encoding::Text).unwrap().next, logs[0].end());
         drop(logs);
         assert_eq!(held(), 0);

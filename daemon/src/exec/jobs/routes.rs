@@ -19,7 +19,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::log::Frame;
 use super::start::{Command, launch_of, program, run_on_terminal, run_program};
-use super::{About, Body, CursorError, Encoding, Job, JobError, KeepLogs, Kind, follow, sources};
+use super::{Body, CursorError, Encoding, Job, JobError, JobSpec, KeepLogs, Kind, follow, sources};
 use crate::exec::process::{checked_envs, checked_envs_of_program};
 use crate::exec::pty::tty::Size;
 use crate::http::errors::{ApiError, JsonBody, Params, Verbatim};
@@ -147,7 +147,7 @@ async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>,
         Some(language) => language,
         None => request.language.as_deref().unwrap_or_default().parse().map_err(ApiError::of_context)?,
     };
-    let about = About {
+    let about = JobSpec {
         kind,
         shell_command: request.shell_command.clone(),
         argv: request.argv.clone(),
@@ -207,7 +207,7 @@ async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>,
 
 fn record(job: &Job) -> Value {
     let time = |at: OffsetDateTime| at.format(&Rfc3339).unwrap_or_default();
-    let About { kind, shell_command, argv, code, language, cwd, shell, name, tag, session_id, .. } =
+    let JobSpec { kind, shell_command, argv, code, language, cwd, shell, name, tag, session_id, .. } =
         &job.about;
     let mut record = json!({
         "id": job.id, "kind": kind, "cwd": cwd, "keepLogs": job.about.keep_logs,

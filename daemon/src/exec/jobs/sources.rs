@@ -9,9 +9,9 @@ use serde_json::json;
 use tokio::sync::{mpsc, watch};
 
 use super::start::{new_id, now_ms};
-use super::{About, Body, Channel, End, Job, Reason};
+use super::{Body, Channel, End, Job, JobSpec, Reason};
 use crate::exec::environment::Variables;
-use crate::exec::interpreter::{self, Frame, Language, Said};
+use crate::exec::interpreter::{self, Frame, Language, RunEvent};
 use crate::exec::session::{Command, Pieces, Source};
 use crate::http::errors::ApiError;
 use crate::state::Daemon;
@@ -21,15 +21,15 @@ const KILLED_WITHIN: Duration = Duration::from_secs(2);
 
 pub fn run_code(
     daemon: &Arc<Daemon>,
-    about: About,
+    about: JobSpec,
     language: Language,
     code: String,
     envs: Variables,
     cwd: Option<PathBuf>,
 ) -> Result<Arc<Job>, ApiError> {
     daemon.jobs.judge(about.name.as_deref())?;
-    let wish = interpreter::Wish { code, envs, cwd, timeout: about.timeout, shows_results: true };
-    let said = daemon.interpreters.submit(daemon, language, about.session_id.as_deref(), wish);
+    let params = interpreter::RunRequest { code, envs, cwd, timeout: about.timeout, shows_results: true };
+    let said = daemon.interpreters.submit(daemon, language, about.session_id.as_deref(), params);
     let said = said.map_err(ApiError::of_context)?;
     let signals = watch::Sender::new(None);
     let stop = signals.subscribe();
@@ -39,7 +39,11 @@ pub fn run_code(
     Ok(job)
 }
 
-async fn read_code(job: Arc<Job>, mut said: mpsc::Receiver<Said>, mut stop: watch::Receiver<Option<Signal>>) {
+async fn read_code(
+    job: Arc<Job>,
+    mut said: mpsc::Receiver<RunEvent>,
+    mut stop: watch::Receiver<Option<Signal>>,
+) {
     let mut has_failed = false;
     let end = loop {
         let next = tokio::select! {
@@ -48,21 +52,21 @@ async fn read_code(job: Arc<Job>, mut said: mpsc::Receiver<Said>, mut stop: watc
             _ = stop.changed() => break End { reason: Reason::Signaled, exit_code: Some(130), signal: Some("SIGINT") },
         };
         let (channel, text) = match next {
-            Some(Said::Frame(Frame::Stdout { text })) => (Channel::Stdout, text),
-            Some(Said::Frame(Frame::Stderr { text })) => (Channel::Stderr, text),
-            Some(Said::Frame(Frame::Display { data })) => {
+            Some(RunEvent::Frame(Frame::Stdout { text })) => (Channel::Stdout, text),
+            Some(RunEvent::Frame(Frame::Stderr { text })) => (Channel::Stderr, text),
+            Some(RunEvent::Frame(Frame::Display { data })) => {
                 (Channel::Display, json!({ "data": data }).to_string())
             }
-            Some(Said::Frame(Frame::Result { data })) => {
+            Some(RunEvent::Frame(Frame::Result { data })) => {
                 (Channel::ExecuteResult, json!({ "data": data }).to_string())
             }
-            Some(Said::Frame(Frame::Error { name, value, traceback })) => {
+            Some(RunEvent::Frame(Frame::Error { name, value, traceback })) => {
                 has_failed = true;
                 let lines: Vec<&str> = traceback.lines().collect();
                 (Channel::Error, json!({ "ename": name, "evalue": value, "traceback": lines }).to_string())
             }
-            Some(Said::Frame(Frame::Control { .. })) => continue,
-            Some(Said::End(end)) => {
+            Some(RunEvent::Frame(Frame::Control { .. })) => continue,
+            Some(RunEvent::End(end)) => {
                 break match end {
                     interpreter::End::Done => {
                         End { reason: Reason::Exited, exit_code: Some(has_failed.into()), signal: None }
@@ -88,7 +92,7 @@ async fn read_code(job: Arc<Job>, mut said: mpsc::Receiver<Said>, mut stop: watc
 /// Its commands share its folder and variables, and come one after the other.
 pub fn open_shell(
     daemon: &Arc<Daemon>,
-    about: About,
+    about: JobSpec,
     shell: PathBuf,
     is_login: bool,
     env: Variables,
@@ -112,7 +116,7 @@ pub fn open_shell(
     Ok(job)
 }
 
-pub fn run_in_shell(daemon: &Arc<Daemon>, about: About, line: String) -> Result<Arc<Job>, ApiError> {
+pub fn run_in_shell(daemon: &Arc<Daemon>, about: JobSpec, line: String) -> Result<Arc<Job>, ApiError> {
     daemon.jobs.judge(about.name.as_deref())?;
     let session_id = about.session_id.clone().unwrap_or_default();
     let session =

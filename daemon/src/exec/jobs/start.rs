@@ -4,13 +4,13 @@ use rustix::process::Signal;
 use std::sync::Arc;
 use time::OffsetDateTime;
 
-use super::{About, Body, Channel, End, Job};
+use super::{Body, Channel, End, Job, JobSpec};
 use crate::exec::command_line;
 use crate::exec::environment::Variables;
 use crate::exec::launch::{Input, Launch};
-use crate::exec::login_shell::Speaker;
+use crate::exec::login_shell::ShellInput;
 use crate::exec::output::interleaved::{Interleaved, Source};
-use crate::exec::pty::Shown;
+use crate::exec::pty::PtyReader;
 use crate::exec::pty::tty::{self, Master, Size};
 use crate::exec::reaper::ExitWatch;
 use crate::http::errors::ApiError;
@@ -43,7 +43,7 @@ pub async fn launch_of(
 ) -> Result<Launch, ApiError> {
     match command {
         Command::LoginShell => {
-            Ok(daemon.login_shells.launch(daemon.shells.login(), Speaker::Person, env, cwd))
+            Ok(daemon.login_shells.launch(daemon.shells.login(), ShellInput::Terminal, env, cwd))
         }
         Command::Shell { line, shell, is_login } => {
             let shell = match shell {
@@ -77,7 +77,7 @@ pub async fn program(daemon: &Daemon, name: String, env: &Variables) -> Result<s
     found.ok_or_else(|| ApiError::process_start_failed(format!("no {name} is in the sandbox's PATH")))
 }
 
-pub fn run_program(daemon: &Arc<Daemon>, about: About, launch: Launch) -> Result<Arc<Job>, ApiError> {
+pub fn run_program(daemon: &Arc<Daemon>, about: JobSpec, launch: Launch) -> Result<Arc<Job>, ApiError> {
     daemon.jobs.judge(about.name.as_deref())?;
     let input = if about.has_input { Input::Piped } else { Input::Empty };
     let what = describe(&launch);
@@ -124,7 +124,7 @@ async fn within_time(daemon: &Daemon, job: &Job, whole: impl Future<Output = End
 
 pub fn run_on_terminal(
     daemon: &Arc<Daemon>,
-    about: About,
+    about: JobSpec,
     launch: Launch,
     size: Size,
 ) -> Result<Arc<Job>, ApiError> {
@@ -147,7 +147,7 @@ pub fn run_on_terminal(
 }
 
 async fn read_terminal(daemon: Arc<Daemon>, job: Arc<Job>, master: Arc<Master>, mut exit: ExitWatch) {
-    let mut shown = Shown::new(master, exit.clone());
+    let mut shown = PtyReader::new(master, exit.clone());
     let whole = async {
         while let Some(bytes) = shown.next().await {
             job.log.push(Channel::Pty, bytes, now_ms());

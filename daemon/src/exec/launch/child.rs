@@ -21,7 +21,7 @@ pub enum Terminal {
 }
 
 /// Everything the child needs, made before the fork.
-pub struct Becoming {
+pub struct ChildSetup {
     uid: Uid,
     gid: Gid,
     groups: Vec<Gid>,
@@ -33,15 +33,15 @@ pub struct Becoming {
     stack_bytes: Option<u64>,
 }
 
-impl Becoming {
+impl ChildSetup {
     pub fn new(
         account: &Account,
         cwd: CString,
         terminal: Terminal,
         kept: Option<RawFd>,
         stack_bytes: Option<u64>,
-    ) -> Becoming {
-        Becoming {
+    ) -> ChildSetup {
+        ChildSetup {
             uid: Uid::from_raw(account.uid),
             gid: Gid::from_raw(account.gid),
             groups: account.groups.iter().copied().map(Gid::from_raw).collect(),
@@ -53,41 +53,41 @@ impl Becoming {
     }
 }
 
-pub fn prepare(command: &mut Command, becoming: Becoming) {
+pub fn prepare(command: &mut Command, setup: ChildSetup) {
     // SAFETY: the closure runs after fork in a copy of a process with several threads, so it must be async-signal-safe.
     // It makes raw system calls only (rustix's Linux backend; pthread_sigmask, which POSIX lists as safe), reads memory
     // that was allocated before the fork, builds errors from numbers, and neither allocates, locks nor panics.
     unsafe {
-        command.pre_exec(move || become_user(&becoming));
+        command.pre_exec(move || become_user(&setup));
     }
 }
 
-fn become_user(becoming: &Becoming) -> io::Result<()> {
+fn become_user(setup: &ChildSetup) -> io::Result<()> {
     nix::sys::signal::SigSet::empty()
         .thread_set_mask()
         .map_err(|errno| io::Error::from_raw_os_error(errno as i32))?;
     reset_signals();
     // Not by rustix, which relies on a result that is not 0: older releases of gVisor return that.
     nix::unistd::setsid()?;
-    if becoming.terminal == Terminal::Controlling {
+    if setup.terminal == Terminal::Controlling {
         // SAFETY: descriptor 0 is the terminal, open until exec and beyond; nothing here closes it.
         rustix::process::ioctl_tiocsctty(unsafe { BorrowedFd::borrow_raw(0) })?;
     }
     raise_oom_score();
-    if let Some(bytes) = becoming.stack_bytes {
+    if let Some(bytes) = setup.stack_bytes {
         allow_stack(bytes);
     }
     close_the_rest_on_exec();
-    if let Some(kept) = becoming.kept {
+    if let Some(kept) = setup.kept {
         // SAFETY: whoever asked for the process borrowed the descriptor to us until it has been forked, so the copy of it is open here.
         rustix::io::fcntl_setfd(unsafe { BorrowedFd::borrow_raw(kept) }, FdFlags::empty())?;
     }
-    own_pipes(becoming);
-    rustix::thread::set_thread_groups(&becoming.groups)?;
-    rustix::thread::set_thread_res_gid(becoming.gid, becoming.gid, becoming.gid)?;
-    rustix::thread::set_thread_res_uid(becoming.uid, becoming.uid, becoming.uid)?;
+    own_pipes(setup);
+    rustix::thread::set_thread_groups(&setup.groups)?;
+    rustix::thread::set_thread_res_gid(setup.gid, setup.gid, setup.gid)?;
+    rustix::thread::set_thread_res_uid(setup.uid, setup.uid, setup.uid)?;
     // As the user: a directory that the user may not enter is not entered.
-    rustix::process::chdir(becoming.cwd.as_c_str())?;
+    rustix::process::chdir(setup.cwd.as_c_str())?;
     Ok(())
 }
 
@@ -121,14 +121,14 @@ fn allow_stack(bytes: u64) {
 }
 
 /// A pipe is its maker's, and only who may open it can open `/dev/stdout`. Nothing else is touched: a device has one owner for all.
-fn own_pipes(becoming: &Becoming) {
+fn own_pipes(setup: &ChildSetup) {
     for standard in 0..=2 {
         // SAFETY: the standard three were just set up for this child and stay open until exec and beyond.
         let fd = unsafe { BorrowedFd::borrow_raw(standard) };
         let is_pipe =
             rustix::fs::fstat(fd).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Fifo);
         if is_pipe {
-            let _ = rustix::fs::fchown(fd, Some(becoming.uid), Some(becoming.gid));
+            let _ = rustix::fs::fchown(fd, Some(setup.uid), Some(setup.gid));
         }
     }
 }

@@ -17,11 +17,11 @@ const PIPE_BYTES: usize = 64 * 1024;
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// A pipe whose writers are spared when its reader goes.
-pub struct Spared(Option<pipe::Receiver>);
+pub struct DrainOnDrop(Option<pipe::Receiver>);
 
-impl Spared {
-    pub fn new(pipe: pipe::Receiver) -> Spared {
-        Spared(Some(pipe))
+impl DrainOnDrop {
+    pub fn new(pipe: pipe::Receiver) -> DrainOnDrop {
+        DrainOnDrop(Some(pipe))
     }
 
     /// `None` once every writer has closed it.
@@ -40,7 +40,7 @@ impl Spared {
     }
 }
 
-impl Drop for Spared {
+impl Drop for DrainOnDrop {
     fn drop(&mut self) {
         if let Some(pipe) = self.0.take().and_then(|pipe| pipe.into_nonblocking_fd().ok()) {
             forget(pipe);

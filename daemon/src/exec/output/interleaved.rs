@@ -48,10 +48,10 @@ const BOTH: [Source; 2] = [Source::Stdout, Source::Stderr];
 pub struct Pipes {
     pub stdout: OwnedFd,
     pub stderr: OwnedFd,
-    pub ours: Ours,
+    pub ours: ReadEnds,
 }
 
-pub struct Ours {
+pub struct ReadEnds {
     listener: Listener,
     ends: [End; 2],
 }
@@ -75,7 +75,7 @@ impl Pipes {
         let [(out, stdout), (err, stderr)] = [End::new()?, End::new()?];
         // In the order of their numbers, and before there is anybody to write.
         let listener = signals.listen(&[out.pipe.as_fd(), err.pipe.as_fd()]);
-        Ok(Pipes { stdout, stderr, ours: Ours { listener, ends: [out, err] } })
+        Ok(Pipes { stdout, stderr, ours: ReadEnds { listener, ends: [out, err] } })
     }
 }
 
@@ -117,7 +117,7 @@ pub struct Interleaved {
 }
 
 impl Interleaved {
-    pub fn new(ours: Ours, exit: ExitWatch) -> Interleaved {
+    pub fn new(ours: ReadEnds, exit: ExitWatch) -> Interleaved {
         Interleaved {
             listener: ours.listener,
             ends: ours.ends.map(Some),

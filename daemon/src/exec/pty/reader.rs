@@ -15,18 +15,18 @@ const QUIET: Duration = Duration::from_millis(100);
 const AFTER_EXIT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Until the last program has closed the terminal, or soon after its shell has ended.
-pub struct Shown {
+pub struct PtyReader {
     master: Arc<Master>,
     exit: ExitWatch,
     over: Pin<Box<dyn Future<Output = ()> + Send>>,
     buffer: Box<[u8]>,
 }
 
-impl Shown {
+impl PtyReader {
     /// `exit` is the shell's.
-    pub fn new(master: Arc<Master>, exit: ExitWatch) -> Shown {
+    pub fn new(master: Arc<Master>, exit: ExitWatch) -> PtyReader {
         let over = Box::pin(after(exit.clone(), AFTER_EXIT_DEADLINE));
-        Shown { master, exit, over, buffer: vec![0; CHUNK_BYTES].into() }
+        PtyReader { master, exit, over, buffer: vec![0; CHUNK_BYTES].into() }
     }
 
     /// `None` is the end, after which nothing may be asked. Cancel-safe.

@@ -17,12 +17,12 @@ use time::format_description::well_known::Rfc3339;
 
 use super::socket::{self, ExitControl};
 use super::tty::Size;
-use super::{PtyError, Start, Terminal, Wanted};
+use super::{PtyError, Start, Terminal, TerminalSpec};
 use crate::exec::environment::Variables;
-use crate::exec::login_shell::Speaker;
+use crate::exec::login_shell::ShellInput;
 use crate::exec::process::checked_envs_of_program;
 use crate::http::errors::{ApiError, JsonBody, Params};
-use crate::http::websocket::{Seat, accept};
+use crate::http::websocket::{SocketPermit, accept};
 use crate::state::Daemon;
 
 const EXIT_CONTROL_PROTOCOL: &str = "X-Daytona-Pty-Exit-Control";
@@ -110,8 +110,8 @@ fn create_terminal(daemon: &Daemon, request: CreateRequest) -> Result<Arc<Termin
     let id = request.id.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
     let mut env = daemon.environment.with(&[("TERM".to_owned(), "xterm-256color".to_owned())].into());
     env.extend(envs.clone());
-    let launch = daemon.login_shells.launch(daemon.shells.login(), Speaker::Person, env, cwd.clone());
-    Ok(daemon.terminals.create(Wanted { id, cwd, envs, size, start }, launch, &daemon.launcher)?)
+    let launch = daemon.login_shells.launch(daemon.shells.login(), ShellInput::Terminal, env, cwd.clone());
+    Ok(daemon.terminals.create(TerminalSpec { id, cwd, envs, size, start }, launch, &daemon.launcher)?)
 }
 
 pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
@@ -157,9 +157,9 @@ pub async fn connect(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let (upgrade, offered) = negotiate(upgrade)?;
-    let seat = daemon.sockets.seat()?;
+    let permit = daemon.sockets.permit()?;
     let found = daemon.terminals.find(&session_id).map_err(ApiError::from);
-    Ok(serve(upgrade, seat, offered.exit_control, daemon, found))
+    Ok(serve(upgrade, permit, offered.exit_control, daemon, found))
 }
 
 /// A whole terminal in one request: what the query and the subprotocols say is created, connected, and gone when its shell ends.
@@ -177,7 +177,7 @@ pub async fn create_connect(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let (upgrade, offered) = negotiate(upgrade)?;
-    let seat = daemon.sockets.seat()?;
+    let permit = daemon.sockets.permit()?;
     let created = match (query.id.filter(|id| !id.is_empty()), offered.envs) {
         (None, _) => Err(ApiError::bad_request("id is missing")),
         (_, Err(error)) => Err(error),
@@ -186,18 +186,18 @@ pub async fn create_connect(
             create_terminal(&daemon, CreateRequest { id: Some(id), cwd, envs, cols, rows, lazy_start: None })
         }
     };
-    Ok(serve(upgrade, seat, offered.exit_control, daemon, created))
+    Ok(serve(upgrade, permit, offered.exit_control, daemon, created))
 }
 
 /// A WebSocket client can't read an HTTP refusal: it is told over the socket.
 fn serve(
     upgrade: WebSocketUpgrade,
-    seat: Seat,
+    permit: SocketPermit,
     exit_control: ExitControl,
     daemon: Arc<Daemon>,
     terminal: Result<Arc<Terminal>, ApiError>,
 ) -> Response {
-    accept(upgrade, seat, INPUT_BYTES_MAX, async move |socket| {
+    accept(upgrade, permit, INPUT_BYTES_MAX, async move |socket| {
         let attached =
             terminal.and_then(|terminal| Ok(daemon.terminals.attach(&terminal, &daemon.launcher)?));
         match attached {

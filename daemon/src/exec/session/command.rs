@@ -43,7 +43,7 @@ pub enum InputError {
 }
 
 /// What only a command of a shell has.
-pub struct Standing {
+pub struct ShellCommand {
     pub serial: u64,
     pub dir: PathBuf,
     pub stdin: Stdin,
@@ -54,7 +54,7 @@ pub struct Command {
     pub text: String,
     pub log: Arc<Log>,
     /// Absent for the entrypoint.
-    pub standing: Option<Standing>,
+    pub in_shell: Option<ShellCommand>,
     input: tokio::sync::Mutex<Option<pipe::Sender>>,
     exit_code: watch::Sender<Option<i32>>,
     has_begun: watch::Sender<bool>,
@@ -75,7 +75,7 @@ impl Command {
             id,
             text,
             log,
-            standing: None,
+            in_shell: None,
             input: Default::default(),
             exit_code: watch::Sender::new(None),
             has_begun: watch::Sender::new(true),
@@ -125,7 +125,7 @@ impl Command {
             id: uuid::Uuid::new_v4().to_string(),
             text,
             log,
-            standing: Some(Standing { serial, dir, stdin }),
+            in_shell: Some(ShellCommand { serial, dir, stdin }),
             input: tokio::sync::Mutex::new(input),
             exit_code: watch::Sender::new(None),
             has_begun: watch::Sender::new(false),
@@ -161,7 +161,7 @@ impl Command {
         }
         drop(input);
         if matches!(
-            self.standing.as_ref().map(|standing| standing.stdin),
+            self.in_shell.as_ref().map(|in_shell| in_shell.stdin),
             Some(Stdin::Open { echo: Echo::IntoLog })
         ) {
             self.log.append(Source::Stdout, &line).await;
@@ -186,17 +186,17 @@ impl Command {
 
     /// What the shell needed; the log stays.
     pub fn remove_pipes(&self) {
-        if let Some(standing) = &self.standing {
+        if let Some(in_shell) = &self.in_shell {
             for name in ["script", "in", "out", "err"] {
                 // Some were never made.
-                let _ = std::fs::remove_file(standing.dir.join(name));
+                let _ = std::fs::remove_file(in_shell.dir.join(name));
             }
         }
     }
 
     pub fn remove_files(&self) {
-        if let Some(standing) = &self.standing {
-            let _ = std::fs::remove_dir_all(&standing.dir);
+        if let Some(in_shell) = &self.in_shell {
+            let _ = std::fs::remove_dir_all(&in_shell.dir);
         }
     }
 

@@ -20,7 +20,7 @@ use super::sdk::LogShape;
 use super::{Command, ENTRYPOINT, Session, SessionError};
 use crate::exec::launch::Launch;
 use crate::http::errors::{ApiError, JsonBody, Params};
-use crate::http::json_stream::{LongJson, plain_text};
+use crate::http::json_stream::{JsonStream, plain_text};
 use crate::http::websocket::{accept, choose_first_protocol, close};
 use crate::state::Daemon;
 
@@ -146,7 +146,7 @@ pub async fn exec(
     // The sender lives in the command, which we hold.
     let exit_code = *command.watch_exit_code().wait_for(Option::is_some).await.expect("the command is held");
     let reply = reply_of(&command.log).await?;
-    let mut answer = LongJson::new().field("cmdId", &command.id).field("exitCode", &exit_code);
+    let mut answer = JsonStream::new().field("cmdId", &command.id).field("exitCode", &exit_code);
     let shape = LogShape::asked_for(&headers);
     let output = if shape == LogShape::Plain { Part::Plain } else { Part::Marked };
     answer = answer.text("output", reply.pieces(output));
@@ -224,7 +224,7 @@ async fn reply_of(log: &Arc<Log>) -> Result<Reply, ApiError> {
     Reply::of(log).await.map_err(|error| ApiError::internal(format!("read log: {error}")))
 }
 
-fn apart(answer: LongJson, reply: &Reply) -> LongJson {
+fn apart(answer: JsonStream, reply: &Reply) -> JsonStream {
     let answer = answer
         .text("stdout", reply.pieces(Part::Only(Source::Stdout)))
         .text("stderr", reply.pieces(Part::Only(Source::Stderr)));
@@ -247,13 +247,13 @@ async fn answer_logs(
             return Err(ApiError::bad_request("a log WebSocket needs follow=true"));
         }
         choose_first_protocol(&mut upgrade);
-        let seat = daemon.sockets.seat()?;
-        return Ok(accept(upgrade, seat, FOLLOWER_BYTES_MAX, |socket| send_log(socket, command)));
+        let permit = daemon.sockets.permit()?;
+        return Ok(accept(upgrade, permit, FOLLOWER_BYTES_MAX, |socket| send_log(socket, command)));
     }
     let reply = reply_of(&command.log).await?;
     Ok(match LogShape::asked_for(&headers) {
         LogShape::Json => {
-            let answer = LongJson::new().text("output", reply.pieces(Part::Marked));
+            let answer = JsonStream::new().text("output", reply.pieces(Part::Marked));
             apart(answer, &reply).into_response().await
         }
         LogShape::Marked => plain_text(reply.pieces(Part::Marked)).await,

@@ -8,11 +8,11 @@ use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::command::{Command, Ends, Standing, Stdin};
+use super::command::{Command, Ends, ShellCommand, Stdin};
 use super::log::{Log, Source};
 use crate::exec::environment::Variables;
 use crate::exec::launch::Running;
-use crate::exec::output::drain::Spared;
+use crate::exec::output::drain::DrainOnDrop;
 use crate::exec::output::{CHUNK_BYTES, Stream};
 use crate::exec::reaper::ExitWatch;
 use std::time::Duration;
@@ -125,7 +125,7 @@ impl Shell {
         copiers: &mut JoinSet<()>,
         exit: &mut ExitWatch,
     ) -> Option<i32> {
-        let standing = command.standing.as_ref().expect("only commands of shells are queued");
+        let in_shell = command.in_shell.as_ref().expect("only commands of shells are queued");
         let Ends { stdout, stderr, keep_open } = ends;
         let drained = {
             let (done, drained) = oneshot::channel();
@@ -136,12 +136,12 @@ impl Shell {
             });
             drained
         };
-        let line = instruction(self.dialect, standing);
+        let line = instruction(self.dialect, in_shell);
         let exit_code = match self.stdin.write_all(line.as_bytes()).await {
             // A subshell in the background may hold the status pipe open longer than the shell lives.
             Ok(()) => tokio::select! {
                 biased;
-                status = self.status(standing.serial) => status,
+                status = self.status(in_shell.serial) => status,
                 _ = exit.exited() => None,
             },
             Err(_) => None,
@@ -189,9 +189,9 @@ async fn drain(mut drained: oneshot::Receiver<()>, log: &Log) {
 
 /// `>|` works also where the user has set noclobber, `\command echo` where they have an alias or a function. The path is ours: digits and slashes,
 /// quoted for the part that an operator chose.
-fn instruction(dialect: Dialect, standing: &Standing) -> String {
-    let file = |name: &str| quoted(&standing.dir.join(name).to_string_lossy());
-    let input = match standing.stdin {
+fn instruction(dialect: Dialect, in_shell: &ShellCommand) -> String {
+    let file = |name: &str| quoted(&in_shell.dir.join(name).to_string_lossy());
+    let input = match in_shell.stdin {
         Stdin::Empty => "/dev/null".to_owned(),
         Stdin::Open { .. } => file("in"),
     };
@@ -200,7 +200,7 @@ fn instruction(dialect: Dialect, standing: &Standing) -> String {
         Dialect::Forgiving => format!(". {script}"),
         Dialect::Strict => format!("if sh -n {script}; then . {script}; else (exit 2); fi"),
     };
-    format!("{{ {body}; }} <{input} >|{out} 2>|{err}; \\command echo {} $?\n", standing.serial)
+    format!("{{ {body}; }} <{input} >|{out} 2>|{err}; \\command echo {} $?\n", in_shell.serial)
 }
 
 fn quoted(text: &str) -> String {
@@ -210,7 +210,7 @@ fn quoted(text: &str) -> String {
 /// Until both have ended. Of two that wait, stdout goes first: most programs write their warnings after. A child that has left the
 /// session outlives it, and the copying.
 async fn copy(stdout: pipe::Receiver, stderr: pipe::Receiver, log: Arc<Log>) {
-    let (mut stdout, mut stderr) = (Spared::new(stdout), Spared::new(stderr));
+    let (mut stdout, mut stderr) = (DrainOnDrop::new(stdout), DrainOnDrop::new(stderr));
     let mut buffers = [vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]];
     let [out, err] = &mut buffers;
     while stdout.pipe().is_some() || stderr.pipe().is_some() {
@@ -229,12 +229,12 @@ mod tests {
 
     #[test]
     fn shells_that_die_of_syntax_are_asked_first() {
-        let standing = Standing { serial: 7, dir: "/run/it's".into(), stdin: Stdin::Empty };
+        let in_shell = ShellCommand { serial: 7, dir: "/run/it's".into(), stdin: Stdin::Empty };
 
         assert_eq!(
-            instruction(Dialect::of(Path::new("/usr/bin/bash")), &standing),
+            instruction(Dialect::of(Path::new("/usr/bin/bash")), &in_shell),
             "{ . '/run/it'\\''s/script'; } </dev/null >|'/run/it'\\''s/out' 2>|'/run/it'\\''s/err'; \\command echo 7 $?\n"
         );
-        assert!(instruction(Dialect::of(Path::new("/bin/sh")), &standing).contains("sh -n"));
+        assert!(instruction(Dialect::of(Path::new("/bin/sh")), &in_shell).contains("sh -n"));
     }
 }
