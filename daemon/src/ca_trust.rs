@@ -1,11 +1,12 @@
-//! Makes the sandbox's programs trust the authority with which their node opens connections, to put in secrets. Each looks in another place.
+//! Installs the sandbox's CA certificate, with which the node intercepts TLS connections to inject secrets.
+//! Each TLS stack looks for CAs in a different place:
 //!
 //! ```text
-//!   curl, git, Go, wget      the system's list          ┐
-//!   Python, Ruby, OpenSSL    the list or its folder     ├ files, also for programs without our variables (sudo, cron)
-//!   update-ca-certificates   /usr/local/share           ┘
-//!   requests, Node.js, AWS   variables
-//!   Java                     a key store of its own, by a variable
+//!   curl, git, Go, wget      the system bundle            ┐
+//!   Python, Ruby, OpenSSL    the bundle or its directory  ├ files, so they also work under sudo and cron
+//!   update-ca-certificates   /usr/local/share             ┘
+//!   requests, Node.js, AWS   environment variables
+//!   Java                     a separate keystore, selected by an environment variable
 //! ```
 
 mod java;

@@ -1,7 +1,8 @@
-//! The process inside a sandbox: toolbox HTTP, sessions, terminals, files and SSH channels for its own node.
+//! The daemon that runs as PID 1 inside each sandbox. It serves the toolbox HTTP API (commands, sessions,
+//! terminals, files) and SSH channels to the sandbox's node.
 //!
-//! It knows one sandbox, itself. Its runtime has one thread (see [`exec::reaper`] for what rests on that); file work runs on a few
-//! threads that act as the user (see [`files::workers`]).
+//! The daemon knows only its own sandbox. Its async runtime is single-threaded, which [`exec::reaper`] relies
+//! on. File operations run on a few threads with the sandbox user's credentials (see [`files::workers`]).
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 

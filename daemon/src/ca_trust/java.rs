@@ -1,4 +1,4 @@
-//! Java reads neither the system's list nor a variable for it, but a key store.
+//! Builds the Java keystore. Java reads neither the system CA bundle nor a variable that points to it.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Carries the runner's connections to ports on loopback, in a sandbox whose network stack it cannot enter: see [`atoll_api::daemon::relay`].
+//! Relays the runner's connections to loopback ports when the runner cannot enter the sandbox's network
+//! stack. See [`atoll_api::daemon::relay`] for the protocol.
 
 use std::convert::Infallible;
 use std::io;

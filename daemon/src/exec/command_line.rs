@@ -1,10 +1,14 @@
-//! A command for a shell, and its environment, of any length. Linux gives a program no argument and no variable of more than 128 KiB,
-//! and people send whole files within a command. What is longer travels in pieces, which the shell puts together:
+//! Passes a command and environment of any length to a shell. Linux limits each argument and variable to 128
+//! KiB, and clients embed whole files in commands. Longer values are split into arguments that the shell
+//! concatenates:
 //!
-//!   sh -c COMMAND   ─▶   sh -c 'atoll_command=${1}${2}; set --; eval "$atoll_command"' sh COMM AND
+//! ```text
+//! sh -c COMMAND   ─▶   sh -c 'atoll_command=${1}${2}; set --; eval "$atoll_command"' sh COMM AND
+//! ```
 //!
-//! All that differs is the word `eval` in the shell's own messages: of bash in those about the syntax, of dash in all. A variable that is too long is one of the shell, and not of the
-//! programs that the command starts: no shell could give it to them.
+//! The only visible difference is the word `eval` in the shell's error messages (syntax errors in bash, all
+//! errors in dash). An oversized variable is set in the shell but not exported, because no shell could pass
+//! it to a child process.
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! The environment of user processes: the image's, then the account's, then the sandbox's, then the caller's.
+//! Builds the environment of user processes. Later sources override earlier ones: the image, the account, the
+//! sandbox, the request.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsString;

@@ -1,16 +1,20 @@
-//! Interpreter contexts: one long-lived python3 or node each, whose runs come one after the other and share their variables.
+//! Interpreter contexts. Each context is a long-lived python3 or node process whose runs execute sequentially
+//! and share variables.
 //!
-//!   execute ──▶ queue ──▶ python3 driver.py ──▶ frames ──▶ the client's WebSocket
-//!                         node driver.js
-//!                             descriptors 1 and 2: pipes, read here; also what child processes write is seen
-//!                             a socket of its own: code in, errors and ends out; printing can't forge them
+//! ```text
+//! execute ──▶ queue ──▶ python3 driver.py ──▶ frames ──▶ the client's WebSocket
+//!                       node driver.js
+//!                           fds 1 and 2: pipes, which also capture the output of child processes
+//!                           control socket: code in, errors and completion out; output cannot forge them
+//! ```
 //!
-//! - Within a stream the order of frames is exact; between stdout and stderr it is the order of arrival.
-//! - A run's time begins when its turn comes. When it is over, or when the client has gone (nobody else could stop the run, and
-//!   the default context can't be deleted), the process group gets SIGINT and, after a grace, SIGKILL.
-//! - A context whose process was killed or has died goes on: its next run starts another one, without the variables.
-//!   The client whose run ended so is told that they are lost; in the list the context is not `active` until then.
-//! - Deleting a context, and the death of its process, end everything that its code has started and not moved to another session.
+//! - Frames of one stream are in exact order. Between stdout and stderr they are in arrival order.
+//! - A run's timeout starts when the run leaves the queue. On timeout the process group gets SIGINT, then
+//!   SIGKILL after a grace period. The same happens when the client disconnects, because no other client
+//!   could stop the run and the default context cannot be deleted.
+//! - A context survives its process: the next run starts a new process without the variables. The affected
+//!   client is told that they are lost, and the context is not listed as `active` until then.
+//! - When a context is deleted or its process dies, all processes that remain in its session are killed.
 
 mod frames;
 mod process;

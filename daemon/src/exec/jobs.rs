@@ -1,10 +1,13 @@
-//! Processes that outlive the request that started them, each with a record and a log: `/v2/processes`.
+//! Jobs (`/v2/processes`): processes that outlive the request that started them, each with a record and a
+//! log.
 //!
-//!   POST ─▶ [`start`] ─▶ Job ◀── output ── a program, a terminal, code in an interpreter, or a command of a shell session
-//!                          │
-//!                          └─▶ log in memory ─▶ pages, and followers ([`follow`])
+//! ```text
+//! POST ─▶ start ─▶ Job ◀── output ── a process, a terminal, an interpreter run or a session command
+//!                   │
+//!                   └─▶ in-memory log ─▶ paginated reads, and followers
+//! ```
 //!
-//! A job that has ended is remembered with its log for a while, or until somebody deletes it.
+//! A finished job and its log are retained for a limited time, or until a client deletes the job.
 
 pub mod follow;
 mod log;

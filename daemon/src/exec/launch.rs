@@ -1,5 +1,5 @@
-//! Starts processes as the sandbox's user: own session, own credentials, no descriptor of ours but one that is meant for it, OOM
-//! score of anyone.
+//! Spawns processes as the sandbox user. Each process gets its own session, the user's credentials and an
+//! ordinary OOM score, and inherits only the file descriptors intended for it.
 
 mod child;
 

@@ -1,5 +1,5 @@
-//! Login shells, on a terminal or fed by a pipe. They find the programs that commands find: see `startup.sh`, which they read in
-//! the place of what such a shell reads by itself.
+//! Starts login shells on a terminal or a pipe. They read `startup.sh` instead of their default startup
+//! files, so that they find the same executables as commands do.
 
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;

@@ -1,4 +1,5 @@
-//! Reads what a process writes: until its pipe ends, or until it has ended itself although a child of it holds the pipe.
+//! Reads a process's output until the pipe closes, or until shortly after the process exits if one of its
+//! children keeps the pipe open.
 
 pub mod drain;
 pub mod interleaved;

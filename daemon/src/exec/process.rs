@@ -1,9 +1,10 @@
-//! `/process/execute` and `/process/code-run`: one program, its output, its exit code, within a time.
+//! `/process/execute` and `/process/code-run`: runs one process with a timeout and returns its output and
+//! exit code.
 //!
-//! `result` is what the program wrote to both streams, in the order in which it wrote; `stdout` and `stderr` are the same apart.
+//! `result` holds both streams in the order they were written; `stdout` and `stderr` hold them separately.
 //!
-//! Together they are bounded by [`OUTPUT_BYTES_MAX`]. The middle of more is left out, which the answer says in fields of its own.
-//! Reading goes on, so the program does not wait, and memory does not grow.
+//! The total output is limited to [`OUTPUT_BYTES_MAX`]. Beyond that the middle is omitted, and the response
+//! says so in separate fields. Reading continues, so the process never blocks and memory use stays bounded.
 
 mod charts;
 mod code_run;

@@ -1,9 +1,12 @@
-//! Terminals that clients open, attach to and share: `/process/pty…`.
+//! Terminals that clients create, attach to and share: `/process/pty…`.
 //!
-//!   Lazy ──first client──▶ Running ──shell ends──▶ gone from the table; attached clients are told how
-//!   (only with lazyStart)
+//! ```text
+//! Lazy ──first client──▶ Running ──shell exits──▶ removed; attached clients get the exit status
+//! (only with lazyStart)
+//! ```
 //!
-//! Output goes to every client as fast as the slowest takes it, up to [`SLOW_CLIENT_DEADLINE`]; then that client is let go.
+//! Output is sent at the pace of the slowest client. A client that blocks for longer than
+//! [`SLOW_CLIENT_DEADLINE`] is disconnected.
 
 mod reader;
 pub mod routes;

@@ -1,9 +1,9 @@
-//! The only place that waits for processes: our children and every orphan of the sandbox.
+//! Reaps the daemon's children and every orphaned process in the sandbox.
 //!
-//! One rule makes it right without peeking at pids: the daemon's runtime has a single thread, and forking, [`Reaper::adopt`] and
-//! the reap loop all run on it. Between a fork and its `adopt` there is no await, so no exit can be reaped before
-//! somebody waits for it; and a pid that is still adopted has not been reaped, so it can't belong to anyone else.
-//! Nothing else in this process may call `wait` (tokio's and std's `Child` are not used to wait).
+//! Correctness rests on the daemon's runtime being single-threaded: forking, [`Reaper::adopt`] and the reap
+//! loop all run on that thread. There is no await between a fork and its `adopt`, so a child cannot be reaped
+//! before it is registered. A registered pid has not been reaped, so it cannot have been reused. No other
+//! code in this process may call `wait`, including through tokio's or std's `Child`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

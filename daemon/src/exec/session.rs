@@ -1,11 +1,15 @@
-//! Sessions: one long-lived shell each, whose commands run one after the other and share its directory and variables.
+//! Shell sessions. Each session is a long-lived shell whose commands run sequentially and share its working
+//! directory and variables.
 //!
-//!   exec ──▶ queue ──▶ shell: { . script ; } <in >out 2>err ; echo serial $?
-//!                          out, err: FIFOs that we read into the command's log
+//! ```text
+//! exec ──▶ queue ──▶ shell: { . script ; } <in >out 2>err ; echo serial $?
+//!                        out, err: FIFOs that the daemon copies to the command's log
+//! ```
 //!
-//! A command is a file that the shell sources, so a heredoc or an odd quote ends with its command. Its streams are FIFOs of
-//! its own, so a child that outlives it holds nothing up: the shell says the exit code on a pipe that no command sees.
-//! The shell's death ends the session; the command that was running gets the shell's exit code.
+//! Each command is a file that the shell sources, so an unterminated heredoc or quote cannot affect the next
+//! command. Each command has its own FIFOs, and the shell reports the exit code on a private pipe, so a child
+//! that outlives the command does not delay the result. When the shell exits, the session ends and the
+//! running command gets the shell's exit code.
 
 mod command;
 mod log;

@@ -1,4 +1,5 @@
-//! Which shell runs commands and which one greets: zsh, else bash, else the account's, else sh.
+//! Selects the command shell and the login shell. The order of preference is zsh, bash, the account's shell,
+//! sh.
 
 use std::path::{Path, PathBuf};
 

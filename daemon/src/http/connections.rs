@@ -1,5 +1,5 @@
-//! The connections that have said the secret. When there is no room for one more, the oldest that asks for nothing gives way: who only
-//! holds connections open keeps nobody out.
+//! Limits the number of authenticated connections. At the limit the oldest idle connection is closed, so idle
+//! connections cannot lock out new clients.
 
 use std::collections::VecDeque;
 use std::pin::Pin;

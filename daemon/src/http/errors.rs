@@ -1,5 +1,4 @@
-//! What callers read when something is refused, and the extractors that refuse bad input. The only file that knows status codes
-//! of failures.
+//! Error responses, and the extractors that reject invalid input. All error status codes are defined here.
 
 use std::time::Duration;
 

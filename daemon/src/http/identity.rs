@@ -1,9 +1,12 @@
-//! Whom the sandbox is for. One that was started before anybody had asked for it learns that later, from its own node. So does a fork that goes
-//! on from its parent's memory, and with it the parent's daemon, which gets a secret of its own first.
+//! Lets the owning node change the sandbox's user, environment and secret. A warm pool sandbox gets its
+//! identity when it is claimed. A fork that resumes from its parent's memory inherits the parent's daemon, so
+//! it first gets a new secret.
 //!
-//!   ATOLL/1 ─▶ the room of everybody: the toolbox, as the user of now
-//!   OWNER/1 ─▶ the room of the owner: `POST /identity` ─▶ another toolbox takes the first one's place
-//!                                     `POST /secret`   ─▶ connections begin with another secret
+//! ```text
+//! ATOLL/1 ─▶ Role::Client: the toolbox, as the current user
+//! OWNER/1 ─▶ Role::Owner:  POST /identity ─▶ replaces the toolbox's user and environment
+//!                          POST /secret   ─▶ replaces the secret for new connections
+//! ```
 
 use std::sync::{Arc, Mutex, PoisonError};
 

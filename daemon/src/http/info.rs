@@ -1,4 +1,4 @@
-//! What the daemon says of itself and its sandbox, and the environment that later processes get.
+//! Endpoints that describe the daemon and its sandbox, and that set the environment of future processes.
 
 use std::collections::HashMap;
 use std::sync::Arc;

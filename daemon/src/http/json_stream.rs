@@ -1,4 +1,5 @@
-//! A JSON object with texts that may be very long: they are written while they are sent, so that memory holds none of them twice.
+//! Streams a JSON object with very long strings, encoding them while they are sent so that they are not held
+//! in memory twice.
 
 use std::io;
 

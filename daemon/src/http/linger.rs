@@ -1,7 +1,9 @@
-//! Closes a connection so that its last answer arrives: a request that is refused before its body was read would
-//! otherwise end in a reset, which overtakes the answer.
+//! Lingering close. Closing a socket with an unread request body sends a TCP reset, which can destroy the
+//! response before the client reads it.
 //!
-//!   shutdown ─▶ our end is closed ─▶ what still comes is read and thrown away ─▶ their end, or a bound ─▶ done
+//! ```text
+//! shutdown ─▶ close the write half ─▶ read and discard input ─▶ EOF or a limit ─▶ done
+//! ```
 
 use std::io;
 use std::pin::Pin;

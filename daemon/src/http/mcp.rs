@@ -1,7 +1,8 @@
-//! `POST /v2/mcp`: tools for agents, by the Model Context Protocol over HTTP. Each request says all that it needs, so there are no sessions, and
-//! no stream that a client could listen to.
+//! `POST /v2/mcp`: tools for agents over the Model Context Protocol. The server is stateless: it has no
+//! sessions and no event stream.
 //!
-//! A tool is a handler of the toolbox: its arguments are that handler's request, its text what a person would want to read of the answer.
+//! Each tool wraps a toolbox handler. The tool's arguments are the handler's request, and its result is a
+//! readable summary of the response.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Which TCP ports something in the sandbox listens on, from the kernel's own table.
+//! Endpoints that list the sandbox's listening TCP ports, read from the kernel's socket table.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

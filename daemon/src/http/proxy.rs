@@ -1,4 +1,5 @@
-//! `ANY /proxy/{port}/…`: the request, streamed, to a port of the sandbox's own loopback; upgrades become a pipe.
+//! `ANY /proxy/{port}/…`: a streaming reverse proxy to a port on the sandbox's loopback interface. Upgraded
+//! connections are tunnelled.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;

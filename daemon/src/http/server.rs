@@ -1,7 +1,9 @@
-//! The door: a connection becomes HTTP only after it has said the sandbox's secret, and how it says it leads to a room.
+//! Accepts connections and serves HTTP on those that begin with the sandbox's secret. The form of this
+//! preamble determines the connection's [`Role`].
 //!
-//! Anyone in the sandbox can connect to the port. Whoever doesn't begin with the preamble is closed without a byte, and can't keep
-//! the node out: beyond [`GREETING_MAX`] silent connections the oldest gives way.
+//! Any process in the sandbox can connect to the port. A connection without a valid preamble is closed
+//! without a response. Such connections cannot lock out the node: when [`GREETING_MAX`] of them are pending,
+//! the oldest is closed.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! What the second interface of the toolbox has and the first has not, or has otherwise. The rest of `/v2/…` is the first's.
+//! The routes that toolbox API v2 adds or changes. All other `/v2/…` requests fall through to v1.
 
 use std::collections::HashMap;
 use std::sync::Arc;

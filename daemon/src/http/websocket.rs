@@ -1,4 +1,4 @@
-//! What all our WebSockets share: room for so many, the choice of a subprotocol, and a close that arrives.
+//! Shared WebSocket support: the connection limit, subprotocol negotiation and reliable closing.
 
 use std::sync::Arc;
 use std::time::Duration;

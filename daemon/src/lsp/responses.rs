@@ -1,4 +1,4 @@
-//! What servers answer, in its several historical shapes, as the one shape that the toolbox's callers know.
+//! Normalizes the several historical formats of language server responses into the toolbox's format.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -1,4 +1,5 @@
-//! Who the sandbox's user is: `/etc/passwd` and `/etc/group` read by hand, because a static glibc has no NSS.
+//! Looks up users and groups. Parses `/etc/passwd` and `/etc/group` directly, because a statically linked
+//! glibc has no NSS.
 
 use std::path::{Path, PathBuf};
 

@@ -1,6 +1,8 @@
-//! Single steps for which the kernel, and whoever is at the other end of a socket, must see the sandbox's user and not us.
+//! Runs single operations with the sandbox user's credentials, where both the kernel and a socket's peer must
+//! see that user.
 //!
-//! The file workers keep root's effective id (see `files::workers`), by which a socket's other end would take them for root.
+//! The file workers cannot be used for this: they keep root's effective id (see `files::workers`), so a peer
+//! would identify them as root.
 
 use std::io;
 

@@ -1,4 +1,5 @@
-//! Descriptors that tokio has no type for, made awaitable. Unsafe only because tokio can't know that they stay what they are.
+//! Registers file descriptors that tokio has no type for with the reactor. Registration is unsafe only
+//! because tokio cannot verify that a descriptor stays open and unchanged.
 #![allow(unsafe_code)]
 
 use std::io;

@@ -1,4 +1,4 @@
-//! Descriptors that whoever started the daemon has left open for it.
+//! Takes ownership of file descriptors that the daemon inherited from its parent process.
 #![allow(unsafe_code)]
 
 use std::io;

@@ -1,4 +1,4 @@
-//! Finds programs by name, as the sandbox's user would.
+//! Finds executables in `PATH`, as the sandbox user would.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

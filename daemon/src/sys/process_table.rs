@@ -1,4 +1,4 @@
-//! Reads the process table: who belongs to a session, who descends from us. Never acts on it.
+//! Read-only queries of the process table, such as the members of a session and the daemon's descendants.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What is on the screen, as an image file.
+//! Captures the screen as an image file.
 
 use std::io::Cursor;
 

@@ -1,4 +1,5 @@
-//! What a run says. Clients keep few messages that nobody has read, some only ten: what is written together comes as one.
+//! The output frames of a run. Output that is written together is sent as one frame, because some clients
+//! buffer as few as ten unread messages.
 
 use std::collections::VecDeque;
 

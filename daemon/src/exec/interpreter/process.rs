@@ -1,8 +1,10 @@
-//! One context's interpreter: its pipes, its channel, and one run at a time.
+//! A context's interpreter process, with its pipes and control socket. It executes one run at a time.
 //!
-//!   run ─▶ code is sent ─▶ output and reports ─▶ done
-//!              │ time is over, or nobody listens: SIGINT to its group ─▶ done in time: the context goes on as it is
-//!              └───────────────────────────────── INTERRUPT_GRACE over ─▶ SIGKILL: the next run begins with nothing
+//! ```text
+//! run ─▶ code is sent ─▶ output and reports ─▶ done
+//!            │ timeout or disconnect: SIGINT to the group ─▶ stops in time: the context keeps its state
+//!            └─────────────────── INTERRUPT_GRACE expires ─▶ SIGKILL: the next run starts without state
+//! ```
 
 use std::collections::VecDeque;
 use std::io;

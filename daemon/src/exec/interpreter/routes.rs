@@ -1,4 +1,4 @@
-//! `/process/interpreter…`: translates between HTTP and [`super::Interpreters`].
+//! HTTP handlers for `/process/interpreter…`, backed by [`super::Interpreters`].
 
 use std::sync::Arc;
 

@@ -1,8 +1,11 @@
-//! One run's WebSocket: the request as its first message, frames as they come, and a close that says how it ended.
+//! The WebSocket of one run. The first message is the request, output frames follow, and the close code
+//! reports the outcome:
 //!
-//!   1000 it ran, also when it failed or was interrupted   4008 its time was over
-//!   1002 the first message is no request                   1008 refused: unknown context, full queue, too slow a client
-//!   1011 the interpreter could not be started, or died
+//! - 1000: the code ran, even if it failed or was interrupted.
+//! - 1002: the first message is not a valid request.
+//! - 1008: rejected because of an unknown context, a full queue or a slow client.
+//! - 1011: the interpreter could not be started, or died.
+//! - 4008: the run timed out.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A job's output as it comes: as events, or as the raw bytes of a WebSocket that also takes input.
+//! Streams a job's live output, as server-sent events or over a WebSocket that also accepts input.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
-//! What a job has printed, in memory. Of very much, the beginning is dropped.
+//! A job's in-memory output log. The oldest output is dropped when the log exceeds its limit.
 //!
-//! A cursor is a place between two bytes, counted from the job's first: whoever has read up to one asks for what comes after it.
+//! A cursor is a byte offset from the start of the job's output. Clients pass a cursor to read the output
+//! that follows it.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! `/v2/processes…`: translates between HTTP and [`super::Jobs`].
+//! HTTP handlers for `/v2/processes…`, backed by [`super::Jobs`].
 
 use std::collections::HashMap;
 use std::sync::Arc;

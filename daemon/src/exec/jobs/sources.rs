@@ -1,4 +1,4 @@
-//! Jobs without a process of their own: code in an interpreter, and commands of a shell session.
+//! Jobs that have no process of their own: interpreter runs and shell session commands.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Starts jobs, each with a task that reads what it says until it has ended.
+//! Starts jobs, each with a task that collects the job's output until it exits.
 
 use rustix::process::Signal;
 use std::sync::Arc;

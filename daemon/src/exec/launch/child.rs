@@ -1,4 +1,5 @@
-//! What happens in a child between fork and exec. Unsafe because nothing here may allocate, lock or panic.
+//! The setup that a child process runs between fork and exec. This code must be async-signal-safe: it may not
+//! allocate, lock or panic.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;

@@ -1,6 +1,6 @@
-//! Pipes that nobody wants to read any more while somebody still writes: a server that was started in the background outlives the
-//! answer of its command. Closing the pipe would kill it at its next word, and leaving it alone would stop it once the pipe is full.
-//! So what still comes is read and forgotten.
+//! Drains pipes whose output is no longer needed but that still have writers, such as a background server
+//! that outlives its command. Closing the pipe would kill the writer with SIGPIPE, and ignoring it would
+//! block the writer once the pipe is full, so the output is read and discarded.
 
 use std::os::fd::OwnedFd;
 use std::time::Duration;

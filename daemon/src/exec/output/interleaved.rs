@@ -1,15 +1,17 @@
-//! Reads what one process writes to its two standard streams: apart, and in the order in which it wrote.
+//! Reads a process's stdout and stderr as separate streams while preserving the order of writes.
 //!
-//! The kernel tells of each write in their order ([`super::write_signals`]), and the pipes keep writes apart (`O_DIRECT`): so for each
-//! write that we hear of, one is read from that pipe. A write of more than a page is several in the pipe, all full but the last. That
-//! is exact for a process that is at most 256 writes (what a pipe holds) ahead of us; a process that waits for room is told of once
-//! too often, and may then come a write too early.
+//! The kernel signals each write in order ([`super::write_signals`]), and the pipes are in packet mode
+//! (`O_DIRECT`), so one packet is read per signal. A write larger than a page becomes several packets, all
+//! full except the last. The order is exact while the process is at most 256 writes (the pipe's capacity)
+//! ahead of the reader. A process that blocks on a full pipe causes one extra signal, so a write may then be
+//! reported one position early.
 //!
-//! What is kept apart takes a page each. A program that does not wait for room, and drops what finds none (node, when it exits), must
-//! not find less of it than in any pipe: the pipes are sixteen times as large, and from where a program is seen to have set its stream
-//! to non-blocking, its writes are kept together again. (Only what it writes before we look the first time is bounded by writes: 256 of
-//! them, in some tens of microseconds mostly.) Its order then is as exact as we are quick, and so is that of two processes
-//! writing at the same time, and of a program that opens `/dev/stdout` anew. No byte is lost or moved within its stream.
+//! Each packet occupies a page. A process that drops output when the pipe is full (Node.js does at exit) must
+//! not get less capacity than in an ordinary pipe. The pipes are therefore sixteen times the default size,
+//! and packet mode is turned off once the process makes its stream non-blocking. The limit of 256 writes then
+//! applies only until the first read, usually tens of microseconds. Without packet mode the order depends on
+//! how quickly the daemon reads. The same holds for concurrent writers and for a process that reopens
+//! `/dev/stdout`. Bytes are never lost or reordered within a stream.
 
 use std::collections::VecDeque;
 use std::io;

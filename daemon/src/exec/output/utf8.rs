@@ -1,4 +1,4 @@
-//! Text out of bytes that come in pieces: no piece ends inside a character.
+//! An incremental UTF-8 decoder that never splits a character across chunks.
 
 /// Holds the beginning of a character whose rest has not come yet. Bytes that are no UTF-8 become U+FFFD.
 #[derive(Debug, Default)]

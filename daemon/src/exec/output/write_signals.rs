@@ -1,8 +1,8 @@
-//! The order in which processes write to different pipes. A pipe alone doesn't tell; but the kernel signals every write to a pipe whose
-//! reader has asked for it (`O_ASYNC`), and signals above `SIGRTMIN` wait in line one by one, each with the descriptor that it is about.
+//! Reports the order of writes to different pipes. With `O_ASYNC` the kernel sends a signal for each write,
+//! and real-time signals are queued individually, each with its file descriptor.
 //!
-//! Where a kernel sends no such signals, or a user's share of waiting ones is full, a reader looks by itself now and then: order gets
-//! coarser, an answer may come a moment later, and no byte is lost.
+//! If the kernel sends no such signals, or the user's signal queue is full, readers fall back to polling. The
+//! order is then coarser and a response may be slightly delayed, but no output is lost.
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;

@@ -1,5 +1,5 @@
-//! Figures of a Python program as `artifacts.charts`: the program runs below `charts.py`, which describes them on a descriptor of
-//! its own, so that no output of the program can be taken for a chart and no chart stands in its output.
+//! Returns a Python program's figures as `artifacts.charts`. The program runs under `charts.py`, which
+//! reports figures on a separate file descriptor, so charts and program output cannot be confused.
 
 use serde::{Deserialize, Serialize};
 

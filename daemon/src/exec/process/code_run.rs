@@ -1,7 +1,7 @@
-//! `POST /process/code-run`: source text on the standard input of its language's interpreter.
+//! `POST /process/code-run`: passes source code to the language's interpreter on standard input.
 //!
-//! A Python program that may draw runs below a wrapper which tells of its figures (see [`super::charts`]); nothing else is
-//! different for it.
+//! A Python program that may draw figures runs under a wrapper that reports them (see [`super::charts`]) and
+//! changes nothing else.
 
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd, OwnedFd};

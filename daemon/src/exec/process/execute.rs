@@ -1,4 +1,4 @@
-//! `POST /process/execute`: one command line, run by the command shell.
+//! `POST /process/execute`: runs one command line in the command shell.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What a program has printed: all of it in its order, and each stream apart. Of very much the middle is missing.
+//! A process's captured output, both interleaved and per stream. The middle of oversized output is omitted.
 #![allow(unsafe_code)]
 
 use std::io;

@@ -1,4 +1,4 @@
-//! Reads what programs write to a terminal.
+//! Reads a terminal's output.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! `/process/pty…`: translates between HTTP and [`super::Terminals`].
+//! HTTP handlers for `/process/pty…`, backed by [`super::Terminals`].
 
 use std::collections::HashMap;
 use std::sync::Arc;

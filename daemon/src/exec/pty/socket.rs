@@ -1,4 +1,4 @@
-//! One client's WebSocket on a terminal: control messages as text, the terminal's bytes as binary.
+//! One client's WebSocket to a terminal. Control messages are text frames and terminal data is binary.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! A pseudoterminal: the program's side for starting it, ours for reading, writing and resizing.
+//! A pseudoterminal pair: the slave side for the process, and the master side for reading, writing and
+//! resizing.
 
 use std::io;
 use std::os::fd::OwnedFd;

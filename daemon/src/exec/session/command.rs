@@ -1,4 +1,4 @@
-//! One command of a session: its text, its log, its input, and whether it has ended.
+//! One command of a session: its text, log, standard input and completion state.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};

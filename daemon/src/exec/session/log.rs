@@ -1,4 +1,5 @@
-//! A command's output on disk: every line of it preceded by which stream it came from, bounded, read by any number of followers.
+//! A command's size-limited output log on disk. Each line is prefixed with a stream marker, and any number of
+//! readers can follow the log.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -1,5 +1,5 @@
-//! A command's log as an answer carries it: whole, or each stream of it apart; never in memory as a whole. Of a very long one the middle
-//! is missing.
+//! Streams a command's log into a response, combined or per stream, without loading it into memory. The
+//! middle of a very long log is omitted.
 
 use std::io;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! `/process/session…`: translates between HTTP and [`super::Sessions`].
+//! HTTP handlers for `/process/session…`, backed by [`super::Sessions`].
 
 use std::sync::Arc;
 use std::time::Duration;

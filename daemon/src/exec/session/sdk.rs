@@ -1,4 +1,4 @@
-//! Which shape of logs the caller's SDK expects, by the version it says it has.
+//! Selects the log format from the SDK version that the client reports.
 
 use axum::http::HeaderMap;
 

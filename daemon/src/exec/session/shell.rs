@@ -1,4 +1,4 @@
-//! Drives a session's shell: feeds it one command at a time and copies their output into their logs.
+//! Drives a session's shell: sends it one command at a time and copies each command's output to its log.
 
 use std::path::Path;
 use std::sync::Arc;
