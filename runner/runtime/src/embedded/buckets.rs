@@ -8,11 +8,11 @@
 //! Keys are in memory only. The client gets them when it starts.
 
 mod client;
+mod last_error;
 mod mount;
+mod proxy;
 mod relay;
-mod room;
-mod way;
-mod why;
+mod rootfs;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -33,12 +33,12 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connec
 
 use self::client::{Call, Ready, Setup, has_unsaved};
 use self::mount::{Failure, Mounted, Wish};
-use super::channel;
-use super::disk::{Disks, fs_dir};
-use super::pressure;
+use super::admission;
+use super::keyed_mutex::Turns;
 use super::runtime::{ensure_private_dir, host};
-use super::turns::Turns;
-use super::zygote::IDS_PER_SANDBOX;
+use super::spawn::channel;
+use super::spawn::zygote::IDS_PER_SANDBOX;
+use super::storage::disk::{Disks, fs_dir};
 use crate::runtime::{Finding, RuntimeError};
 
 const DEVICE: &str = "/dev/fuse";
@@ -79,7 +79,7 @@ pub fn run(words: &[String]) -> io::Result<()> {
     }
 }
 
-pub(super) struct Buckets {
+pub(crate) struct Buckets {
     state_dir: PathBuf,
     dir: PathBuf,
     program: Vec<OsString>,
@@ -242,7 +242,7 @@ impl Buckets {
             Some(image.len().saturating_sub(image.blocks() * 512))
         };
         let promised: u64 = self.all()?.into_iter().filter_map(growth).sum();
-        let room = pressure::disk_room_bytes(&self.state_dir)?.saturating_sub(promised);
+        let room = admission::disk_room_bytes(&self.state_dir)?.saturating_sub(promised);
         share_gib(room).ok_or_else(|| io::Error::other("the node's disk has no room for a bucket's files"))
     }
 

@@ -1,7 +1,9 @@
 //! Sandboxes with a kernel of their own. `runsc`, gVisor's program, takes the place of the daemon as first process: in the same namespaces,
 //! control groups and network, on the same disk. It serves the system calls of the daemon and of everything that the daemon starts.
 
-pub(super) mod control;
+mod control;
+pub(crate) mod init;
+pub(crate) mod memory;
 mod release;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,26 +19,26 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde_json::{Value, json};
 
-use super::capabilities::{DOCKERS_NAMES, KEPT_NAMES};
-use super::init::{CONFIG_FD, DAEMON_DIR, ETC_FILES, HELLO_FD, OPEN_FILES};
-use super::machine_files::{IN_PROC, IN_SYS};
-use super::messages::OwnKernel;
-use super::mounts;
+use super::isolation::capabilities::{DOCKERS_NAMES, KEPT_NAMES};
+use super::sandbox::machine_files::{IN_PROC, IN_SYS};
+use super::spawn::init::{CONFIG_FD, DAEMON_DIR, ETC_FILES, HELLO_FD, OPEN_FILES};
+use super::spawn::messages::OwnKernel;
+use super::storage::mounts;
 use crate::runtime::Finding;
-pub(super) use release::Release;
+pub(crate) use release::Release;
 use release::Releases;
 
 /// Where the init puts what `runsc` works with, as `runsc` sees it.
-pub(super) const SANDBOX: &str = "root";
-pub(super) const PROGRAMS: &str = "gvisor";
-pub(super) const BUNDLE: &str = "bundle";
-pub(super) const MACHINE: &str = "machine";
-pub(super) const STATE: &str = "run";
+pub(crate) const SANDBOX: &str = "root";
+pub(crate) const PROGRAMS: &str = "gvisor";
+pub(crate) const BUNDLE: &str = "bundle";
+pub(crate) const MACHINE: &str = "machine";
+pub(crate) const STATE: &str = "run";
 /// On the sandbox's disk and in none of its checkpoints. Emptied at each start.
-pub(super) const SCRATCH: &str = "/machine/scratch";
+pub(crate) const SCRATCH: &str = "/machine/scratch";
 /// What it calls its one sandbox.
 const CONTAINER: &str = "sandbox";
-pub(super) const TRUSTED: [&str; 8] = ["proc", "dev", "tmp", SANDBOX, PROGRAMS, BUNDLE, MACHINE, STATE];
+pub(crate) const TRUSTED: [&str; 8] = ["proc", "dev", "tmp", SANDBOX, PROGRAMS, BUNDLE, MACHINE, STATE];
 
 /// Descriptors are handed to the daemon by it. Releases have it since 2023; earlier ones get them as standard streams.
 const PASS_FD: &str = "pass-fd";
@@ -65,7 +67,7 @@ pub struct GvisorConfig {
 
 /// What `runsc` of this host can do, found out when it is first needed.
 #[derive(Debug)]
-pub(super) struct Gvisor {
+pub(crate) struct Gvisor {
     config: GvisorConfig,
     flags: OnceLock<BTreeSet<String>>,
     releases: Releases,
@@ -73,34 +75,34 @@ pub(super) struct Gvisor {
 
 /// What a sandbox's programs begin from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Beginning {
+pub(crate) enum Beginning {
     Afresh,
     /// They go on from what an earlier gVisor has written of them. Its folder takes the place of the daemon's configuration.
     Memory,
 }
 
 /// How the daemon is to be started.
-pub(super) struct Program<'a> {
-    pub(super) hostname: &'a str,
-    pub(super) path: &'a Path,
+pub(crate) struct Program<'a> {
+    pub(crate) hostname: &'a str,
+    pub(crate) path: &'a Path,
     /// The first is its name.
-    pub(super) arguments: &'a [String],
-    pub(super) env: &'a [String],
+    pub(crate) arguments: &'a [String],
+    pub(crate) env: &'a [String],
     /// Within the root.
-    pub(super) work_dir: Option<&'a str>,
-    pub(super) no_new_privileges: bool,
-    pub(super) shared_memory_bytes: u64,
-    pub(super) volumes: &'a [VolumeMount],
+    pub(crate) work_dir: Option<&'a str>,
+    pub(crate) no_new_privileges: bool,
+    pub(crate) shared_memory_bytes: u64,
+    pub(crate) volumes: &'a [VolumeMount],
     /// Root may do all that this kernel allows, and the network stack is this kernel's, too: Docker makes bridges, mounts and control groups.
-    pub(super) docker: bool,
+    pub(crate) docker: bool,
 }
 
 impl Gvisor {
-    pub(super) fn new(config: GvisorConfig) -> Gvisor {
+    pub(crate) fn new(config: GvisorConfig) -> Gvisor {
         Gvisor { config, flags: OnceLock::new(), releases: Releases::default() }
     }
 
-    pub(super) fn is_for_all(&self) -> bool {
+    pub(crate) fn is_for_all(&self) -> bool {
         self.config.always
     }
 
@@ -112,7 +114,7 @@ impl Gvisor {
         Ok(self.flags.get_or_init(|| found))
     }
 
-    pub(super) fn passes_descriptors(&self) -> bool {
+    pub(crate) fn passes_descriptors(&self) -> bool {
         self.flags().is_ok_and(|flags| flags.contains(PASS_FD))
     }
 
@@ -130,13 +132,13 @@ impl Gvisor {
     }
 
     /// Takes some tenths of a second after the programs have changed.
-    pub(super) fn release(&self) -> io::Result<Release> {
+    pub(crate) fn release(&self) -> io::Result<Release> {
         let (dir, name) = self.place()?;
         self.releases.of(&dir.join(name), &dir.join(COMPANIONS))
     }
 
     /// What the init does with `program`, and the folder that it finds `runsc` in.
-    pub(super) fn kernel_for(
+    pub(crate) fn kernel_for(
         &self,
         program: &Program<'_>,
         root: &OwnedFd,
@@ -155,7 +157,7 @@ impl Gvisor {
         Ok((OwnKernel { program, arguments, spec, by_standard_streams }, mounts::read_only(&dir)?))
     }
 
-    pub(super) fn check(&self) -> Option<Finding> {
+    pub(crate) fn check(&self) -> Option<Finding> {
         if let Err(reason) = self.flags() {
             let text = format!("no sandbox can have a kernel of its own (gVisor): {reason}");
             return Some(if self.config.always { Finding::Fault(text) } else { Finding::Limitation(text) });
@@ -313,7 +315,7 @@ fn is_folder(root: &OwnedFd, path: &str) -> bool {
 }
 
 /// The process that is the kernel of a sandbox, whose first process is `first`.
-pub(super) fn kernel_below(first: i32) -> Option<OwnedFd> {
+pub(crate) fn kernel_below(first: i32) -> Option<OwnedFd> {
     let is_kernel = |pid: &i32| {
         let read = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
         let parent = read("status").lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());

@@ -25,11 +25,11 @@ pub mod link;
 mod links;
 mod netlink;
 mod nft;
-mod relay_cable;
+mod relay_veth;
 mod resolver;
 mod restrictions;
+mod route_watcher;
 mod rules;
-mod ways;
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::{AsFd, OwnedFd};
@@ -125,7 +125,7 @@ impl Network {
     /// Runs [`Network::prepare`] whenever a route beyond this host appears or disappears. Ends only if the routes
     /// cannot be watched.
     pub async fn follow_ways(&self) {
-        let ways = match ways::Ways::watch() {
+        let ways = match route_watcher::Ways::watch() {
             Ok(ways) => ways,
             Err(error) => {
                 tracing::warn!(%error, "new ways beyond this host will be noticed late");
@@ -173,7 +173,7 @@ impl Network {
 
     /// For a sandbox that is attached, and is to have a network stack of its own.
     pub(super) async fn lay_relay_cable(&self, netns: OwnedFd) -> Result<(), RuntimeError> {
-        on_own_thread(move || inside::within(netns.as_fd(), relay_cable::lay)).await
+        on_own_thread(move || inside::within(netns.as_fd(), relay_veth::lay)).await
     }
 
     /// Removes the slot's veth pair, if it did not go with its namespace, and then its links and restrictions.

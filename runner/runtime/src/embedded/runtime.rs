@@ -1,7 +1,7 @@
 //! The embedded implementation of [`Runtime`].
 
-mod runs;
-mod upkeep;
+mod background;
+mod lifecycle;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -22,18 +22,18 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::runs::{end, forget, release, steady, watch};
-use self::upkeep::{keep_reclaiming, watch_room};
+use self::background::{keep_reclaiming, watch_room};
+use self::lifecycle::{end, forget, release, steady, watch};
+use super::context::Home;
+use super::gvisor::memory;
 use super::gvisor::{Beginning, GvisorConfig};
-use super::home::Home;
-use super::layers::LayerStore;
-use super::live::Live;
-use super::memory;
+use super::keyed_mutex::Turns;
 use super::network::NetworkConfig;
-use super::record::{LastExit, MountPlace, Record};
+use super::sandbox::live::Live;
+use super::sandbox::record::{LastExit, MountPlace, Record};
+use super::sandbox::timings::StartTimings;
 use super::sandbox::{Holding, Sandbox};
-use super::timings::StartTimings;
-use super::turns::Turns;
+use super::storage::layers::LayerStore;
 use crate::blocking::blocking;
 use crate::image::{Digest, Image};
 use crate::mount_dir::MountDir;
@@ -51,7 +51,7 @@ pub struct EmbeddedConfig {
     pub state_dir: PathBuf,
     /// Unpacked layers. Several runtimes on one host may share the folder.
     pub layers_dir: PathBuf,
-    /// The command that runs [`super::zygote::run`]. `state_dir` is appended as its last argument.
+    /// The command that runs [`super::spawn::zygote::run`]. `state_dir` is appended as its last argument.
     pub zygote: Vec<OsString>,
     /// The command that runs [`super::buckets::run`] with the words that follow it. Its own must be free of spaces and quotes, but for the program.
     pub bucket_client: Vec<OsString>,
@@ -59,7 +59,7 @@ pub struct EmbeddedConfig {
     pub bucket_networks: Vec<IpNet>,
     /// The static binary that runs inside every sandbox as its first process.
     pub daemon_binary: Bytes,
-    /// The cgroup v2 group below which the sandboxes' groups are created. See [`super::cgroup::Cgroups::open`].
+    /// The cgroup v2 group below which the sandboxes' groups are created. See [`super::isolation::cgroup::Cgroups::open`].
     pub cgroup_parent: Option<PathBuf>,
     /// The first host id for sandboxes. Slot `n` owns the 65536 ids from `uid_base + n * 65536` on.
     pub uid_base: u32,
@@ -658,12 +658,12 @@ impl Runtime for EmbeddedRuntime {
 }
 
 /// Makes an error that the operator must act on: "cannot {what}: …".
-pub(super) fn host(what: &str) -> impl FnOnce(io::Error) -> RuntimeError + use<> {
+pub(crate) fn host(what: &str) -> impl FnOnce(io::Error) -> RuntimeError + use<> {
     let what = what.to_owned();
     move |error| RuntimeError::Host(format!("cannot {what}: {error}"))
 }
 
-pub(super) fn ensure_private_dir(path: &Path) -> io::Result<()> {
+pub(crate) fn ensure_private_dir(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::PermissionsExt;
     fs::create_dir_all(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o700))

@@ -1,24 +1,32 @@
 //! One sandbox on this host, running or not.
 
+pub(crate) mod live;
+pub(crate) mod machine_files;
+pub(crate) mod node_files;
+pub(crate) mod record;
+pub(crate) mod start;
+pub(crate) mod stderr_log;
+pub(crate) mod timings;
+
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
-use super::checkpoints::Quiet;
-use super::live::{Held, Live};
-use super::record::{LastExit, Programs, Record};
+use self::live::{Held, Live};
+use self::record::{LastExit, Programs, Record};
+use super::storage::checkpoints::Quiet;
 
-pub(super) struct Sandbox {
-    pub(super) dir: PathBuf,
+pub(crate) struct Sandbox {
+    pub(crate) dir: PathBuf,
     /// Held during each operation, so that there is one at a time.
-    pub(super) verb: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) verb: Arc<tokio::sync::Mutex<()>>,
     /// Of a volume: read while a sandbox that mounts it starts or stops, written while its files must not change.
-    pub(super) steady: Arc<tokio::sync::RwLock<()>>,
+    pub(crate) steady: Arc<tokio::sync::RwLock<()>>,
     holding: Mutex<Option<Holding>>,
-    /// See [`super::timings::StartTimings`].
-    pub(super) made_in_us: u64,
+    /// See [`timings::StartTimings`].
+    pub(crate) made_in_us: u64,
     state: Mutex<State>,
     /// Sent with every change of the record.
     changed: watch::Sender<()>,
@@ -26,9 +34,9 @@ pub(super) struct Sandbox {
 }
 
 /// While a volume stands still: everything that mounts it.
-pub(super) struct Holding {
-    pub(super) _users: Vec<Held>,
-    pub(super) _steady: tokio::sync::OwnedRwLockWriteGuard<()>,
+pub(crate) struct Holding {
+    pub(crate) _users: Vec<Held>,
+    pub(crate) _steady: tokio::sync::OwnedRwLockWriteGuard<()>,
 }
 
 struct State {
@@ -38,12 +46,12 @@ struct State {
 
 impl Sandbox {
     /// A new sandbox, which was never started.
-    pub(super) fn made(dir: PathBuf, record: Record, made_in_us: u64) -> Sandbox {
+    pub(crate) fn made(dir: PathBuf, record: Record, made_in_us: u64) -> Sandbox {
         Sandbox { made_in_us, ..Sandbox::found(dir, record, None) }
     }
 
     /// A sandbox that an earlier process made.
-    pub(super) fn found(dir: PathBuf, record: Record, live: Option<Live>) -> Sandbox {
+    pub(crate) fn found(dir: PathBuf, record: Record, live: Option<Live>) -> Sandbox {
         let state = Mutex::new(State { record, live: live.map(Arc::new) });
         Sandbox {
             dir,
@@ -58,27 +66,27 @@ impl Sandbox {
     }
 
     /// Waits for the operation under way, which need not write or read its memory any longer.
-    pub(super) async fn lock_to_end(&self) -> tokio::sync::MutexGuard<'_, ()> {
+    pub(crate) async fn lock_to_end(&self) -> tokio::sync::MutexGuard<'_, ()> {
         if let Some(live) = self.live() {
             live.is_unwanted.cancel();
         }
         self.verb.lock().await
     }
 
-    pub(super) fn record(&self) -> Record {
+    pub(crate) fn record(&self) -> Record {
         self.state().record.clone()
     }
 
-    pub(super) fn live(&self) -> Option<Arc<Live>> {
+    pub(crate) fn live(&self) -> Option<Arc<Live>> {
         self.state().live.clone()
     }
 
-    pub(super) fn last_exit(&self) -> Option<LastExit> {
+    pub(crate) fn last_exit(&self) -> Option<LastExit> {
         self.state().record.last_exit
     }
 
     /// Changes the record, on disk first and then in memory.
-    pub(super) fn note(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
+    pub(crate) fn note(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
         let mut state = self.state();
         let mut record = state.record.clone();
         change(&mut record);
@@ -89,12 +97,12 @@ impl Sandbox {
     }
 
     /// Hears of every change of the record from now on.
-    pub(super) fn changes(&self) -> watch::Receiver<()> {
+    pub(crate) fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
     /// Records that the sandbox runs.
-    pub(super) fn has_begun(&self, live: Arc<Live>, programs: Option<Programs>) -> io::Result<()> {
+    pub(crate) fn has_begun(&self, live: Arc<Live>, programs: Option<Programs>) -> io::Result<()> {
         self.note(|record| {
             record.run = Some(live.run);
             record.last_exit = None;
@@ -105,7 +113,7 @@ impl Sandbox {
     }
 
     /// Records that the sandbox has ended. Does nothing if a later run has begun already.
-    pub(super) fn has_ended(&self, ended: &Arc<Live>, exit: LastExit) -> io::Result<()> {
+    pub(crate) fn has_ended(&self, ended: &Arc<Live>, exit: LastExit) -> io::Result<()> {
         let mut state = self.state();
         if !state.live.as_ref().is_some_and(|live| Arc::ptr_eq(live, ended)) {
             return Ok(());
@@ -117,11 +125,11 @@ impl Sandbox {
         state.record.save(&self.dir)
     }
 
-    pub(super) fn holding(&self) -> MutexGuard<'_, Option<Holding>> {
+    pub(crate) fn holding(&self) -> MutexGuard<'_, Option<Holding>> {
         self.holding.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn quiet(&self) -> MutexGuard<'_, Quiet> {
+    pub(crate) fn quiet(&self) -> MutexGuard<'_, Quiet> {
         self.quiet.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

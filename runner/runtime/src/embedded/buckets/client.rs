@@ -35,13 +35,14 @@ use rustix::thread::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::last_error::Why;
+use super::proxy::{self, Way};
 use super::relay::{Answer, Message, Relay, Request};
-use super::room::{self, CACHE, PATH, PLACE, ROOM};
-use super::way::{self, Way};
-use super::why::Why;
+use super::rootfs::{self, CACHE, PATH, PLACE, ROOM};
 use super::{CACHE_GIB_MAX, CONTROL, LOCK, WHY};
-use crate::embedded::zygote::{be_ordinary, leave_mounts};
-use crate::embedded::{channel, sys};
+use crate::embedded::spawn::channel;
+use crate::embedded::spawn::zygote::{be_ordinary, leave_mounts};
+use crate::embedded::sys;
 
 /// The client finds its mount there, by the helper that it calls.
 const SERVER_FD: i32 = 100;
@@ -157,11 +158,11 @@ impl Client {
 
         let home = File::open("/proc/self/ns/net")?;
         sys::unshare(libc::CLONE_NEWNET)?;
-        let listener = way::listen(access.endpoint.port)?;
+        let listener = proxy::listen(access.endpoint.port)?;
         let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
         let cache = open_tree(CWD, ".", clone)?;
         leave_mounts(state_dir)?;
-        room::furnish(&cache, program, &access.endpoint.host)?;
+        rootfs::furnish(&cache, program, &access.endpoint.host)?;
         let mut command = Command::new(rclone);
         arguments(&mut command, access, cache_bytes);
         let root = CString::new(ROOM)?;

@@ -18,7 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use super::DEVICE;
 use super::client::{Call, Taken};
-use crate::embedded::{channel, sys, volumes};
+use crate::embedded::spawn::channel;
+use crate::embedded::storage::volumes;
+use crate::embedded::sys;
 
 /// Runner → this process, with the sandbox's user namespace and a connection to the bucket's client.
 #[derive(Debug, Serialize, Deserialize)]

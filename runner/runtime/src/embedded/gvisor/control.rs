@@ -7,9 +7,9 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::super::live::Live;
-use super::super::sys;
 use super::{CONTAINER, Gvisor, PROGRAMS, STATE};
+use crate::embedded::sandbox::live::Live;
+use crate::embedded::sys;
 
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 /// Of what it says when it fails.
@@ -17,7 +17,7 @@ const SHOWN_BYTES: u64 = 1024;
 
 /// `words`: a command and its options. `image`: a folder that stays open for it, whose path there [`image_path`] names. `go_on` is asked
 /// all the while; when it fails, the command is given up. What gVisor itself does then continues.
-pub(in super::super) fn tell(
+pub(crate) fn tell(
     gvisor: &Gvisor,
     live: &Live,
     words: &[&str],
@@ -49,12 +49,12 @@ pub(in super::super) fn tell(
     Err(io::Error::other(format!("runsc {}: {status}: {}", words[0], said.trim())))
 }
 
-pub(in super::super) fn image_path(image: &OwnedFd) -> String {
+pub(crate) fn image_path(image: &OwnedFd) -> String {
     format!("--image-path=/proc/self/fd/{}", image.as_raw_fd())
 }
 
 /// Fails when the time is over.
-pub(in super::super) fn within(deadline: Duration) -> impl FnMut() -> io::Result<()> {
+pub(crate) fn within(deadline: Duration) -> impl FnMut() -> io::Result<()> {
     let began = Instant::now();
     move || match began.elapsed() < deadline {
         true => Ok(()),
@@ -63,7 +63,7 @@ pub(in super::super) fn within(deadline: Duration) -> impl FnMut() -> io::Result
 }
 
 /// The user namespace of the sandbox, to shift files into.
-pub(in super::super) fn user_namespace(live: &Live) -> io::Result<File> {
+pub(crate) fn user_namespace(live: &Live) -> io::Result<File> {
     // That of another process with the same number would shift the files elsewhere, and gVisor could not open them.
     File::open(format!("/proc/{}/ns/user", live.run.pid))
 }

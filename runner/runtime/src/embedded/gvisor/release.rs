@@ -12,10 +12,10 @@ use sha2::{Digest, Sha256};
 const BRINGS_BACK: &[u8] = b"s networking cannot be restored with ";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in super::super) struct Release {
+pub(crate) struct Release {
     /// A digest of its programs.
-    pub(in super::super) id: String,
-    pub(in super::super) brings_back: bool,
+    pub(crate) id: String,
+    pub(crate) brings_back: bool,
 }
 
 /// The release that was seen last. Programs may be replaced at any time, and reading them takes a moment.

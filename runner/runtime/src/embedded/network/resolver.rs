@@ -10,9 +10,9 @@
 //!                                └────▶ nameserver ─ sift ─ pin ─▶ answer
 //! ```
 
-mod judge;
 mod limits;
 pub(super) mod nameservers;
+mod policy;
 mod upstream;
 mod wire;
 
@@ -26,8 +26,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 
-use self::judge::{Sifted, Verdict};
 use self::limits::Limits;
+use self::policy::{Sifted, Verdict};
 use self::wire::{Question, Unfit};
 use super::restrictions::Restrictions;
 
@@ -180,7 +180,7 @@ async fn resolve(admitted: &Admitted, question: &Question) -> Result<Message, Re
         return Ok(question.located(address));
     }
     let wish = restrictions.wish_of(admitted.sandbox);
-    let purpose = match judge::judge(question, wish.as_ref()) {
+    let purpose = match policy::judge(question, wish.as_ref()) {
         Verdict::Refuse => return Err(ResponseCode::Refused),
         Verdict::Nothing => return Ok(question.nothing()),
         Verdict::Ask(purpose) => purpose,
@@ -190,7 +190,7 @@ async fn resolve(admitted: &Admitted, question: &Question) -> Result<Message, Re
         tracing::debug!(%error, "no nameserver answers a sandbox");
         ResponseCode::ServFail
     })?;
-    let Sifted { message, opens } = judge::sift(found, question, &purpose).ok_or(ResponseCode::Refused)?;
+    let Sifted { message, opens } = policy::sift(found, question, &purpose).ok_or(ResponseCode::Refused)?;
     if !opens.is_empty() {
         // Never return an address before it is open: the client would be refused, and might remember it as unreachable.
         restrictions.pin(admitted.sandbox, &question.name, &opens).await.map_err(|error| {

@@ -1,0 +1,136 @@
+//! The client's only way out: it has a network of its own, in which every address is this process. Whatever it connects to, it reaches its bucket's
+//! service or nobody, also when that tells it to go elsewhere.
+
+use std::io;
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+
+use atoll_api::buckets::Endpoint;
+use atoll_api::public_address::is_public;
+use ipnet::IpNet;
+
+use super::last_error::Why;
+
+const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
+/// The client needs some ten at a time.
+const CONNECTIONS_MAX: usize = 256;
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
+
+pub(super) struct Way {
+    pub(super) endpoint: Endpoint,
+    /// Where the service may be besides public addresses.
+    pub(super) allow: Vec<IpNet>,
+    pub(super) why: Arc<Why>,
+}
+
+/// Makes every address lead to this network itself, which the calling thread must have just entered, and listens there.
+pub(super) fn listen(port: u16) -> io::Result<TcpListener> {
+    ip(&["link", "set", "lo", "up"])?;
+    ip(&["route", "add", "local", "default", "dev", "lo"])?;
+    // Some hosts have no IPv6.
+    let _ = ip(&["-6", "route", "add", "local", "default", "dev", "lo"]);
+    TcpListener::bind(("::", port)).or_else(|_| TcpListener::bind(("0.0.0.0", port)))
+}
+
+fn ip(words: &[&str]) -> io::Result<()> {
+    let output = Command::new("ip").env("PATH", SYSTEM_PATH).args(words).stdin(Stdio::null()).output();
+    let output =
+        output.map_err(|error| io::Error::other(format!("cannot run ip (package iproute2): {error}")))?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("ip: {}", String::from_utf8_lossy(&output.stderr).trim()))),
+    }
+}
+
+impl Way {
+    /// Never returns.
+    pub(super) fn carry(self, listener: TcpListener) {
+        let way = Arc::new(self);
+        loop {
+            let Ok((client, _)) = listener.accept() else {
+                thread::sleep(Duration::from_millis(50));
+                continue;
+            };
+            // Each connection has one while it lasts.
+            if Arc::strong_count(&way) > CONNECTIONS_MAX {
+                continue;
+            }
+            let way = way.clone();
+            // Without a thread, the connection is closed.
+            let _ = thread::Builder::new().name("way".into()).spawn(move || way.carry_one(client));
+        }
+    }
+
+    fn carry_one(&self, client: TcpStream) {
+        let service = match self.connect() {
+            Ok(service) => service,
+            Err(error) => return self.why.the_way_is_blocked(Some(&error)),
+        };
+        self.why.the_way_is_blocked(None);
+        let (Ok(from_client), Ok(to_client)) = (client.try_clone(), client.try_clone()) else { return };
+        let (Ok(from_service), Ok(to_service)) = (service.try_clone(), service.try_clone()) else { return };
+        thread::scope(|scope| {
+            let sending = thread::Builder::new().spawn_scoped(scope, move || pass(from_client, to_service));
+            if sending.is_ok() {
+                pass(from_service, to_client);
+            }
+            // Neither side sends anything after the other has gone.
+            let _ = (client.shutdown(Shutdown::Both), service.shutdown(Shutdown::Both));
+        });
+    }
+
+    /// Judges what the name leads to now, and connects to nothing else.
+    fn connect(&self) -> Result<TcpStream, String> {
+        let Endpoint { host, port, .. } = &self.endpoint;
+        let found = (host.as_str(), *port).to_socket_addrs().map_err(|error| format!("{host}: {error}"))?;
+        let permitted: Vec<SocketAddr> = found.filter(|address| permits(&self.allow, address)).collect();
+        let mut error = format!(
+            "{host} is not at a public address: the operator may allow its network in runtime.private_buckets"
+        );
+        for address in permitted {
+            match TcpStream::connect_timeout(&address, CONNECT_DEADLINE) {
+                Ok(service) => {
+                    let _ = service.set_nodelay(true);
+                    return Ok(service);
+                }
+                Err(why) => error = format!("{} cannot be reached: {why}", self.endpoint),
+            }
+        }
+        Err(error)
+    }
+}
+
+fn permits(allow: &[IpNet], address: &SocketAddr) -> bool {
+    let address = address.ip().to_canonical();
+    allow.iter().any(|network| network.contains(&address)) || is_public(address)
+}
+
+fn pass(mut from: TcpStream, mut to: TcpStream) {
+    let _ = io::copy(&mut from, &mut to);
+    let _ = to.shutdown(Shutdown::Write);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_service_is_at_a_public_address_or_where_the_operator_allows_it() {
+        let allow = ["10.1.0.0/16".parse().unwrap()];
+        for (address, expected) in [
+            ("8.8.8.8:443", true),
+            ("10.1.2.3:9000", true),
+            ("[::ffff:10.1.2.3]:9000", true),
+            ("10.2.0.1:9000", false),
+            ("127.0.0.1:80", false),
+            ("169.254.169.254:80", false),
+            ("[::1]:80", false),
+            ("[::ffff:127.0.0.1]:80", false),
+        ] {
+            assert_eq!(permits(&allow, &address.parse().unwrap()), expected, "{address}");
+        }
+    }
+}

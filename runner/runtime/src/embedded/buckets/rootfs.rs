@@ -1,0 +1,77 @@
+//! The little that the client sees of this host: programs and libraries to read, its cache, and a `fusermount` that gives it our relay for a mount.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::CWD;
+use rustix::mount::{
+    MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags, mount, move_mount, open_tree,
+};
+
+use crate::embedded::storage::mounts::read_only;
+use crate::embedded::sys;
+
+/// Covered by the room: a folder that exists on every host, and that the relay has no use for.
+pub(super) const ROOM: &str = "/proc";
+/// In the room.
+pub(super) const CACHE: &str = "/cache";
+pub(super) const PLACE: &str = "/mnt";
+pub(super) const PATH: &str = "/helpers:/usr/local/bin:/usr/bin:/bin";
+
+/// The calling process must have its own mount namespace. `cache` is a mount that is not attached yet.
+pub(super) fn furnish(cache: &OwnedFd, program: &[String], host: &str) -> io::Result<()> {
+    let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
+    let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
+    sys::mount_setattr(cache, u64::from(attributes.bits()), None, false)?;
+    let null = open_tree(CWD, "/dev/null", clone)?;
+    let (own, words) =
+        program.split_first().ok_or_else(|| io::Error::other("there is no command for clients"))?;
+    let own = read_only(Path::new(own))?;
+
+    let room = Path::new(ROOM);
+    let flags = MountFlags::NOSUID | MountFlags::NODEV;
+    mount("atoll-room", room, "tmpfs", flags, Some(c"size=1m,mode=755"))?;
+    for dir in ["usr", "etc", "dev", "helpers", "cache", "mnt"] {
+        fs::create_dir(room.join(dir))?;
+    }
+    attach(&read_only(Path::new("/usr"))?, &room.join("usr"))?;
+    for name in ["bin", "lib", "lib64", "etc/ssl", "etc/pki", "etc/ca-certificates"] {
+        show(&Path::new("/").join(name), &room.join(name))?;
+    }
+    fs::write(room.join("etc/nsswitch.conf"), "hosts: files\n")?;
+    // All addresses are the same there.
+    fs::write(room.join("etc/hosts"), format!("127.0.0.1 localhost {host}\n"))?;
+    fs::write(room.join("etc/resolv.conf"), "")?;
+    attach_file(&null, &room.join("dev/null"))?;
+    attach_file(&own, &room.join("helpers/atoll"))?;
+    for name in ["fusermount3", "fusermount"] {
+        let path = room.join("helpers").join(name);
+        fs::write(&path, format!("#!/bin/sh\nexec /helpers/atoll {} fusermount \"$@\"\n", words.join(" ")))?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
+    }
+    attach(cache, &room.join("cache"))
+}
+
+/// As it is on this host: a folder, a link, or nothing.
+fn show(from: &Path, to: &PathBuf) -> io::Result<()> {
+    match fs::symlink_metadata(from) {
+        Ok(found) if found.is_symlink() => symlink(fs::read_link(from)?, to),
+        Ok(found) if found.is_dir() => {
+            fs::create_dir(to)?;
+            attach(&read_only(from)?, to)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn attach_file(mount: &OwnedFd, place: &Path) -> io::Result<()> {
+    File::create(place)?;
+    attach(mount, place)
+}
+
+fn attach(mount: &OwnedFd, place: &Path) -> io::Result<()> {
+    Ok(move_mount(mount, "", CWD, place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
+}

@@ -1,0 +1,365 @@
+//! What the runtime has found and made on this host.
+//!
+//! ```text
+//! <state>/               0700, a private mount, so that sandboxes' disks do not propagate to other mount namespaces
+//!     sandboxes/         see record
+//!     blanks/ trash/     folders of future and of removed sandboxes
+//!     buckets/           see buckets
+//!     templates/         formatted disk images
+//!     daemon/<sha256>/   the daemon's binary, seen in sandboxes at /.atoll
+//!     staging/ scratch/  empty; mount points for the zygote, and for kernels before 6.15
+//! ```
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::net::IpAddr;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use atoll_api::sandbox::{Resources, Volumes};
+use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_bind, mount_change, unmount};
+use sha2::{Digest as _, Sha256};
+
+use super::admission;
+use super::buckets::Buckets;
+use super::gvisor::Gvisor;
+use super::gvisor::memory;
+use super::isolation::cgroup::Cgroups;
+use super::network::Network;
+use super::runtime::{EmbeddedConfig, ensure_private_dir, host};
+use super::sandbox::Sandbox;
+use super::sandbox::live::Live;
+use super::sandbox::machine_files::{self, Processors};
+use super::sandbox::record::{Record, dir_name, parse_dir_name};
+use super::sandbox::start::{limits, micros};
+use super::sandbox::timings::Timings;
+use super::spawn::pool::Pool;
+use super::spawn::zygote_client::Maker;
+use super::storage::checkpoints;
+use super::storage::disk::{Disks, fs_dir};
+use super::storage::disk_pool::Blanks;
+use super::storage::layer_stream::stream;
+use super::storage::layers::LayerStore;
+use super::storage::layers::diff::write_layer;
+use super::storage::mounts::Mounter;
+use super::storage::volumes;
+use crate::image::{Digest, Image};
+use crate::namespace::Namespaces;
+use crate::runtime::{Changes, Finding, Incarnation, LayerTar, RuntimeError};
+
+pub(crate) struct Home {
+    pub(crate) config: EmbeddedConfig,
+    pub(crate) cpus: u32,
+    pub(crate) processors: Processors,
+    pub(crate) pool: Arc<Pool>,
+    pub(crate) blanks: Arc<Blanks>,
+    pub(crate) network: Arc<Network>,
+    pub(crate) disks: Arc<Disks>,
+    pub(crate) layers: LayerStore,
+    pub(crate) mounter: Mounter,
+    /// The name of the folder with this build's daemon.
+    pub(crate) daemon: String,
+    pub(crate) namespaces: Namespaces,
+    pub(crate) timings: Timings,
+    pub(crate) gvisor: Option<Gvisor>,
+    pub(crate) buckets: Buckets,
+    cgroups: Arc<Cgroups>,
+    trashed: AtomicU64,
+}
+
+impl Home {
+    pub(crate) fn open(config: EmbeddedConfig) -> io::Result<Home> {
+        let state = &config.state_dir;
+        if !state.is_absolute() {
+            return Err(io::Error::other(format!("the folder {} must be an absolute path", state.display())));
+        }
+        ensure_private_dir(state)?;
+        own_mount(state)?;
+        for name in ["sandboxes", "trash", "staging", "scratch"] {
+            ensure_private_dir(&state.join(name))?;
+        }
+        empty_trash(&state.join("trash"))?;
+        let daemon = write_daemon(&state.join("daemon"), &config.daemon_binary)?;
+        let cgroups = Arc::new(Cgroups::open(config.node_id, config.cgroup_parent.as_deref())?);
+        let disks = Arc::new(Disks::open(state.join("templates"))?);
+        let network = Arc::new(Network::new(config.network.clone()).map_err(io::Error::other)?);
+        let maker = Maker::new(config.zygote.clone(), state.clone(), config.uid_base);
+        Ok(Home {
+            cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
+            processors: Processors::of_host(),
+            pool: Arc::new(Pool::new(
+                maker,
+                cgroups.clone(),
+                network.clone(),
+                config.slots_max,
+                config.parked,
+            )),
+            blanks: Arc::new(Blanks::open(state.join("blanks"), disks.clone(), config.parked)?),
+            network,
+            layers: LayerStore::open(&config.layers_dir).map_err(io::Error::other)?,
+            mounter: Mounter::new(state.join("scratch"), config.attach_layers),
+            namespaces: Namespaces::spawn()?,
+            timings: Timings::default(),
+            gvisor: config.gvisor.clone().map(Gvisor::new),
+            trashed: AtomicU64::new(rand::random()),
+            buckets: Buckets::open(
+                state,
+                config.bucket_client.clone(),
+                config.bucket_networks.clone(),
+                disks.clone(),
+            )?,
+            disks,
+            cgroups,
+            daemon,
+            config,
+        })
+    }
+
+    /// Reads the records on disk. One that cannot be read is logged, and its sandbox is left alone.
+    pub(crate) fn find_sandboxes(&self) -> io::Result<Vec<(Incarnation, Sandbox)>> {
+        let mut found = Vec::new();
+        for entry in fs::read_dir(self.sandboxes_dir())? {
+            let dir = entry?.path();
+            let Some(incarnation) = dir.file_name().and_then(|name| parse_dir_name(name.to_str()?)) else {
+                continue;
+            };
+            let record = match Record::load(&dir) {
+                Ok(record) => record,
+                // An interrupted create, which the node will request again.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    self.disks.destroy(&dir)?;
+                    continue;
+                }
+                Err(error) => {
+                    tracing::error!(dir = %dir.display(), %error, "cannot read a sandbox's record");
+                    continue;
+                }
+            };
+            memory::forget_copies(&dir)?;
+            let live = match record.run {
+                Some(run) => Live::adopt(run, self.cgroups.slot(run.slot))?,
+                None => None,
+            };
+            if let Some(live) = &live {
+                self.pool.adopt(live.run.slot);
+            }
+            let (ended_unseen, is_suspended) = (record.run.is_some() && live.is_none(), record.is_suspended);
+            let held_programs = record.run.is_some_and(|run| run.holds_programs);
+            let sandbox = Sandbox::found(dir, record, live);
+            if ended_unseen {
+                sandbox.note(|record| record.run = None)?;
+            }
+            match sandbox.live().filter(|_| is_suspended) {
+                // All of it is on disk.
+                Some(live) if live.holds_programs() => {
+                    live.cgroup.kill()?;
+                    live.cgroup.thaw()?;
+                }
+                // It was waking.
+                Some(_) => memory::forget(&sandbox)?,
+                // It was waking, too, and may have gone on and changed its disk.
+                None if ended_unseen && !held_programs => memory::forget(&sandbox)?,
+                None => {}
+            }
+            found.push((incarnation, sandbox));
+        }
+        Ok(found)
+    }
+
+    /// Makes a sandbox without starting it. Blocks.
+    pub(crate) fn make_sandbox(
+        &self,
+        incarnation: Incarnation,
+        record: Record,
+    ) -> Result<Sandbox, RuntimeError> {
+        let began = Instant::now();
+        // Checked before anything is made.
+        admission::check(&self.config.state_dir)?;
+        let layers = self.layers_of(&record.image)?;
+        let dir = self.sandboxes_dir().join(dir_name(incarnation));
+        let made = (|| {
+            self.disks.destroy(&dir)?;
+            self.blanks.become_dir(record.spec.resources.disk_gib.max(1), &dir)?;
+            if record.spec.volumes == Volumes::Itself {
+                volumes::make(&self.mounter, &dir, &layers)?;
+            }
+            record.save(&dir)
+        })();
+        made.map_err(host("make a sandbox's disk"))?;
+        Ok(Sandbox::made(dir, record, micros(began)))
+    }
+
+    /// The folders to stack, lowest first.
+    pub(crate) fn layers_of(&self, image: &Image) -> Result<Vec<PathBuf>, RuntimeError> {
+        if image.layers.is_empty() {
+            return Err(RuntimeError::Spec(format!(
+                "the image {} is not in this node's store: push or pull it there first",
+                image.reference
+            )));
+        }
+        self.layers.stack(image)?.ok_or_else(|| {
+            RuntimeError::Host(format!("the layers of {} are not all unpacked here", image.reference))
+        })
+    }
+
+    /// Removes unpacked layers over the budget that no sandbox of this or another runtime needs.
+    pub(crate) fn collect_layers(&self, used: &BTreeSet<Digest>) -> Result<(), RuntimeError> {
+        let holder = self.config.node_id.to_string();
+        let (home, budget_bytes) = (&self.config.state_dir, self.config.layers_budget_bytes);
+        let freed_bytes = self.layers.collect(&holder, home, used, budget_bytes)?;
+        if freed_bytes > 0 {
+            tracing::info!(freed_bytes, "removed unpacked layers that no sandbox needs");
+        }
+        Ok(())
+    }
+
+    pub(crate) fn nameservers(&self) -> Vec<IpAddr> {
+        vec![self.network.layout().gateway().into()]
+    }
+
+    /// Grows the disk first, because that is what may fail, and then nothing has changed.
+    pub(crate) fn resize(&self, sandbox: &Sandbox, resources: Resources) -> Result<(), RuntimeError> {
+        let mut spec = sandbox.record().spec;
+        let live = sandbox.live();
+        let grows = resources.disk_gib > spec.resources.disk_gib;
+        if grows && live.is_some() {
+            return Err(RuntimeError::Spec("stop the sandbox first: its disk grows only then".into()));
+        }
+        if grows {
+            self.disks.grow(&sandbox.dir, resources.disk_gib).map_err(host("grow a sandbox's disk"))?;
+        }
+        spec.resources = Resources { disk_gib: resources.disk_gib.max(spec.resources.disk_gib), ..resources };
+        if let Some(live) = live {
+            let limits = limits(self, &spec);
+            live.cgroup.limit(&limits).map_err(host("limit a sandbox"))?;
+            machine_files::write(&fs_dir(&sandbox.dir).join("etc"), &self.processors, &limits)
+                .map_err(host("tell a sandbox its size"))?;
+        }
+        sandbox.note(|record| record.spec.resources = spec.resources).map_err(host("note a sandbox's size"))
+    }
+
+    /// The sandbox must be stopped or frozen.
+    pub(crate) fn write_layer(&self, sandbox: &Sandbox) -> Result<LayerTar, RuntimeError> {
+        self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
+        let upper = fs_dir(&sandbox.dir).join("upper");
+        stream(move |out| write_layer(&upper, out)).map_err(host("start reading a sandbox's disk"))
+    }
+
+    /// The sandbox must be stopped or frozen until the layer has been read.
+    pub(crate) fn write_changes(
+        &self,
+        sandbox: &Arc<Sandbox>,
+        since: Option<u64>,
+    ) -> Result<Changes, RuntimeError> {
+        self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
+        checkpoints::changes(sandbox, since).map_err(host("start reading a sandbox's disk"))
+    }
+
+    pub(crate) fn read_ahead(
+        &self,
+        sandbox: &Arc<Sandbox>,
+        since: Option<u64>,
+    ) -> Result<Option<Changes>, RuntimeError> {
+        self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
+        checkpoints::read_ahead(sandbox, since).map_err(host("start reading a sandbox's disk"))
+    }
+
+    pub(crate) fn has_changed(&self, sandbox: &Sandbox, since: Option<u64>) -> Result<bool, RuntimeError> {
+        self.disks.mount(&sandbox.dir).map_err(host("mount a sandbox's disk"))?;
+        checkpoints::has_changed(sandbox, since).map_err(host("look at a sandbox's disk"))
+    }
+
+    /// Moves the folder of a sandbox that has ended out of the way at once, and deletes it in the background. No error if
+    /// that has happened already: the call before may have been given up right after it.
+    pub(crate) fn discard(&self, sandbox: &Sandbox) -> io::Result<()> {
+        let number = self.trashed.fetch_add(1, Ordering::Relaxed);
+        let trash = self.config.state_dir.join("trash").join(format!("{number:016x}"));
+        match fs::rename(&sandbox.dir, &trash) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !sandbox.dir.exists() => return Ok(()),
+            moved => moved?,
+        }
+        let disks = self.disks.clone();
+        let destroy = move || {
+            if let Err(error) = disks.destroy(&trash) {
+                tracing::error!(dir = %trash.display(), %error, "cannot remove a sandbox's disk");
+            }
+        };
+        std::thread::Builder::new().name("trash".into()).spawn(destroy).map(drop)
+    }
+
+    pub(crate) fn check(&self) -> Vec<Finding> {
+        let unbounded = self.disks.unbounded().map(|reason| {
+            Finding::Limitation(format!("the disk limit of sandboxes is not enforced on this host: {reason}"))
+        });
+        let gvisor = self.gvisor.as_ref().and_then(Gvisor::check);
+        unbounded.into_iter().chain(gvisor).chain(self.buckets.check()).collect()
+    }
+
+    /// All sandboxes must have been removed, the pool drained and the network torn down.
+    pub(crate) fn teardown(&self) -> io::Result<()> {
+        let steps = [
+            self.buckets.teardown(),
+            self.blanks.drain(),
+            self.layers.release(&self.config.node_id.to_string()),
+            self.cgroups.teardown(),
+            empty_trash(&self.config.state_dir.join("trash")),
+            match unmount(&self.config.state_dir, UnmountFlags::DETACH) {
+                Ok(()) | Err(rustix::io::Errno::INVAL) => Ok(()),
+                Err(error) => Err(error.into()),
+            },
+        ];
+        steps.into_iter().collect()
+    }
+
+    pub(crate) fn daemon_dir(&self, name: &str) -> PathBuf {
+        self.config.state_dir.join("daemon").join(name)
+    }
+
+    fn sandboxes_dir(&self) -> PathBuf {
+        self.config.state_dir.join("sandboxes")
+    }
+}
+
+/// Makes the folder a mount of its own, with private propagation.
+fn own_mount(dir: &Path) -> io::Result<()> {
+    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
+    let path = dir.to_str().ok_or_else(|| io::Error::other("the state folder's path is not UTF-8"))?;
+    if !mounts.lines().any(|line| line.split(' ').nth(4) == Some(path)) {
+        mount_bind(dir, dir)?;
+    }
+    Ok(mount_change(dir, MountPropagationFlags::PRIVATE)?)
+}
+
+/// Deletes the folders of removed sandboxes, whose disks may still be mounted.
+fn empty_trash(trash: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(trash)? {
+        let dir = entry?.path();
+        let _ = unmount(fs_dir(&dir), UnmountFlags::DETACH);
+        match fs::remove_dir_all(&dir) {
+            // Somebody else has deleted it meanwhile.
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// The name of the folder with this build's daemon, which is written once. Those of others stay: their sandboxes may wake.
+fn write_daemon(parent: &Path, binary: &[u8]) -> io::Result<String> {
+    let name = hex::encode(Sha256::digest(binary));
+    let dir = parent.join(&name);
+    let path = dir.join("atoll-daemon");
+    if !fs::metadata(&path).is_ok_and(|found| found.size() == binary.len() as u64) {
+        fs::create_dir_all(&dir)?;
+        let partial = dir.join(format!("partial.{:016x}", rand::random::<u64>()));
+        fs::write(&partial, binary)?;
+        fs::set_permissions(&partial, fs::Permissions::from_mode(0o755))?;
+        fs::rename(partial, path)?;
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))?;
+    }
+    Ok(name)
+}

@@ -1,0 +1,483 @@
+//! Suspends a sandbox that has a kernel of its own: gVisor writes its memory to disk and ends, and later another gVisor goes on from there.
+//!
+//! ```text
+//! <sandbox>/memory/    whole if the record says that the sandbox is suspended
+//!
+//!  runs ──programs held──▶ written, synced ──record──▶ suspended, gVisor ends ──▶ wakes in a new one ──record──▶ runs
+//!           └── anything fails: frozen, with its memory ◀──┘                       └── fails: stopped, memory lost
+//! ```
+//! From when the programs are held until the end, none of them does anything that would be missing in what was written.
+//!
+//! For a fork, the same is written to a folder of its own, and the programs go on when the disk has been read, too.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::access::DAEMON_PORT;
+use rustix::fs::{Mode, OFlags, ResolveFlags, fchmod, mkdirat, openat2, syncfs};
+use rustix::io::Errno;
+use rustix::mount::MountAttrFlags;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::Gvisor;
+use super::control::{image_path, tell, user_namespace, within};
+use crate::embedded::admission;
+use crate::embedded::context::Home;
+use crate::embedded::isolation::cgroup::Limits;
+use crate::embedded::runtime::host;
+use crate::embedded::sandbox::Sandbox;
+use crate::embedded::sandbox::live::Live;
+use crate::embedded::sandbox::node_files::NodeFiles;
+use crate::embedded::sandbox::record::Programs;
+use crate::embedded::sandbox::start::{limits, own_kernel};
+use crate::embedded::storage::disk::{SYSTEM_PATH, fs_dir};
+use crate::embedded::storage::layer_stream::stream;
+use crate::embedded::storage::layers::diff::write_layer;
+use crate::embedded::storage::mounts::shifted;
+use crate::image::{Image, Layer};
+use crate::runtime::{LayerTar, RuntimeError};
+
+/// For a command that gVisor answers at once.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
+/// Slower than that, and the sandbox is frozen instead.
+const WRITTEN_WITHIN: Duration = Duration::from_secs(120);
+const AWAKE_WITHIN: Duration = Duration::from_secs(120);
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// For gVisor to work in, when its programs have used up their memory.
+const SPARE_BYTES: u64 = 256 << 20;
+/// Beside gVisor's files in what goes to another node.
+const PROGRAMS: &str = "programs.json";
+const PROGRAMS_BYTES_MAX: u64 = 64 << 10;
+const DAEMONS_FILES: &str = "daemon";
+/// Begins the name of a folder that is there for as long as somebody reads it.
+const COPY: &str = "memory-copy-";
+/// What the daemon keeps of its sessions.
+const DAEMONS_PLACE: &str = "run/atoll-daemon";
+/// Root inside may have made links of the folders on its disk.
+const INSIDE: ResolveFlags =
+    ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
+const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+
+pub(crate) fn dir(sandbox: &Path) -> PathBuf {
+    sandbox.join("memory")
+}
+
+/// Writes the memory of a running sandbox to disk, after which its gVisor may be ended. If this fails, its programs may be held still: see
+/// [`let_go`]. Blocks for as long as the disk needs.
+pub(crate) fn write(home: &Home, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
+    let dir = dir(&sandbox.dir);
+    let written = write_to(&dir, home, sandbox, live).and_then(|()| {
+        for file in files_in(&dir)? {
+            open_file(&file)?.sync_all()?;
+        }
+        File::open(&dir)?.sync_all()?;
+        // What its programs know of their files must be true after a crash of the host, too.
+        syncfs(File::open(fs_dir(&sandbox.dir))?)?;
+        sandbox.note(|record| record.is_suspended = true)
+    });
+    if written.is_err() {
+        let _ = live.cgroup.limit(&limits(home, &sandbox.record().spec));
+        let _ = remove(&dir);
+        return written;
+    }
+    // After a crash of the host, an older record would know nothing of it.
+    sync_record(sandbox);
+    Ok(())
+}
+
+/// Holds the programs, and has gVisor write all that is in memory to this folder, which is emptied first. It has more memory from then on.
+fn write_to(dir: &Path, home: &Home, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
+    let record = sandbox.record();
+    let gvisor = home.gvisor.as_ref().filter(|_| live.run.own_kernel);
+    let gvisor = gvisor.ok_or_else(|| io::Error::other("it has no kernel of its own"))?;
+    if live.run.own_network_stack {
+        return Err(io::Error::other("gVisor cannot write down the networks of Docker"));
+    }
+    ensure_fits(gvisor, record.programs.as_ref())?;
+    admission::ensure_disk_for(&home.config.state_dir, live.cgroup.memory_bytes()?)?;
+    remove(dir)?;
+    fs::DirBuilder::new().mode(0o700).create(dir)?;
+    let inside = user_namespace(live)?;
+    let image = shifted(dir, 0, inside.as_fd())?;
+    let limits = limits(home, &record.spec);
+    let roomier = limits.memory_bytes + SPARE_BYTES;
+    live.cgroup.limit(&Limits { memory_bytes: roomier, ..limits })?;
+    sandbox.note(|record| record.hold_programs(true))?;
+    live.hold_programs(true);
+    tell(gvisor, live, &["pause"], None, within(ANSWERED_WITHIN))?;
+    let mut in_time = within(WRITTEN_WITHIN);
+    let go_on = || {
+        if live.is_unwanted.is_cancelled() {
+            return Err(io::Error::other("it is to end"));
+        }
+        // Only somebody who has broken out of gVisor writes more than there is.
+        if bytes_in(dir)? > roomier + SPARE_BYTES {
+            live.cgroup.kill()?;
+            return Err(io::Error::other("it writes more than its memory, and was ended"));
+        }
+        in_time()
+    };
+    // Left running, it is still there if anything fails.
+    tell(gvisor, live, &["checkpoint", "--leave-running", &image_path(&image)], Some(&image), go_on)
+}
+
+/// What a running sandbox has in memory, as [`read`] returns it. Its programs are held until [`let_go`], also if this fails: only a resume knows
+/// whether they may go on. What is on disk of it goes when the reader does.
+pub(crate) fn copy_of(home: &Home, sandbox: &Sandbox, live: &Live) -> io::Result<LayerTar> {
+    let record = sandbox.record();
+    let programs = ensure_can_fork(record.programs)?;
+    let copy = Passing(sandbox.dir.join(format!("{COPY}{:016x}", rand::random::<u64>())));
+    let written = write_to(&copy.0, home, sandbox, live);
+    let _ = live.cgroup.limit(&limits(home, &record.spec));
+    written?;
+    files_in(&copy.0)?;
+    add_rest(sandbox, &copy.0, &programs)?;
+    stream(move |out| write_layer(&copy.0, out))
+}
+
+/// A folder that goes with whoever has this.
+struct Passing(PathBuf);
+
+impl Drop for Passing {
+    fn drop(&mut self) {
+        if let Err(error) = remove(&self.0) {
+            tracing::error!(dir = %self.0.display(), %error, "a copy of a sandbox's memory stays until the runner starts again");
+        }
+    }
+}
+
+/// Removes copies that an earlier process has left.
+pub(crate) fn forget_copies(sandbox: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(sandbox)? {
+        let entry = entry?;
+        if entry.file_name().as_encoded_bytes().starts_with(COPY.as_bytes()) {
+            remove(&entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+fn ensure_can_fork(programs: Option<Programs>) -> io::Result<Programs> {
+    let programs = programs.filter(|programs| programs.can_fork);
+    programs.ok_or_else(|| {
+        io::Error::other("it was started by an earlier release of Atoll: stop it and start it again once")
+    })
+}
+
+/// What is noted counts, so this is no failure.
+fn sync_record(sandbox: &Sandbox) {
+    for path in [&sandbox.dir.join("record.json"), &sandbox.dir] {
+        if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
+            tracing::warn!(path = %path.display(), %error, "a crash of the host may cost a sandbox its memory");
+        }
+    }
+}
+
+/// Whether the gVisor that is installed now is the one that the sandbox runs on, or was suspended by.
+pub(crate) fn ensure_fits(gvisor: &Gvisor, programs: Option<&Programs>) -> io::Result<()> {
+    let release = gvisor.release()?;
+    if !release.brings_back {
+        return Err(io::Error::other("this release of gVisor cannot bring back memory from disk"));
+    }
+    match programs {
+        Some(programs) if programs.gvisor == release.id => Ok(()),
+        _ => Err(io::Error::other("gVisor was replaced by another release meanwhile")),
+    }
+}
+
+/// What a sandbox that wakes gets instead of what the node has prepared for a new daemon.
+pub(crate) fn files(sandbox: &Path, user_namespace: BorrowedFd<'_>) -> Result<NodeFiles, RuntimeError> {
+    let read_only = u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits());
+    let config =
+        shifted(&dir(sandbox), read_only, user_namespace).map_err(host("open a sandbox's memory"))?;
+    let hello = File::open("/dev/null").map_err(host("open /dev/null"))?.into();
+    Ok(NodeFiles { config, hello })
+}
+
+/// After a thaw: lets programs go on that [`write`] has held and not written.
+pub(crate) fn let_go(home: &Home, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
+    if !live.holds_programs() {
+        return Ok(());
+    }
+    let gvisor = home.gvisor.as_ref().ok_or_else(|| io::Error::other("this node has no gVisor any more"))?;
+    match tell(gvisor, live, &["resume"], None, within(ANSWERED_WITHIN)) {
+        // The command that should have held them had failed.
+        Err(error) if error.to_string().contains("in state running") => {}
+        told => told?,
+    }
+    live.hold_programs(false);
+    sandbox.note(|record| record.hold_programs(false))
+}
+
+/// What a suspended sandbox has in memory, for a fork.
+pub(crate) fn read_for_fork(home: &Home, sandbox: &Sandbox) -> io::Result<Option<LayerTar>> {
+    ensure_can_fork(sandbox.record().programs)?;
+    read(home, sandbox)
+}
+
+/// What is on disk of a sandbox's memory, with the names of what it fits together with, and with those of its files that no layer of a disk has.
+pub(crate) fn read(home: &Home, sandbox: &Sandbox) -> io::Result<Option<LayerTar>> {
+    let record = sandbox.record();
+    let Some(programs) = record.programs.filter(|_| record.is_suspended) else { return Ok(None) };
+    if sandbox.live().is_some() {
+        return Err(io::Error::other("what has written it is still ending"));
+    }
+    let dir = dir(&sandbox.dir);
+    home.disks.mount(&sandbox.dir)?;
+    let (files, names) = (dir.join(DAEMONS_FILES), dir.join(PROGRAMS));
+    // Left by an earlier call.
+    remove(&files)?;
+    match fs::remove_file(&names) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    files_in(&dir)?;
+    add_rest(sandbox, &dir, &programs)?;
+    stream(move |out| write_layer(&dir, out)).map(Some)
+}
+
+/// What goes with the memory to another sandbox's folder.
+fn add_rest(sandbox: &Sandbox, dir: &Path, programs: &Programs) -> io::Result<()> {
+    let upper = File::open(fs_dir(&sandbox.dir).join("upper"))?;
+    if let Ok(of_daemon) = openat2(&upper, DAEMONS_PLACE, FOLDER, Mode::empty(), INSIDE) {
+        copy(&path_of(&of_daemon), &dir.join(DAEMONS_FILES))?;
+    }
+    File::create_new(dir.join(PROGRAMS))?.write_all(&serde_json::to_vec(programs)?)
+}
+
+/// Gives a sandbox that was never started the memory that [`read`] has returned of it on another node.
+pub(crate) fn recall(home: &Home, sandbox: &Sandbox, memory: &Image) -> Result<(), RuntimeError> {
+    let [layer] = &memory.layers[..] else {
+        return Err(RuntimeError::MemoryLost("there is something else in its place".into()));
+    };
+    let recalled = match sandbox.record().is_suspended {
+        true => Ok(()),
+        false => recall_from(home, sandbox, layer),
+    };
+    // Unless it is tried again, nobody needs the layer, which is as large as the memory.
+    if !matches!(recalled, Err(RuntimeError::Host(_)))
+        && let Err(error) = home.layers.discard(&layer.diff_id)
+    {
+        tracing::warn!(%error, "a copy of a sandbox's memory stays until layers are collected");
+    }
+    recalled
+}
+
+fn recall_from(home: &Home, sandbox: &Sandbox, layer: &Layer) -> Result<(), RuntimeError> {
+    if sandbox.live().is_some() || sandbox.last_exit().is_some() {
+        return Err(RuntimeError::MemoryLost("the sandbox has run here already".into()));
+    }
+    let cannot = || host("take over a sandbox's memory");
+    // Others may go on from the same, and the first of them to be ready removes it.
+    let _stays = home.layers.hold(&layer.diff_id).map_err(|error| cannot()(io::Error::other(error)))?;
+    let unpacked = home.layers.path(&layer.diff_id);
+    let unpacked = unpacked.ok_or_else(|| cannot()(io::Error::other("it is not unpacked here")))?;
+    if own_kernel(home, &sandbox.record().spec)?.is_none() {
+        return Err(RuntimeError::MemoryLost("the sandbox shares this node's kernel".into()));
+    }
+    let programs = fitting(home, &unpacked).map_err(|error| RuntimeError::MemoryLost(error.to_string()))?;
+    take(home, sandbox, &unpacked, programs).map_err(cannot())
+}
+
+/// What the memory in an unpacked layer fits together with, if this node has that.
+fn fitting(home: &Home, layer: &Path) -> io::Result<Programs> {
+    let mut names = Vec::new();
+    open_file(&layer.join(PROGRAMS))?.take(PROGRAMS_BYTES_MAX).read_to_end(&mut names)?;
+    let programs: Programs = serde_json::from_slice(&names)?;
+    let gvisor = home.gvisor.as_ref().ok_or_else(|| io::Error::other("this node has no gVisor"))?;
+    ensure_fits(gvisor, Some(&programs))?;
+    let is_name = programs.daemon.len() == 64 && programs.daemon.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if !is_name || !home.daemon_dir(&programs.daemon).is_dir() {
+        return Err(io::Error::other("this node has another release of Atoll"));
+    }
+    Ok(programs)
+}
+
+fn take(home: &Home, sandbox: &Sandbox, layer: &Path, programs: Programs) -> io::Result<()> {
+    let mut images = Vec::new();
+    for entry in fs::read_dir(layer)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|kind| kind == "img") {
+            images.push((open_file(&path)?, path));
+        }
+    }
+    let sizes = images.iter().map(|(image, _)| Ok(image.metadata()?.len()));
+    admission::ensure_disk_for(&home.config.state_dir, sizes.sum::<io::Result<u64>>()?)?;
+    let dir = dir(&sandbox.dir);
+    remove(&dir)?;
+    fs::DirBuilder::new().mode(0o700).create(&dir)?;
+    for (mut image, path) in images {
+        let copied = File::create_new(dir.join(path.file_name().unwrap_or_default()));
+        io::copy(&mut image, &mut copied?)?;
+    }
+    let files = layer.join(DAEMONS_FILES);
+    if fs::symlink_metadata(&files).is_ok_and(|found| found.is_dir()) {
+        home.disks.mount(&sandbox.dir)?;
+        let place = make_folder(&fs_dir(&sandbox.dir).join("upper"), DAEMONS_PLACE)?;
+        copy(&files, &path_of(&place))?;
+    }
+    sandbox.note(|record| {
+        record.programs = Some(programs);
+        record.is_suspended = true;
+    })
+}
+
+/// Makes the folder on a sandbox's disk, if it is not there.
+fn make_folder(disk: &Path, place: &str) -> io::Result<OwnedFd> {
+    let mut at = OwnedFd::from(File::open(disk)?);
+    for name in place.split('/') {
+        let mode = Mode::from_raw_mode(0o755);
+        match mkdirat(&at, name, mode) {
+            Ok(()) | Err(Errno::EXIST) => {}
+            Err(error) => return Err(error.into()),
+        }
+        at = openat2(&at, name, FOLDER, Mode::empty(), INSIDE)?;
+        // The mode given to `mkdirat` is subject to the umask.
+        fchmod(&at, mode)?;
+    }
+    Ok(at)
+}
+
+/// For another process, as long as it is open here.
+fn path_of(folder: &OwnedFd) -> PathBuf {
+    format!("/proc/{}/fd/{}", std::process::id(), folder.as_raw_fd()).into()
+}
+
+/// A folder with all that is in it, as it is.
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    let mut command = Command::new("cp");
+    command.env_clear().env("PATH", SYSTEM_PATH).args(["-a", "--"]).arg(from.join(".")).arg(to);
+    let output = command.stdin(Stdio::null()).output()?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("cp: {}", String::from_utf8_lossy(&output.stderr).trim()))),
+    }
+}
+
+/// Forgets what a suspended sandbox had in memory.
+pub(crate) fn forget(sandbox: &Sandbox) -> io::Result<()> {
+    if sandbox.record().is_suspended {
+        sandbox.note(|record| record.is_suspended = false)?;
+        // After a crash of the host, an older record would bring it back beside a newer disk.
+        sync_record(sandbox);
+        remove(&dir(&sandbox.dir))?;
+    }
+    Ok(())
+}
+
+/// Waits until the daemon of a sandbox that wakes goes on. Returns `false` if it never does.
+pub(crate) async fn is_awake(home: &Home, live: &Arc<Live>) -> bool {
+    let answers = async {
+        while !answers(home, live).await {
+            tokio::time::sleep(LOOK_EVERY).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = live.ended_within(AWAKE_WITHIN) => false,
+        () = live.is_unwanted.cancelled() => false,
+        () = answers => true,
+    }
+}
+
+/// A daemon closes a connection that says nothing. Before its programs go on, gVisor may listen for it already.
+async fn answers(home: &Home, live: &Arc<Live>) -> bool {
+    let Ok(mut stream) = home.namespaces.connect(&live.inside, DAEMON_PORT).await else { return false };
+    let closed = async {
+        stream.shutdown().await?;
+        stream.read(&mut [0]).await
+    };
+    matches!(tokio::time::timeout(ANSWERED_WITHIN, closed).await, Ok(Ok(0)))
+}
+
+fn bytes_in(dir: &Path) -> io::Result<u64> {
+    files_in(dir)?.iter().map(|file| Ok(fs::symlink_metadata(file)?.blocks() * 512)).sum()
+}
+
+/// What gVisor has written. Whoever has broken out of it may have left links, pipes and folders there as well, which is an error.
+fn files_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let file = |entry: io::Result<fs::DirEntry>| {
+        let entry = entry?;
+        match entry.file_type()?.is_file() {
+            true => Ok(entry.path()),
+            false => Err(io::Error::other(format!("{} is no file", entry.path().display()))),
+        }
+    };
+    fs::read_dir(dir)?.map(file).collect()
+}
+
+/// Follows no link, and waits for nobody.
+fn open_file(path: &Path) -> io::Result<File> {
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
+    let file = File::options().read(true).custom_flags(flags).open(path)?;
+    match file.metadata()?.is_file() {
+        true => Ok(file),
+        false => Err(io::Error::other(format!("{} is no file", path.display()))),
+    }
+}
+
+fn remove(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use super::*;
+
+    #[test]
+    fn only_files_count_as_memory() {
+        let world = tempfile::tempdir().unwrap();
+        let (dir, secret) = (world.path().join("memory"), world.path().join("secret"));
+        fs::create_dir(&dir).unwrap();
+        fs::write(dir.join("pages.img"), "pages").unwrap();
+        fs::write(&secret, "of the host").unwrap();
+        assert_eq!(files_in(&dir).unwrap(), [dir.join("pages.img")]);
+
+        let planted = dir.join("x.img");
+        symlink(&secret, &planted).unwrap();
+        assert!(files_in(&dir).is_err() && bytes_in(&dir).is_err() && open_file(&planted).is_err());
+        fs::remove_file(&planted).unwrap();
+        rustix::fs::mkfifoat(rustix::fs::CWD, &planted, Mode::RUSR).unwrap();
+        assert!(files_in(&dir).is_err() && open_file(&planted).is_err(), "it does not wait for a writer");
+        fs::remove_file(&planted).unwrap();
+        fs::create_dir(&planted).unwrap();
+        assert!(files_in(&dir).is_err() && open_file(&planted).is_err());
+    }
+
+    #[test]
+    fn what_the_daemon_kept_is_put_where_no_link_leads() {
+        let world = tempfile::tempdir().unwrap();
+        let [disk, outside, kept] = ["disk", "outside", "kept"].map(|name| world.path().join(name));
+        for dir in [&disk, &outside, &kept] {
+            fs::create_dir(dir).unwrap();
+        }
+        fs::write(kept.join("sessions"), "two").unwrap();
+        fs::set_permissions(&kept, fs::Permissions::from_mode(0o700)).unwrap();
+
+        copy(&kept, &path_of(&make_folder(&disk, DAEMONS_PLACE).unwrap())).unwrap();
+        let place = disk.join(DAEMONS_PLACE);
+        assert_eq!(fs::read(place.join("sessions")).unwrap(), b"two");
+        assert_eq!(fs::metadata(&place).unwrap().permissions().mode() & 0o777, 0o700);
+
+        for link in [place, disk.join("run")] {
+            fs::remove_dir_all(&link).unwrap();
+            symlink(&outside, &link).unwrap();
+            assert!(make_folder(&disk, DAEMONS_PLACE).is_err());
+            assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
+            fs::remove_file(&link).unwrap();
+            fs::create_dir(&link).unwrap();
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! The restrictions on a sandbox's processes: capabilities, cgroups and seccomp filters.
+
+pub(crate) mod capabilities;
+pub(crate) mod cgroup;
+pub(crate) mod seccomp;

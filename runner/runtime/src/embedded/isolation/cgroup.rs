@@ -1,0 +1,441 @@
+//! Control groups limit a sandbox's memory, CPU and processes, and can freeze it. Supports cgroup v2, and v1 with its
+//! separate hierarchies, also on hybrid hosts, where a v2 hierarchy without controllers is mounted as well.
+//!
+//! ```text
+//! version 1   <memory|cpu|pids|freezer>/atoll-<node>/s<slot>
+//! version 2   <parent>/atoll-<node>/s<slot>
+//! ```
+//! Groups are named by slot, because they exist before it is known which sandbox will use them.
+
+mod hierarchy;
+pub(crate) mod migration;
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use atoll_api::ids::NodeId;
+
+use hierarchy::{Hierarchies, Version};
+
+/// How long a group may take to become empty or frozen. The kernel needs a moment after the last process has ended.
+const SETTLE_DEADLINE: Duration = Duration::from_secs(2);
+const SETTLE_POLL: Duration = Duration::from_millis(1);
+const CPU_PERIOD_US: u64 = 100_000;
+
+/// What one sandbox may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limits {
+    pub memory_bytes: u64,
+    pub cpus: u32,
+    /// Processes and threads.
+    pub pids: u32,
+}
+
+/// All groups of this node.
+#[derive(Debug)]
+pub struct Cgroups {
+    hierarchies: Hierarchies,
+}
+
+/// The groups of one slot.
+#[derive(Debug, Clone)]
+pub struct Cgroup {
+    version: Version,
+    /// With cgroup v2, one group has all controllers, and these paths are the same.
+    memory: PathBuf,
+    cpu: PathBuf,
+    pids: PathBuf,
+    freezer: PathBuf,
+}
+
+/// How a process enters a group.
+pub enum Entrance {
+    /// The process is created in the group with this folder (cgroup v2).
+    BornIn(OwnedFd),
+    /// The process writes `0`, which means itself, to each of these files (cgroup v1).
+    Tasks(Vec<File>),
+}
+
+impl Cgroups {
+    /// Finds the host's controllers and makes this node's groups. With cgroup v2 they are made below `parent`, a path
+    /// as in `/proc/self/cgroup`, or else in the group that was delegated to this process, or in the root group.
+    ///
+    /// Errors say which controller the host lacks.
+    pub fn open(node_id: NodeId, parent: Option<&Path>) -> io::Result<Cgroups> {
+        Ok(Cgroups { hierarchies: Hierarchies::open(&format!("atoll-{node_id}"), parent)? })
+    }
+
+    /// Makes the slot's groups, empty. Processes that a crash left in them are killed first.
+    pub fn create(&self, slot: u16) -> io::Result<Cgroup> {
+        let cgroup = self.slot(slot);
+        if cgroup.memory.exists() {
+            cgroup.remove()?;
+        }
+        for dir in cgroup.dirs() {
+            match fs::create_dir(dir) {
+                Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(cgroup)
+    }
+
+    /// The groups of a slot, whether or not they exist.
+    pub fn slot(&self, slot: u16) -> Cgroup {
+        let h = &self.hierarchies;
+        let dir = |parent: &Path| parent.join(format!("s{slot}"));
+        Cgroup {
+            version: h.version,
+            memory: dir(&h.memory),
+            cpu: dir(&h.cpu),
+            pids: dir(&h.pids),
+            freezer: dir(&h.freezer),
+        }
+    }
+
+    /// Slots that have groups.
+    pub fn slots(&self) -> io::Result<Vec<u16>> {
+        let mut slots = Vec::new();
+        for parent in self.hierarchies.parents() {
+            for entry in fs::read_dir(parent)? {
+                let name = entry?.file_name();
+                slots.extend(name.to_str().and_then(|name| name.strip_prefix('s')?.parse::<u16>().ok()));
+            }
+        }
+        slots.sort_unstable();
+        slots.dedup();
+        Ok(slots)
+    }
+
+    /// Removes this node's parent groups. All slots must have been removed.
+    pub fn teardown(&self) -> io::Result<()> {
+        let removed: Vec<io::Result<()>> =
+            self.hierarchies.parents().into_iter().map(|parent| remove_dir(&parent)).collect();
+        removed.into_iter().collect()
+    }
+}
+
+/// Moves the calling thread, by a file of [`Entrance::Tasks`]. A thread that moves itself need not wait (Linux 5.4).
+/// Moving another one, or a whole process, waits until no process of the host is forking, some milliseconds per file.
+pub fn enter(tasks: OwnedFd) -> io::Result<()> {
+    File::from(tasks).write_all(b"0")
+}
+
+impl Cgroup {
+    pub fn entrance(&self) -> io::Result<Entrance> {
+        match self.version {
+            Version::Two => Ok(Entrance::BornIn(File::open(&self.memory)?.into())),
+            Version::One => Ok(Entrance::Tasks(self.ways_in()?)),
+        }
+    }
+
+    /// A process that writes `0` to each of these files moves itself into the groups.
+    pub fn ways_in(&self) -> io::Result<Vec<File>> {
+        let name = match self.version {
+            Version::One => "tasks",
+            Version::Two => "cgroup.procs",
+        };
+        self.dirs().iter().map(|dir| File::options().write(true).open(dir.join(name))).collect()
+    }
+
+    /// What the processes in it use now, with what the kernel has cached for them.
+    pub fn memory_bytes(&self) -> io::Result<u64> {
+        let file = match self.version {
+            Version::One => "memory.usage_in_bytes",
+            Version::Two => "memory.current",
+        };
+        fs::read_to_string(self.memory.join(file))?.trim().parse().map_err(io::Error::other)
+    }
+
+    /// The CPU time of its processes so far. With cgroup v1, of those that there are now and of the children that they have waited for.
+    pub fn cpu_time(&self) -> io::Result<Duration> {
+        if self.version == Version::Two {
+            let stat = fs::read_to_string(self.cpu.join("cpu.stat"))?;
+            let micros = stat.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok());
+            return micros
+                .map(Duration::from_micros)
+                .ok_or_else(|| io::Error::other("cpu.stat has no usage"));
+        }
+        // Fields 14 to 17 in proc_pid_stat(5). The second is a name in brackets, which may have anything in it.
+        let ticks_of = |pid: &str| {
+            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+            let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4);
+            times.map(|ticks| ticks.parse::<u64>().ok()).sum::<Option<u64>>()
+        };
+        let ticks: u64 =
+            fs::read_to_string(self.cpu.join("cgroup.procs"))?.lines().filter_map(ticks_of).sum();
+        Ok(Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()))
+    }
+
+    /// What its processes have written to files and the kernel not yet to a disk.
+    pub fn unwritten_bytes(&self) -> io::Result<u64> {
+        let names = match self.version {
+            Version::One => ["total_dirty", "total_writeback"],
+            Version::Two => ["file_dirty", "file_writeback"],
+        };
+        let stat = fs::read_to_string(self.memory.join("memory.stat"))?;
+        let fields = stat.lines().filter_map(|line| line.split_once(' '));
+        let unwritten = fields.filter(|(name, _)| names.contains(name));
+        Ok(unwritten.filter_map(|(_, bytes)| bytes.parse::<u64>().ok()).sum())
+    }
+
+    pub fn limit(&self, limits: &Limits) -> io::Result<()> {
+        let Limits { memory_bytes, cpus, pids } = limits;
+        let quota_us = u64::from(*cpus) * CPU_PERIOD_US;
+        write(&self.pids, "pids.max", pids)?;
+        match self.version {
+            Version::Two => {
+                write(&self.memory, "memory.max", memory_bytes)?;
+                optional(write(&self.memory, "memory.swap.max", &0))?;
+                write(&self.cpu, "cpu.max", &format!("{quota_us} {CPU_PERIOD_US}"))
+            }
+            Version::One => {
+                let alone = || write(&self.memory, "memory.limit_in_bytes", memory_bytes);
+                let narrowed = alone();
+                // Limits memory and swap together; absent if swap is not accounted. The memory limit may not exceed it,
+                // so when both grow, memory alone fails at first and is repeated.
+                optional(write(&self.memory, "memory.memsw.limit_in_bytes", memory_bytes))?;
+                narrowed.or_else(|_| alone())?;
+                write(&self.cpu, "cpu.cfs_period_us", &CPU_PERIOD_US)?;
+                write(&self.cpu, "cpu.cfs_quota_us", &quota_us)
+            }
+        }
+    }
+
+    /// Whoever waits for a disk is frozen when that has answered.
+    pub fn begin_freeze(&self) -> io::Result<()> {
+        match self.version {
+            Version::Two => write(&self.freezer, "cgroup.freeze", &1),
+            Version::One => write(&self.freezer, "freezer.state", &"FROZEN"),
+        }
+    }
+
+    /// Returns when every process is frozen.
+    pub fn freeze(&self) -> io::Result<()> {
+        self.begin_freeze()?;
+        settle(|| {
+            let frozen = self.is_frozen()?;
+            // Cgroup v1 gives up on a process that is forking; writing again makes it continue.
+            if !frozen && self.version == Version::One {
+                write(&self.freezer, "freezer.state", &"FROZEN")?;
+            }
+            Ok(frozen)
+        })
+    }
+
+    pub fn thaw(&self) -> io::Result<()> {
+        match self.version {
+            Version::Two => write(&self.freezer, "cgroup.freeze", &0),
+            Version::One => write(&self.freezer, "freezer.state", &"THAWED"),
+        }
+    }
+
+    pub fn is_frozen(&self) -> io::Result<bool> {
+        match self.version {
+            Version::Two => Ok(fs::read_to_string(self.freezer.join("cgroup.events"))?.contains("frozen 1")),
+            Version::One => Ok(fs::read_to_string(self.freezer.join("freezer.state"))?.trim() == "FROZEN"),
+        }
+    }
+
+    /// How many processes the OOM killer has killed in this group so far.
+    pub fn oom_kills(&self) -> io::Result<u64> {
+        let file = match self.version {
+            Version::Two => "memory.events",
+            Version::One => "memory.oom_control",
+        };
+        let text = fs::read_to_string(self.memory.join(file))?;
+        let kills = text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok());
+        Ok(kills.unwrap_or(0))
+    }
+
+    /// Kills all processes in the groups and removes the groups. Succeeds if there are none.
+    pub fn remove(&self) -> io::Result<()> {
+        self.kill()?;
+        if self.freezer.exists() {
+            // In cgroup v1, frozen processes die only when they are thawed.
+            let _ = self.thaw();
+        }
+        self.dirs().into_iter().try_for_each(|dir| remove_dir(dir))
+    }
+
+    /// Kills all processes in the groups. Those that are frozen do nothing more, whenever they are thawed.
+    pub fn kill(&self) -> io::Result<()> {
+        if self.version == Version::Two && self.memory.exists() {
+            return optional(write(&self.memory, "cgroup.kill", &1));
+        }
+        for dir in self.dirs() {
+            let procs = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
+            for pid in procs.lines().filter_map(|line| rustix::process::Pid::from_raw(line.parse().ok()?)) {
+                let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
+            }
+        }
+        Ok(())
+    }
+
+    fn dirs(&self) -> Vec<&PathBuf> {
+        match self.version {
+            Version::Two => vec![&self.memory],
+            Version::One => vec![&self.memory, &self.cpu, &self.pids, &self.freezer],
+        }
+    }
+}
+
+fn write(dir: &Path, file: &str, value: &impl std::fmt::Display) -> io::Result<()> {
+    let path = dir.join(file);
+    fs::write(&path, value.to_string()).map_err(|error| {
+        io::Error::new(error.kind(), format!("write {value} to {}: {error}", path.display()))
+    })
+}
+
+/// Ignores errors about files that not every kernel has.
+fn optional(written: io::Result<()>) -> io::Result<()> {
+    match written {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => {
+            Ok(())
+        }
+        other => other,
+    }
+}
+
+/// Waits for processes that are just ending.
+fn remove_dir(dir: &Path) -> io::Result<()> {
+    settle(|| match fs::remove_dir(dir) {
+        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Ok(false),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+        other => other.map(|()| true),
+    })
+}
+
+fn settle(mut done: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
+    let deadline = Instant::now() + SETTLE_DEADLINE;
+    while !done()? {
+        if Instant::now() > deadline {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "a control group does not settle"));
+        }
+        std::thread::sleep(SETTLE_POLL);
+    }
+    Ok(())
+}
+
+/// These tests use plain folders instead of the kernel's. They check what is written where, and how answers are read.
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: Limits = Limits { memory_bytes: 1 << 30, cpus: 2, pids: 256 };
+
+    fn fake(root: &Path, version: Version) -> Cgroup {
+        let dir = |controller: &str| match version {
+            Version::Two => root.to_owned(),
+            Version::One => root.join(controller),
+        };
+        let cgroup = Cgroup {
+            version,
+            memory: dir("memory"),
+            cpu: dir("cpu"),
+            pids: dir("pids"),
+            freezer: dir("freezer"),
+        };
+        cgroup.dirs().iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
+        cgroup
+    }
+
+    #[test]
+    fn limits_of_version_two_are_all_in_one_group_and_swap_is_none() {
+        let root = tempfile::tempdir().unwrap();
+        let read = |file: &str| fs::read_to_string(root.path().join(file)).unwrap();
+
+        fake(root.path(), Version::Two).limit(&LIMITS).unwrap();
+
+        assert_eq!(read("memory.max"), "1073741824");
+        assert_eq!(read("memory.swap.max"), "0");
+        assert_eq!(read("cpu.max"), "200000 100000");
+        assert_eq!(read("pids.max"), "256");
+    }
+
+    #[test]
+    fn limits_of_version_one_are_in_the_group_of_each_controller() {
+        let root = tempfile::tempdir().unwrap();
+        let read = |file: &str| fs::read_to_string(root.path().join(file)).unwrap();
+
+        fake(root.path(), Version::One).limit(&LIMITS).unwrap();
+
+        assert_eq!(read("memory/memory.limit_in_bytes"), "1073741824");
+        // The limit for memory and swap together equals that for memory alone.
+        assert_eq!(read("memory/memory.memsw.limit_in_bytes"), "1073741824");
+        assert_eq!(read("cpu/cpu.cfs_quota_us"), "200000");
+        assert_eq!(read("pids/pids.max"), "256");
+    }
+
+    #[test]
+    fn version_two_is_frozen_when_the_kernel_says_so_and_not_when_it_was_asked_to() {
+        let root = tempfile::tempdir().unwrap();
+        let cgroup = fake(root.path(), Version::Two);
+        let events = root.path().join("cgroup.events");
+        fs::write(&events, "populated 1\nfrozen 0\n").unwrap();
+        assert!(!cgroup.is_frozen().unwrap());
+
+        fs::write(&events, "populated 1\nfrozen 1\n").unwrap();
+        cgroup.freeze().unwrap();
+        assert_eq!(fs::read_to_string(root.path().join("cgroup.freeze")).unwrap(), "1");
+        cgroup.thaw().unwrap();
+        assert_eq!(fs::read_to_string(root.path().join("cgroup.freeze")).unwrap(), "0");
+    }
+
+    #[test]
+    fn cpu_time_is_the_groups_in_version_two_and_that_of_its_processes_in_version_one() {
+        let root = tempfile::tempdir().unwrap();
+        let (two, one) = (fake(root.path(), Version::Two), fake(root.path(), Version::One));
+        fs::write(root.path().join("cpu.stat"), "usage_usec 1500\nuser_usec 1000\n").unwrap();
+        assert_eq!(two.cpu_time().unwrap(), Duration::from_micros(1500));
+
+        fs::write(root.path().join("cpu/cgroup.procs"), format!("{}\n0\n", std::process::id())).unwrap();
+        let (before, began) = (one.cpu_time().unwrap(), Instant::now());
+        while one.cpu_time().unwrap() == before {
+            assert!(began.elapsed() < Duration::from_secs(30), "this process works");
+        }
+    }
+
+    #[test]
+    fn kills_for_memory_are_read_from_either_version_and_not_from_a_group_kill() {
+        let root = tempfile::tempdir().unwrap();
+        let two = fake(root.path(), Version::Two);
+        let one = fake(root.path(), Version::One);
+        let events = "low 0\nhigh 0\nmax 31\noom 5\noom_kill 3\noom_group_kill 1\n";
+        fs::write(root.path().join("memory.events"), events).unwrap();
+        fs::write(
+            root.path().join("memory/memory.oom_control"),
+            "oom_kill_disable 0\nunder_oom 0\noom_kill 4\n",
+        )
+        .unwrap();
+
+        assert_eq!((two.oom_kills().unwrap(), one.oom_kills().unwrap()), (3, 4));
+        fs::write(root.path().join("memory.events"), "low 0\n").unwrap();
+        assert_eq!(two.oom_kills().unwrap(), 0);
+    }
+
+    #[test]
+    fn a_process_is_born_into_version_two_and_written_to_version_one() {
+        let root = tempfile::tempdir().unwrap();
+        let two = fake(root.path(), Version::Two);
+        let one = fake(root.path(), Version::One);
+        for file in ["cgroup.procs", "tasks"] {
+            one.dirs().iter().for_each(|dir| fs::write(dir.join(file), "").unwrap());
+        }
+
+        assert!(matches!(two.entrance().unwrap(), Entrance::BornIn(_)));
+        assert!(matches!(one.entrance().unwrap(), Entrance::Tasks(files) if files.len() == 4));
+    }
+
+    #[test]
+    fn version_two_ends_whoever_is_left_at_once() {
+        let root = tempfile::tempdir().unwrap();
+
+        fake(root.path(), Version::Two).kill().unwrap();
+
+        assert_eq!(fs::read_to_string(root.path().join("cgroup.kill")).unwrap(), "1");
+    }
+}

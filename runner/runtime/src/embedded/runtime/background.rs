@@ -1,0 +1,42 @@
+//! What the runtime looks after by itself, for all of its sandboxes.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use super::{Shared, host};
+use crate::blocking::blocking;
+use crate::embedded::storage::disk_pressure::Room;
+use crate::embedded::storage::page_cache::Reclaim;
+
+/// Ends with the runtime.
+pub(super) async fn watch_room(shared: Weak<Shared>) {
+    const AFTER_FAILURE: Duration = Duration::from_secs(1);
+    let room = Arc::new(Mutex::new(Room::default()));
+    while let Some(shared) = shared.upgrade() {
+        let (home, room) = (shared.home.clone(), room.clone());
+        let all = shared.all();
+        drop(shared);
+        let looked = blocking(move || {
+            let mut room = room.lock().unwrap_or_else(PoisonError::into_inner);
+            room.look(&home.config.state_dir, &all).map_err(host("see how full the disk is"))
+        });
+        let pause = looked.await.unwrap_or_else(|error| {
+            tracing::error!(%error, "sandboxes that write are not held when it is full");
+            AFTER_FAILURE
+        });
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Ends with the runtime.
+pub(super) async fn keep_reclaiming(shared: Weak<Shared>, every: Duration) {
+    let mut reclaim = Reclaim::default();
+    while let Some(all) = shared.upgrade().map(|shared| shared.all()) {
+        let looked = tokio::task::spawn_blocking(move || {
+            reclaim.look(&all);
+            reclaim
+        });
+        reclaim = looked.await.unwrap_or_default();
+        tokio::time::sleep(every).await;
+    }
+}

@@ -1,0 +1,100 @@
+//! Files and variables that tell programs how large the machine is. In a sandbox they show the sandbox's limits, as
+//! thread pools, heaps and caches are sized by them.
+//!
+//! The files cover those of the kernel. With cgroup v2 a sandbox also sees its own control group, as in any container,
+//! and newer language runtimes read that. CPU affinity is not restricted, so a busy sandbox can use whichever CPUs of
+//! the host are idle.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use crate::embedded::isolation::cgroup::Limits;
+
+/// Each is a file in the sandbox's folder for `/etc`, and the kernel's file that it covers.
+pub(crate) const IN_PROC: [(&str, &str); 2] = [("meminfo", "meminfo"), ("cpuinfo", "cpuinfo")];
+pub(crate) const IN_SYS: [(&str, &str); 1] = [("cpus-online", "devices/system/cpu/online")];
+
+/// The host's `/proc/cpuinfo`, one text per processor. Read once, because reading it wakes every processor.
+#[derive(Debug)]
+pub(crate) struct Processors(Vec<String>);
+
+impl Processors {
+    pub(crate) fn of_host() -> Processors {
+        Processors::parse(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default())
+    }
+
+    fn parse(cpuinfo: &str) -> Processors {
+        let texts = cpuinfo.split("\n\n").filter(|text| text.starts_with("processor"));
+        Processors(texts.map(str::to_owned).collect())
+    }
+
+    fn first(&self, count: u32) -> String {
+        self.0.iter().take(count as usize).fold(String::new(), |text, processor| text + processor + "\n\n")
+    }
+}
+
+pub(crate) fn write(dir: &Path, processors: &Processors, limits: &Limits) -> io::Result<()> {
+    fs::write(dir.join("meminfo"), meminfo(limits.memory_bytes))?;
+    fs::write(dir.join("cpuinfo"), processors.first(limits.cpus))?;
+    let last = limits.cpus.saturating_sub(1);
+    fs::write(dir.join("cpus-online"), if last == 0 { "0\n".to_owned() } else { format!("0-{last}\n") })
+}
+
+/// `/proc/meminfo` of a machine that has just started: all memory is free.
+fn meminfo(memory_bytes: u64) -> String {
+    let mut text = String::new();
+    let kib = memory_bytes / 1024;
+    for name in ["MemTotal", "MemFree", "MemAvailable"] {
+        let _ = writeln!(text, "{:<15} {kib:>8} kB", format!("{name}:"));
+    }
+    for name in [
+        "Buffers",
+        "Cached",
+        "SwapCached",
+        "Active",
+        "Inactive",
+        "SwapTotal",
+        "SwapFree",
+        "Dirty",
+        "Writeback",
+        "AnonPages",
+        "Mapped",
+        "Shmem",
+        "Slab",
+        "SReclaimable",
+        "SUnreclaim",
+    ] {
+        let _ = writeln!(text, "{:<15} {:>8} kB", format!("{name}:"), 0);
+    }
+    text
+}
+
+/// Environment variables for the daemon, which doesn't pass them on.
+pub(crate) fn variables(cpus: u32, memory_bytes: u64) -> [String; 2] {
+    [format!("ATOLL_CPUS={cpus}"), format!("ATOLL_MEMORY_BYTES={memory_bytes}")]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sandbox_sees_as_many_processors_as_it_was_promised() {
+        let host = "processor\t: 0\nmodel name\t: A\n\nprocessor\t: 1\nmodel name\t: A\n\nprocessor\t: 2\nmodel name\t: A\n\n";
+        let processors = Processors::parse(host);
+
+        assert_eq!(processors.first(1), "processor\t: 0\nmodel name\t: A\n\n");
+        assert_eq!(processors.first(2).matches("processor").count(), 2);
+        assert_eq!(processors.first(64), host);
+    }
+
+    #[test]
+    fn memory_is_said_as_the_kernel_says_it() {
+        let text = meminfo(2 << 30);
+
+        assert!(text.starts_with("MemTotal:        2097152 kB\nMemFree:         2097152 kB\n"), "{text}");
+        assert!(text.contains("\nSwapTotal:             0 kB\n"), "{text}");
+    }
+}

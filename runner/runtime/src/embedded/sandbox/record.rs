@@ -1,0 +1,134 @@
+//! What the runtime records about each sandbox, so that a later process can adopt it.
+//!
+//! ```text
+//! <state>/sandboxes/<id>-g<generation>/record.json    replaced as a whole, by rename
+//!                                     /disk.img /fs/  its disk
+//!                                     /memory/ /memory-copy-<n>/    see memory
+//! ```
+
+use std::fs;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+use atoll_api::ids::Generation;
+use atoll_api::sandbox::SandboxSpec;
+use serde::{Deserialize, Serialize};
+
+use crate::boot_id::BootId;
+use crate::image::Image;
+use crate::mount_dir::MountDir;
+use crate::runtime::Incarnation;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) spec: SandboxSpec,
+    pub(crate) image: Image,
+    pub(crate) mount_dir: MountPlace,
+    pub(crate) run: Option<Run>,
+    /// How the last run ended.
+    pub(crate) last_exit: Option<LastExit>,
+    /// Those that run it, or have run it last, if it has a kernel of its own.
+    #[serde(default)]
+    pub(crate) programs: Option<Programs>,
+    /// See [`crate::embedded::gvisor::memory`].
+    #[serde(default)]
+    pub(crate) is_suspended: bool,
+}
+
+/// What a sandbox's memory only fits together with.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Programs {
+    /// See [`crate::embedded::gvisor::Release`].
+    pub(crate) gvisor: String,
+    /// The name of the folder with its daemon.
+    pub(crate) daemon: String,
+    /// Its daemon takes another secret while it runs, so it can go on in a fork, too. Those of earlier releases do not.
+    #[serde(default)]
+    pub(crate) can_fork: bool,
+}
+
+/// The node's folder with the daemon's configuration and hello socket. [`MountDir`] has checked it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MountPlace {
+    /// Contains no symlinks.
+    pub(crate) path: PathBuf,
+    pub(crate) owner: u32,
+}
+
+impl MountPlace {
+    pub(crate) fn of(dir: &MountDir) -> io::Result<MountPlace> {
+        let path = fs::read_link(format!("/proc/self/fd/{}", dir.dir().as_raw_fd()))?;
+        Ok(MountPlace { path, owner: dir.owner_uid() })
+    }
+}
+
+/// A run that has begun and, as far as is known, has not ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Run {
+    pub(crate) slot: u16,
+    pub(crate) pid: i32,
+    /// In clock ticks after boot. With the pid, it identifies one process of a boot.
+    pub(crate) started_at: u64,
+    /// `None` if an earlier release wrote the record.
+    #[serde(default)]
+    pub(crate) boot_id: Option<BootId>,
+    /// Its first process is gVisor's, and not the daemon.
+    #[serde(default)]
+    pub(crate) own_kernel: bool,
+    /// Its ports are reached through its daemon.
+    #[serde(default)]
+    pub(crate) own_network_stack: bool,
+    /// Its kernel holds its programs still. See [`crate::embedded::gvisor::memory`].
+    #[serde(default)]
+    pub(crate) holds_programs: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LastExit {
+    pub(crate) code: Option<i64>,
+    pub(crate) out_of_memory: bool,
+}
+
+impl Record {
+    pub(crate) fn hold_programs(&mut self, holds: bool) {
+        if let Some(run) = &mut self.run {
+            run.holds_programs = holds;
+        }
+    }
+
+    pub(crate) fn load(dir: &Path) -> io::Result<Record> {
+        let bytes = fs::read(dir.join("record.json"))?;
+        serde_json::from_slice(&bytes).map_err(io::Error::other)
+    }
+
+    pub(crate) fn save(&self, dir: &Path) -> io::Result<()> {
+        let bytes = serde_json::to_vec(self).map_err(io::Error::other)?;
+        let partial = dir.join("record.json.partial");
+        fs::write(&partial, bytes)?;
+        fs::rename(partial, dir.join("record.json"))
+    }
+}
+
+pub(crate) fn dir_name(incarnation: Incarnation) -> String {
+    format!("{}-g{}", incarnation.sandbox_id, incarnation.generation)
+}
+
+pub(crate) fn parse_dir_name(name: &str) -> Option<Incarnation> {
+    let (sandbox_id, generation) = name.rsplit_once("-g")?;
+    Some(Incarnation {
+        sandbox_id: sandbox_id.parse().ok()?,
+        generation: Generation(generation.parse().ok()?),
+    })
+}
+
+/// When a process started, in clock ticks after boot. Returns `NotFound` if it has ended, even if it is not reaped yet.
+pub(crate) fn process_started_at(pid: i32) -> io::Result<u64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    // The process's name may contain anything, also brackets and spaces.
+    let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace().collect();
+    if matches!(fields.first(), None | Some(&"Z") | Some(&"X")) {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    fields.get(19).and_then(|ticks| ticks.parse().ok()).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}

@@ -1,0 +1,48 @@
+//! What a sandbox's first process says before it fails.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create};
+
+const BYTES: u64 = 64 * 1024;
+const SHOWN_BYTES: usize = 2 * 1024;
+
+/// Its standard error: memory of a fixed size, so that nothing inside can fill the host's disk through it.
+#[derive(Debug)]
+pub(crate) struct LastWords(pub(crate) OwnedFd);
+
+impl LastWords {
+    pub(crate) fn new() -> io::Result<LastWords> {
+        let words = memfd_create("atoll-daemon.log", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
+        ftruncate(&words, BYTES)?;
+        fcntl_add_seals(&words, SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL)?;
+        Ok(LastWords(words))
+    }
+
+    /// The end of it. A sandbox's programs may have written this, too.
+    pub(crate) fn read(&self) -> io::Result<String> {
+        let mut bytes = vec![0; BYTES as usize];
+        File::from(self.0.try_clone()?).read_exact_at(&mut bytes, 0)?;
+        let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        Ok(String::from_utf8_lossy(&bytes[end.saturating_sub(SHOWN_BYTES)..end]).trim().to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_what_was_said_is_kept() {
+        let words = LastWords::new().unwrap();
+        assert_eq!(words.read().unwrap(), "");
+        let file = File::from(words.0.try_clone().unwrap());
+        file.write_all_at(b"starting\nno such file\n", 0).unwrap();
+        assert_eq!(words.read().unwrap(), "starting\nno such file");
+        file.write_all_at(&[b'x'; BYTES as usize], 0).unwrap();
+        assert_eq!(words.read().unwrap().len(), SHOWN_BYTES);
+    }
+}

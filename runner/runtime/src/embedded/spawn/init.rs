@@ -1,0 +1,210 @@
+//! The first process of a sandbox, from its creation in new namespaces to the exec of the daemon. It trusts neither the
+//! image nor what an earlier run left in it: every path inside is opened beneath the root, and through no symlink.
+
+pub(crate) mod pseudo_fs;
+pub(crate) mod root;
+
+use std::ffi::CString;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::time::Instant;
+
+use rustix::process::{Gid, Resource, Rlimit, Uid, getrlimit, setrlimit};
+use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+
+use super::channel;
+use super::messages::{Become, Failed, Park, Settle, Settled};
+use crate::embedded::gvisor;
+use crate::embedded::isolation::seccomp::Filters;
+use crate::embedded::isolation::{capabilities, cgroup};
+use crate::embedded::sys;
+use pseudo_fs::Furniture;
+pub(crate) use root::{DAEMON_DIR, ETC_FILES};
+
+/// Descriptors that the daemon gets besides the standard ones.
+pub const CONFIG_FD: RawFd = 3;
+pub const HELLO_FD: RawFd = 4;
+/// Descriptors are copied to numbers from here on before [`place`] gives them their own.
+const SHELF: RawFd = 64;
+
+/// Soft and hard limits of open files. Browsers and databases ask for more than the usual 1024.
+pub const OPEN_FILES: (u64, u64) = (65_536, 524_288);
+
+/// A failed step, and whether the image or the host is at fault.
+pub(crate) struct Fault {
+    image: bool,
+    reason: String,
+}
+
+pub(crate) trait Step<T> {
+    /// Turns an error into a fault of the host.
+    fn step(self, what: &str) -> Result<T, Fault>;
+}
+
+impl<T, E: std::fmt::Display> Step<T> for Result<T, E> {
+    fn step(self, what: &str) -> Result<T, Fault> {
+        self.map_err(|error| Fault { image: false, reason: format!("cannot {what}: {error}") })
+    }
+}
+
+impl Fault {
+    pub(crate) fn of_image(reason: String) -> Fault {
+        Fault { image: true, reason }
+    }
+}
+
+/// Does not return. Closes `socket_of_zygote`, this process's copy of a descriptor that only the zygote uses.
+pub(crate) fn live(
+    control: &OwnedFd,
+    signal: &OwnedFd,
+    socket_of_zygote: RawFd,
+    groups: Vec<OwnedFd>,
+    park: &Park,
+    filters: &Filters,
+) -> ! {
+    close(socket_of_zygote);
+    let began = Instant::now();
+    let entered = enter_groups(groups, park.born_in_cgroup);
+    let cgroup_us = micros(began);
+    let began = Instant::now();
+    let furniture = entered.and_then(|()| settle_in(signal, park));
+    let outcome = furniture.as_ref().map(|_| ()).map_err(|fault| fault.reason.clone());
+    let told = channel::send(control, &Settled { outcome, cgroup_us, furnish_us: micros(began) }, &[]);
+    let (Ok(furniture), Ok(())) = (furniture, told) else { sys::exit_now(1) };
+    // The runner has ended, or does not need this init.
+    let Ok(Some((become_it, fds))) = channel::receive::<Become>(control) else { sys::exit_now(0) };
+    let Err(fault) = become_sandbox(&become_it, fds, furniture, filters);
+    let _ = channel::send(control, &Failed { image: fault.image, reason: fault.reason }, &[]);
+    sys::exit_now(1)
+}
+
+fn micros(began: Instant) -> u64 {
+    u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Must come first, so that the limits apply to everything that this process does or becomes.
+fn enter_groups(groups: Vec<OwnedFd>, born_in_cgroup: bool) -> Result<(), Fault> {
+    match born_in_cgroup {
+        true => Ok(()),
+        false => groups.into_iter().try_for_each(cgroup::enter).step("enter the control groups"),
+    }
+}
+
+fn close(number: RawFd) {
+    // Owned by the copy of the zygote's stack that this process will never return to.
+    #[allow(unsafe_code)]
+    // SAFETY: open, as the zygote's socket is; nothing of this process uses it.
+    drop(unsafe { OwnedFd::from_raw_fd(number) });
+}
+
+/// Prepares everything that does not depend on which sandbox this will be.
+fn settle_in(signal: &OwnedFd, park: &Park) -> Result<Furniture, Fault> {
+    let Some((Settle {}, _)) = channel::receive(signal).step("hear from the zygote")? else {
+        return Err(io::Error::from(io::ErrorKind::UnexpectedEof)).step("hear from the zygote");
+    };
+    set_thread_groups(&[]).step("leave the host's groups")?;
+    set_thread_res_gid(Gid::ROOT, Gid::ROOT, Gid::ROOT).step("become the sandbox's root group")?;
+    set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).step("become the sandbox's root")?;
+    rustix::process::setsid().step("start a session")?;
+    sys::join_new_session_keyring().step("leave the host's keyring")?;
+    // After entering the control groups, because they become the root that this process sees.
+    sys::unshare(libc::CLONE_NEWCGROUP).step("make a cgroup namespace")?;
+    let staging = root::own_staging()?;
+    // The kernel lets a user namespace mount /proc and /sys only while it has the host's.
+    let furniture = pseudo_fs::furnish(park)?;
+    root::pivot_into(&staging)?;
+    Ok(furniture)
+}
+
+fn become_sandbox(
+    wish: &Become,
+    mut fds: Vec<OwnedFd>,
+    furniture: Furniture,
+    filters: &Filters,
+) -> Result<std::convert::Infallible, Fault> {
+    let mut volumes = fds.split_off(fds.len().min(6));
+    let programs = volumes.split_off(volumes.len().min(wish.volumes.len())).pop();
+    let Ok([root, program_dir, etc, stderr, config, hello]) = <[OwnedFd; 6]>::try_from(fds) else {
+        return Err(io::Error::from(io::ErrorKind::InvalidInput)).step("read the runner's descriptors");
+    };
+    rustix::system::sethostname(wish.hostname.as_bytes()).step("set the host name")?;
+    let volumes: Vec<(&str, OwnedFd)> = wish.volumes.iter().map(String::as_str).zip(volumes).collect();
+    root::furnish(&root, &volumes, &program_dir, &etc)?;
+    match (&wish.kernel, programs) {
+        (Some(kernel), Some(programs)) => {
+            gvisor::init::move_in(&root, &programs, &etc, &furniture, &kernel.spec)?
+        }
+        _ => root::move_in(&root, &etc, &furniture, wish.shared_memory_bytes)?,
+    }
+
+    let null = rustix::fs::open(
+        "/dev/null",
+        rustix::fs::OFlags::RDWR | rustix::fs::OFlags::CLOEXEC,
+        rustix::fs::Mode::empty(),
+    )
+    .step("open /dev/null")?;
+    let by_standard_streams = wish.kernel.as_ref().is_some_and(|kernel| kernel.by_standard_streams);
+    match by_standard_streams {
+        true => place([(config, 0), (hello, 1), (stderr, 2)])?,
+        false => place([
+            (null.try_clone().step("copy a descriptor")?, 0),
+            (null, 1),
+            (stderr, 2),
+            (config, CONFIG_FD),
+            (hello, HELLO_FD),
+        ])?,
+    }
+    let last = if by_standard_streams { 2 } else { HELLO_FD };
+    sys::close_from_on_exec(last as u32 + 1).step("mark descriptors")?;
+
+    let no_core = Rlimit { current: Some(0), maximum: Some(0) };
+    setrlimit(Resource::Core, no_core).step("forbid core dumps")?;
+    // Only the host's root may raise the hard limit above the inherited one.
+    let hard = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX).min(OPEN_FILES.1);
+    let files = Rlimit { current: Some(hard.min(OPEN_FILES.0)), maximum: Some(hard) };
+    setrlimit(Resource::Nofile, files).step("limit open files")?;
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    if let Some(kernel) = &wish.kernel {
+        return gvisor::init::exec(kernel, filters);
+    }
+
+    let program = CString::new(wish.program.as_os_str().as_encoded_bytes()).step("name the daemon")?;
+    let arguments = c_strings(&wish.arguments)?;
+    let env = c_strings(&wish.env)?;
+    // From here on the order matters: what each step needs is given up by a later one.
+    capabilities::bound().step("bound capabilities")?;
+    if wish.no_new_privileges {
+        set_no_new_privs(true).step("forbid new privileges")?;
+    }
+    filters.install().step("install the seccomp filters")?;
+    capabilities::shed().step("give capabilities up")?;
+    if let Some(work_dir) = &wish.work_dir {
+        // Resolved within the new root, so a link cannot lead outside. An image may name a folder that it lacks.
+        let _ = rustix::process::chdir(work_dir.as_str());
+    }
+    match nix::unistd::execve(&program, &arguments, &env) {
+        Ok(never) => match never {},
+        Err(errno) => Err(errno).step("exec the daemon"),
+    }
+}
+
+pub(crate) fn c_strings(words: &[String]) -> Result<Vec<CString>, Fault> {
+    words
+        .iter()
+        .map(|word| CString::new(word.as_str()))
+        .collect::<Result<_, _>>()
+        .step("pass a word with a zero byte")
+}
+
+/// Moves all descriptors out of the way first, so that none overwrites another.
+fn place<const N: usize>(fds: [(OwnedFd, RawFd); N]) -> Result<(), Fault> {
+    let mut shelved = Vec::with_capacity(N);
+    for (fd, at) in fds {
+        let kept = rustix::io::fcntl_dupfd_cloexec(&fd, SHELF).step("copy a descriptor")?;
+        shelved.push((kept, at));
+    }
+    for (fd, at) in shelved {
+        sys::place_fd(fd.as_fd().as_raw_fd(), at).step("place a descriptor")?;
+    }
+    Ok(())
+}

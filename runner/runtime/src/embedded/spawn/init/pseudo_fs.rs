@@ -1,0 +1,204 @@
+//! Mounts and masks /proc, /sys and /dev, before it is known which sandbox they are for.
+
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create,
+    fsconfig_set_string, fsmount, fsopen, move_mount, open_tree,
+};
+
+use super::{Fault, Step};
+use crate::embedded::spawn::messages::Park;
+use crate::embedded::sys;
+
+/// Mounts that are attached in the staging folder for now, each with what is mounted on it.
+pub(crate) struct Furniture {
+    pub(crate) proc: OwnedFd,
+    pub(crate) sys: OwnedFd,
+    pub(crate) dev: OwnedFd,
+}
+
+/// Masked, because they reveal something about the host or have been a way out of containers.
+const MASKED_IN_PROC: [&str; 17] = [
+    "acpi",
+    "asound",
+    // The host's kernel command line may contain secrets of its operator.
+    "cmdline",
+    "config.gz",
+    "iomem",
+    "interrupts",
+    "kallsyms",
+    "kcore",
+    "key-users",
+    "keys",
+    "kmsg",
+    "latency_stats",
+    "sched_debug",
+    "scsi",
+    "timer_list",
+    "timer_stats",
+    "sysrq-trigger",
+];
+const READ_ONLY_IN_PROC: [&str; 4] = ["bus", "fs", "irq", "sys"];
+/// DMI holds serial numbers of the host.
+const MASKED_IN_SYS: [&str; 7] = [
+    "firmware",
+    "devices/virtual/dmi",
+    "devices/virtual/powercap",
+    "kernel/debug",
+    "kernel/security",
+    "fs/cgroup",
+    "fs/bpf",
+];
+
+/// Maximum terminals per sandbox. All of them share the host's `kernel.pty.max` (4096) with the host itself.
+const TERMINALS_MAX: &str = "128";
+
+const PLAIN: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID
+    .union(MountAttrFlags::MOUNT_ATTR_NODEV)
+    .union(MountAttrFlags::MOUNT_ATTR_NOEXEC);
+
+/// The staging folder is the working directory.
+pub(crate) fn furnish(park: &Park) -> Result<Furniture, Fault> {
+    let dev = devices()?;
+    let attributes = PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY;
+    let empty =
+        new_mount("tmpfs", &[("size", "4k"), ("mode", "555")], attributes).step("make an empty folder")?;
+    attach(&empty, "empty").step("attach an empty folder")?;
+    let covers = Covers { dev: &dev, empty: &empty };
+
+    let proc_mount = new_mount("proc", &[], PLAIN).step("mount /proc")?;
+    attach(&proc_mount, "proc").step("attach /proc")?;
+    // System V segments outlive their processes, so the OOM killer cannot free them. Before Linux 6.0 a sandbox's root
+    // cannot set this, and only the memory limit applies.
+    set(&proc_mount, "sys/kernel/shmall", &park.shared_memory_pages.to_string());
+    // Allows ping without raw sockets. Set from inside, because the host cannot pass ids above 2^31 to the kernel.
+    set(&proc_mount, "sys/net/ipv4/ping_group_range", "0 65535");
+    for path in READ_ONLY_IN_PROC {
+        make_read_only(&proc_mount, path).step("protect a part of /proc")?;
+    }
+    for path in MASKED_IN_PROC {
+        covers.mask(&proc_mount, path).step("mask a part of /proc")?;
+    }
+
+    let sys_mount = new_mount("sysfs", &[], PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY).step("mount /sys")?;
+    attach(&sys_mount, "sys").step("attach /sys")?;
+    for path in MASKED_IN_SYS {
+        covers.mask(&sys_mount, path).step("mask a part of /sys")?;
+    }
+    if park.born_in_cgroup {
+        // The sandbox's own group is the root of this mount, which shows its limits and usage. Mounted over the mask,
+        // because a kernel may refuse it.
+        let group = new_mount("cgroup2", &[], PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY);
+        if let Ok(group) = group {
+            attach(&group, "sys/fs/cgroup").step("attach /sys/fs/cgroup")?;
+        }
+    }
+    Ok(Furniture { proc: proc_mount, sys: sys_mount, dev })
+}
+
+/// The zygote's device nodes, with the sandbox's own terminals and message queues.
+fn devices() -> Result<OwnedFd, Fault> {
+    let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
+    let dev = open_tree(CWD, "devices", clone).step("take the device nodes")?;
+    attach(&dev, "dev").step("attach /dev")?;
+    let options =
+        [("newinstance", ""), ("ptmxmode", "0666"), ("mode", "0620"), ("gid", "5"), ("max", TERMINALS_MAX)];
+    let no_exec = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NOEXEC;
+    let terminals = new_mount("devpts", &options, no_exec).step("mount /dev/pts")?;
+    attach_at(&terminals, &dev, "pts").step("attach /dev/pts")?;
+    let queues = new_mount("mqueue", &[], PLAIN).step("mount /dev/mqueue")?;
+    attach_at(&queues, &dev, "mqueue").step("attach /dev/mqueue")?;
+    Ok(dev)
+}
+
+/// Makes a file system that is not attached yet. An option with an empty value is a flag.
+pub(crate) fn new_mount(
+    kind: &str,
+    options: &[(&str, &str)],
+    attributes: MountAttrFlags,
+) -> io::Result<OwnedFd> {
+    let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
+    for (key, value) in options {
+        match value.is_empty() {
+            true => rustix::mount::fsconfig_set_flag(&context, *key)?,
+            false => fsconfig_set_string(&context, *key, *value)?,
+        }
+    }
+    fsconfig_create(&context)?;
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
+}
+
+pub(crate) fn attach(mount: &OwnedFd, place: &str) -> io::Result<()> {
+    Ok(move_mount(mount, "", CWD, place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
+}
+
+/// Attaches `mount` at `path` beneath the mount `on`.
+pub(crate) fn attach_at(mount: impl AsFd, on: impl AsFd, path: &str) -> io::Result<()> {
+    let place = beneath(on, path)?;
+    let both = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    Ok(move_mount(mount, "", &place, "", both)?)
+}
+
+/// Never follows a symlink or enters another mount, so that exactly the kernel's files are covered, or nothing is.
+fn beneath(dir: impl AsFd, path: &str) -> io::Result<OwnedFd> {
+    let resolve = ResolveFlags::BENEATH
+        | ResolveFlags::NO_SYMLINKS
+        | ResolveFlags::NO_MAGICLINKS
+        | ResolveFlags::NO_XDEV;
+    Ok(openat2(dir, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?)
+}
+
+/// What masked places are covered with. Both are attached, because kernels before 6.15 copy only attached mounts.
+struct Covers<'a> {
+    dev: &'a OwnedFd,
+    empty: &'a OwnedFd,
+}
+
+impl Covers<'_> {
+    /// Succeeds if this kernel does not have `path`.
+    fn mask(&self, dir: &OwnedFd, path: &str) -> io::Result<()> {
+        let place = match beneath(dir, path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            place => place?,
+        };
+        let is_dir = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(&place)?.st_mode).is_dir();
+        let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
+        let cover = match is_dir {
+            true => open_tree(self.empty, "", clone | OpenTreeFlags::AT_EMPTY_PATH)?,
+            false => open_tree(self.dev, "null", clone)?,
+        };
+        let both = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+        Ok(move_mount(&cover, "", &place, "", both)?)
+    }
+}
+
+fn make_read_only(dir: &OwnedFd, path: &str) -> io::Result<()> {
+    let place = match beneath(dir, path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        place => place?,
+    };
+    let clone =
+        OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::AT_EMPTY_PATH;
+    let copy = open_tree(&place, "", clone)?;
+    sys::mount_setattr(&copy, u64::from(MountAttrFlags::MOUNT_ATTR_RDONLY.bits()), None, false)?;
+    let both = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    Ok(move_mount(&copy, "", &place, "", both)?)
+}
+
+/// Changes a setting of the sandbox's own namespaces, if the kernel has it and lets the sandbox's root change it.
+fn set(proc: &OwnedFd, path: &str, value: &str) {
+    let file = openat2(
+        proc,
+        path,
+        OFlags::WRONLY | OFlags::CLOEXEC,
+        Mode::empty(),
+        ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
+    );
+    if let Ok(file) = file {
+        let _ = io::Write::write_all(&mut fs::File::from(file), value.as_bytes());
+    }
+}

@@ -1,0 +1,171 @@
+//! Moves into the sandbox's root file system. Its content is hostile: an image, or what an earlier run left.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use rustix::fs::{
+    AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, fstat, mkdirat, openat2, statat, unlinkat,
+};
+use rustix::io::Errno;
+use rustix::mount::{
+    MountAttrFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, open_tree, unmount,
+};
+use rustix::process::{chdir, chroot, fchdir, pivot_root};
+
+use super::pseudo_fs::{self, Furniture, attach_at, new_mount};
+use super::{Fault, Step};
+use crate::embedded::sandbox::machine_files::{IN_PROC, IN_SYS};
+
+/// Where the sandbox sees the daemon's folder.
+pub const DAEMON_DIR: &str = ".atoll";
+pub const ETC_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
+
+const CLONE: OpenTreeFlags = OpenTreeFlags::OPEN_TREE_CLOEXEC.union(OpenTreeFlags::OPEN_TREE_CLONE);
+const ONTO: MoveMountFlags =
+    MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH.union(MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH);
+
+/// Moves from the zygote's staging folder, the working directory, to a copy of it. What came from the zygote cannot become the root.
+pub(crate) fn own_staging() -> Result<OwnedFd, Fault> {
+    let copy = open_tree(CWD, ".", CLONE | OpenTreeFlags::AT_RECURSIVE).step("copy the staging folder")?;
+    pseudo_fs::attach(&copy, "root").step("attach the staging folder")?;
+    fchdir(&copy).step("enter the staging folder")?;
+    Ok(copy)
+}
+
+/// Attaches everything to `root` that does not depend on the kernel that it is for.
+pub(crate) fn furnish(
+    root: &OwnedFd,
+    volumes: &[(&str, OwnedFd)],
+    program_dir: &OwnedFd,
+    etc: &OwnedFd,
+) -> Result<(), Fault> {
+    pseudo_fs::attach(root, "/root").step("attach the root")?;
+    // Kernels before 6.15 attach nothing to a mount that is not attached itself.
+    for (path, volume) in volumes {
+        attach_volume(root, path, volume)?;
+    }
+    attach(program_dir, root, DAEMON_DIR)?;
+    // Attached for a moment, because kernels before 6.15 copy only attached mounts.
+    pseudo_fs::attach(etc, "/etc").step("attach the files for /etc")?;
+    let inside = directory(root, "etc")?;
+    for name in ETC_FILES {
+        let source = open_tree(etc, name, CLONE).step("take a file for /etc")?;
+        let place = file(&inside, name)?;
+        move_mount(&source, "", &place, "", ONTO).step("attach a file in /etc")?;
+    }
+    Ok(())
+}
+
+fn attach(mount: &OwnedFd, root: &OwnedFd, name: &str) -> Result<(), Fault> {
+    move_mount(mount, "", &directory(root, name)?, "", ONTO).step("attach a mount")
+}
+
+/// `root` is furnished.
+pub(crate) fn move_in(
+    root: &OwnedFd,
+    etc: &OwnedFd,
+    furniture: &Furniture,
+    shared_memory_bytes: u64,
+) -> Result<(), Fault> {
+    let Furniture { proc, sys, dev } = furniture;
+    for (mount, name) in [(proc, "proc"), (sys, "sys"), (dev, "dev")] {
+        attach(mount, root, name)?;
+    }
+    attach_shared_memory(dev, shared_memory_bytes)?;
+    let covers = IN_PROC.map(|cover| (proc, cover)).into_iter().chain(IN_SYS.map(|cover| (sys, cover)));
+    for (mount, (name, path)) in covers {
+        let source = open_tree(etc, name, CLONE).step("take a file about the machine")?;
+        match attach_at(&source, mount, path) {
+            // Not every kernel has every file.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            attached => attached.step("attach a file about the machine")?,
+        }
+    }
+    cover_with(root)
+}
+
+/// Puts `root` over the staging folder, which is the whole of this mount namespace. No path leads below a mount on the root, not after
+/// another `chroot` either.
+fn cover_with(root: &OwnedFd) -> Result<(), Fault> {
+    pseudo_fs::attach(root, "/").step("make the root ours")?;
+    fchdir(root).step("enter the root")?;
+    chroot(".").step("enter the root")
+}
+
+/// Leaves all other file systems behind. The kernel visits every thread of the host for it, so it is done before anybody waits for the init.
+pub(crate) fn pivot_into(root: &OwnedFd) -> Result<(), Fault> {
+    fchdir(root).step("enter the root")?;
+    pivot_root(".", ".").step("make the root ours")?;
+    unmount(".", UnmountFlags::DETACH).step("leave the old root")?;
+    chdir("/").step("enter the root")
+}
+
+/// Makes the folders on the way if they are missing.
+fn attach_volume(root: &OwnedFd, path: &str, volume: &OwnedFd) -> Result<(), Fault> {
+    let mut place = root.try_clone().step("copy a descriptor")?;
+    for name in path.split('/').filter(|name| !name.is_empty()) {
+        place = folder(&place, name, path)?;
+    }
+    move_mount(volume, "", &place, "", ONTO).step("attach a volume")
+}
+
+fn attach_shared_memory(dev: &OwnedFd, bytes: u64) -> Result<(), Fault> {
+    let options = [("size", &*bytes.to_string()), ("mode", "1777")];
+    let plain = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
+    let shm = new_mount("tmpfs", &options, plain).step("mount /dev/shm")?;
+    attach_at(&shm, dev, "shm").step("attach /dev/shm")
+}
+
+fn no_symlinks() -> ResolveFlags {
+    ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV
+}
+
+/// Opens a folder directly in the root, and makes it if it is missing.
+pub(crate) fn directory(root: &OwnedFd, name: &str) -> Result<OwnedFd, Fault> {
+    folder(root, name, &format!("/{name}"))
+}
+
+/// The same in any folder. `path`: for the error.
+fn folder(parent: &OwnedFd, name: &str, path: &str) -> Result<OwnedFd, Fault> {
+    match mkdirat(parent, name, Mode::from_raw_mode(0o755)) {
+        Ok(()) | Err(Errno::EXIST) => {}
+        Err(error) => return Err(error).step(&format!("make {path}")),
+    }
+    let opened = openat2(
+        parent,
+        name,
+        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+        no_symlinks(),
+    );
+    opened.map_err(|error| match error {
+        Errno::LOOP | Errno::NOTDIR | Errno::XDEV => {
+            Fault::of_image(format!("{path} of the image is not a folder"))
+        }
+        error => Fault { image: false, reason: format!("cannot open {path}: {error}") },
+    })
+}
+
+/// Opens a plain file in a folder. Makes it if it is missing, or a symlink as systemd's resolv.conf is.
+fn file(dir: &OwnedFd, name: &str) -> Result<OwnedFd, Fault> {
+    let make = || -> io::Result<()> {
+        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+        openat2(dir, name, flags, Mode::from_raw_mode(0o644), no_symlinks())?;
+        Ok(())
+    };
+    match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
+        Ok(found) if FileType::from_raw_mode(found.st_mode).is_symlink() => {
+            unlinkat(dir, name, AtFlags::empty()).step("replace a symlink in /etc")?;
+            make().step("make a file in /etc")?;
+        }
+        Ok(_) => {}
+        Err(Errno::NOENT) => make().step("make a file in /etc")?,
+        Err(error) => return Err(error).step("look at a file in /etc"),
+    }
+    let place =
+        openat2(dir, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty(), no_symlinks())
+            .step("open a file in /etc")?;
+    let is_file =
+        FileType::from_raw_mode(fstat(place.as_fd()).step("look at a file in /etc")?.st_mode).is_file();
+    if is_file { Ok(place) } else { Err(Fault::of_image(format!("/etc/{name} of the image is not a file"))) }
+}

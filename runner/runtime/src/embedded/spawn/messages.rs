@@ -1,0 +1,85 @@
+//! Messages between the runner, its zygote and parked inits.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+/// Runner → zygote: make an init. Each is answered by one [`Parked`], in order. The descriptors that come with it lead
+/// into the slot's control groups.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Park {
+    pub slot: u16,
+    /// The host's id for root in the sandbox. The following 65535 ids belong to the sandbox too.
+    pub uid_base: u32,
+    /// Maximum System V shared memory of the whole sandbox, in pages.
+    pub shared_memory_pages: u64,
+    /// True for cgroup v2: the first descriptor is the folder of the group that the init is created in. False for v1:
+    /// all are `tasks` files to which the init writes itself.
+    pub born_in_cgroup: bool,
+}
+
+/// Zygote → runner. If `outcome` is `Ok`, it comes with the init's pidfd and the runner's end of its control socket.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Parked {
+    pub slot: u16,
+    /// The pid, or what failed.
+    pub outcome: Result<i32, String>,
+    /// Microseconds that the clone took.
+    pub clone_us: u64,
+}
+
+/// Zygote → init: the id maps are written.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Settle {}
+
+/// Init → runner: the namespaces are set up, so the network can be attached and the init be claimed.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Settled {
+    pub outcome: Result<(), String>,
+    /// Microseconds that each step took.
+    pub cgroup_us: u64,
+    pub furnish_us: u64,
+}
+
+/// Runner → init: become this sandbox. Descriptors, in this order: the root mount; the daemon's folder (a detached
+/// read-only mount); `etc` (a detached mount of a folder with `hosts`, `hostname`, `resolv.conf` and the machine
+/// files); standard error; the daemon's configuration; the socket for its hello; a detached mount for each of `volumes`; for `kernel`, that of the
+/// folder with its program.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Become {
+    pub hostname: String,
+    /// Each has the form `NAME=value`.
+    pub env: Vec<String>,
+    pub program: PathBuf,
+    /// Starts with the program's own name, as `argv` does.
+    pub arguments: Vec<String>,
+    /// The image's working directory. Ignored if the image lacks that folder.
+    pub work_dir: Option<String>,
+    pub no_new_privileges: bool,
+    /// Size of `/dev/shm`.
+    pub shared_memory_bytes: u64,
+    /// Where each volume is mounted: absolute paths.
+    pub volumes: Vec<String>,
+    /// Start this instead, which then starts the daemon. `env`, `program`, `arguments` and `work_dir` are not used then.
+    pub kernel: Option<OwnKernel>,
+}
+
+/// See [`crate::embedded::gvisor`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct OwnKernel {
+    pub program: String,
+    pub arguments: Vec<String>,
+    /// The configuration of an OCI runtime.
+    pub spec: String,
+    /// The daemon gets its configuration as standard input, and says hello on standard output.
+    #[serde(default)]
+    pub by_standard_streams: bool,
+}
+
+/// Init → runner, only after a failure. On success the exec closes the socket.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Failed {
+    /// Whether the image is at fault, and not the host.
+    pub image: bool,
+    pub reason: String,
+}

@@ -1,0 +1,197 @@
+//! A small process with a single thread that makes inits. The runner has many threads, and a copy of such a process
+//! cannot run safely.
+//!
+//! ```text
+//! runner ─Park─▶ zygote ──clone3──▶ init: child of the runner (CLONE_PARENT), pid 1 of its namespaces
+//!                   │ maps its ids ─Settle─▶        enters its control groups, mounts /proc, /sys and /dev
+//!        ◀─Parked───┘ pidfd, control socket                          ─Settled─▶ runner … ─Become─▶ execs the daemon
+//! ```
+//! It has its own mount namespace, so that inits do not hold mounts of removed sandboxes.
+
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+use std::time::Instant;
+
+use rustix::fs::{CWD, FileType, Mode, makedev, mknodat, symlinkat};
+use rustix::mount::{
+    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_change, mount_remount, unmount,
+};
+use rustix::process::{Signal, Uid};
+use rustix::thread::{capabilities, set_capabilities, set_thread_res_uid};
+
+use super::channel;
+use super::init;
+use super::messages::{Park, Parked, Settle};
+use crate::embedded::isolation::seccomp::Filters;
+use crate::embedded::sys::{self, Cloned};
+
+/// The zygote gets its socket as standard input.
+const SOCKET_FD: i32 = 0;
+/// Host ids per sandbox. Inside they are 0 to 65535.
+pub const IDS_PER_SANDBOX: u32 = 65_536;
+
+/// The device nodes of every sandbox: name, major, minor.
+const DEVICES: [(&str, u32, u32); 6] =
+    [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
+const DEVICE_LINKS: [(&str, &str); 5] = [
+    ("fd", "/proc/self/fd"),
+    ("stdin", "/proc/self/fd/0"),
+    ("stdout", "/proc/self/fd/1"),
+    ("stderr", "/proc/self/fd/2"),
+    ("ptmx", "pts/ptmx"),
+];
+
+/// Runs the zygote until the runner closes its end of the socket. `state_dir` is the runtime's, and absolute.
+pub fn run(state_dir: &Path) -> io::Result<()> {
+    let socket = sys::inherited_fd(SOCKET_FD)?;
+    be_ordinary()?;
+    isolate(state_dir, &state_dir.join("staging"))?;
+    // Inits find the staging folder by their working directory, also in their own mount namespace. They could not open
+    // its path, because only the host's root may enter the state folder.
+    std::env::set_current_dir(state_dir.join("staging"))?;
+    let filters = Filters::compile()?;
+    while let Some((park, fds)) = channel::receive::<Park>(&socket)? {
+        let mut parked = Parked { slot: park.slot, outcome: Err(String::new()), clone_us: 0 };
+        match make_init(&park, fds, &socket, &filters, &mut parked) {
+            Ok((pid, pidfd, control)) => {
+                parked.outcome = Ok(pid);
+                channel::send(&socket, &parked, &[pidfd.as_fd(), control.as_fd()])?;
+            }
+            Err(error) => {
+                parked.outcome = Err(error.to_string());
+                channel::send(&socket, &parked, &[])?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A service manager may have given the runner a higher priority and protection from the OOM killer. Sandboxes inherit
+/// neither.
+pub(crate) fn be_ordinary() -> io::Result<()> {
+    rustix::process::setpriority_process(None, 0)?;
+    fs::write("/proc/self/oom_score_adj", "0")
+}
+
+/// Makes a mount namespace without the runtime's own mounts, which would otherwise last as long as this process.
+pub(crate) fn leave_mounts(state_dir: &Path) -> io::Result<()> {
+    sys::unshare(libc::CLONE_NEWNS)?;
+    mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)?;
+    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
+    let below = mounts
+        .lines()
+        .filter_map(|line| line.split(' ').nth(4))
+        .filter(|place| Path::new(place) != state_dir && Path::new(place).starts_with(state_dir));
+    for place in below {
+        // A mount below another one has gone with it.
+        let _ = unmount(place, UnmountFlags::DETACH);
+    }
+    Ok(())
+}
+
+/// Makes a mount namespace, and a staging folder with what all inits have in common.
+fn isolate(state_dir: &Path, staging: &Path) -> io::Result<()> {
+    leave_mounts(state_dir)?;
+    let flags = MountFlags::NOSUID | MountFlags::NOEXEC;
+    mount("atoll-staging", staging, "tmpfs", flags, Some(c"size=64k,mode=755"))?;
+    for dir in ["root", "etc", "proc", "sys", "dev", "devices", "empty"] {
+        fs::create_dir(staging.join(dir))?;
+    }
+    let devices = &staging.join("devices");
+    mount("atoll-devices", devices, "tmpfs", flags, Some(c"size=64k,mode=755"))?;
+    for (name, major, minor) in DEVICES {
+        // The mode given to `mknodat` is subject to the umask.
+        let path = devices.join(name);
+        mknodat(CWD, &path, FileType::CharacterDevice, Mode::from_raw_mode(0o666), makedev(major, minor))?;
+        rustix::fs::chmod(&path, Mode::from_raw_mode(0o666))?;
+    }
+    for (name, target) in DEVICE_LINKS {
+        symlinkat(target, CWD, devices.join(name))?;
+    }
+    for dir in ["pts", "shm", "mqueue"] {
+        fs::create_dir(devices.join(dir))?;
+    }
+    mount_remount(devices, MountFlags::RDONLY | flags, "")?;
+    mount_remount(staging, MountFlags::RDONLY | flags, "")?;
+    Ok(())
+}
+
+fn make_init(
+    park: &Park,
+    fds: Vec<OwnedFd>,
+    socket: &OwnedFd,
+    filters: &Filters,
+    timings: &mut Parked,
+) -> io::Result<(i32, OwnedFd, OwnedFd)> {
+    let began = Instant::now();
+    let (control, control_of_init) = channel::pair()?;
+    let (signal, signal_of_init) = channel::pair()?;
+    let born_in: Option<BorrowedFd<'_>> =
+        if park.born_in_cgroup { fds.first().map(AsFd::as_fd) } else { None };
+    let acting = ActingAs::enter(park.uid_base)?;
+    // SAFETY: this process never starts a thread.
+    #[allow(unsafe_code)]
+    let cloned = unsafe { sys::clone_into_namespaces(born_in)? };
+    let (pid, pidfd) = match cloned {
+        Cloned::Parent { pid, pidfd } => {
+            drop(acting);
+            (pid, pidfd)
+        }
+        Cloned::Child => {
+            // Closes what only the zygote needs. The child never returns to the zygote's loop.
+            drop((control, signal));
+            let socket_of_zygote = rustix::fd::AsRawFd::as_raw_fd(socket);
+            init::live(&control_of_init, &signal_of_init, socket_of_zygote, fds, park, filters)
+        }
+    };
+    drop((control_of_init, signal_of_init, fds));
+    timings.clone_us = micros(began);
+    let settled = (|| {
+        map_ids(pid.as_raw_nonzero().get(), park.uid_base)?;
+        channel::send(&signal, &Settle {}, &[])
+    })();
+    if let Err(error) = settled {
+        let _ = rustix::process::pidfd_send_signal(&pidfd, Signal::KILL);
+        return Err(error);
+    }
+    Ok((pid.as_raw_nonzero().get(), pidfd, control))
+}
+
+/// Acts as another user while it lives.
+///
+/// Whoever makes a user namespace owns it, and what the kernel counts per user (inotify instances, pending signals,
+/// message queues, locked memory) it also counts for the owner. If that were the host's root, one sandbox could use up
+/// what all sandboxes and the host's services share. So each namespace is made by the id that is root in it. The real
+/// id and the capabilities stay.
+struct ActingAs;
+
+impl ActingAs {
+    fn enter(id: u32) -> io::Result<ActingAs> {
+        let rights = capabilities(None)?;
+        set_thread_res_uid(Uid::ROOT, Uid::from_raw(id), Uid::ROOT)?;
+        let acting = ActingAs;
+        // Changing the effective id clears the effective capabilities.
+        set_capabilities(None, rights)?;
+        Ok(acting)
+    }
+}
+
+impl Drop for ActingAs {
+    fn drop(&mut self) {
+        set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).expect("a process may return to its real id");
+    }
+}
+
+fn map_ids(pid: i32, base: u32) -> io::Result<()> {
+    let map = format!("0 {base} {IDS_PER_SANDBOX}\n");
+    for file in ["uid_map", "gid_map"] {
+        fs::write(format!("/proc/{pid}/{file}"), &map)?;
+    }
+    Ok(())
+}
+
+fn micros(began: Instant) -> u64 {
+    u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX)
+}

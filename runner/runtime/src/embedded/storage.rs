@@ -1,0 +1,11 @@
+//! Sandbox storage: image layers, writable disks, volumes, mounts and checkpoints.
+
+pub(crate) mod checkpoints;
+pub(crate) mod disk;
+pub(crate) mod disk_pool;
+pub(crate) mod disk_pressure;
+pub(crate) mod layer_stream;
+pub mod layers;
+pub(crate) mod mounts;
+pub(crate) mod page_cache;
+pub(crate) mod volumes;

@@ -1,0 +1,314 @@
+//! A sandbox's disk: a folder for its writable layer, on a file system of the requested size.
+//!
+//! ```text
+//! <dir>/disk.img    sparse, ext4; absent if this host cannot make or mount one: then the disk has no limit
+//! <dir>/fs/         the image mounted, or a plain folder
+//!     upper/ work/  for overlayfs       etc/  hosts, hostname, resolv.conf, and the machine files
+//! ```
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
+    fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, mount_remount, move_mount, unmount,
+};
+
+use crate::embedded::keyed_mutex::Turns;
+use crate::embedded::sys;
+
+const GIB: u64 = 1 << 30;
+/// Bytes of disk for one inode: package trees have many small files.
+const BYTES_PER_INODE: &str = "16384";
+/// Maximum attempts to get a free loop device, as others may take it first.
+const LOOP_TRIES: u32 = 32;
+pub(crate) const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
+
+#[derive(Debug)]
+pub(crate) struct Disks {
+    /// Formatted images, one per size, that disks are copied from.
+    templates: PathBuf,
+    /// Why disks have no limit here.
+    unbounded: Option<String>,
+    mounting: Turns<PathBuf>,
+}
+
+impl Disks {
+    pub(crate) fn open(templates: PathBuf) -> io::Result<Disks> {
+        fs::create_dir_all(&templates)?;
+        let mut disks = Disks { templates, unbounded: None, mounting: Turns::default() };
+        disks.unbounded = disks.probe().err().map(|error| error.to_string());
+        Ok(disks)
+    }
+
+    /// `None` if disks have a limit.
+    pub(crate) fn unbounded(&self) -> Option<&str> {
+        self.unbounded.as_deref()
+    }
+
+    fn probe(&self) -> io::Result<()> {
+        File::open("/dev/loop-control")
+            .map_err(|error| io::Error::other(format!("no loop devices (/dev/loop-control: {error})")))?;
+        self.template(1).map(drop)
+    }
+
+    /// Makes an empty disk in `dir` and mounts it.
+    pub(crate) fn make(&self, dir: &Path, gib: u32) -> io::Result<()> {
+        let gib = gib.max(1);
+        fs::create_dir_all(dir)?;
+        if self.unbounded.is_none() {
+            copy_sparse(&self.template(gib)?, &image(dir))?;
+        }
+        self.mount(dir)?;
+        let root = fs_dir(dir);
+        for name in ["upper", "work", "etc"] {
+            let path = root.join(name);
+            fs::create_dir_all(&path)?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
+        }
+        Ok(())
+    }
+
+    /// Succeeds if it is already mounted.
+    pub(crate) fn mount(&self, dir: &Path) -> io::Result<()> {
+        // The file system is checked only while nobody uses it, and mounted once.
+        let _turn = self.mounting.take(dir.to_owned());
+        let (image, place) = (image(dir), fs_dir(dir));
+        fs::create_dir_all(&place)?;
+        if !image.exists() || is_mounted(&place)? {
+            return Ok(());
+        }
+        if !is_clean(&image)? {
+            tracing::warn!(disk = %image.display(), "the disk was in use when the host went down; checking it");
+            run("e2fsck", &["-y"], &image)?;
+        }
+        let (device, _until_mounted) = attach_loop(&image)?;
+        let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
+        fsconfig_set_string(&context, "source", &device)?;
+        // Frees blocks on the host when they are freed in the sandbox.
+        fsconfig_set_flag(&context, "discard")?;
+        fsconfig_create(&context)?;
+        let attributes = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOATIME;
+        let mounted = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
+        Ok(move_mount(&mounted, "", rustix::fs::CWD, &place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
+    }
+
+    /// Succeeds if it is not mounted. Its loop device is freed with the last user.
+    pub(crate) fn unmount(&self, dir: &Path) -> io::Result<()> {
+        match unmount(fs_dir(dir), UnmountFlags::DETACH) {
+            // Not a mount point, or nothing there.
+            Ok(()) | Err(Errno::INVAL | Errno::NOENT) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The sandbox must be stopped. Changes nothing if the disk is large enough already, or has no limit.
+    pub(crate) fn grow(&self, dir: &Path, gib: u32) -> io::Result<()> {
+        let image = image(dir);
+        if !image.exists() {
+            return Ok(());
+        }
+        let place = fs_dir(dir);
+        if is_mounted(&place)? {
+            // Mount namespaces that were made since have a copy of this mount and keep the file system in use. Once
+            // read-only, it is clean and nobody writes to it any more.
+            mount_remount(&place, MountFlags::RDONLY, "")?;
+        }
+        self.unmount(dir)?;
+        let file = File::options().write(true).open(&image)?;
+        let bytes = u64::from(gib) * GIB;
+        if file.metadata()?.len() < bytes {
+            file.set_len(bytes)?;
+        }
+        // resize2fs refuses a disk that was in use when the host went down, until e2fsck has checked it.
+        if run("resize2fs", &[], &image).is_err() {
+            run("e2fsck", &["-f", "-p"], &image)?;
+            run("resize2fs", &[], &image)?;
+        }
+        self.mount(dir)
+    }
+
+    /// Removes a sandbox's folder with its content. Succeeds if there is none.
+    pub(crate) fn destroy(&self, dir: &Path) -> io::Result<()> {
+        self.unmount(dir)?;
+        match fs::remove_dir_all(dir) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// The formatted image for this size, made on first use.
+    fn template(&self, gib: u32) -> io::Result<PathBuf> {
+        let path = self.templates.join(format!("ext4-{gib}g.img"));
+        if path.exists() {
+            return Ok(path);
+        }
+        let partial = self.templates.join(format!("ext4-{gib}g.{}.partial", rand::random::<u64>()));
+        let made = File::options().write(true).create_new(true).mode(0o600).open(&partial);
+        made?.set_len(u64::from(gib) * GIB)?;
+        let output = Command::new("mkfs.ext4")
+            .env("PATH", SYSTEM_PATH)
+            // Without a journal, files written shortly before a crash of the host may be lost or damaged.
+            .args([
+                "-q",
+                "-F",
+                "-m",
+                "0",
+                "-O",
+                "^has_journal,^resize_inode,sparse_super2",
+                "-i",
+                BYTES_PER_INODE,
+            ])
+            .args(["-E", "lazy_itable_init=1,nodiscard,root_owner=0:0"])
+            .arg(&partial)
+            .stdin(Stdio::null())
+            .output()
+            .map_err(|error| {
+                io::Error::other(format!("cannot run mkfs.ext4 (package e2fsprogs): {error}"))
+            })?;
+        if !output.status.success() {
+            let _ = fs::remove_file(&partial);
+            return Err(io::Error::other(format!(
+                "mkfs.ext4: {}",
+                String::from_utf8_lossy(&output.stderr).trim()
+            )));
+        }
+        fs::rename(&partial, &path)?;
+        Ok(path)
+    }
+}
+
+pub(crate) fn fs_dir(dir: &Path) -> PathBuf {
+    dir.join("fs")
+}
+
+fn image(dir: &Path) -> PathBuf {
+    dir.join("disk.img")
+}
+
+/// Whether the file system was unmounted properly, as its superblock has it. Without a journal, one that was not may be
+/// damaged.
+fn is_clean(image: &Path) -> io::Result<bool> {
+    const STATE_AT: u64 = 1024 + 58;
+    const VALID: u16 = 1;
+    let mut state = [0; 2];
+    File::open(image)?.read_exact_at(&mut state, STATE_AT)?;
+    Ok(u16::from_le_bytes(state) == VALID)
+}
+
+/// Runs a program of e2fsprogs. `e2fsck` exits with 1 after it has repaired something.
+fn run(program: &str, arguments: &[&str], image: &Path) -> io::Result<()> {
+    let output = Command::new(program)
+        .env("PATH", SYSTEM_PATH)
+        .args(arguments)
+        .arg(image)
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| io::Error::other(format!("cannot run {program} (package e2fsprogs): {error}")))?;
+    match output.status.code() {
+        Some(0) => Ok(()),
+        Some(1) if program == "e2fsck" => Ok(()),
+        _ => Err(io::Error::other(format!("{program}: {}", String::from_utf8_lossy(&output.stderr).trim()))),
+    }
+}
+
+fn is_mounted(place: &Path) -> io::Result<bool> {
+    let parent = place.parent().unwrap_or(place);
+    Ok(fs::metadata(place)?.dev() != fs::metadata(parent)?.dev())
+}
+
+/// Copies a file without filling its holes.
+fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
+    let source = File::open(from)?;
+    let target = File::options().write(true).create_new(true).mode(0o600).open(to)?;
+    let bytes = source.metadata()?.len();
+    target.set_len(bytes)?;
+    let mut position = 0;
+    while position < bytes {
+        let data = match seek(&source, SeekFrom::Data(position)) {
+            Ok(data) => data,
+            Err(Errno::NXIO) => break,
+            Err(error) => return Err(error.into()),
+        };
+        let hole = seek(&source, SeekFrom::Hole(data))?;
+        let (mut read_at, mut write_at) = (data, data);
+        while read_at < hole {
+            let length = usize::try_from(hole - read_at).unwrap_or(usize::MAX);
+            let copied = rustix::fs::copy_file_range(
+                &source,
+                Some(&mut read_at),
+                &target,
+                Some(&mut write_at),
+                length,
+            )?;
+            if copied == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        position = hole;
+    }
+    Ok(())
+}
+
+/// Returns the device's path, and a descriptor to keep open until the device is mounted: without users, it detaches
+/// from the image.
+fn attach_loop(image: &Path) -> io::Result<(String, File)> {
+    let file = File::options().read(true).write(true).open(image)?;
+    let control = File::options().read(true).write(true).open("/dev/loop-control")?;
+    for _ in 0..LOOP_TRIES {
+        let path = format!("/dev/loop{}", sys::loop_get_free(&control)?);
+        let device = match File::options().read(true).write(true).open(&path) {
+            Ok(device) => device,
+            Err(error) if error.raw_os_error() == Some(libc::ENXIO) => continue,
+            Err(error) => return Err(error),
+        };
+        if !device.metadata()?.file_type().is_block_device() {
+            return Err(io::Error::other(format!("{path} is not a device")));
+        }
+        // Direct I/O avoids caching everything twice, but not every file system supports it.
+        let configured = sys::loop_configure(&device, &file, true).or_else(|error| {
+            if error.raw_os_error() == Some(libc::EINVAL) {
+                sys::loop_configure(&device, &file, false)
+            } else {
+                Err(error)
+            }
+        });
+        match configured {
+            Ok(()) => return Ok((path, device)),
+            Err(error) if error.raw_os_error() == Some(libc::EBUSY) => continue,
+            Err(error) => return Err(error),
+        }
+    }
+    Err(io::Error::other("no free loop device"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_that_was_in_use_when_the_host_went_down_is_repaired_before_it_is_mounted() {
+        let dir = tempfile::tempdir().unwrap();
+        let disks = Disks::open(dir.path().join("templates")).unwrap();
+        let disk = dir.path().join("disk");
+        disks.make(&disk, 1).unwrap();
+        fs::write(fs_dir(&disk).join("upper/kept"), "kept").unwrap();
+        fs::write(fs_dir(&disk).join("upper/damaged"), "damaged").unwrap();
+        disks.unmount(&disk).unwrap();
+        assert!(is_clean(&image(&disk)).unwrap());
+        for damage in ["unlink upper/damaged", "set_super_value state 0"] {
+            run("debugfs", &["-w", "-R", damage], &image(&disk)).unwrap();
+        }
+
+        disks.mount(&disk).unwrap();
+
+        assert_eq!(fs::read(fs_dir(&disk).join("upper/kept")).unwrap(), b"kept");
+        disks.unmount(&disk).unwrap();
+        run("e2fsck", &["-f", "-n"], &image(&disk)).unwrap();
+    }
+}

@@ -1,0 +1,45 @@
+//! Streams a layer while it is being written.
+
+use std::io::{self, Write};
+
+use bytes::Bytes;
+use futures_util::stream::poll_fn;
+use tokio::sync::mpsc;
+use tokio_util::io::StreamReader;
+
+use crate::runtime::LayerTar;
+
+/// Maximum chunks that wait for the reader. Then the writer waits.
+const CHUNKS_WAITING: usize = 4;
+const CHUNK_BYTES: usize = 256 * 1024;
+
+/// `write` runs on a thread of its own, which ends when the reader is dropped. The reader sees the end only after `write` has returned.
+pub(crate) fn stream(
+    write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static,
+) -> io::Result<LayerTar> {
+    let (chunks, mut waiting) = mpsc::channel(CHUNKS_WAITING);
+    std::thread::Builder::new().name("commit".into()).spawn(move || {
+        let mut out = io::BufWriter::with_capacity(CHUNK_BYTES, Chunks { chunks: chunks.clone() });
+        if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
+            // Fails only if nobody reads any more.
+            let _ = chunks.blocking_send(Err(error));
+        }
+    })?;
+    let stream = poll_fn(move |context| waiting.poll_recv(context));
+    Ok(Box::new(StreamReader::new(Box::pin(stream))))
+}
+
+struct Chunks {
+    chunks: mpsc::Sender<io::Result<Bytes>>,
+}
+
+impl Write for Chunks {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let sent = self.chunks.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
+        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

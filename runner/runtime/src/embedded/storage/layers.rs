@@ -1,0 +1,482 @@
+//! Unpacks image layers on disk, once for all sandboxes and all processes that share the folder. [`diff`] does the
+//! reverse: it writes a sandbox's writable layer as a tar. Runs in the root process; calls block.
+//!
+//! ```text
+//! <dir>/                     0700
+//!     <hex of diff_id>/      complete as soon as it has this name
+//!         root/              the lower layer as overlayfs wants it; ids as in the image
+//!         about.json         its size on disk; modified when the layer was last used
+//!         blobs/<hex>        one for each compressed blob that was seen to have this content; no folder if an older version unpacked it
+//!         unlisted           folders that exist only as parents of entries; absent if an older version unpacked it
+//!     <hex of a stack>/      the same for the top of a stack of layers, see unlisted.rs; root/ only if it needs one
+//!         top                says that it is one, and no layer that an image may name
+//!     .<hex>.partial/        being unpacked, or left by a process that died
+//!     .<hex>.removed/        being removed
+//!     locks/<hex>            locked while a layer is made or removed
+//!     holders/<name>         the digests that one process needs for its sandboxes, also stopped ones, and their folder
+//! ```
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Seek, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use rustix::fs::FlockOperation;
+use serde::{Deserialize, Serialize};
+
+use crate::image::{Digest, Image, Layer};
+use crate::layer_tar::{BlobReader, LayerError, TarReader};
+use unlisted::Unlisted;
+
+mod index;
+mod lookup;
+mod sudo;
+mod unlisted;
+mod unpack;
+
+pub mod diff;
+
+pub use index::Index;
+pub use unpack::Limits;
+pub(crate) use unpack::OPAQUE_XATTR;
+
+/// A layer used this recently is kept even if no holder claims it, as somebody may be about to mount it.
+const GRACE: Duration = Duration::from_secs(15 * 60);
+/// The claims of a process that has not renewed them for this long expire.
+const HOLDER_MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
+/// So do those of a process whose sandboxes' folder is gone, as after a test cluster was killed. They do not expire at
+/// once: the folder may be visible to that process only, which then renews its claims.
+const HOMELESS_MAX_AGE: Duration = Duration::from_secs(3600);
+const HOME: &str = "home ";
+const BLOBS: &str = "blobs";
+const TOP: &str = "top";
+const UNLISTED: &str = "unlisted";
+/// Maximum size of a tar beyond the content of its files.
+const OVERHEAD_BYTES_MAX: u64 = 8 << 30;
+
+/// Any number of handles may be open, also in several processes.
+#[derive(Debug, Clone)]
+pub struct LayerStore {
+    dir: PathBuf,
+    limits: Limits,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct About {
+    disk_bytes: u64,
+    entries: u64,
+}
+
+impl LayerStore {
+    /// Makes the folder, accessible to root only.
+    pub fn open(dir: &Path) -> Result<LayerStore, LayerError> {
+        for dir in [dir, &dir.join("locks"), &dir.join("holders")] {
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        }
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o700))?;
+        Ok(LayerStore { dir: dir.to_owned(), limits: Limits::default() })
+    }
+
+    pub fn with_limits(self, limits: Limits) -> LayerStore {
+        LayerStore { limits, ..self }
+    }
+
+    /// The root folder of an unpacked layer. It is kept for at least the next 14 minutes, and for as long as a holder
+    /// claims it ([`LayerStore::collect`]).
+    pub fn path(&self, diff_id: &Digest) -> Option<PathBuf> {
+        let dir = self.dir.join(diff_id.hex());
+        let about = fs::metadata(dir.join("about.json")).ok()?;
+        let used = about.modified().ok()?;
+        if SystemTime::now().duration_since(used).map_or(true, |ago| ago > GRACE / 15) {
+            touch(&dir.join("about.json"));
+        }
+        Some(dir.join("root"))
+    }
+
+    /// The root folders of all layers of `image`, lowest first; `None` while one is missing.
+    pub fn paths(&self, image: &Image) -> Option<Vec<PathBuf>> {
+        image.layers.iter().map(|layer| self.path(&layer.diff_id)).collect()
+    }
+
+    /// The blobs that [`LayerStore::add`] needs before `image` is complete, each once.
+    pub fn missing(&self, image: &Image) -> Vec<Digest> {
+        let mut seen = BTreeSet::new();
+        let lacking =
+            image.layers.iter().filter(|layer| self.path(&layer.diff_id).is_none() || !self.is_proven(layer));
+        lacking.map(|layer| layer.blob).filter(|blob| seen.insert(*blob)).collect()
+    }
+
+    /// Whether the layer's blob has the content that the image claims. Else an image could have another's layer by naming its digest.
+    fn is_proven(&self, layer: &Layer) -> bool {
+        let blobs = self.dir.join(layer.diff_id.hex()).join(BLOBS);
+        !self.is_top(layer)
+            && (layer.blob == layer.diff_id || blobs.join(layer.blob.hex()).exists() || !blobs.exists())
+    }
+
+    fn is_top(&self, layer: &Layer) -> bool {
+        self.dir.join(layer.diff_id.hex()).join(TOP).exists()
+    }
+
+    /// The folders that a sandbox of `image` is stacked from, lowest first; `None` while a layer is missing. They are
+    /// kept for as long as [`LayerStore::path`] says.
+    ///
+    /// A layer that an image lists more than once is used only at its uppermost place. Nothing else of it would be
+    /// visible, and the kernel refuses to stack a folder twice.
+    pub fn stack(&self, image: &Image) -> Result<Option<Vec<PathBuf>>, LayerError> {
+        let layers = each_once(image);
+        let roots: Option<Vec<PathBuf>> = layers.iter().map(|diff_id| self.path(diff_id)).collect();
+        let Some(mut stack) = roots else { return Ok(None) };
+        if self.is_all_listed(&layers[1..])? {
+            return Ok(Some(stack));
+        }
+        let top = top_of(&layers);
+        self.make(&top, |partial| self.make_top(&layers, partial))?;
+        stack.extend(self.path(&top).filter(|root| root.exists()));
+        Ok(Some(stack))
+    }
+
+    /// The digests to pass to [`LayerStore::collect`] for an image that is in use.
+    pub fn used_by(image: &Image) -> BTreeSet<Digest> {
+        let layers = each_once(image);
+        let top = (layers.len() > 1).then(|| top_of(&layers));
+        layers.into_iter().chain(top).collect()
+    }
+
+    /// Unpacks `blob`, or only checks it if the layer exists. Waits if somebody else is unpacking it.
+    pub fn add(&self, layer: &Layer, mut blob: File) -> Result<(), LayerError> {
+        if self.is_top(layer) {
+            return Err(LayerError::Bad(format!("{} is not the digest of a layer", layer.diff_id)));
+        }
+        blob.rewind()?;
+        self.make(&layer.diff_id, |partial| self.unpack(layer, blob.try_clone()?, partial))?;
+        if self.is_proven(layer) {
+            return Ok(());
+        }
+        let mut content = self.reader(layer, blob)?;
+        TarReader::new(&mut content).drain()?;
+        note_blob(layer, content.digest(), &self.dir.join(layer.diff_id.hex()))
+    }
+
+    fn reader(&self, layer: &Layer, blob: File) -> Result<BlobReader, LayerError> {
+        let bytes_max = self.limits.bytes.saturating_add(OVERHEAD_BYTES_MAX);
+        Ok(BlobReader::new(blob, layer.compression, bytes_max)?)
+    }
+
+    fn make(
+        &self,
+        digest: &Digest,
+        fill: impl FnOnce(&Path) -> Result<(), LayerError>,
+    ) -> Result<(), LayerError> {
+        if self.path(digest).is_some() {
+            return Ok(());
+        }
+        let _lock = self.lock(digest, FlockOperation::LockExclusive)?;
+        if self.path(digest).is_some() {
+            return Ok(());
+        }
+        let hex = digest.hex();
+        let partial = self.dir.join(format!(".{hex}.partial"));
+        remove_tree(&partial)?;
+        fs::DirBuilder::new().mode(0o700).create(&partial)?;
+        match fill(&partial) {
+            Ok(()) => {
+                fs::rename(&partial, self.dir.join(hex))?;
+                File::open(&self.dir)?.sync_all()?;
+                Ok(())
+            }
+            Err(error) => {
+                if let Err(error) = remove_tree(&partial) {
+                    tracing::warn!(path = %partial.display(), %error, "cannot remove a half-unpacked layer");
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Whether `sudo` could make its caller root in a sandbox of `image`. It works only without `no_new_privs`. All
+    /// layers must be unpacked.
+    pub fn has_sudo(&self, image: &Image) -> Result<bool, LayerError> {
+        let paths = self.paths(image).ok_or_else(|| {
+            LayerError::Io(io::Error::new(io::ErrorKind::NotFound, "a layer is not unpacked yet"))
+        })?;
+        Ok(sudo::has_sudo(&paths)?)
+    }
+
+    /// Records what `holder` needs from now on, then removes layers that no holder needs, least recently used first,
+    /// until the rest take at most `budget_bytes`. Returns the number of bytes freed.
+    ///
+    /// `holder` names a process and stays the same across its restarts; `home` is the folder of its sandboxes. Call
+    /// this after each start, before anything else, and then regularly.
+    pub fn collect(
+        &self,
+        holder: &str,
+        home: &Path,
+        used: &BTreeSet<Digest>,
+        budget_bytes: u64,
+    ) -> Result<u64, LayerError> {
+        self.claim(holder, home, used)?;
+        let needed = self.claimed()?;
+        let mut layers = self.list()?;
+        layers.sort_by_key(|(_, _, used)| *used);
+        let mut total: u64 = layers.iter().map(|(_, bytes, _)| bytes).sum();
+        let mut freed = 0;
+        for (diff_id, bytes, _) in layers {
+            if total <= budget_bytes {
+                break;
+            }
+            if !needed.contains(&diff_id) && self.remove(&diff_id, GRACE)? {
+                total -= bytes;
+                freed += bytes;
+            }
+        }
+        self.clear_leftovers()?;
+        Ok(freed)
+    }
+
+    fn unpack(&self, layer: &Layer, blob: File, partial: &Path) -> Result<(), LayerError> {
+        let root_path = partial.join("root");
+        fs::DirBuilder::new().mode(0o755).create(&root_path)?;
+        let root = File::open(&root_path)?;
+        // The mode given to `create` is subject to the umask.
+        root.set_permissions(fs::Permissions::from_mode(0o755))?;
+        let mut blob = self.reader(layer, blob)?;
+        let mut tar = TarReader::new(&mut blob);
+        let unpacked = unpack::unpack(&mut tar, root.as_fd(), self.limits)?;
+        tar.drain()?;
+        fs::create_dir(partial.join(BLOBS))?;
+        note_blob(layer, blob.digest(), partial)?;
+        unlisted::write(&partial.join(UNLISTED), &unpacked.unlisted)?;
+        describe(partial, About { disk_bytes: unpacked.disk_bytes, entries: unpacked.entries })?;
+        // One sync for the whole file system. Syncing each file would take minutes.
+        rustix::fs::syncfs(&root)?;
+        Ok(())
+    }
+
+    fn make_top(&self, layers: &[Digest], partial: &Path) -> Result<(), LayerError> {
+        let layer = |diff_id: &Digest| {
+            let (root, unlisted) = (self.dir.join(diff_id.hex()).join("root"), self.unlisted(diff_id)?);
+            Ok(unlisted::Layer { root, unlisted })
+        };
+        let layers: Vec<_> = layers.iter().map(layer).collect::<io::Result<_>>()?;
+        let entries = unlisted::make_top(&layers, &partial.join("root"))?;
+        File::create(partial.join(TOP))?;
+        describe(partial, About { disk_bytes: 4096 * (entries + 2), entries })
+    }
+
+    fn is_all_listed(&self, layers: &[Digest]) -> io::Result<bool> {
+        for diff_id in layers {
+            match fs::metadata(self.dir.join(diff_id.hex()).join(UNLISTED)) {
+                Ok(list) if list.len() == 0 => {}
+                Err(error)
+                    if error.kind() == io::ErrorKind::NotFound && self.unlisted(diff_id)?.is_empty() => {}
+                Ok(_) => return Ok(false),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(true)
+    }
+
+    /// If an older version unpacked the layer, its unlisted folders are found and recorded first.
+    fn unlisted(&self, diff_id: &Digest) -> io::Result<Unlisted> {
+        let dir = self.dir.join(diff_id.hex());
+        match unlisted::read(&dir.join(UNLISTED)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            read => return read,
+        }
+        let found = unlisted::find(&dir.join("root"))?;
+        let fresh = dir.join(format!("{UNLISTED}.{:016x}", rand::random::<u64>()));
+        unlisted::write(&fresh, &found)?;
+        fs::rename(fresh, dir.join(UNLISTED))?;
+        Ok(found)
+    }
+
+    /// The lock is held until the returned file is dropped.
+    fn lock(&self, diff_id: &Digest, operation: FlockOperation) -> Result<File, LayerError> {
+        let path = self.dir.join("locks").join(diff_id.hex());
+        loop {
+            let file =
+                fs::OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path)?;
+            loop {
+                match rustix::fs::flock(&file, operation) {
+                    Err(rustix::io::Errno::INTR) => {}
+                    done => break done?,
+                }
+            }
+            // Removing a layer removes its lock file, too. Then nobody else can find the file that was just locked.
+            match fs::metadata(&path) {
+                Ok(current) if current.ino() == file.metadata()?.ino() => return Ok(file),
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Drops the claims of `holder`, which will not come back.
+    pub fn release(&self, holder: &str) -> io::Result<()> {
+        match fs::remove_file(self.dir.join("holders").join(hex::encode(holder))) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    fn claim(&self, holder: &str, home: &Path, used: &BTreeSet<Digest>) -> Result<(), LayerError> {
+        let name = hex::encode(holder);
+        let fresh = self.dir.join("holders").join(format!(".{name}"));
+        let digests: String = used.iter().map(|digest| format!("{digest}\n")).collect();
+        let lines = format!("{HOME}{}\n{digests}", home.display());
+        let mut file =
+            fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
+        file.write_all(lines.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&fresh, self.dir.join("holders").join(name))?;
+        Ok(())
+    }
+
+    fn claimed(&self) -> Result<BTreeSet<Digest>, LayerError> {
+        let mut claimed = BTreeSet::new();
+        for holder in fs::read_dir(self.dir.join("holders"))? {
+            let holder = holder?;
+            if holder.file_name().as_encoded_bytes().starts_with(b".") {
+                continue;
+            }
+            let Ok(noted) = holder.metadata().and_then(|about| about.modified()) else { continue };
+            let age = SystemTime::now().duration_since(noted).unwrap_or_default();
+            let lines = match fs::read_to_string(holder.path()) {
+                // Released meanwhile.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                read => read?,
+            };
+            let home = lines.lines().find_map(|line| line.strip_prefix(HOME));
+            let is_homeless = home.is_some_and(|home| !Path::new(home).exists());
+            if age > HOLDER_MAX_AGE || is_homeless && age > HOMELESS_MAX_AGE {
+                fs::remove_file(holder.path())?;
+                continue;
+            }
+            claimed.extend(lines.lines().filter_map(|line| line.parse::<Digest>().ok()));
+        }
+        Ok(claimed)
+    }
+
+    fn list(&self) -> Result<Vec<(Digest, u64, SystemTime)>, LayerError> {
+        let mut layers = Vec::new();
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            let digest = entry.file_name().to_str().and_then(|hex| format!("sha256:{hex}").parse().ok());
+            let Some(digest) = digest else { continue };
+            let about_path = entry.path().join("about.json");
+            let (Ok(json), Ok(metadata)) = (fs::read(&about_path), fs::metadata(&about_path)) else {
+                continue;
+            };
+            let about: About = serde_json::from_slice(&json).unwrap_or_default();
+            layers.push((digest, about.disk_bytes, metadata.modified()?));
+        }
+        Ok(layers)
+    }
+
+    /// Nobody removes the layer until what this returns is dropped. It may be gone already.
+    pub fn hold(&self, diff_id: &Digest) -> Result<File, LayerError> {
+        self.lock(diff_id, FlockOperation::LockShared)
+    }
+
+    /// Removes a layer that its user has done with, unless it is locked or gone.
+    pub fn discard(&self, diff_id: &Digest) -> Result<(), LayerError> {
+        self.remove(diff_id, Duration::ZERO).map(drop)
+    }
+
+    /// Returns false if the layer is locked, gone, or was used within `grace`.
+    fn remove(&self, diff_id: &Digest, grace: Duration) -> Result<bool, LayerError> {
+        let Ok(_lock) = self.lock(diff_id, FlockOperation::NonBlockingLockExclusive) else {
+            return Ok(false);
+        };
+        let hex = diff_id.hex();
+        let dir = self.dir.join(&hex);
+        let used = match fs::metadata(dir.join("about.json")) {
+            Ok(about) => about.modified()?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            Err(error) => return Err(error.into()),
+        };
+        if SystemTime::now().duration_since(used).map_or(true, |ago| ago < grace) {
+            return Ok(false);
+        }
+        let removed = self.dir.join(format!(".{hex}.removed"));
+        remove_tree(&removed)?;
+        fs::rename(&dir, &removed)?;
+        remove_tree(&removed)?;
+        fs::remove_file(self.dir.join("locks").join(&hex))?;
+        Ok(true)
+    }
+
+    /// Removes what processes that died left behind.
+    fn clear_leftovers(&self) -> Result<(), LayerError> {
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let hex = name.to_str().and_then(|name| {
+                let name = name.strip_prefix('.')?;
+                name.strip_suffix(".partial").or(name.strip_suffix(".removed"))
+            });
+            let Some(diff_id) = hex.and_then(|hex| format!("sha256:{hex}").parse().ok()) else { continue };
+            if let Ok(_lock) = self.lock(&diff_id, FlockOperation::NonBlockingLockExclusive) {
+                remove_tree(&entry.path())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Notes in the layer's folder that its blob has the right content, or fails.
+fn note_blob(layer: &Layer, found: Digest, dir: &Path) -> Result<(), LayerError> {
+    if found != layer.diff_id {
+        return Err(LayerError::Bad(format!("its content is {found}, and should be {}", layer.diff_id)));
+    }
+    if layer.blob != layer.diff_id {
+        File::create(dir.join(BLOBS).join(layer.blob.hex()))?;
+    }
+    Ok(())
+}
+
+/// The layers' digests, lowest first. One that is listed more than once keeps its uppermost place.
+fn each_once(image: &Image) -> Vec<Digest> {
+    let mut seen = BTreeSet::new();
+    let mut layers: Vec<Digest> = image.layers.iter().rev().map(|layer| layer.diff_id).collect();
+    layers.retain(|diff_id| seen.insert(*diff_id));
+    layers.reverse();
+    layers
+}
+
+/// The digest under which the top of this stack is stored.
+fn top_of(layers: &[Digest]) -> Digest {
+    let words: String = layers.iter().map(|diff_id| format!("{diff_id}\n")).collect();
+    Digest::of(format!("top of\n{words}").as_bytes())
+}
+
+fn describe(partial: &Path, about: About) -> Result<(), LayerError> {
+    let json = serde_json::to_vec(&about).expect("two numbers are always JSON");
+    let mut options = fs::OpenOptions::new();
+    let mut file = options.write(true).create_new(true).mode(0o600).open(partial.join("about.json"))?;
+    Ok(file.write_all(&json)?)
+}
+
+fn touch(path: &Path) {
+    let now = fs::FileTimes::new().set_modified(SystemTime::now());
+    let touched = File::open(path).and_then(|file| file.set_times(now));
+    if let Err(error) = touched {
+        tracing::warn!(path = %path.display(), %error, "cannot note that a layer is in use");
+    }
+}
+
+/// Succeeds if there is nothing.
+fn remove_tree(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        done => done,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,93 @@
+//! Looks for a set-user-id `sudo` in a stack of layers, as the mounted image would show it.
+
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use rustix::fs::{CWD, FileType, readlinkat};
+
+use super::lookup::look;
+
+const PLACES: [&str; 3] = ["usr/bin/sudo", "bin/sudo", "usr/local/bin/sudo"];
+/// Maximum links to follow. In some distributions `sudo` is a link to a link.
+const HOPS_MAX: usize = 8;
+const S_ISUID: u32 = 0o4000;
+
+/// `layers`: lowest first.
+pub fn has_sudo(layers: &[PathBuf]) -> io::Result<bool> {
+    for place in PLACES {
+        if is_sudo(layers, place)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn is_sudo(layers: &[PathBuf], place: &str) -> io::Result<bool> {
+    let mut left: Vec<Vec<u8>> = names(place.as_bytes());
+    left.reverse();
+    let mut at: Vec<Vec<u8>> = Vec::new();
+    let mut hops = 0;
+    while let Some(name) = left.pop() {
+        match name.as_slice() {
+            b".." => drop(at.pop()),
+            _ => {
+                at.push(name);
+                match find(layers, &at)? {
+                    Found::Dir => {}
+                    Found::File { set_user_id_root } => return Ok(left.is_empty() && set_user_id_root),
+                    Found::Link(target) if hops < HOPS_MAX => {
+                        hops += 1;
+                        at.pop();
+                        if target.first() == Some(&b'/') {
+                            at.clear();
+                        }
+                        left.extend(names(&target).into_iter().rev());
+                    }
+                    Found::Link(_) | Found::Nothing => return Ok(false),
+                }
+            }
+        }
+    }
+    Ok(false)
+}
+
+enum Found {
+    Nothing,
+    Dir,
+    Link(Vec<u8>),
+    File { set_user_id_root: bool },
+}
+
+/// Only the last name of `path` may be a link, because each of its parents was looked up before.
+fn find(layers: &[PathBuf], path: &[Vec<u8>]) -> io::Result<Found> {
+    for layer in layers.iter().rev() {
+        let seen = look(layer, path)?;
+        if let Some(stat) = seen.stat {
+            return match FileType::from_raw_mode(stat.st_mode) {
+                FileType::Directory => Ok(Found::Dir),
+                FileType::Symlink => {
+                    let full = path.iter().fold(layer.clone(), |at, name| at.join(OsStr::from_bytes(name)));
+                    Ok(Found::Link(readlinkat(CWD, &full, Vec::new())?.into_bytes()))
+                }
+                FileType::RegularFile => {
+                    Ok(Found::File { set_user_id_root: stat.st_uid == 0 && stat.st_mode & S_ISUID != 0 })
+                }
+                // A whiteout or another special file.
+                _ => Ok(Found::Nothing),
+            };
+        }
+        if seen.hides {
+            break;
+        }
+    }
+    Ok(Found::Nothing)
+}
+
+fn names(path: &[u8]) -> Vec<Vec<u8>> {
+    path.split(|byte| *byte == b'/')
+        .filter(|name| !name.is_empty() && *name != b".")
+        .map(<[u8]>::to_vec)
+        .collect()
+}

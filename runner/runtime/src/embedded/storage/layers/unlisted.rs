@@ -1,0 +1,154 @@
+//! Unlisted folders: a layer has entries in them but does not list the folders themselves. Each layer is unpacked by
+//! itself, once for all images, and there such a folder belongs to root and has mode 755. In a stack it must have the
+//! owner and mode that it has in the layers below. So the stack gets one more layer on top, which has only folders,
+//! with the right attributes.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{XattrFlags, lsetxattr};
+
+use super::diff::xattrs;
+use super::lookup::{is_dir, look};
+use crate::layer_tar::LayerError;
+
+pub const MODE: u32 = 0o755;
+/// Maximum lookups in layers for one stack, which take some seconds together.
+const LOOKS_MAX: usize = 2_000_000;
+
+/// Paths of unlisted folders, without a slash at either end.
+pub type Unlisted = BTreeSet<Vec<u8>>;
+
+pub struct Layer {
+    pub root: PathBuf,
+    pub unlisted: Unlisted,
+}
+
+/// Writes what [`read`] reads.
+pub fn write(path: &Path, unlisted: &Unlisted) -> io::Result<()> {
+    fs::write(path, unlisted.iter().flat_map(|path| path.iter().chain(b"\0")).copied().collect::<Vec<_>>())
+}
+
+pub fn read(path: &Path) -> io::Result<Unlisted> {
+    let bytes = fs::read(path)?;
+    Ok(bytes.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(<[u8]>::to_vec).collect())
+}
+
+/// For a layer that was unpacked before its unlisted folders were recorded. Their modification time equals their change
+/// time, which is that of the last entry made in them. Listed folders were given another modification time afterwards.
+pub fn find(root: &Path) -> io::Result<Unlisted> {
+    let mut found = Unlisted::new();
+    let mut todo = vec![root.to_owned()];
+    while let Some(dir) = todo.pop() {
+        for entry in fs::read_dir(&dir)? {
+            let entry = entry?;
+            if !entry.file_type()?.is_dir() {
+                continue;
+            }
+            let (path, about) = (entry.path(), entry.metadata()?);
+            let is_plain = (about.mode() & 0o7777, about.uid(), about.gid()) == (MODE, 0, 0);
+            if is_plain && (about.mtime(), about.mtime_nsec()) == (about.ctime(), about.ctime_nsec()) {
+                let below = path.strip_prefix(root).expect("was found below it");
+                found.insert(below.as_os_str().as_bytes().to_vec());
+            }
+            todo.push(path);
+        }
+    }
+    Ok(found)
+}
+
+/// Makes `top`, the uppermost layer for a stack of `layers` (lowest first), and returns the number of its folders.
+/// Makes nothing if the stack needs no such layer.
+pub fn make_top(layers: &[Layer], top: &Path) -> Result<u64, LayerError> {
+    let mut looks = Looks { layers, left: LOOKS_MAX };
+    let mut covered = BTreeSet::new();
+    // Everything below these folders comes from one layer.
+    let mut alone: BTreeSet<&[u8]> = BTreeSet::new();
+    for path in layers.iter().skip(1).flat_map(|layer| &layer.unlisted).collect::<BTreeSet<_>>() {
+        if parent(path).is_some_and(|parent| alone.contains(parent)) {
+            alone.insert(path);
+            continue;
+        }
+        match looks.origin(path)? {
+            Origin { listed: Some(_), above: 1.. } => {
+                covered.extend(std::iter::successors(Some(path.as_slice()), |path| parent(path)));
+            }
+            Origin { listed: None, above: 0 | 1 } => drop(alone.insert(path)),
+            _ => {}
+        }
+    }
+    if covered.is_empty() {
+        return Ok(0);
+    }
+    fs::DirBuilder::new().mode(MODE).create(top)?;
+    fs::set_permissions(top, fs::Permissions::from_mode(MODE))?;
+    for path in &covered {
+        fs::DirBuilder::new().mode(0o700).create(top.join(OsStr::from_bytes(path)))?;
+    }
+    // From the bottom up, because making an entry changes the time of its folder.
+    for path in covered.iter().rev() {
+        let made = top.join(OsStr::from_bytes(path));
+        match looks.origin(path)?.listed {
+            Some(layer) => dress(&made, &layer.root.join(OsStr::from_bytes(path)))?,
+            None => fs::set_permissions(&made, fs::Permissions::from_mode(MODE))?,
+        }
+    }
+    Ok(covered.len() as u64)
+}
+
+/// Where a folder's owner, mode and other attributes come from.
+struct Origin<'a> {
+    listed: Option<&'a Layer>,
+    /// How many layers above that one have the folder unlisted.
+    above: usize,
+}
+
+struct Looks<'a> {
+    layers: &'a [Layer],
+    left: usize,
+}
+
+impl<'a> Looks<'a> {
+    fn origin(&mut self, path: &[u8]) -> Result<Origin<'a>, LayerError> {
+        let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
+        let mut above = 0;
+        for layer in self.layers.iter().rev() {
+            self.left = self.left.checked_sub(1).ok_or_else(|| {
+                LayerError::Bad("too many folders are missing in the lists of its layers".to_owned())
+            })?;
+            let seen = look(&layer.root, &names)?;
+            match seen.stat {
+                Some(stat) if !is_dir(&stat) => break,
+                Some(_) if !layer.unlisted.contains(path) => {
+                    return Ok(Origin { listed: Some(layer), above });
+                }
+                Some(_) => above += 1,
+                None => {}
+            }
+            if seen.hides {
+                break;
+            }
+        }
+        Ok(Origin { listed: None, above })
+    }
+}
+
+fn parent(path: &[u8]) -> Option<&[u8]> {
+    path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end])
+}
+
+fn dress(dir: &Path, like: &Path) -> io::Result<()> {
+    let about = fs::metadata(like)?;
+    chown(dir, Some(about.uid()), Some(about.gid()))?;
+    fs::set_permissions(dir, fs::Permissions::from_mode(about.mode() & 0o7777))?;
+    for (name, value) in xattrs(fs::File::open(like)?.as_fd(), b".", like.as_os_str().as_bytes())? {
+        lsetxattr(dir, name.as_slice(), &value, XattrFlags::empty())?;
+    }
+    fs::File::open(dir)?.set_modified(about.modified()?)
+}

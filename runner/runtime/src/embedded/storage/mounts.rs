@@ -1,0 +1,252 @@
+//! Makes a sandbox's mounts as the host's root, and hands them over as descriptors. Files on disk have the ids of the
+//! image; each mount shifts them into the sandbox's own range.
+
+use std::ffi::CString;
+use std::fs;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use rustix::fs::{CWD, Mode, OFlags, openat};
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags,
+    fsconfig_create, fsconfig_set_fd, fsconfig_set_string, fsmount, fsopen, mount, move_mount, open_tree,
+    unmount,
+};
+
+use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
+use rustix::thread::{CapabilitySets, capabilities, set_capabilities};
+
+use crate::embedded::sys;
+
+/// From this version on, kernels can stack layers that are not attached anywhere.
+const DETACHED_LAYERS_SINCE: (u32, u32) = (6, 15);
+
+/// This overlayfs option binds a disk to the layers that it was first mounted on. It must be off, because what lies on
+/// top of an image's layers may change, and some kernels turn it on by default.
+const INDEX: &str = "index";
+
+#[derive(Debug)]
+pub(crate) struct Mounter {
+    /// Where layers are attached while an older kernel stacks them.
+    scratch: PathBuf,
+    detached_layers: bool,
+    next: AtomicU64,
+}
+
+impl Mounter {
+    /// Only this runtime may use the folder `scratch`. `attach_layers`: treat every kernel as an older one.
+    pub(crate) fn new(scratch: PathBuf, attach_layers: bool) -> Mounter {
+        let release = rustix::system::uname().release().to_string_lossy().into_owned();
+        let detached_layers =
+            kernel_version(&release).is_some_and(|version| version >= DETACHED_LAYERS_SINCE);
+        let detached_layers = detached_layers && !attach_layers;
+        Mounter { scratch, detached_layers, next: AtomicU64::new(0) }
+    }
+
+    /// Makes a root file system that is not attached yet. `layers`: lowest first, at least one. `disk` holds `upper`
+    /// and `work`. `root_id` is the host's id for root in the sandbox.
+    pub(crate) fn root(
+        &self,
+        layers: &[PathBuf],
+        disk: &Path,
+        user_namespace: BorrowedFd<'_>,
+        root_id: u32,
+    ) -> io::Result<OwnedFd> {
+        let shifted = |path: &Path| shifted(path, 0, user_namespace);
+        let layers = layers.iter().rev().map(|layer| shifted(layer)).collect::<io::Result<Vec<_>>>()?;
+        let disk = shifted(disk)?;
+        match self.detached_layers {
+            true => {
+                let _acting = ActingAs::enter(root_id)?;
+                stack_detached(&layers, &disk)
+            }
+            // On a separate thread, because it changes its working directory.
+            false => std::thread::scope(|scope| {
+                let stacked = scope.spawn(|| self.stack_attached(&layers, &disk, root_id)).join();
+                stacked.unwrap_or_else(|_| Err(io::Error::other("stacking the layers panicked")))
+            }),
+        }
+    }
+
+    /// Shows the layers as one tree, read-only and with the ids that they have on disk. `layers`: lowest first.
+    pub(crate) fn merged(
+        &self,
+        layers: &[PathBuf],
+        look: impl FnOnce(&Path) -> io::Result<()> + Send,
+    ) -> io::Result<()> {
+        // On a separate thread, because it changes its working directory.
+        std::thread::scope(|scope| {
+            let looked = scope.spawn(|| {
+                let scratch = self.scratch.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
+                let mut attached = Attached { root: scratch, places: Vec::new() };
+                // One layer alone is no overlay.
+                fs::create_dir_all(attached.root.join("empty"))?;
+                let clone = OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE;
+                let mut names = Vec::new();
+                for (number, layer) in layers.iter().rev().enumerate() {
+                    attached.attach(&open_tree(CWD, layer, clone)?, &number.to_string())?;
+                    names.push(number.to_string());
+                }
+                let place = attached.root.join("root");
+                fs::create_dir(&place)?;
+                let options = CString::new(format!("lowerdir={}:empty,{INDEX}=off", names.join(":")))?;
+                sys::unshare(libc::CLONE_FS)?;
+                std::env::set_current_dir(&attached.root)?;
+                mount(
+                    "atoll",
+                    &place,
+                    "overlay",
+                    MountFlags::RDONLY | MountFlags::NODEV,
+                    Some(options.as_c_str()),
+                )?;
+                attached.places.push(place.clone());
+                look(&place)
+            });
+            looked.join().unwrap_or_else(|_| Err(io::Error::other("looking at the layers panicked")))
+        })
+    }
+
+    /// For kernels that stack only attached layers, and accept one page of options. Layers are named by number,
+    /// relative to a folder, so that as many fit as an image may have. `layers`: highest first.
+    fn stack_attached(&self, layers: &[OwnedFd], disk: &OwnedFd, root_id: u32) -> io::Result<OwnedFd> {
+        let scratch = self.scratch.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
+        let mut attached = Attached { root: scratch, places: Vec::new() };
+        fs::create_dir_all(&attached.root)?;
+        let names: Vec<String> = (0..layers.len()).map(|number| number.to_string()).collect();
+        for (name, layer) in names.iter().zip(layers) {
+            attached.attach(layer, name)?;
+        }
+        attached.attach(disk, "disk")?;
+        let place = attached.root.join("root");
+        fs::create_dir(&place)?;
+        let options =
+            format!("lowerdir={},upperdir=disk/upper,workdir=disk/work,{INDEX}=off", names.join(":"));
+        let options = CString::new(options).map_err(io::Error::other)?;
+        sys::unshare(libc::CLONE_FS)?;
+        std::env::set_current_dir(&attached.root)?;
+        {
+            let _acting = ActingAs::enter(root_id)?;
+            mount("atoll", &place, "overlay", MountFlags::NODEV, Some(options.as_c_str()))?;
+        }
+        attached.places.push(place.clone());
+        Ok(open_tree(CWD, &place, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE)?)
+    }
+}
+
+/// Gives this thread other file-system ids while it lives, and keeps its capabilities. Overlayfs works with the ids of
+/// whoever mounts it, and those of the host's root do not exist on a shifted disk.
+struct ActingAs {
+    capabilities: CapabilitySets,
+}
+
+impl ActingAs {
+    fn enter(id: u32) -> io::Result<ActingAs> {
+        let acting = ActingAs { capabilities: capabilities(None)? };
+        setfsgid(Gid::from_raw(id));
+        setfsuid(Uid::from_raw(id));
+        // Changing the id drops capabilities over files.
+        set_capabilities(None, acting.capabilities)?;
+        // These calls return the former id and never an error. Calling them again shows whether they have worked.
+        let acts = setfsgid(Gid::from_raw(id)) == Gid::from_raw(id)
+            && setfsuid(Uid::from_raw(id)) == Uid::from_raw(id);
+        set_capabilities(None, acting.capabilities)?;
+        if acts { Ok(acting) } else { Err(io::ErrorKind::PermissionDenied.into()) }
+    }
+}
+
+impl Drop for ActingAs {
+    fn drop(&mut self) {
+        setfsgid(Gid::from_raw(0));
+        setfsuid(Uid::from_raw(0));
+        if let Err(error) = set_capabilities(None, self.capabilities) {
+            tracing::error!(%error, "a thread has lost its capabilities");
+        }
+    }
+}
+
+/// Detached when it is dropped.
+struct Attached {
+    root: PathBuf,
+    places: Vec<PathBuf>,
+}
+
+impl Attached {
+    fn attach(&mut self, mount: &OwnedFd, name: &str) -> io::Result<PathBuf> {
+        let place = self.root.join(name);
+        fs::create_dir(&place)?;
+        move_mount(mount, "", CWD, &place, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+        self.places.push(place.clone());
+        Ok(place)
+    }
+}
+
+impl Drop for Attached {
+    fn drop(&mut self) {
+        for place in self.places.iter().rev() {
+            let _ = unmount(place, UnmountFlags::DETACH);
+        }
+        let _ = fs::remove_dir_all(&self.root);
+    }
+}
+
+/// `layers`: highest first.
+fn stack_detached(layers: &[OwnedFd], disk: &OwnedFd) -> io::Result<OwnedFd> {
+    let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&context, "source", "atoll")?;
+    for layer in layers {
+        fsconfig_set_fd(&context, "lowerdir+", layer)?;
+    }
+    let open =
+        |name: &str| openat(disk, name, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+    fsconfig_set_fd(&context, "upperdir", open("upper")?)?;
+    fsconfig_set_fd(&context, "workdir", open("work")?)?;
+    fsconfig_set_string(&context, INDEX, "off")?;
+    fsconfig_create(&context)?;
+    Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?)
+}
+
+/// A copy of the mount at `path` with shifted ids, not attached yet.
+pub(crate) fn shifted(path: &Path, attributes: u64, user_namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    let tree = open_tree(CWD, path, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE)
+        .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
+    sys::mount_setattr(&tree, attributes, Some(user_namespace), false).map_err(|error| {
+        io::Error::new(
+            error.kind(),
+            format!(
+                "cannot shift the ids of {}: {error}; this needs Linux 5.19 and ext4, xfs or btrfs",
+                path.display()
+            ),
+        )
+    })?;
+    Ok(tree)
+}
+
+/// A read-only copy without shifted ids. In the sandbox its files belong to nobody, and everybody may read them.
+pub(crate) fn read_only(path: &Path) -> io::Result<OwnedFd> {
+    let tree = open_tree(CWD, path, OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE)?;
+    let attributes = MountAttrFlags::MOUNT_ATTR_RDONLY
+        | MountAttrFlags::MOUNT_ATTR_NOSUID
+        | MountAttrFlags::MOUNT_ATTR_NODEV;
+    sys::mount_setattr(tree.as_fd(), u64::from(attributes.bits()), None, false)?;
+    Ok(tree)
+}
+
+/// Major and minor version of a release such as `6.18.44-fc`.
+fn kernel_version(release: &str) -> Option<(u32, u32)> {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kernels_version_is_read_from_its_release() {
+        assert_eq!(kernel_version("6.18.44-fc-v669"), Some((6, 18)));
+        assert_eq!(kernel_version("6.1.0-28-amd64"), Some((6, 1)));
+        assert_eq!(kernel_version("weird"), None);
+    }
+}

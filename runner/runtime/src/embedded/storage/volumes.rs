@@ -1,0 +1,232 @@
+//! Volumes: folders that several sandboxes of this host mount at once.
+//!
+//! A volume is a sandbox that nobody connects to. Its files are in its own writable layer, below [`FOLDER`], so they are saved, moved and bounded like
+//! those of any sandbox. Others mount that folder itself. The volume's own processes never look into it, as its overlay would not notice changes.
+
+use std::fs::{self, Permissions};
+use std::io::{self, Read};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use atoll_api::sandbox::VolumeMount;
+use rustix::fs::{
+    AtFlags, CWD, Gid, Mode, OFlags, ResolveFlags, Uid, XattrFlags, chownat, lsetxattr, mkdirat, open,
+    openat2,
+};
+use rustix::io::Errno;
+use rustix::mount::{MountAttrFlags, OpenTreeFlags, open_tree};
+
+use super::disk::fs_dir;
+use super::layers::OPAQUE_XATTR;
+use super::mounts::Mounter;
+use crate::embedded::runtime::host;
+use crate::embedded::spawn::zygote::IDS_PER_SANDBOX;
+use crate::embedded::sys;
+use crate::runtime::RuntimeError;
+
+/// In the volume's own root.
+const FOLDER: &str = "volume";
+/// Who owns on disk what a sandbox's user owns inside, whatever number that user has there.
+const OWNER: u32 = 1000;
+const FOLDER_FLAGS: OFlags =
+    OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const PASSWD_BYTES_MAX: u64 = 1 << 20;
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
+
+fn folder_of(dir: &Path) -> PathBuf {
+    fs_dir(dir).join("upper").join(FOLDER)
+}
+
+/// Makes the folder on a new disk, with what `layers` have there (lowest first): sandboxes mount this folder alone, and see nothing below it.
+pub(crate) fn make(mounter: &Mounter, dir: &Path, layers: &[PathBuf]) -> io::Result<()> {
+    let folder = folder_of(dir);
+    fs::create_dir(&folder)?;
+    fs::set_permissions(&folder, Permissions::from_mode(0o755))?;
+    chownat(CWD, &folder, Some(Uid::from_raw(OWNER)), Some(Gid::from_raw(OWNER)), AtFlags::empty())?;
+    if layers.iter().any(|layer| layer.join(FOLDER).exists()) {
+        mounter.merged(layers, |root| copy(&root.join(FOLDER), &folder))?;
+    }
+    Ok(lsetxattr(&folder, OPAQUE_XATTR, b"y", XattrFlags::empty())?)
+}
+
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    let output = Command::new("cp")
+        .env("PATH", SYSTEM_PATH)
+        .args(["--archive", "--reflink=auto", "--no-target-directory", "--"])
+        .args([from, to])
+        .stdin(Stdio::null())
+        .output()?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(io::Error::other(format!("cp: {}", String::from_utf8_lossy(&output.stderr).trim()))),
+    }
+}
+
+/// What a sandbox mounts, not attached yet. `dirs` are the volumes' own, whose disks are mounted; `root` is the sandbox's.
+pub(crate) fn mounts(
+    wanted: &[VolumeMount],
+    dirs: &[PathBuf],
+    root: &OwnedFd,
+    user: &str,
+    root_id: u32,
+) -> Result<Vec<OwnedFd>, RuntimeError> {
+    if wanted.is_empty() {
+        return Ok(Vec::new());
+    }
+    let user_id = user_id(root, user).map_err(host("find a sandbox's user"))?;
+    let ids = shifted_ids(&id_map(root_id, user_id)).map_err(host("shift the ids of a volume"))?;
+    let mounts = wanted.iter().zip(dirs).map(|(wanted, dir)| {
+        let folder = open(folder_of(dir), FOLDER_FLAGS, Mode::empty())
+            .and_then(|volume| part(volume, &wanted.sub_path, wanted.read_only))
+            .map_err(|error| match error {
+                Errno::LOOP | Errno::NOTDIR | Errno::XDEV | Errno::NOENT => RuntimeError::Spec(format!(
+                    "{} is no folder of the volume {}",
+                    wanted.sub_path, wanted.name
+                )),
+                error => RuntimeError::Host(format!("cannot open a folder of a volume: {error}")),
+            })?;
+        shifted(&folder, ids.as_fd(), wanted.read_only).map_err(host("mount a volume"))
+    });
+    mounts.collect()
+}
+
+/// A folder below a volume. Made by whoever mounts it first, if that may write. What is there is hostile: no link is followed.
+pub(crate) fn part(volume: OwnedFd, sub_path: &str, read_only: bool) -> Result<OwnedFd, Errno> {
+    let resolve = ResolveFlags::BENEATH
+        | ResolveFlags::NO_SYMLINKS
+        | ResolveFlags::NO_MAGICLINKS
+        | ResolveFlags::NO_XDEV;
+    let mut at = volume;
+    for name in sub_path.split('/').filter(|name| !name.is_empty()) {
+        let is_new = !read_only
+            && match mkdirat(&at, name, Mode::from_raw_mode(0o755)) {
+                Ok(()) => true,
+                Err(Errno::EXIST) => false,
+                Err(error) => return Err(error),
+            };
+        at = openat2(&at, name, FOLDER_FLAGS, Mode::empty(), resolve)?;
+        if is_new {
+            chownat(&at, "", Some(Uid::from_raw(OWNER)), Some(Gid::from_raw(OWNER)), AtFlags::EMPTY_PATH)?;
+        }
+    }
+    Ok(at)
+}
+
+fn shifted(folder: &OwnedFd, ids: BorrowedFd<'_>, read_only: bool) -> io::Result<OwnedFd> {
+    let flags =
+        OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::AT_EMPTY_PATH;
+    let mount = open_tree(folder, "", flags)?;
+    let mut attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
+    attributes.set(MountAttrFlags::MOUNT_ATTR_RDONLY, read_only);
+    sys::mount_setattr(&mount, u64::from(attributes.bits()), Some(ids), false)?;
+    Ok(mount)
+}
+
+/// The number of the account in the image, or [`OWNER`] if it has none. Written as in `docker run --user`.
+pub(crate) fn user_id(root: &OwnedFd, user: &str) -> io::Result<u32> {
+    let name = user.split(':').next().unwrap_or_default();
+    if let Ok(number) = name.parse() {
+        return Ok(number);
+    }
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS | ResolveFlags::NO_XDEV;
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = match openat2(root, "etc/passwd", flags, Mode::empty(), resolve) {
+        Ok(file) => fs::File::from(file),
+        Err(_) => return Ok(OWNER),
+    };
+    if !file.metadata()?.is_file() {
+        return Ok(OWNER);
+    }
+    let mut accounts = Vec::new();
+    file.take(PASSWD_BYTES_MAX).read_to_end(&mut accounts)?;
+    Ok(number_of(&String::from_utf8_lossy(&accounts), name).unwrap_or(OWNER))
+}
+
+fn number_of(accounts: &str, name: &str) -> Option<u32> {
+    accounts.lines().find_map(|line| {
+        let mut fields = line.split(':');
+        (fields.next() == Some(name)).then(|| fields.nth(1)?.parse().ok()).flatten()
+    })
+}
+
+/// From ids on disk to the host's, as in `/proc/<pid>/uid_map`: the sandbox's own range, in which [`OWNER`] and the user have changed places.
+fn id_map(root_id: u32, user_id: u32) -> String {
+    let last = IDS_PER_SANDBOX - 1;
+    let (low, high) = match user_id <= last {
+        true => (user_id.min(OWNER), user_id.max(OWNER)),
+        false => (OWNER, OWNER),
+    };
+    let ranges = [
+        (0, 0, low),
+        (low, high, 1),
+        (low + 1, low + 1, high.saturating_sub(low + 1)),
+        (high, low, u32::from(high != low)),
+        (high + 1, high + 1, last - high),
+    ];
+    let lines = ranges.into_iter().filter(|(.., count)| *count > 0);
+    lines.map(|(on_disk, inside, count)| format!("{on_disk} {} {count}\n", root_id + inside)).collect()
+}
+
+/// A user namespace with this map, which lasts as long as the descriptor.
+fn shifted_ids(map: &str) -> io::Result<OwnedFd> {
+    let mut command = Command::new("cat");
+    command.env("PATH", SYSTEM_PATH).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+    // It only waits in there, until its input ends.
+    let mut process = sys::in_new_user_namespace(&mut command).spawn()?;
+    let opened = (|| {
+        let dir = PathBuf::from(format!("/proc/{}", process.id()));
+        for file in ["uid_map", "gid_map"] {
+            fs::write(dir.join(file), map)?;
+        }
+        fs::File::open(dir.join("ns/user")).map(OwnedFd::from)
+    })();
+    drop(process.stdin.take());
+    process.wait()?;
+    opened
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_accounts_number_is_that_of_its_name() {
+        let accounts = "root:x:0:0:root:/root:/bin/sh\nbroken\nuser:x:1001:1001::/home/user:/bin/sh\nuser:x:7:7::/:/bin/sh\n";
+        assert_eq!(number_of(accounts, "root"), Some(0));
+        assert_eq!(number_of(accounts, "user"), Some(1001));
+        assert_eq!((number_of(accounts, "broken"), number_of(accounts, "other")), (None, None));
+    }
+
+    #[test]
+    fn the_sandboxs_user_and_the_owner_on_disk_change_places_and_everybody_else_stays() {
+        const ROOT_ID: u32 = 1 << 20;
+        for user_id in [0, 1, 999, 1000, 1001, 65_535, 65_536] {
+            let map = id_map(ROOT_ID, user_id);
+            let mut seen = vec![None; IDS_PER_SANDBOX as usize];
+            for line in map.lines() {
+                let [on_disk, outside, count]: [u32; 3] = line
+                    .split(' ')
+                    .map(|number| number.parse().unwrap())
+                    .collect::<Vec<_>>()
+                    .try_into()
+                    .unwrap();
+                for n in 0..count {
+                    let place = &mut seen[(on_disk + n) as usize];
+                    assert_eq!(place.replace(outside + n - ROOT_ID), None, "{user_id}: {map}");
+                }
+            }
+            for (on_disk, inside) in seen.into_iter().enumerate() {
+                let on_disk = on_disk as u32;
+                let expected = match on_disk {
+                    _ if user_id >= IDS_PER_SANDBOX => on_disk,
+                    OWNER => user_id,
+                    _ if on_disk == user_id => OWNER,
+                    _ => on_disk,
+                };
+                assert_eq!(inside, Some(expected), "{user_id}: {map}");
+            }
+        }
+    }
+}
