@@ -14,7 +14,7 @@ const DISK_FREE_BYTES_MIN: u64 = 1 << 30;
 pub(crate) fn check(state_dir: &Path) -> Result<(), RuntimeError> {
     let memory = fs::read_to_string("/proc/meminfo").ok().and_then(|text| available_bytes(&text));
     let disk = rustix::fs::statvfs(state_dir).ok().map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize));
-    judge(memory, disk)
+    admit(memory, disk)
 }
 
 /// What can be written to disk so that enough is left.
@@ -32,7 +32,7 @@ pub(crate) fn ensure_disk_for(state_dir: &Path, bytes: u64) -> io::Result<()> {
 }
 
 /// `None` means unknown, and refuses nobody.
-fn judge(memory_bytes: Option<u64>, disk_bytes: Option<u64>) -> Result<(), RuntimeError> {
+fn admit(memory_bytes: Option<u64>, disk_bytes: Option<u64>) -> Result<(), RuntimeError> {
     if let Some(bytes) = memory_bytes.filter(|bytes| *bytes < MEMORY_FREE_BYTES_MIN) {
         return Err(short("memory", bytes));
     }
@@ -62,10 +62,10 @@ mod tests {
     fn a_host_with_little_left_makes_no_more() {
         const PLENTY: Option<u64> = Some(8 << 30);
 
-        assert_eq!(judge(PLENTY, PLENTY), Ok(()));
-        assert_eq!(judge(None, None), Ok(()));
+        assert_eq!(admit(PLENTY, PLENTY), Ok(()));
+        assert_eq!(admit(None, None), Ok(()));
         for (memory, disk, what) in [(Some(1 << 20), PLENTY, "memory"), (PLENTY, Some(1 << 20), "disk")] {
-            let said = judge(memory, disk).unwrap_err().to_string();
+            let said = admit(memory, disk).unwrap_err().to_string();
             assert!(said.contains(&format!("1 MiB of {what}")), "{said}");
         }
         assert_eq!(available_bytes("MemTotal: 9 kB\nMemAvailable:   12 kB\n"), Some(12 * 1024));

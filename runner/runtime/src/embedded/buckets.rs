@@ -32,9 +32,9 @@ use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
 use self::client::{Call, Ready, Setup, has_unsaved};
-use self::mount::{Failure, Mounted, Wish};
+use self::mount::{Failure, MountRequest, Mounted};
 use super::admission;
-use super::keyed_mutex::Turns;
+use super::keyed_mutex::KeyedMutex;
 use super::runtime::{ensure_private_dir, host};
 use super::spawn::channel;
 use super::spawn::zygote::IDS_PER_SANDBOX;
@@ -88,7 +88,7 @@ pub(crate) struct Buckets {
     access: Mutex<HashMap<SandboxId, BucketAccess>>,
     /// Held while room is found for a cache.
     sharing: Mutex<()>,
-    opening: Turns<SandboxId>,
+    opening: KeyedMutex<SandboxId>,
 }
 
 impl Buckets {
@@ -132,17 +132,18 @@ impl Buckets {
         })?;
         let client =
             self.client(bucket_id, &access).map_err(host(&format!("mount the bucket of volume {name}")))?;
-        let wish = Wish {
+        let request = MountRequest {
             sub_path: wanted.mount.sub_path.clone(),
             read_only: wanted.mount.read_only || access.read_only,
             owner: if owner < IDS_PER_SANDBOX { owner } else { 0 },
         };
-        let mounted = self.ask::<Mounted>("mount", &wish, &[user_namespace, client.as_fd()], MOUNTED_WITHIN);
+        let mounted =
+            self.ask::<Mounted>("mount", &request, &[user_namespace, client.as_fd()], MOUNTED_WITHIN);
         let why = || self.why(bucket_id);
         match mounted {
             Ok((Mounted { outcome: Ok(()) }, Some(mount))) => Ok(mount),
             Ok((Mounted { outcome: Err(Failure::NoFolder) }, _)) => {
-                Err(RuntimeError::Spec(format!("{} is no folder of the volume {name}", wish.sub_path)))
+                Err(RuntimeError::Spec(format!("{} is no folder of the volume {name}", request.sub_path)))
             }
             Ok((Mounted { outcome: Err(Failure::Unreadable(error)) }, _)) => Err(RuntimeError::Host(
                 format!("the bucket of volume {name} cannot be read ({error}): {}", why()),
@@ -170,7 +171,7 @@ impl Buckets {
 
     /// A connection to the bucket's client, which is started if there is none.
     fn client(&self, bucket_id: SandboxId, access: &BucketAccess) -> io::Result<OwnedFd> {
-        let _turn = self.opening.take(bucket_id);
+        let _guard = self.opening.lock(bucket_id);
         let dir = self.dir_of(bucket_id);
         if let Ok(client) = call(&dir) {
             return Ok(client);
@@ -210,7 +211,7 @@ impl Buckets {
     fn ask<T: serde::de::DeserializeOwned>(
         &self,
         role: &str,
-        wish: &impl serde::Serialize,
+        request: &impl serde::Serialize,
         fds: &[BorrowedFd<'_>],
         deadline: Duration,
     ) -> io::Result<(T, Option<OwnedFd>)> {
@@ -225,7 +226,7 @@ impl Buckets {
             .stderr(Stdio::null())
             .env_clear()
             .spawn()?;
-        let answer = channel::send(&socket, wish, fds).and_then(|()| channel::receive::<T>(&socket));
+        let answer = channel::send(&socket, request, fds).and_then(|()| channel::receive::<T>(&socket));
         if !matches!(answer, Ok(Some(_))) {
             let _ = process.kill();
         }
@@ -251,7 +252,7 @@ impl Buckets {
         let mut all = self.all()?;
         all.sort_by_cached_key(|bucket_id| self.noted_at(&self.dir_of(*bucket_id)));
         for bucket_id in all {
-            let Some(_turn) = self.opening.take_if_free(bucket_id) else { continue };
+            let Some(_guard) = self.opening.try_lock(bucket_id) else { continue };
             let dir = self.dir_of(bucket_id);
             if has_ended(&dir)? && !self.keeps_unsaved(&dir) {
                 self.disks.destroy(&dir)?;

@@ -38,10 +38,10 @@ use super::sandbox::record::{Record, dir_name, parse_dir_name};
 use super::sandbox::start::{limits, micros};
 use super::sandbox::timings::Timings;
 use super::spawn::pool::Pool;
-use super::spawn::zygote_client::Maker;
+use super::spawn::zygote_client::ZygoteClient;
 use super::storage::checkpoints;
 use super::storage::disk::{Disks, fs_dir};
-use super::storage::disk_pool::Blanks;
+use super::storage::disk_pool::DiskPool;
 use super::storage::layer_stream::stream;
 use super::storage::layers::LayerStore;
 use super::storage::layers::diff::write_layer;
@@ -51,12 +51,12 @@ use crate::image::{Digest, Image};
 use crate::namespace::Namespaces;
 use crate::runtime::{Changes, Finding, Incarnation, LayerTar, RuntimeError};
 
-pub(crate) struct Home {
+pub(crate) struct HostContext {
     pub(crate) config: EmbeddedConfig,
     pub(crate) cpus: u32,
     pub(crate) processors: Processors,
     pub(crate) pool: Arc<Pool>,
-    pub(crate) blanks: Arc<Blanks>,
+    pub(crate) disk_pool: Arc<DiskPool>,
     pub(crate) network: Arc<Network>,
     pub(crate) disks: Arc<Disks>,
     pub(crate) layers: LayerStore,
@@ -71,8 +71,8 @@ pub(crate) struct Home {
     trashed: AtomicU64,
 }
 
-impl Home {
-    pub(crate) fn open(config: EmbeddedConfig) -> io::Result<Home> {
+impl HostContext {
+    pub(crate) fn open(config: EmbeddedConfig) -> io::Result<HostContext> {
         let state = &config.state_dir;
         if !state.is_absolute() {
             return Err(io::Error::other(format!("the folder {} must be an absolute path", state.display())));
@@ -87,18 +87,18 @@ impl Home {
         let cgroups = Arc::new(Cgroups::open(config.node_id, config.cgroup_parent.as_deref())?);
         let disks = Arc::new(Disks::open(state.join("templates"))?);
         let network = Arc::new(Network::new(config.network.clone()).map_err(io::Error::other)?);
-        let maker = Maker::new(config.zygote.clone(), state.clone(), config.uid_base);
-        Ok(Home {
+        let zygote_client = ZygoteClient::new(config.zygote.clone(), state.clone(), config.uid_base);
+        Ok(HostContext {
             cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
             processors: Processors::of_host(),
             pool: Arc::new(Pool::new(
-                maker,
+                zygote_client,
                 cgroups.clone(),
                 network.clone(),
                 config.slots_max,
                 config.parked,
             )),
-            blanks: Arc::new(Blanks::open(state.join("blanks"), disks.clone(), config.parked)?),
+            disk_pool: Arc::new(DiskPool::open(state.join("blanks"), disks.clone(), config.parked)?),
             network,
             layers: LayerStore::open(&config.layers_dir).map_err(io::Error::other)?,
             mounter: Mounter::new(state.join("scratch"), config.attach_layers),
@@ -183,7 +183,7 @@ impl Home {
         let dir = self.sandboxes_dir().join(dir_name(incarnation));
         let made = (|| {
             self.disks.destroy(&dir)?;
-            self.blanks.become_dir(record.spec.resources.disk_gib.max(1), &dir)?;
+            self.disk_pool.become_dir(record.spec.resources.disk_gib.max(1), &dir)?;
             if record.spec.volumes == Volumes::Itself {
                 volumes::make(&self.mounter, &dir, &layers)?;
             }
@@ -209,8 +209,8 @@ impl Home {
     /// Removes unpacked layers over the budget that no sandbox of this or another runtime needs.
     pub(crate) fn collect_layers(&self, used: &BTreeSet<Digest>) -> Result<(), RuntimeError> {
         let holder = self.config.node_id.to_string();
-        let (home, budget_bytes) = (&self.config.state_dir, self.config.layers_budget_bytes);
-        let freed_bytes = self.layers.collect(&holder, home, used, budget_bytes)?;
+        let (context, budget_bytes) = (&self.config.state_dir, self.config.layers_budget_bytes);
+        let freed_bytes = self.layers.collect(&holder, context, used, budget_bytes)?;
         if freed_bytes > 0 {
             tracing::info!(freed_bytes, "removed unpacked layers that no sandbox needs");
         }
@@ -303,7 +303,7 @@ impl Home {
     pub(crate) fn teardown(&self) -> io::Result<()> {
         let steps = [
             self.buckets.teardown(),
-            self.blanks.drain(),
+            self.disk_pool.drain(),
             self.layers.release(&self.config.node_id.to_string()),
             self.cgroups.teardown(),
             empty_trash(&self.config.state_dir.join("trash")),

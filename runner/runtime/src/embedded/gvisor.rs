@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::isolation::capabilities::{DOCKERS_NAMES, KEPT_NAMES};
 use super::sandbox::machine_files::{IN_PROC, IN_SYS};
 use super::spawn::init::{CONFIG_FD, DAEMON_DIR, ETC_FILES, HELLO_FD, OPEN_FILES};
-use super::spawn::messages::OwnKernel;
+use super::spawn::messages::GvisorCommand;
 use super::storage::mounts;
 use crate::runtime::Finding;
 pub(crate) use release::Release;
@@ -75,10 +75,10 @@ pub(crate) struct Gvisor {
 
 /// What a sandbox's programs begin from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Beginning {
-    Afresh,
+pub(crate) enum StartMode {
+    Fresh,
     /// They go on from what an earlier gVisor has written of them. Its folder takes the place of the daemon's configuration.
-    Memory,
+    Restore,
 }
 
 /// How the daemon is to be started.
@@ -142,8 +142,8 @@ impl Gvisor {
         &self,
         program: &Program<'_>,
         root: &OwnedFd,
-        beginning: Beginning,
-    ) -> io::Result<(OwnKernel, OwnedFd)> {
+        mode: StartMode,
+    ) -> io::Result<(GvisorCommand, OwnedFd)> {
         let flags = self.flags().map_err(io::Error::other)?;
         if program.docker && !flags.contains(PASS_FD) {
             return Err(io::Error::other(format!("this gVisor is too old for Docker: {INSTALL}")));
@@ -151,10 +151,10 @@ impl Gvisor {
         let (dir, name) = self.place()?;
         let has_companions = dir.join(COMPANIONS).is_dir();
         let network = if program.docker { &OWN_NETWORK[..] } else { &HOSTS_NETWORK };
-        let arguments = arguments(&name, flags, network, has_companions, beginning);
+        let arguments = arguments(&name, flags, network, has_companions, mode);
         let spec = spec(program, root).to_string();
         let (program, by_standard_streams) = (format!("/{PROGRAMS}/{name}"), !flags.contains(PASS_FD));
-        Ok((OwnKernel { program, arguments, spec, by_standard_streams }, mounts::read_only(&dir)?))
+        Ok((GvisorCommand { program, arguments, spec, by_standard_streams }, mounts::read_only(&dir)?))
     }
 
     pub(crate) fn check(&self) -> Option<Finding> {
@@ -196,7 +196,7 @@ fn arguments(
     known: &BTreeSet<String>,
     network: &[(&str, &str)],
     has_companions: bool,
-    beginning: Beginning,
+    mode: StartMode,
 ) -> Vec<String> {
     let mut arguments = vec![name.to_owned()];
     let mut set = |flag: &str, value: &str| {
@@ -223,14 +223,14 @@ fn arguments(
         set(COMPANIONS_POLICY, "LEGACY_DEPRECATED_SLOW_EMBEDDED_FALLBACK");
     }
     let bundle = format!("--bundle=/{BUNDLE}");
-    match beginning {
-        Beginning::Afresh => {
+    match mode {
+        StartMode::Fresh => {
             arguments.extend(["run".to_owned(), bundle]);
             if known.contains(PASS_FD) {
                 arguments.extend([CONFIG_FD, HELLO_FD].map(|fd| format!("--{PASS_FD}={fd}:{fd}")));
             }
         }
-        Beginning::Memory => {
+        StartMode::Restore => {
             arguments.extend([
                 "restore".to_owned(),
                 bundle,
@@ -389,16 +389,13 @@ mod tests {
     fn only_options_are_given_that_this_release_knows() {
         let known = ["root", "network", "overlay2", PASS_FD, COMPANIONS_POLICY].map(str::to_owned).into();
 
-        let alone = arguments("runsc", &known, &HOSTS_NETWORK, false, Beginning::Afresh);
+        let alone = arguments("runsc", &known, &HOSTS_NETWORK, false, StartMode::Fresh);
         assert_eq!(alone[..4], ["runsc", "--root=/run", "--network=host", "--overlay2=none"]);
         assert!(alone[4].starts_with("--sidecar-usage-policy="), "{alone:?}");
         assert_eq!(alone[5..], ["run", "--bundle=/bundle", "--pass-fd=3:3", "--pass-fd=4:4", "sandbox"]);
 
-        assert_eq!(
-            arguments("runsc", &known, &HOSTS_NETWORK, true, Beginning::Afresh).len(),
-            alone.len() - 1
-        );
-        let back = arguments("runsc", &known, &HOSTS_NETWORK, true, Beginning::Memory);
+        assert_eq!(arguments("runsc", &known, &HOSTS_NETWORK, true, StartMode::Fresh).len(), alone.len() - 1);
+        let back = arguments("runsc", &known, &HOSTS_NETWORK, true, StartMode::Restore);
         assert_eq!(back[4..], ["restore", "--bundle=/bundle", "--image-path=/proc/self/fd/3", "sandbox"]);
     }
 }

@@ -4,47 +4,47 @@ use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 #[derive(Debug)]
-pub(crate) struct Turns<K> {
+pub(crate) struct KeyedMutex<K> {
     taken: Mutex<BTreeSet<K>>,
     ended: Condvar,
 }
 
 /// Ends when it is dropped.
-pub(crate) struct Turn<'t, K: Ord> {
-    turns: &'t Turns<K>,
-    of: K,
+pub(crate) struct KeyGuard<'t, K: Ord> {
+    mutex: &'t KeyedMutex<K>,
+    key: K,
 }
 
-impl<K> Default for Turns<K> {
-    fn default() -> Turns<K> {
-        Turns { taken: Mutex::default(), ended: Condvar::default() }
+impl<K> Default for KeyedMutex<K> {
+    fn default() -> KeyedMutex<K> {
+        KeyedMutex { taken: Mutex::default(), ended: Condvar::default() }
     }
 }
 
-impl<K: Ord + Clone> Turns<K> {
+impl<K: Ord + Clone> KeyedMutex<K> {
     /// Blocks while another thread has it.
-    pub(crate) fn take(&self, of: K) -> Turn<'_, K> {
-        let taken = self.ended.wait_while(self.taken(), |taken| taken.contains(&of));
-        taken.unwrap_or_else(PoisonError::into_inner).insert(of.clone());
-        Turn { turns: self, of }
+    pub(crate) fn lock(&self, key: K) -> KeyGuard<'_, K> {
+        let taken = self.ended.wait_while(self.taken(), |taken| taken.contains(&key));
+        taken.unwrap_or_else(PoisonError::into_inner).insert(key.clone());
+        KeyGuard { mutex: self, key }
     }
 
     /// `None` while another thread has it.
-    pub(crate) fn take_if_free(&self, of: K) -> Option<Turn<'_, K>> {
-        self.taken().insert(of.clone()).then(|| Turn { turns: self, of })
+    pub(crate) fn try_lock(&self, key: K) -> Option<KeyGuard<'_, K>> {
+        self.taken().insert(key.clone()).then(|| KeyGuard { mutex: self, key })
     }
 }
 
-impl<K> Turns<K> {
+impl<K> KeyedMutex<K> {
     fn taken(&self) -> MutexGuard<'_, BTreeSet<K>> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<K: Ord> Drop for Turn<'_, K> {
+impl<K: Ord> Drop for KeyGuard<'_, K> {
     fn drop(&mut self) {
-        self.turns.taken().remove(&self.of);
-        self.turns.ended.notify_all();
+        self.mutex.taken().remove(&self.key);
+        self.mutex.ended.notify_all();
     }
 }
 
@@ -58,12 +58,12 @@ mod tests {
 
     #[test]
     fn one_thing_is_worked_on_by_one_thread_and_others_do_not_wait() {
-        let (turns, at_once) = (Turns::default(), AtomicU32::new(0));
-        let _other = turns.take("other");
+        let (mutex, at_once) = (KeyedMutex::default(), AtomicU32::new(0));
+        let _other = mutex.lock("other");
         thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
-                    let _turn = turns.take("one");
+                    let _guard = mutex.lock("one");
                     assert_eq!(at_once.fetch_add(1, Ordering::SeqCst), 0);
                     thread::sleep(Duration::from_millis(5));
                     at_once.fetch_sub(1, Ordering::SeqCst);

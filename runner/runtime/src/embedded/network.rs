@@ -50,7 +50,7 @@ use crate::runtime::{Finding, RuntimeError};
 
 pub use layout::{Layout, LayoutError};
 
-const WAYS_SETTLE: Duration = Duration::from_millis(300);
+const ROUTE_DEBOUNCE: Duration = Duration::from_millis(300);
 
 #[derive(Debug, Clone)]
 pub struct NetworkConfig {
@@ -125,16 +125,16 @@ impl Network {
     /// Runs [`Network::prepare`] whenever a route beyond this host appears or disappears. Ends only if the routes
     /// cannot be watched.
     pub async fn follow_ways(&self) {
-        let ways = match route_watcher::Ways::watch() {
-            Ok(ways) => ways,
+        let routes = match route_watcher::RouteWatcher::watch() {
+            Ok(routes) => routes,
             Err(error) => {
                 tracing::warn!(%error, "new ways beyond this host will be noticed late");
                 return;
             }
         };
-        while ways.changed().await.is_ok() {
+        while routes.changed().await.is_ok() {
             // Routes usually change several at a time.
-            tokio::time::sleep(WAYS_SETTLE).await;
+            tokio::time::sleep(ROUTE_DEBOUNCE).await;
             if let Err(error) = self.prepare().await {
                 tracing::warn!(%error, "the sandboxes' network does not follow the host's");
             }
@@ -172,8 +172,8 @@ impl Network {
     }
 
     /// For a sandbox that is attached, and is to have a network stack of its own.
-    pub(super) async fn lay_relay_cable(&self, netns: OwnedFd) -> Result<(), RuntimeError> {
-        on_own_thread(move || inside::within(netns.as_fd(), relay_veth::lay)).await
+    pub(super) async fn add_relay_veth(&self, netns: OwnedFd) -> Result<(), RuntimeError> {
+        on_own_thread(move || inside::within(netns.as_fd(), relay_veth::create)).await
     }
 
     /// Removes the slot's veth pair, if it did not go with its namespace, and then its links and restrictions.

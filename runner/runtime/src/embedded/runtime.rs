@@ -22,12 +22,12 @@ use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::background::{keep_reclaiming, watch_room};
+use self::background::{keep_reclaiming, watch_disk_pressure};
 use self::lifecycle::{end, forget, release, steady, watch};
-use super::context::Home;
+use super::context::HostContext;
 use super::gvisor::memory;
-use super::gvisor::{Beginning, GvisorConfig};
-use super::keyed_mutex::Turns;
+use super::gvisor::{GvisorConfig, StartMode};
+use super::keyed_mutex::KeyedMutex;
 use super::network::NetworkConfig;
 use super::sandbox::live::Live;
 use super::sandbox::record::{LastExit, MountPlace, Record};
@@ -87,15 +87,15 @@ pub struct EmbeddedRuntime {
 }
 
 struct Shared {
-    home: Arc<Home>,
+    context: Arc<HostContext>,
     /// Set once the records of earlier processes have been read. `NotFound` is never returned before that.
     found: tokio::sync::OnceCell<()>,
     /// Serializes [`Runtime::prepare`]. True once the steps that only its first run needs are done.
     settled: tokio::sync::Mutex<bool>,
     /// Whether the last [`Runtime::prepare`] put the network's rules in place. No sandbox starts without them.
-    walls_stand: AtomicBool,
+    firewall_ready: AtomicBool,
     sandboxes: Mutex<HashMap<Incarnation, Arc<Sandbox>>>,
-    making: Turns<Incarnation>,
+    making: KeyedMutex<Incarnation>,
     closing: CancellationToken,
     tasks: TaskTracker,
 }
@@ -133,16 +133,16 @@ impl EmbeddedRuntime {
     ///
     /// Errors: [`RuntimeError::Host`] says what this machine lacks.
     pub fn open(config: EmbeddedConfig) -> Result<EmbeddedRuntime, RuntimeError> {
-        let home = Home::open(config)
+        let context = HostContext::open(config)
             .map_err(|error| RuntimeError::Host(format!("cannot run sandboxes on this host: {error}")))?;
         Ok(EmbeddedRuntime {
             shared: Arc::new(Shared {
-                home: Arc::new(home),
+                context: Arc::new(context),
                 found: tokio::sync::OnceCell::new(),
                 settled: tokio::sync::Mutex::default(),
-                walls_stand: AtomicBool::new(false),
+                firewall_ready: AtomicBool::new(false),
                 sandboxes: Mutex::default(),
-                making: Turns::default(),
+                making: KeyedMutex::default(),
                 closing: CancellationToken::new(),
                 tasks: TaskTracker::new(),
             }),
@@ -151,7 +151,7 @@ impl EmbeddedRuntime {
 
     /// Timings of the most recent starts, oldest first.
     pub fn start_timings(&self) -> Vec<StartTimings> {
-        self.shared.home.timings.all()
+        self.shared.context.timings.all()
     }
 
     fn sandboxes(&self) -> MutexGuard<'_, HashMap<Incarnation, Arc<Sandbox>>> {
@@ -203,13 +203,13 @@ impl EmbeddedRuntime {
     /// Loads the sandboxes that an earlier process left, and watches those that run. Does not need the network.
     async fn find(&self) -> Result<(), RuntimeError> {
         let look = || async {
-            let home = self.shared.home.clone();
+            let context = self.shared.context.clone();
             let found =
-                blocking(move || home.find_sandboxes().map_err(host("read the records of sandboxes")));
+                blocking(move || context.find_sandboxes().map_err(host("read the records of sandboxes")));
             for (incarnation, sandbox) in found.await? {
                 let sandbox = Arc::new(sandbox);
                 if let Some(live) = sandbox.live() {
-                    tokio::spawn(watch(self.shared.home.clone(), sandbox.clone(), live));
+                    tokio::spawn(watch(self.shared.context.clone(), sandbox.clone(), live));
                 }
                 self.sandboxes().insert(incarnation, sandbox);
             }
@@ -223,8 +223,8 @@ impl EmbeddedRuntime {
         for (incarnation, sandbox) in self.sandboxes().iter() {
             if let Some(live) = sandbox.live() {
                 let SandboxSpec { link, egress, .. } = sandbox.record().spec;
-                self.shared.home.network.enter(live.run.slot, incarnation.sandbox_id, link.as_ref())?;
-                self.shared.home.network.expect_interception(live.run.slot, &egress)?;
+                self.shared.context.network.enter(live.run.slot, incarnation.sandbox_id, link.as_ref())?;
+                self.shared.context.network.expect_interception(live.run.slot, &egress)?;
             }
         }
         Ok(())
@@ -239,21 +239,23 @@ impl EmbeddedRuntime {
             .filter_map(|sandbox| Some((sandbox.live()?.run.slot, sandbox.record().spec.egress)))
             .collect::<Vec<_>>();
         for (slot, egress) in running {
-            self.shared.home.network.set_egress(slot, &egress).await?;
+            self.shared.context.network.set_egress(slot, &egress).await?;
         }
-        self.shared.home.pool.release_unused().await?;
-        let (home, closing) = (&self.shared.home, &self.shared.closing);
-        self.shared.tasks.spawn(home.pool.clone().keep_full(closing.clone()));
-        self.shared.tasks.spawn(home.blanks.clone().keep_full(closing.clone()));
-        let (network, stop) = (home.network.clone(), closing.clone());
+        self.shared.context.pool.release_unused().await?;
+        let (context, closing) = (&self.shared.context, &self.shared.closing);
+        self.shared.tasks.spawn(context.pool.clone().keep_full(closing.clone()));
+        self.shared.tasks.spawn(context.disk_pool.clone().keep_full(closing.clone()));
+        let (network, stop) = (context.network.clone(), closing.clone());
         self.shared.tasks.spawn(async move { stop.run_until_cancelled(network.follow_ways()).await });
         let (shared, stop) = (Arc::downgrade(&self.shared), closing.clone());
-        let reclaiming = keep_reclaiming(shared, home.config.idle_after);
+        let reclaiming = keep_reclaiming(shared, context.config.idle_after);
         self.shared.tasks.spawn(async move { stop.run_until_cancelled(reclaiming).await });
         // Where disks have no limit, their sandboxes hear themselves that the host's is full.
-        if home.disks.unbounded().is_none() {
+        if context.disks.unbounded().is_none() {
             let (shared, stop) = (Arc::downgrade(&self.shared), closing.clone());
-            self.shared.tasks.spawn(async move { stop.run_until_cancelled(watch_room(shared)).await });
+            self.shared
+                .tasks
+                .spawn(async move { stop.run_until_cancelled(watch_disk_pressure(shared)).await });
         }
         Ok(())
     }
@@ -261,8 +263,8 @@ impl EmbeddedRuntime {
     async fn collect_layers(&self) -> Result<(), RuntimeError> {
         let records: Vec<_> = self.sandboxes().values().map(|sandbox| sandbox.record()).collect();
         let used = records.iter().flat_map(|record| LayerStore::used_by(&record.image));
-        let (home, used) = (self.shared.home.clone(), used.collect());
-        blocking(move || home.collect_layers(&used)).await
+        let (context, used) = (self.shared.context.clone(), used.collect());
+        blocking(move || context.collect_layers(&used)).await
     }
 }
 
@@ -274,17 +276,17 @@ impl Runtime for EmbeddedRuntime {
         if !*settled {
             self.enter_running()?;
         }
-        let walls = self.shared.home.network.prepare().await;
-        self.shared.walls_stand.store(walls.is_ok(), Ordering::Release);
+        let walls = self.shared.context.network.prepare().await;
+        self.shared.firewall_ready.store(walls.is_ok(), Ordering::Release);
         walls?;
         if !*settled {
             self.settle_in().await?;
             *settled = true;
         }
         drop(settled);
-        let home = self.shared.home.clone();
+        let context = self.shared.context.clone();
         let swept =
-            blocking(move || home.buckets.sweep().map_err(host("remove what clients of buckets left")));
+            blocking(move || context.buckets.sweep().map_err(host("remove what clients of buckets left")));
         if let Err(error) = swept.await {
             tracing::error!(%error, "this takes room on the disk");
         }
@@ -292,12 +294,12 @@ impl Runtime for EmbeddedRuntime {
     }
 
     async fn missing_blobs(&self, image: &Image) -> Result<Vec<Digest>, RuntimeError> {
-        let (home, image) = (self.shared.home.clone(), image.clone());
-        blocking(move || Ok(home.layers.missing(&image))).await
+        let (context, image) = (self.shared.context.clone(), image.clone());
+        blocking(move || Ok(context.layers.missing(&image))).await
     }
 
     async fn import(&self, image: &Image, blobs: Vec<(Digest, File)>) -> Result<(), RuntimeError> {
-        let (home, image) = (self.shared.home.clone(), image.clone());
+        let (context, image) = (self.shared.context.clone(), image.clone());
         blocking(move || {
             for (blob, file) in blobs {
                 let mut layers = image.layers.iter().filter(|layer| layer.blob == blob).peekable();
@@ -305,7 +307,7 @@ impl Runtime for EmbeddedRuntime {
                     .peek()
                     .ok_or_else(|| RuntimeError::Spec(format!("{blob} is no layer of the image")))?;
                 for layer in layers {
-                    home.layers.add(layer, file.try_clone().map_err(crate::layer_tar::LayerError::Io)?)?;
+                    context.layers.add(layer, file.try_clone().map_err(crate::layer_tar::LayerError::Io)?)?;
                 }
             }
             Ok(())
@@ -337,11 +339,11 @@ impl Runtime for EmbeddedRuntime {
         let runtime = self.clone();
         blocking(move || {
             // A large volume may take longer than the caller waits, who then asks again.
-            let _turn = runtime.shared.making.take(incarnation);
+            let _guard = runtime.shared.making.lock(incarnation);
             if runtime.sandboxes().contains_key(&incarnation) {
                 return Ok(());
             }
-            let sandbox = runtime.shared.home.make_sandbox(incarnation, record)?;
+            let sandbox = runtime.shared.context.make_sandbox(incarnation, record)?;
             runtime.sandboxes().entry(incarnation).or_insert_with(|| Arc::new(sandbox));
             Ok(())
         })
@@ -353,7 +355,7 @@ impl Runtime for EmbeddedRuntime {
         _incarnation: Incarnation,
         buckets: &[BucketMount],
     ) -> Result<(), RuntimeError> {
-        self.shared.home.buckets.learn(buckets);
+        self.shared.context.buckets.learn(buckets);
         Ok(())
     }
 
@@ -361,12 +363,12 @@ impl Runtime for EmbeddedRuntime {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         // Runs to its end even if the caller is dropped. Otherwise nobody would watch a sandbox that has started.
         let starting = tokio::spawn(async move {
-            let _one = sandbox.verb.lock().await;
+            let _one = sandbox.operation_lock.lock().await;
             if sandbox.live().is_some() {
                 return Ok(());
             }
             forget(&sandbox).await?;
-            shared.begin(&sandbox, incarnation, Beginning::Afresh).await.map(drop)
+            shared.begin(&sandbox, incarnation, StartMode::Fresh).await.map(drop)
         });
         starting.await.unwrap_or_else(|error| Err(RuntimeError::Host(format!("a start broke off: {error}"))))
     }
@@ -374,7 +376,7 @@ impl Runtime for EmbeddedRuntime {
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let (runtime, sandbox) = (self.clone(), self.sandbox(incarnation).await?);
         // If the caller is dropped while it waits, nothing happens. After that, the next resume waits for the end of this.
-        let one = sandbox.verb.clone().lock_owned().await;
+        let one = sandbox.operation_lock.clone().lock_owned().await;
         let pausing = tokio::spawn(async move {
             let _one = one;
             if sandbox.record().is_suspended {
@@ -394,7 +396,7 @@ impl Runtime for EmbeddedRuntime {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         // Runs to its end even if the caller is dropped, who then asks again.
         let suspending = tokio::spawn(async move {
-            let _one = sandbox.verb.lock().await;
+            let _one = sandbox.operation_lock.lock().await;
             let Some(live) = sandbox.live().filter(|_| !sandbox.record().is_suspended) else {
                 return Ok(sandbox.record().is_suspended);
             };
@@ -424,16 +426,16 @@ impl Runtime for EmbeddedRuntime {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         // As for a start.
         let resuming = tokio::spawn(async move {
-            let _one = sandbox.verb.lock().await;
+            let _one = sandbox.operation_lock.lock().await;
             release(&sandbox).await?;
             if sandbox.record().is_suspended {
                 return shared.wake(&sandbox, incarnation).await;
             }
             let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
-            let (home, held) = (shared.home.clone(), sandbox.clone());
+            let (context, held) = (shared.context.clone(), sandbox.clone());
             blocking(move || {
                 live.resume().map_err(host("thaw a sandbox"))?;
-                memory::let_go(&home, &held, &live).map_err(host("let a sandbox's programs go on"))
+                memory::let_go(&context, &held, &live).map_err(host("let a sandbox's programs go on"))
             })
             .await
         });
@@ -441,19 +443,19 @@ impl Runtime for EmbeddedRuntime {
     }
 
     async fn memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
-        let (home, sandbox) = (self.shared.home.clone(), self.sandbox(incarnation).await?);
-        blocking(move || memory::read(&home, &sandbox).map_err(host("read a sandbox's memory"))).await
+        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
+        blocking(move || memory::read(&context, &sandbox).map_err(host("read a sandbox's memory"))).await
     }
 
     async fn copy_memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
         let (shared, sandbox) = (self.shared.clone(), self.sandbox(incarnation).await?);
         // Runs to its end even if the caller is dropped, who then resumes it.
         let copying = tokio::spawn(async move {
-            let _one = sandbox.verb.lock().await;
-            let (home, held, cannot) =
-                (shared.home.clone(), sandbox.clone(), || host("copy a sandbox's memory"));
+            let _one = sandbox.operation_lock.lock().await;
+            let (context, held, cannot) =
+                (shared.context.clone(), sandbox.clone(), || host("copy a sandbox's memory"));
             if sandbox.record().is_suspended {
-                return blocking(move || memory::read_for_fork(&home, &held).map_err(cannot())).await;
+                return blocking(move || memory::read_for_fork(&context, &held).map_err(cannot())).await;
             }
             let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
             if !live.run.own_kernel {
@@ -465,19 +467,19 @@ impl Runtime for EmbeddedRuntime {
             // As for a suspension.
             let volumes = shared.volumes_of(&sandbox)?;
             let _steady = steady(&volumes).await;
-            blocking(move || memory::copy_of(&home, &held, &live).map_err(cannot())).await.map(Some)
+            blocking(move || memory::copy_of(&context, &held, &live).map_err(cannot())).await.map(Some)
         });
         copying.await.unwrap_or_else(|error| Err(RuntimeError::Host(format!("a copy broke off: {error}"))))
     }
 
     async fn recall(&self, incarnation: Incarnation, memory: &Image) -> Result<(), RuntimeError> {
-        let (home, sandbox) = (self.shared.home.clone(), self.sandbox(incarnation).await?);
+        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
         let memory = memory.clone();
         // With the lock to its end even if the caller is dropped. Otherwise the sandbox might start meanwhile.
         let recalling = tokio::spawn(async move {
-            let _one = sandbox.verb.lock().await;
+            let _one = sandbox.operation_lock.lock().await;
             let held = sandbox.clone();
-            blocking(move || memory::recall(&home, &held, &memory)).await
+            blocking(move || memory::recall(&context, &held, &memory)).await
         });
         recalling
             .await
@@ -486,13 +488,13 @@ impl Runtime for EmbeddedRuntime {
 
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError> {
         let sandbox = self.still(incarnation).await?;
-        let home = self.shared.home.clone();
-        blocking(move || home.write_layer(&sandbox)).await
+        let context = self.shared.context.clone();
+        blocking(move || context.write_layer(&sandbox)).await
     }
 
     async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
-        let (home, sandbox) = (self.shared.home.clone(), self.sandbox(incarnation).await?);
-        blocking(move || home.has_changed(&sandbox, since)).await
+        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
+        blocking(move || context.has_changed(&sandbox, since)).await
     }
 
     async fn read_ahead(
@@ -500,14 +502,14 @@ impl Runtime for EmbeddedRuntime {
         incarnation: Incarnation,
         since: Option<u64>,
     ) -> Result<Option<Changes>, RuntimeError> {
-        let (home, sandbox) = (self.shared.home.clone(), self.sandbox(incarnation).await?);
-        blocking(move || home.read_ahead(&sandbox, since)).await
+        let (context, sandbox) = (self.shared.context.clone(), self.sandbox(incarnation).await?);
+        blocking(move || context.read_ahead(&sandbox, since)).await
     }
 
     async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
         let sandbox = self.still(incarnation).await?;
-        let home = self.shared.home.clone();
-        blocking(move || home.write_changes(&sandbox, since)).await
+        let context = self.shared.context.clone();
+        blocking(move || context.write_changes(&sandbox, since)).await
     }
 
     async fn base(&self, incarnation: Incarnation) -> Result<Image, RuntimeError> {
@@ -516,9 +518,9 @@ impl Runtime for EmbeddedRuntime {
 
     async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError> {
         let sandbox = self.sandbox(incarnation).await?;
-        let _one = sandbox.verb.lock().await;
+        let _one = sandbox.operation_lock.lock().await;
         if let Some(live) = sandbox.live() {
-            self.shared.home.network.set_egress(live.run.slot, egress).await?;
+            self.shared.context.network.set_egress(live.run.slot, egress).await?;
         }
         let (held, egress) = (sandbox.clone(), egress.clone());
         blocking(move || {
@@ -529,9 +531,9 @@ impl Runtime for EmbeddedRuntime {
 
     async fn resize(&self, incarnation: Incarnation, resources: &Resources) -> Result<(), RuntimeError> {
         let sandbox = self.sandbox(incarnation).await?;
-        let _one = sandbox.verb.lock().await;
-        let (home, held, resources) = (self.shared.home.clone(), sandbox.clone(), *resources);
-        blocking(move || home.resize(&held, resources)).await
+        let _one = sandbox.operation_lock.lock().await;
+        let (context, held, resources) = (self.shared.context.clone(), sandbox.clone(), *resources);
+        blocking(move || context.resize(&held, resources)).await
     }
 
     async fn stop(&self, incarnation: Incarnation, grace_ms: u64) -> Result<(), RuntimeError> {
@@ -542,8 +544,8 @@ impl Runtime for EmbeddedRuntime {
             && !sandbox.record().is_suspended
         {
             // Held for a copy of their memory, they have something to tidy up, too.
-            let (home, held) = (self.shared.home.clone(), sandbox.clone());
-            let let_go = move || live.cgroup.thaw().and_then(|()| memory::let_go(&home, &held, &live));
+            let (context, held) = (self.shared.context.clone(), sandbox.clone());
+            let let_go = move || live.cgroup.thaw().and_then(|()| memory::let_go(&context, &held, &live));
             if let Err(error) = blocking(move || let_go().map_err(host("let its programs go on"))).await {
                 tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "they end at once");
             }
@@ -564,8 +566,8 @@ impl Runtime for EmbeddedRuntime {
         end(&sandbox, Duration::ZERO).await?;
         forget(&sandbox).await?;
         release(&sandbox).await?;
-        let (home, held) = (self.shared.home.clone(), sandbox.clone());
-        blocking(move || home.discard(&held).map_err(host("remove a sandbox's disk"))).await?;
+        let (context, held) = (self.shared.context.clone(), sandbox.clone());
+        blocking(move || context.discard(&held).map_err(host("remove a sandbox's disk"))).await?;
         self.sandboxes().remove(&incarnation);
         Ok(())
     }
@@ -610,7 +612,7 @@ impl Runtime for EmbeddedRuntime {
             // As if the node had no lease: it stands still, and goes on later.
             return Err(RuntimeError::Unleased);
         }
-        let namespaces = &self.shared.home.namespaces;
+        let namespaces = &self.shared.context.namespaces;
         match live.run.own_network_stack {
             true => namespaces.connect_by_relay(&live.inside, port).await,
             false => namespaces.connect(&live.inside, port).await,
@@ -619,7 +621,7 @@ impl Runtime for EmbeddedRuntime {
 
     async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
         loop {
-            let (slot, to, stream) = self.shared.home.network.intercepted().await?;
+            let (slot, to, stream) = self.shared.context.network.intercepted().await?;
             let runs_there = |sandbox: &Sandbox| sandbox.live().is_some_and(|live| live.run.slot == slot);
             let from = self.sandboxes().iter().find(|(_, sandbox)| runs_there(sandbox)).map(|(of, _)| *of);
             if let Some(incarnation) = from {
@@ -629,8 +631,8 @@ impl Runtime for EmbeddedRuntime {
     }
 
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
-        let mut findings = self.shared.home.check();
-        findings.extend(self.shared.home.network.check().await?);
+        let mut findings = self.shared.context.check();
+        findings.extend(self.shared.context.network.check().await?);
         Ok(findings)
     }
 
@@ -639,19 +641,19 @@ impl Runtime for EmbeddedRuntime {
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
         self.find().await?;
-        self.shared.home.pool.release_unused().await?;
+        self.shared.context.pool.release_unused().await?;
         let all: Vec<Incarnation> = self.sandboxes().keys().copied().collect();
         let removals = all.into_iter().map(|incarnation| self.remove(incarnation));
         let removed: Vec<Result<(), RuntimeError>> = futures_util::future::join_all(removals).await;
         // One that could not be removed may still run: it keeps the rules of its network, and its disk stays mounted for the
         // next attempt.
         removed.into_iter().collect::<Result<(), _>>()?;
-        let home = self.shared.home.clone();
-        home.pool.drain().await;
+        let context = self.shared.context.clone();
+        context.pool.drain().await;
         // No sandbox is left, so what one of these cannot remove does not keep the other from its work.
-        let network = home.network.teardown().await;
+        let network = context.network.teardown().await;
         let rest =
-            blocking(move || home.teardown().map_err(host("remove what the runtime made on this host")))
+            blocking(move || context.teardown().map_err(host("remove what the runtime made on this host")))
                 .await;
         network.and(rest)
     }

@@ -21,7 +21,7 @@ use super::storage::checkpoints::Quiet;
 pub(crate) struct Sandbox {
     pub(crate) dir: PathBuf,
     /// Held during each operation, so that there is one at a time.
-    pub(crate) verb: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) operation_lock: Arc<tokio::sync::Mutex<()>>,
     /// Of a volume: read while a sandbox that mounts it starts or stops, written while its files must not change.
     pub(crate) steady: Arc<tokio::sync::RwLock<()>>,
     holding: Mutex<Option<Holding>>,
@@ -55,7 +55,7 @@ impl Sandbox {
         let state = Mutex::new(State { record, live: live.map(Arc::new) });
         Sandbox {
             dir,
-            verb: Arc::default(),
+            operation_lock: Arc::default(),
             steady: Arc::default(),
             holding: Mutex::default(),
             made_in_us: 0,
@@ -70,7 +70,7 @@ impl Sandbox {
         if let Some(live) = self.live() {
             live.is_unwanted.cancel();
         }
-        self.verb.lock().await
+        self.operation_lock.lock().await
     }
 
     pub(crate) fn record(&self) -> Record {

@@ -35,10 +35,10 @@ use rustix::thread::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::last_error::Why;
-use super::proxy::{self, Way};
+use super::last_error::LastError;
+use super::proxy::{self, ServiceProxy};
 use super::relay::{Answer, Message, Relay, Request};
-use super::rootfs::{self, CACHE, PATH, PLACE, ROOM};
+use super::rootfs::{self, CACHE, NEW_ROOT, PATH, PLACE};
 use super::{CACHE_GIB_MAX, CONTROL, LOCK, WHY};
 use crate::embedded::spawn::channel;
 use crate::embedded::spawn::zygote::{be_ordinary, leave_mounts};
@@ -113,14 +113,14 @@ struct Client {
     control: OwnedFd,
     rclone: Child,
     shared: Arc<Shared>,
-    way: Way,
+    proxy: ServiceProxy,
     listener: std::net::TcpListener,
     _lock: File,
 }
 
 struct Shared {
     server: OwnedFd,
-    why: Arc<Why>,
+    last_error: Arc<LastError>,
     state: Mutex<State>,
 }
 
@@ -144,7 +144,7 @@ impl Client {
         // Not ended with the runner's terminal.
         let _ = setsid();
         let lock = lock(&dir.join(LOCK))?;
-        let why = Arc::new(Why::open(&dir.join(WHY))?);
+        let last_error = Arc::new(LastError::open(&dir.join(WHY))?);
         let control = control(dir)?;
         let (server, theirs) = channel::pair()?;
         for socket in [&server, &theirs] {
@@ -165,7 +165,7 @@ impl Client {
         rootfs::furnish(&cache, program, &access.endpoint.host)?;
         let mut command = Command::new(rclone);
         arguments(&mut command, access, cache_bytes);
-        let root = CString::new(ROOM)?;
+        let root = CString::new(NEW_ROOT)?;
         let mut rclone = sys::confined(&mut command, root, *id, theirs, SERVER_FD).spawn()?;
         // Its copy of the socket must go, or this process would not notice that rclone has ended.
         drop(command);
@@ -174,17 +174,17 @@ impl Client {
         be_nobody(*id)?;
 
         if let Some(complaints) = rclone.stderr.take() {
-            let why = why.clone();
-            thread::Builder::new().name("why".into()).spawn(move || why.follow(complaints))?;
+            let last_error = last_error.clone();
+            thread::Builder::new().name("why".into()).spawn(move || last_error.follow(complaints))?;
         }
-        let way = Way { endpoint: access.endpoint.clone(), allow, why: why.clone() };
-        let shared = Arc::new(Shared { server, why, state: Mutex::default() });
-        Ok(Client { control, rclone, shared, way, listener, _lock: lock })
+        let proxy = ServiceProxy { endpoint: access.endpoint.clone(), allow, last_error: last_error.clone() };
+        let shared = Arc::new(Shared { server, last_error, state: Mutex::default() });
+        Ok(Client { control, rclone, shared, proxy, listener, _lock: lock })
     }
 
     fn serve(self) -> io::Result<()> {
-        let Client { control, mut rclone, shared, way, listener, _lock } = self;
-        thread::Builder::new().name("way".into()).spawn(move || way.carry(listener))?;
+        let Client { control, mut rclone, shared, proxy, listener, _lock } = self;
+        thread::Builder::new().name("way".into()).spawn(move || proxy.carry(listener))?;
         let answering = shared.clone();
         thread::Builder::new().name("answers".into()).spawn(move || answering.pass_answers())?;
         channel::set_receive_deadline(&control, TICK)?;
@@ -344,7 +344,7 @@ impl Shared {
                 true
             }
             Err(_) => {
-                self.why.the_way_is_blocked(Some("rclone has stopped answering"));
+                self.last_error.set_connect_error(Some("rclone has stopped answering"));
                 false
             }
         }

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 const LINE_BYTES_MAX: u64 = 4096;
 const WORDS_CHARS_MAX: usize = 400;
 
-pub(super) struct Why {
+pub(super) struct LastError {
     file: File,
     said: Mutex<Said>,
 }
@@ -17,17 +17,17 @@ pub(super) struct Why {
 #[derive(Default)]
 struct Said {
     /// Explains whatever else is said meanwhile.
-    way: Option<String>,
+    proxy: Option<String>,
     client: String,
 }
 
-impl Why {
-    pub(super) fn open(path: &Path) -> std::io::Result<Why> {
-        Ok(Why { file: File::create(path)?, said: Mutex::default() })
+impl LastError {
+    pub(super) fn open(path: &Path) -> std::io::Result<LastError> {
+        Ok(LastError { file: File::create(path)?, said: Mutex::default() })
     }
 
-    pub(super) fn the_way_is_blocked(&self, by: Option<&str>) {
-        self.note(|said| said.way = by.map(str::to_owned));
+    pub(super) fn set_connect_error(&self, by: Option<&str>) {
+        self.note(|said| said.proxy = by.map(str::to_owned));
     }
 
     /// Follows what the client complains about, until it ends.
@@ -52,7 +52,7 @@ impl Why {
     fn note(&self, change: impl FnOnce(&mut Said)) {
         let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut said);
-        let text = said.way.as_ref().unwrap_or(&said.client);
+        let text = said.proxy.as_ref().unwrap_or(&said.client);
         let _ = self.file.set_len(0).and_then(|()| self.file.write_all_at(text.as_bytes(), 0));
     }
 }
@@ -66,14 +66,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("why");
         let read = || std::fs::read_to_string(&path).unwrap();
-        let why = Why::open(&path).unwrap();
+        let last_error = LastError::open(&path).unwrap();
 
-        why.follow(&b"ERROR : first\nERROR :  second \n\tstatus code: 403\n\n"[..]);
+        last_error.follow(&b"ERROR : first\nERROR :  second \n\tstatus code: 403\n\n"[..]);
         assert_eq!(read(), "ERROR : second");
-        why.the_way_is_blocked(Some("no route"));
-        why.follow(&b"ERROR : a much longer complaint than the one before\n"[..]);
+        last_error.set_connect_error(Some("no route"));
+        last_error.follow(&b"ERROR : a much longer complaint than the one before\n"[..]);
         assert_eq!(read(), "no route");
-        why.the_way_is_blocked(None);
+        last_error.set_connect_error(None);
         assert_eq!(read(), "ERROR : a much longer complaint than the one before");
     }
 }

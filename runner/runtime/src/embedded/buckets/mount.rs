@@ -24,7 +24,7 @@ use crate::embedded::sys;
 
 /// Runner → this process, with the sandbox's user namespace and a connection to the bucket's client.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Wish {
+pub(super) struct MountRequest {
     pub(super) sub_path: String,
     pub(super) read_only: bool,
     /// The sandbox's user, as the sandbox numbers it.
@@ -55,14 +55,14 @@ impl From<io::Error> for Failure {
 /// Must be called in a process with one thread, by root.
 pub(super) fn run() -> io::Result<()> {
     let runner = sys::inherited_fd(0)?;
-    let Some((wish, fds)) = channel::receive::<Wish>(&runner)? else { return Ok(()) };
-    match mount(&wish, fds) {
+    let Some((request, fds)) = channel::receive::<MountRequest>(&runner)? else { return Ok(()) };
+    match mount(&request, fds) {
         Ok(mount) => channel::send(&runner, &Mounted { outcome: Ok(()) }, &[mount.as_fd()]),
         Err(failure) => channel::send(&runner, &Mounted { outcome: Err(failure) }, &[]),
     }
 }
 
-fn mount(wish: &Wish, fds: Vec<OwnedFd>) -> Result<OwnedFd, Failure> {
+fn mount(request: &MountRequest, fds: Vec<OwnedFd>) -> Result<OwnedFd, Failure> {
     let [user_namespace, client] =
         <[OwnedFd; 2]>::try_from(fds).map_err(|_| Failure::Host("the runner sent no descriptors".into()))?;
     let host = |what: &'static str| move |error: Errno| Failure::Host(format!("cannot {what}: {error}"));
@@ -77,8 +77,8 @@ fn mount(wish: &Wish, fds: Vec<OwnedFd>) -> Result<OwnedFd, Failure> {
     set_thread_res_uid(root, root, root).map_err(host("become root"))?;
     sys::unshare(libc::CLONE_NEWNS)?;
 
-    let mounted = new_mount(&device, wish.read_only).map_err(host("mount a FUSE file system"))?;
-    channel::send(&client, &Call::Serve { owner: wish.owner }, &[device.as_fd()])?;
+    let mounted = new_mount(&device, request.read_only).map_err(host("mount a FUSE file system"))?;
+    channel::send(&client, &Call::Serve { owner: request.owner }, &[device.as_fd()])?;
     // The mount is gone when the client's copy is.
     drop(device);
     if channel::receive::<Taken>(&client)?.is_none() {
@@ -88,7 +88,7 @@ fn mount(wish: &Wish, fds: Vec<OwnedFd>) -> Result<OwnedFd, Failure> {
     move_mount(&mounted, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(host("attach a mount"))?;
     look(&mounted)?;
-    let part = volumes::part(mounted, &wish.sub_path, wish.read_only).map_err(|error| match error {
+    let part = volumes::part(mounted, &request.sub_path, request.read_only).map_err(|error| match error {
         Errno::LOOP | Errno::NOTDIR | Errno::XDEV | Errno::NOENT => Failure::NoFolder,
         error => Failure::Unreadable(error.to_string()),
     })?;

@@ -12,18 +12,18 @@ use atoll_api::buckets::Endpoint;
 use atoll_api::public_address::is_public;
 use ipnet::IpNet;
 
-use super::last_error::Why;
+use super::last_error::LastError;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// The client needs some ten at a time.
 const CONNECTIONS_MAX: usize = 256;
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/bin:/bin";
 
-pub(super) struct Way {
+pub(super) struct ServiceProxy {
     pub(super) endpoint: Endpoint,
     /// Where the service may be besides public addresses.
     pub(super) allow: Vec<IpNet>,
-    pub(super) why: Arc<Why>,
+    pub(super) last_error: Arc<LastError>,
 }
 
 /// Makes every address lead to this network itself, which the calling thread must have just entered, and listens there.
@@ -45,31 +45,31 @@ fn ip(words: &[&str]) -> io::Result<()> {
     }
 }
 
-impl Way {
+impl ServiceProxy {
     /// Never returns.
     pub(super) fn carry(self, listener: TcpListener) {
-        let way = Arc::new(self);
+        let proxy = Arc::new(self);
         loop {
             let Ok((client, _)) = listener.accept() else {
                 thread::sleep(Duration::from_millis(50));
                 continue;
             };
             // Each connection has one while it lasts.
-            if Arc::strong_count(&way) > CONNECTIONS_MAX {
+            if Arc::strong_count(&proxy) > CONNECTIONS_MAX {
                 continue;
             }
-            let way = way.clone();
+            let proxy = proxy.clone();
             // Without a thread, the connection is closed.
-            let _ = thread::Builder::new().name("way".into()).spawn(move || way.carry_one(client));
+            let _ = thread::Builder::new().name("way".into()).spawn(move || proxy.carry_one(client));
         }
     }
 
     fn carry_one(&self, client: TcpStream) {
         let service = match self.connect() {
             Ok(service) => service,
-            Err(error) => return self.why.the_way_is_blocked(Some(&error)),
+            Err(error) => return self.last_error.set_connect_error(Some(&error)),
         };
-        self.why.the_way_is_blocked(None);
+        self.last_error.set_connect_error(None);
         let (Ok(from_client), Ok(to_client)) = (client.try_clone(), client.try_clone()) else { return };
         let (Ok(from_service), Ok(to_service)) = (service.try_clone(), service.try_clone()) else { return };
         thread::scope(|scope| {
@@ -96,7 +96,7 @@ impl Way {
                     let _ = service.set_nodelay(true);
                     return Ok(service);
                 }
-                Err(why) => error = format!("{} cannot be reached: {why}", self.endpoint),
+                Err(reason) => error = format!("{} cannot be reached: {reason}", self.endpoint),
             }
         }
         Err(error)

@@ -15,7 +15,7 @@ use crate::embedded::storage::mounts::read_only;
 use crate::embedded::sys;
 
 /// Covered by the room: a folder that exists on every host, and that the relay has no use for.
-pub(super) const ROOM: &str = "/proc";
+pub(super) const NEW_ROOT: &str = "/proc";
 /// In the room.
 pub(super) const CACHE: &str = "/cache";
 pub(super) const PLACE: &str = "/mnt";
@@ -31,28 +31,28 @@ pub(super) fn furnish(cache: &OwnedFd, program: &[String], host: &str) -> io::Re
         program.split_first().ok_or_else(|| io::Error::other("there is no command for clients"))?;
     let own = read_only(Path::new(own))?;
 
-    let room = Path::new(ROOM);
+    let new_root = Path::new(NEW_ROOT);
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    mount("atoll-room", room, "tmpfs", flags, Some(c"size=1m,mode=755"))?;
+    mount("atoll-room", new_root, "tmpfs", flags, Some(c"size=1m,mode=755"))?;
     for dir in ["usr", "etc", "dev", "helpers", "cache", "mnt"] {
-        fs::create_dir(room.join(dir))?;
+        fs::create_dir(new_root.join(dir))?;
     }
-    attach(&read_only(Path::new("/usr"))?, &room.join("usr"))?;
+    attach(&read_only(Path::new("/usr"))?, &new_root.join("usr"))?;
     for name in ["bin", "lib", "lib64", "etc/ssl", "etc/pki", "etc/ca-certificates"] {
-        show(&Path::new("/").join(name), &room.join(name))?;
+        show(&Path::new("/").join(name), &new_root.join(name))?;
     }
-    fs::write(room.join("etc/nsswitch.conf"), "hosts: files\n")?;
+    fs::write(new_root.join("etc/nsswitch.conf"), "hosts: files\n")?;
     // All addresses are the same there.
-    fs::write(room.join("etc/hosts"), format!("127.0.0.1 localhost {host}\n"))?;
-    fs::write(room.join("etc/resolv.conf"), "")?;
-    attach_file(&null, &room.join("dev/null"))?;
-    attach_file(&own, &room.join("helpers/atoll"))?;
+    fs::write(new_root.join("etc/hosts"), format!("127.0.0.1 localhost {host}\n"))?;
+    fs::write(new_root.join("etc/resolv.conf"), "")?;
+    attach_file(&null, &new_root.join("dev/null"))?;
+    attach_file(&own, &new_root.join("helpers/atoll"))?;
     for name in ["fusermount3", "fusermount"] {
-        let path = room.join("helpers").join(name);
+        let path = new_root.join("helpers").join(name);
         fs::write(&path, format!("#!/bin/sh\nexec /helpers/atoll {} fusermount \"$@\"\n", words.join(" ")))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
     }
-    attach(cache, &room.join("cache"))
+    attach(cache, &new_root.join("cache"))
 }
 
 /// As it is on this host: a folder, a link, or nothing.

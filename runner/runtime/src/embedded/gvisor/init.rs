@@ -12,10 +12,10 @@ use rustix::thread::set_no_new_privs;
 
 use super::{BUNDLE, MACHINE, PROGRAMS, SANDBOX, SCRATCH, TRUSTED};
 use crate::embedded::isolation::seccomp::Filters;
-use crate::embedded::spawn::init::pseudo_fs::{Furniture, attach, attach_at, new_mount};
+use crate::embedded::spawn::init::pseudo_fs::{PseudoMounts, attach, attach_at, new_mount};
 use crate::embedded::spawn::init::root::{self, directory};
 use crate::embedded::spawn::init::{Fault, Step, c_strings};
-use crate::embedded::spawn::messages::OwnKernel;
+use crate::embedded::spawn::messages::GvisorCommand;
 
 /// For what `runsc` notes about its one sandbox.
 const WORLD_BYTES: &str = "16m";
@@ -25,7 +25,7 @@ pub(crate) fn move_in(
     root: &OwnedFd,
     programs: &OwnedFd,
     machine: &OwnedFd,
-    furniture: &Furniture,
+    pseudo_mounts: &PseudoMounts,
     spec: &str,
 ) -> Result<(), Fault> {
     for name in ["proc", "sys", "dev"] {
@@ -42,9 +42,13 @@ pub(crate) fn move_in(
     for name in TRUSTED {
         mkdirat(&world, name, Mode::from_raw_mode(0o755)).step("make a folder for gVisor")?;
     }
-    for (mount, name) in
-        [(&proc, "proc"), (&furniture.dev, "dev"), (root, SANDBOX), (programs, PROGRAMS), (machine, MACHINE)]
-    {
+    for (mount, name) in [
+        (&proc, "proc"),
+        (&pseudo_mounts.dev, "dev"),
+        (root, SANDBOX),
+        (programs, PROGRAMS),
+        (machine, MACHINE),
+    ] {
         attach_at(mount, &world, name).step("attach a folder for gVisor")?;
     }
     root::pivot_into(&world)?;
@@ -68,7 +72,7 @@ fn keep_tmp_on_disk(root: &OwnedFd) {
 }
 
 /// It gives up by itself what it does not need, and lets the sandbox's programs have only what its configuration says.
-pub(crate) fn exec(kernel: &OwnKernel, filters: &Filters) -> Result<Infallible, Fault> {
+pub(crate) fn exec(kernel: &GvisorCommand, filters: &Filters) -> Result<Infallible, Fault> {
     set_no_new_privs(true).step("forbid new privileges")?;
     filters.install_below_gvisor().step("install a seccomp filter")?;
     let program = CString::new(kernel.program.as_str()).step("name gVisor's program")?;

@@ -28,7 +28,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::Gvisor;
 use super::control::{image_path, tell, user_namespace, within};
 use crate::embedded::admission;
-use crate::embedded::context::Home;
+use crate::embedded::context::HostContext;
 use crate::embedded::isolation::cgroup::Limits;
 use crate::embedded::runtime::host;
 use crate::embedded::sandbox::Sandbox;
@@ -70,9 +70,9 @@ pub(crate) fn dir(sandbox: &Path) -> PathBuf {
 
 /// Writes the memory of a running sandbox to disk, after which its gVisor may be ended. If this fails, its programs may be held still: see
 /// [`let_go`]. Blocks for as long as the disk needs.
-pub(crate) fn write(home: &Home, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
+pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
     let dir = dir(&sandbox.dir);
-    let written = write_to(&dir, home, sandbox, live).and_then(|()| {
+    let written = write_to(&dir, context, sandbox, live).and_then(|()| {
         for file in files_in(&dir)? {
             open_file(&file)?.sync_all()?;
         }
@@ -82,7 +82,7 @@ pub(crate) fn write(home: &Home, sandbox: &Sandbox, live: &Live) -> io::Result<(
         sandbox.note(|record| record.is_suspended = true)
     });
     if written.is_err() {
-        let _ = live.cgroup.limit(&limits(home, &sandbox.record().spec));
+        let _ = live.cgroup.limit(&limits(context, &sandbox.record().spec));
         let _ = remove(&dir);
         return written;
     }
@@ -92,20 +92,20 @@ pub(crate) fn write(home: &Home, sandbox: &Sandbox, live: &Live) -> io::Result<(
 }
 
 /// Holds the programs, and has gVisor write all that is in memory to this folder, which is emptied first. It has more memory from then on.
-fn write_to(dir: &Path, home: &Home, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
+fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
     let record = sandbox.record();
-    let gvisor = home.gvisor.as_ref().filter(|_| live.run.own_kernel);
+    let gvisor = context.gvisor.as_ref().filter(|_| live.run.own_kernel);
     let gvisor = gvisor.ok_or_else(|| io::Error::other("it has no kernel of its own"))?;
     if live.run.own_network_stack {
         return Err(io::Error::other("gVisor cannot write down the networks of Docker"));
     }
     ensure_fits(gvisor, record.programs.as_ref())?;
-    admission::ensure_disk_for(&home.config.state_dir, live.cgroup.memory_bytes()?)?;
+    admission::ensure_disk_for(&context.config.state_dir, live.cgroup.memory_bytes()?)?;
     remove(dir)?;
     fs::DirBuilder::new().mode(0o700).create(dir)?;
     let inside = user_namespace(live)?;
     let image = shifted(dir, 0, inside.as_fd())?;
-    let limits = limits(home, &record.spec);
+    let limits = limits(context, &record.spec);
     let roomier = limits.memory_bytes + SPARE_BYTES;
     live.cgroup.limit(&Limits { memory_bytes: roomier, ..limits })?;
     sandbox.note(|record| record.hold_programs(true))?;
@@ -129,12 +129,12 @@ fn write_to(dir: &Path, home: &Home, sandbox: &Sandbox, live: &Live) -> io::Resu
 
 /// What a running sandbox has in memory, as [`read`] returns it. Its programs are held until [`let_go`], also if this fails: only a resume knows
 /// whether they may go on. What is on disk of it goes when the reader does.
-pub(crate) fn copy_of(home: &Home, sandbox: &Sandbox, live: &Live) -> io::Result<LayerTar> {
+pub(crate) fn copy_of(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<LayerTar> {
     let record = sandbox.record();
     let programs = ensure_can_fork(record.programs)?;
     let copy = Passing(sandbox.dir.join(format!("{COPY}{:016x}", rand::random::<u64>())));
-    let written = write_to(&copy.0, home, sandbox, live);
-    let _ = live.cgroup.limit(&limits(home, &record.spec));
+    let written = write_to(&copy.0, context, sandbox, live);
+    let _ = live.cgroup.limit(&limits(context, &record.spec));
     written?;
     files_in(&copy.0)?;
     add_rest(sandbox, &copy.0, &programs)?;
@@ -201,11 +201,12 @@ pub(crate) fn files(sandbox: &Path, user_namespace: BorrowedFd<'_>) -> Result<No
 }
 
 /// After a thaw: lets programs go on that [`write`] has held and not written.
-pub(crate) fn let_go(home: &Home, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
+pub(crate) fn let_go(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
     if !live.holds_programs() {
         return Ok(());
     }
-    let gvisor = home.gvisor.as_ref().ok_or_else(|| io::Error::other("this node has no gVisor any more"))?;
+    let gvisor =
+        context.gvisor.as_ref().ok_or_else(|| io::Error::other("this node has no gVisor any more"))?;
     match tell(gvisor, live, &["resume"], None, within(ANSWERED_WITHIN)) {
         // The command that should have held them had failed.
         Err(error) if error.to_string().contains("in state running") => {}
@@ -216,20 +217,20 @@ pub(crate) fn let_go(home: &Home, sandbox: &Sandbox, live: &Live) -> io::Result<
 }
 
 /// What a suspended sandbox has in memory, for a fork.
-pub(crate) fn read_for_fork(home: &Home, sandbox: &Sandbox) -> io::Result<Option<LayerTar>> {
+pub(crate) fn read_for_fork(context: &HostContext, sandbox: &Sandbox) -> io::Result<Option<LayerTar>> {
     ensure_can_fork(sandbox.record().programs)?;
-    read(home, sandbox)
+    read(context, sandbox)
 }
 
 /// What is on disk of a sandbox's memory, with the names of what it fits together with, and with those of its files that no layer of a disk has.
-pub(crate) fn read(home: &Home, sandbox: &Sandbox) -> io::Result<Option<LayerTar>> {
+pub(crate) fn read(context: &HostContext, sandbox: &Sandbox) -> io::Result<Option<LayerTar>> {
     let record = sandbox.record();
     let Some(programs) = record.programs.filter(|_| record.is_suspended) else { return Ok(None) };
     if sandbox.live().is_some() {
         return Err(io::Error::other("what has written it is still ending"));
     }
     let dir = dir(&sandbox.dir);
-    home.disks.mount(&sandbox.dir)?;
+    context.disks.mount(&sandbox.dir)?;
     let (files, names) = (dir.join(DAEMONS_FILES), dir.join(PROGRAMS));
     // Left by an earlier call.
     remove(&files)?;
@@ -252,54 +253,55 @@ fn add_rest(sandbox: &Sandbox, dir: &Path, programs: &Programs) -> io::Result<()
 }
 
 /// Gives a sandbox that was never started the memory that [`read`] has returned of it on another node.
-pub(crate) fn recall(home: &Home, sandbox: &Sandbox, memory: &Image) -> Result<(), RuntimeError> {
+pub(crate) fn recall(context: &HostContext, sandbox: &Sandbox, memory: &Image) -> Result<(), RuntimeError> {
     let [layer] = &memory.layers[..] else {
         return Err(RuntimeError::MemoryLost("there is something else in its place".into()));
     };
     let recalled = match sandbox.record().is_suspended {
         true => Ok(()),
-        false => recall_from(home, sandbox, layer),
+        false => recall_from(context, sandbox, layer),
     };
     // Unless it is tried again, nobody needs the layer, which is as large as the memory.
     if !matches!(recalled, Err(RuntimeError::Host(_)))
-        && let Err(error) = home.layers.discard(&layer.diff_id)
+        && let Err(error) = context.layers.discard(&layer.diff_id)
     {
         tracing::warn!(%error, "a copy of a sandbox's memory stays until layers are collected");
     }
     recalled
 }
 
-fn recall_from(home: &Home, sandbox: &Sandbox, layer: &Layer) -> Result<(), RuntimeError> {
+fn recall_from(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Result<(), RuntimeError> {
     if sandbox.live().is_some() || sandbox.last_exit().is_some() {
         return Err(RuntimeError::MemoryLost("the sandbox has run here already".into()));
     }
     let cannot = || host("take over a sandbox's memory");
     // Others may go on from the same, and the first of them to be ready removes it.
-    let _stays = home.layers.hold(&layer.diff_id).map_err(|error| cannot()(io::Error::other(error)))?;
-    let unpacked = home.layers.path(&layer.diff_id);
+    let _stays = context.layers.hold(&layer.diff_id).map_err(|error| cannot()(io::Error::other(error)))?;
+    let unpacked = context.layers.path(&layer.diff_id);
     let unpacked = unpacked.ok_or_else(|| cannot()(io::Error::other("it is not unpacked here")))?;
-    if own_kernel(home, &sandbox.record().spec)?.is_none() {
+    if own_kernel(context, &sandbox.record().spec)?.is_none() {
         return Err(RuntimeError::MemoryLost("the sandbox shares this node's kernel".into()));
     }
-    let programs = fitting(home, &unpacked).map_err(|error| RuntimeError::MemoryLost(error.to_string()))?;
-    take(home, sandbox, &unpacked, programs).map_err(cannot())
+    let programs =
+        fitting(context, &unpacked).map_err(|error| RuntimeError::MemoryLost(error.to_string()))?;
+    take(context, sandbox, &unpacked, programs).map_err(cannot())
 }
 
 /// What the memory in an unpacked layer fits together with, if this node has that.
-fn fitting(home: &Home, layer: &Path) -> io::Result<Programs> {
+fn fitting(context: &HostContext, layer: &Path) -> io::Result<Programs> {
     let mut names = Vec::new();
     open_file(&layer.join(PROGRAMS))?.take(PROGRAMS_BYTES_MAX).read_to_end(&mut names)?;
     let programs: Programs = serde_json::from_slice(&names)?;
-    let gvisor = home.gvisor.as_ref().ok_or_else(|| io::Error::other("this node has no gVisor"))?;
+    let gvisor = context.gvisor.as_ref().ok_or_else(|| io::Error::other("this node has no gVisor"))?;
     ensure_fits(gvisor, Some(&programs))?;
     let is_name = programs.daemon.len() == 64 && programs.daemon.bytes().all(|byte| byte.is_ascii_hexdigit());
-    if !is_name || !home.daemon_dir(&programs.daemon).is_dir() {
+    if !is_name || !context.daemon_dir(&programs.daemon).is_dir() {
         return Err(io::Error::other("this node has another release of Atoll"));
     }
     Ok(programs)
 }
 
-fn take(home: &Home, sandbox: &Sandbox, layer: &Path, programs: Programs) -> io::Result<()> {
+fn take(context: &HostContext, sandbox: &Sandbox, layer: &Path, programs: Programs) -> io::Result<()> {
     let mut images = Vec::new();
     for entry in fs::read_dir(layer)? {
         let path = entry?.path();
@@ -308,7 +310,7 @@ fn take(home: &Home, sandbox: &Sandbox, layer: &Path, programs: Programs) -> io:
         }
     }
     let sizes = images.iter().map(|(image, _)| Ok(image.metadata()?.len()));
-    admission::ensure_disk_for(&home.config.state_dir, sizes.sum::<io::Result<u64>>()?)?;
+    admission::ensure_disk_for(&context.config.state_dir, sizes.sum::<io::Result<u64>>()?)?;
     let dir = dir(&sandbox.dir);
     remove(&dir)?;
     fs::DirBuilder::new().mode(0o700).create(&dir)?;
@@ -318,7 +320,7 @@ fn take(home: &Home, sandbox: &Sandbox, layer: &Path, programs: Programs) -> io:
     }
     let files = layer.join(DAEMONS_FILES);
     if fs::symlink_metadata(&files).is_ok_and(|found| found.is_dir()) {
-        home.disks.mount(&sandbox.dir)?;
+        context.disks.mount(&sandbox.dir)?;
         let place = make_folder(&fs_dir(&sandbox.dir).join("upper"), DAEMONS_PLACE)?;
         copy(&files, &path_of(&place))?;
     }
@@ -373,9 +375,9 @@ pub(crate) fn forget(sandbox: &Sandbox) -> io::Result<()> {
 }
 
 /// Waits until the daemon of a sandbox that wakes goes on. Returns `false` if it never does.
-pub(crate) async fn is_awake(home: &Home, live: &Arc<Live>) -> bool {
+pub(crate) async fn is_awake(context: &HostContext, live: &Arc<Live>) -> bool {
     let answers = async {
-        while !answers(home, live).await {
+        while !answers(context, live).await {
             tokio::time::sleep(LOOK_EVERY).await;
         }
     };
@@ -388,8 +390,8 @@ pub(crate) async fn is_awake(home: &Home, live: &Arc<Live>) -> bool {
 }
 
 /// A daemon closes a connection that says nothing. Before its programs go on, gVisor may listen for it already.
-async fn answers(home: &Home, live: &Arc<Live>) -> bool {
-    let Ok(mut stream) = home.namespaces.connect(&live.inside, DAEMON_PORT).await else { return false };
+async fn answers(context: &HostContext, live: &Arc<Live>) -> bool {
+    let Ok(mut stream) = context.namespaces.connect(&live.inside, DAEMON_PORT).await else { return false };
     let closed = async {
         stream.shutdown().await?;
         stream.read(&mut [0]).await

@@ -58,8 +58,8 @@ struct Rule {
 }
 
 impl Rule {
-    fn arguments(&self, verb: &str) -> Vec<String> {
-        let head = ["-w", LOCK_WAIT_S, verb, self.chain].map(str::to_owned);
+    fn arguments(&self, operation_lock: &str) -> Vec<String> {
+        let head = ["-w", LOCK_WAIT_S, operation_lock, self.chain].map(str::to_owned);
         head.into_iter().chain(self.matching.iter().cloned()).collect()
     }
 }

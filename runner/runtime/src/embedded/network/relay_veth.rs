@@ -37,7 +37,7 @@ const PREFIX_BITS: u8 = 30;
 const LOCAL_TABLE: u8 = 255;
 
 /// In the namespace of the calling thread.
-pub(super) fn lay() -> Result<(), LinkError> {
+pub(super) fn create() -> Result<(), LinkError> {
     // The kernel gets a copy of all that is for gVisor, and must drop it.
     step("switch forwarding off in a sandbox", fs::write("/proc/sys/net/ipv4/ip_forward", "0"))?;
     let mut here = step("open a netlink socket in a sandbox", Rtnetlink::open())?;

@@ -179,8 +179,8 @@ async fn resolve(admitted: &Admitted, question: &Question) -> Result<Message, Re
     if let Some(address) = restrictions.find_linked(admitted.sandbox, &question.name) {
         return Ok(question.located(address));
     }
-    let wish = restrictions.wish_of(admitted.sandbox);
-    let purpose = match policy::judge(question, wish.as_ref()) {
+    let restriction = restrictions.wish_of(admitted.sandbox);
+    let purpose = match policy::decide(question, restriction.as_ref()) {
         Verdict::Refuse => return Err(ResponseCode::Refused),
         Verdict::Nothing => return Ok(question.nothing()),
         Verdict::Ask(purpose) => purpose,

@@ -26,14 +26,14 @@ const CHANGES_AT_ONCE_MAX: usize = 256;
 pub(super) struct Restrictions {
     layout: Layout,
     /// Desired state, of restricted sandboxes only. The rules follow it.
-    wishes: RwLock<BTreeMap<Ipv4Addr, Wish>>,
+    wishes: RwLock<BTreeMap<Ipv4Addr, Restriction>>,
     links: RwLock<Links>,
     intercepted: RwLock<BTreeSet<Port>>,
     rules: tokio::sync::Mutex<Rules>,
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Wish {
+pub(super) enum Restriction {
     Told(Arc<Allowed>),
     /// An earlier process restricted the sandbox, and this one has not been told how. What is open stays open; no name
     /// is resolved.
@@ -133,10 +133,10 @@ impl Restrictions {
         changes.extend(rules.intercept(self.intercepted_ports()));
         let mut wishes = self.wishes.write().unwrap_or_else(PoisonError::into_inner);
         for address in rules.ledger.restricted() {
-            wishes.entry(address).or_insert(Wish::Untold);
+            wishes.entry(address).or_insert(Restriction::Untold);
         }
-        for (address, wish) in wishes.iter() {
-            if let Wish::Told(allowed) = wish {
+        for (address, restriction) in wishes.iter() {
+            if let Restriction::Told(allowed) = restriction {
                 changes.extend(
                     rules.ledger.restrict(*address, &networks(allowed), |name| allows(allowed, name)),
                 );
@@ -152,7 +152,7 @@ impl Restrictions {
         allowed: Arc<Allowed>,
     ) -> Result<(), RuntimeError> {
         let mut rules = self.rules.lock().await;
-        self.wish(address, Some(Wish::Told(allowed.clone())));
+        self.restriction(address, Some(Restriction::Told(allowed.clone())));
         self.make_sound(&mut rules).await?;
         let changes = rules.ledger.restrict(address, &networks(&allowed), |name| allows(&allowed, name));
         self.change(&mut rules, changes).await
@@ -163,7 +163,7 @@ impl Restrictions {
         self.make_sound(&mut rules).await?;
         let changes = rules.ledger.free(address);
         self.change(&mut rules, changes).await?;
-        self.wish(address, None);
+        self.restriction(address, None);
         Ok(())
     }
 
@@ -230,7 +230,7 @@ impl Restrictions {
         let mut rules = self.rules.lock().await;
         self.make_sound(&mut rules).await?;
         match self.wish_of(sandbox) {
-            Some(Wish::Told(allowed)) if allows(&allowed, name) => {}
+            Some(Restriction::Told(allowed)) if allows(&allowed, name) => {}
             // It is not restricted.
             None => return Ok(()),
             Some(_) => return Err(RuntimeError::Spec("the name is not allowed any more".into())),
@@ -264,14 +264,14 @@ impl Restrictions {
         Ok(())
     }
 
-    pub(super) fn wish_of(&self, sandbox: Ipv4Addr) -> Option<Wish> {
+    pub(super) fn wish_of(&self, sandbox: Ipv4Addr) -> Option<Restriction> {
         self.wishes.read().unwrap_or_else(PoisonError::into_inner).get(&sandbox).cloned()
     }
 
-    fn wish(&self, address: Ipv4Addr, wish: Option<Wish>) {
+    fn restriction(&self, address: Ipv4Addr, restriction: Option<Restriction>) {
         let mut wishes = self.wishes.write().unwrap_or_else(PoisonError::into_inner);
-        match wish {
-            Some(wish) => drop(wishes.insert(address, wish)),
+        match restriction {
+            Some(restriction) => drop(wishes.insert(address, restriction)),
             None => drop(wishes.remove(&address)),
         }
     }

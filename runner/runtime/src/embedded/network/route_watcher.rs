@@ -12,10 +12,10 @@ use tokio::io::unix::AsyncFd;
 /// `RTNLGRP_IPV4_ROUTE`.
 const ROUTES: u32 = 7;
 
-pub(super) struct Ways(AsyncFd<Socket>);
+pub(super) struct RouteWatcher(AsyncFd<Socket>);
 
-impl Ways {
-    pub(super) fn watch() -> io::Result<Ways> {
+impl RouteWatcher {
+    pub(super) fn watch() -> io::Result<RouteWatcher> {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind(&SocketAddr::new(0, 0))?;
         socket.add_membership(ROUTES)?;
@@ -23,7 +23,7 @@ impl Ways {
         // Deprecated for types that may close or swap their descriptor while it is registered; this one cannot.
         #[expect(deprecated)]
         let watched = AsyncFd::with_interest(socket, Interest::READABLE)?;
-        Ok(Ways(watched))
+        Ok(RouteWatcher(watched))
     }
 
     /// Returns at the next change. Routes to single sandboxes do not count.

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use super::{Shared, host};
 use crate::blocking::blocking;
-use crate::embedded::storage::disk_pressure::Room;
-use crate::embedded::storage::page_cache::Reclaim;
+use crate::embedded::storage::disk_pressure::DiskPressureMonitor;
+use crate::embedded::storage::page_cache::PageCacheReclaimer;
 
 /// Ends with the runtime.
-pub(super) async fn watch_room(shared: Weak<Shared>) {
+pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
     const AFTER_FAILURE: Duration = Duration::from_secs(1);
-    let room = Arc::new(Mutex::new(Room::default()));
+    let monitor = Arc::new(Mutex::new(DiskPressureMonitor::default()));
     while let Some(shared) = shared.upgrade() {
-        let (home, room) = (shared.home.clone(), room.clone());
+        let (context, monitor) = (shared.context.clone(), monitor.clone());
         let all = shared.all();
         drop(shared);
         let looked = blocking(move || {
-            let mut room = room.lock().unwrap_or_else(PoisonError::into_inner);
-            room.look(&home.config.state_dir, &all).map_err(host("see how full the disk is"))
+            let mut monitor = monitor.lock().unwrap_or_else(PoisonError::into_inner);
+            monitor.look(&context.config.state_dir, &all).map_err(host("see how full the disk is"))
         });
         let pause = looked.await.unwrap_or_else(|error| {
             tracing::error!(%error, "sandboxes that write are not held when it is full");
@@ -30,7 +30,7 @@ pub(super) async fn watch_room(shared: Weak<Shared>) {
 
 /// Ends with the runtime.
 pub(super) async fn keep_reclaiming(shared: Weak<Shared>, every: Duration) {
-    let mut reclaim = Reclaim::default();
+    let mut reclaim = PageCacheReclaimer::default();
     while let Some(all) = shared.upgrade().map(|shared| shared.all()) {
         let looked = tokio::task::spawn_blocking(move || {
             reclaim.look(&all);

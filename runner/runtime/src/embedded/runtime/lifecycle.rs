@@ -8,40 +8,40 @@ use rustix::process::Signal;
 
 use super::{Shared, host};
 use crate::blocking::blocking;
-use crate::embedded::context::Home;
-use crate::embedded::gvisor::Beginning;
+use crate::embedded::context::HostContext;
+use crate::embedded::gvisor::StartMode;
 use crate::embedded::gvisor::memory;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::record::LastExit;
 use crate::embedded::sandbox::start;
-use crate::embedded::sandbox::stderr_log::LastWords;
+use crate::embedded::sandbox::stderr_log::StderrLog;
 use crate::runtime::{Exit, Incarnation, RuntimeError};
 
 /// How long a sandbox may take to end after SIGKILL. With many processes the kernel needs a moment.
 const KILL_DEADLINE: Duration = Duration::from_secs(10);
-const NO_WALLS: &str =
+const NO_FIREWALL: &str =
     "the rules of the sandboxes' network are not in place (`atoll doctor` says what this machine lacks)";
 
 impl Shared {
-    /// The caller must hold the sandbox's verb lock.
+    /// The caller must hold the sandbox's operation lock.
     pub(super) async fn begin(
         &self,
         sandbox: &Arc<Sandbox>,
         incarnation: Incarnation,
-        beginning: Beginning,
+        mode: StartMode,
     ) -> Result<Arc<Live>, RuntimeError> {
-        if !self.walls_stand.load(Ordering::Acquire) {
-            return Err(RuntimeError::Host(NO_WALLS.into()));
+        if !self.firewall_ready.load(Ordering::Acquire) {
+            return Err(RuntimeError::Host(NO_FIREWALL.into()));
         }
         let volumes = self.volumes_of(sandbox)?;
         let _steady = steady(&volumes).await;
-        let live = start::start(&self.home, sandbox, incarnation, volumes, beginning).await?;
-        tokio::spawn(watch(self.home.clone(), sandbox.clone(), live.clone()));
+        let live = start::start(&self.context, sandbox, incarnation, volumes, mode).await?;
+        tokio::spawn(watch(self.context.clone(), sandbox.clone(), live.clone()));
         Ok(live)
     }
 
-    /// Writes a sandbox's memory to disk and ends it. The caller must hold its verb lock.
+    /// Writes a sandbox's memory to disk and ends it. The caller must hold its operation lock.
     pub(super) async fn write_memory(
         &self,
         sandbox: &Arc<Sandbox>,
@@ -50,9 +50,9 @@ impl Shared {
         // No volume that it mounts is to be read meanwhile, for which it would be frozen.
         let volumes = self.volumes_of(sandbox)?;
         let _steady = steady(&volumes).await;
-        let (home, held, running) = (self.home.clone(), sandbox.clone(), live.clone());
+        let (context, held, running) = (self.context.clone(), sandbox.clone(), live.clone());
         blocking(move || {
-            memory::write(&home, &held, &running).map_err(host("write a sandbox's memory to disk"))
+            memory::write(&context, &held, &running).map_err(host("write a sandbox's memory to disk"))
         })
         .await?;
         // From here on, what is on disk counts, even if ending it fails: see `Home::find_sandboxes`.
@@ -62,7 +62,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Goes on from the memory on disk. The caller must hold the sandbox's verb lock.
+    /// Goes on from the memory on disk. The caller must hold the sandbox's operation lock.
     pub(super) async fn wake(
         &self,
         sandbox: &Arc<Sandbox>,
@@ -70,9 +70,9 @@ impl Shared {
     ) -> Result<(), RuntimeError> {
         // What has written it may still be ending.
         end(sandbox, Duration::ZERO).await?;
-        let (home, held) = (self.home.clone(), sandbox.clone());
+        let (context, held) = (self.context.clone(), sandbox.clone());
         let fits = blocking(move || {
-            let gvisor = home.gvisor.as_ref();
+            let gvisor = context.gvisor.as_ref();
             let gvisor =
                 gvisor.ok_or_else(|| RuntimeError::Host("this node has no gVisor any more".into()))?;
             Ok(memory::ensure_fits(gvisor, held.record().programs.as_ref()))
@@ -81,8 +81,8 @@ impl Shared {
             Err(reason) => reason.to_string(),
             Ok(()) => {
                 // If this fails, the host lacks something, and the next attempt may find it.
-                let live = self.begin(sandbox, incarnation, Beginning::Memory).await?;
-                if memory::is_awake(&self.home, &live).await {
+                let live = self.begin(sandbox, incarnation, StartMode::Restore).await?;
+                if memory::is_awake(&self.context, &live).await {
                     return forget(sandbox).await;
                 }
                 end(sandbox, Duration::ZERO).await?;
@@ -123,7 +123,7 @@ pub(super) async fn end(sandbox: &Sandbox, grace: Duration) -> Result<(), Runtim
 }
 
 /// Waits until the sandbox has ended, then records how it ended and releases what it held.
-pub(super) async fn watch(home: Arc<Home>, sandbox: Arc<Sandbox>, live: Arc<Live>) {
+pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live: Arc<Live>) {
     let exit = match live.process_end().await {
         Ok(exit) => exit,
         Err(error) => {
@@ -133,7 +133,7 @@ pub(super) async fn watch(home: Arc<Home>, sandbox: Arc<Sandbox>, live: Arc<Live
     };
     // Not when somebody has ended it.
     if exit.code.is_some_and(|code| code > 0 && code <= 128)
-        && let Some(Ok(words)) = live.words.as_ref().map(LastWords::read)
+        && let Some(Ok(words)) = live.stderr_log.as_ref().map(StderrLog::read)
         && !words.is_empty()
     {
         tracing::warn!(dir = %sandbox.dir.display(), ?exit, words, "a sandbox's first process has failed");
@@ -148,7 +148,7 @@ pub(super) async fn watch(home: Arc<Home>, sandbox: Arc<Sandbox>, live: Arc<Live
     if let Err(error) = release(&volume).await {
         tracing::error!(%error, "sandboxes may stand still, as the volume that they mount has ended");
     }
-    home.pool.release(live.run.slot).await;
+    context.pool.release(live.run.slot).await;
     live.ended.send_replace(Some(exit));
 }
 

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::record::{Run, process_started_at};
-use super::stderr_log::LastWords;
+use super::stderr_log::StderrLog;
 use crate::boot_id::BootId;
 use crate::embedded::gvisor;
 use crate::embedded::isolation::cgroup::Cgroup;
@@ -36,7 +36,7 @@ pub(crate) struct Live {
     /// Set when it is to end, so that nobody writes or reads its memory any longer.
     pub(crate) is_unwanted: CancellationToken,
     /// `None` if an earlier process of the runtime started it.
-    pub(crate) words: Option<LastWords>,
+    pub(crate) stderr_log: Option<StderrLog>,
     /// `Some` when the sandbox has ended, its record says so, and its slot has been released.
     pub(crate) ended: watch::Sender<Option<Exit>>,
 }
@@ -56,7 +56,7 @@ impl Live {
         pidfd: OwnedFd,
         cgroup: Cgroup,
         network_namespace: OwnedFd,
-        words: Option<LastWords>,
+        stderr_log: Option<StderrLog>,
     ) -> io::Result<Live> {
         let inside = Arc::new(Inside::new(pidfd.try_clone()?, network_namespace));
         let (still, ended) = (Mutex::default(), watch::channel(None).0);
@@ -71,7 +71,7 @@ impl Live {
             waits_for_room,
             holds_programs,
             is_unwanted,
-            words,
+            stderr_log,
             ended,
         })
     }

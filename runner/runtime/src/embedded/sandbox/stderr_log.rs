@@ -12,14 +12,14 @@ const SHOWN_BYTES: usize = 2 * 1024;
 
 /// Its standard error: memory of a fixed size, so that nothing inside can fill the host's disk through it.
 #[derive(Debug)]
-pub(crate) struct LastWords(pub(crate) OwnedFd);
+pub(crate) struct StderrLog(pub(crate) OwnedFd);
 
-impl LastWords {
-    pub(crate) fn new() -> io::Result<LastWords> {
-        let words = memfd_create("atoll-daemon.log", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
-        ftruncate(&words, BYTES)?;
-        fcntl_add_seals(&words, SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL)?;
-        Ok(LastWords(words))
+impl StderrLog {
+    pub(crate) fn new() -> io::Result<StderrLog> {
+        let stderr_log = memfd_create("atoll-daemon.log", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
+        ftruncate(&stderr_log, BYTES)?;
+        fcntl_add_seals(&stderr_log, SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL)?;
+        Ok(StderrLog(stderr_log))
     }
 
     /// The end of it. A sandbox's programs may have written this, too.
@@ -37,12 +37,12 @@ mod tests {
 
     #[test]
     fn the_end_of_what_was_said_is_kept() {
-        let words = LastWords::new().unwrap();
-        assert_eq!(words.read().unwrap(), "");
-        let file = File::from(words.0.try_clone().unwrap());
+        let stderr_log = StderrLog::new().unwrap();
+        assert_eq!(stderr_log.read().unwrap(), "");
+        let file = File::from(stderr_log.0.try_clone().unwrap());
         file.write_all_at(b"starting\nno such file\n", 0).unwrap();
-        assert_eq!(words.read().unwrap(), "starting\nno such file");
+        assert_eq!(stderr_log.read().unwrap(), "starting\nno such file");
         file.write_all_at(&[b'x'; BYTES as usize], 0).unwrap();
-        assert_eq!(words.read().unwrap().len(), SHOWN_BYTES);
+        assert_eq!(stderr_log.read().unwrap().len(), SHOWN_BYTES);
     }
 }

@@ -18,7 +18,7 @@ use crate::embedded::gvisor;
 use crate::embedded::isolation::seccomp::Filters;
 use crate::embedded::isolation::{capabilities, cgroup};
 use crate::embedded::sys;
-use pseudo_fs::Furniture;
+use pseudo_fs::PseudoMounts;
 pub(crate) use root::{DAEMON_DIR, ETC_FILES};
 
 /// Descriptors that the daemon gets besides the standard ones.
@@ -67,13 +67,13 @@ pub(crate) fn live(
     let entered = enter_groups(groups, park.born_in_cgroup);
     let cgroup_us = micros(began);
     let began = Instant::now();
-    let furniture = entered.and_then(|()| settle_in(signal, park));
-    let outcome = furniture.as_ref().map(|_| ()).map_err(|fault| fault.reason.clone());
+    let pseudo_mounts = entered.and_then(|()| settle_in(signal, park));
+    let outcome = pseudo_mounts.as_ref().map(|_| ()).map_err(|fault| fault.reason.clone());
     let told = channel::send(control, &Settled { outcome, cgroup_us, furnish_us: micros(began) }, &[]);
-    let (Ok(furniture), Ok(())) = (furniture, told) else { sys::exit_now(1) };
+    let (Ok(pseudo_mounts), Ok(())) = (pseudo_mounts, told) else { sys::exit_now(1) };
     // The runner has ended, or does not need this init.
     let Ok(Some((become_it, fds))) = channel::receive::<Become>(control) else { sys::exit_now(0) };
-    let Err(fault) = become_sandbox(&become_it, fds, furniture, filters);
+    let Err(fault) = become_sandbox(&become_it, fds, pseudo_mounts, filters);
     let _ = channel::send(control, &Failed { image: fault.image, reason: fault.reason }, &[]);
     sys::exit_now(1)
 }
@@ -98,7 +98,7 @@ fn close(number: RawFd) {
 }
 
 /// Prepares everything that does not depend on which sandbox this will be.
-fn settle_in(signal: &OwnedFd, park: &Park) -> Result<Furniture, Fault> {
+fn settle_in(signal: &OwnedFd, park: &Park) -> Result<PseudoMounts, Fault> {
     let Some((Settle {}, _)) = channel::receive(signal).step("hear from the zygote")? else {
         return Err(io::Error::from(io::ErrorKind::UnexpectedEof)).step("hear from the zygote");
     };
@@ -111,30 +111,30 @@ fn settle_in(signal: &OwnedFd, park: &Park) -> Result<Furniture, Fault> {
     sys::unshare(libc::CLONE_NEWCGROUP).step("make a cgroup namespace")?;
     let staging = root::own_staging()?;
     // The kernel lets a user namespace mount /proc and /sys only while it has the host's.
-    let furniture = pseudo_fs::furnish(park)?;
+    let pseudo_mounts = pseudo_fs::furnish(park)?;
     root::pivot_into(&staging)?;
-    Ok(furniture)
+    Ok(pseudo_mounts)
 }
 
 fn become_sandbox(
-    wish: &Become,
+    request: &Become,
     mut fds: Vec<OwnedFd>,
-    furniture: Furniture,
+    pseudo_mounts: PseudoMounts,
     filters: &Filters,
 ) -> Result<std::convert::Infallible, Fault> {
     let mut volumes = fds.split_off(fds.len().min(6));
-    let programs = volumes.split_off(volumes.len().min(wish.volumes.len())).pop();
+    let programs = volumes.split_off(volumes.len().min(request.volumes.len())).pop();
     let Ok([root, program_dir, etc, stderr, config, hello]) = <[OwnedFd; 6]>::try_from(fds) else {
         return Err(io::Error::from(io::ErrorKind::InvalidInput)).step("read the runner's descriptors");
     };
-    rustix::system::sethostname(wish.hostname.as_bytes()).step("set the host name")?;
-    let volumes: Vec<(&str, OwnedFd)> = wish.volumes.iter().map(String::as_str).zip(volumes).collect();
+    rustix::system::sethostname(request.hostname.as_bytes()).step("set the host name")?;
+    let volumes: Vec<(&str, OwnedFd)> = request.volumes.iter().map(String::as_str).zip(volumes).collect();
     root::furnish(&root, &volumes, &program_dir, &etc)?;
-    match (&wish.kernel, programs) {
+    match (&request.kernel, programs) {
         (Some(kernel), Some(programs)) => {
-            gvisor::init::move_in(&root, &programs, &etc, &furniture, &kernel.spec)?
+            gvisor::init::move_in(&root, &programs, &etc, &pseudo_mounts, &kernel.spec)?
         }
-        _ => root::move_in(&root, &etc, &furniture, wish.shared_memory_bytes)?,
+        _ => root::move_in(&root, &etc, &pseudo_mounts, request.shared_memory_bytes)?,
     }
 
     let null = rustix::fs::open(
@@ -143,7 +143,7 @@ fn become_sandbox(
         rustix::fs::Mode::empty(),
     )
     .step("open /dev/null")?;
-    let by_standard_streams = wish.kernel.as_ref().is_some_and(|kernel| kernel.by_standard_streams);
+    let by_standard_streams = request.kernel.as_ref().is_some_and(|kernel| kernel.by_standard_streams);
     match by_standard_streams {
         true => place([(config, 0), (hello, 1), (stderr, 2)])?,
         false => place([
@@ -164,21 +164,21 @@ fn become_sandbox(
     let files = Rlimit { current: Some(hard.min(OPEN_FILES.0)), maximum: Some(hard) };
     setrlimit(Resource::Nofile, files).step("limit open files")?;
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    if let Some(kernel) = &wish.kernel {
+    if let Some(kernel) = &request.kernel {
         return gvisor::init::exec(kernel, filters);
     }
 
-    let program = CString::new(wish.program.as_os_str().as_encoded_bytes()).step("name the daemon")?;
-    let arguments = c_strings(&wish.arguments)?;
-    let env = c_strings(&wish.env)?;
+    let program = CString::new(request.program.as_os_str().as_encoded_bytes()).step("name the daemon")?;
+    let arguments = c_strings(&request.arguments)?;
+    let env = c_strings(&request.env)?;
     // From here on the order matters: what each step needs is given up by a later one.
     capabilities::bound().step("bound capabilities")?;
-    if wish.no_new_privileges {
+    if request.no_new_privileges {
         set_no_new_privs(true).step("forbid new privileges")?;
     }
     filters.install().step("install the seccomp filters")?;
     capabilities::shed().step("give capabilities up")?;
-    if let Some(work_dir) = &wish.work_dir {
+    if let Some(work_dir) = &request.work_dir {
         // Resolved within the new root, so a link cannot lead outside. An image may name a folder that it lacks.
         let _ = rustix::process::chdir(work_dir.as_str());
     }

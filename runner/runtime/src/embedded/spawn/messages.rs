@@ -61,12 +61,12 @@ pub struct Become {
     /// Where each volume is mounted: absolute paths.
     pub volumes: Vec<String>,
     /// Start this instead, which then starts the daemon. `env`, `program`, `arguments` and `work_dir` are not used then.
-    pub kernel: Option<OwnKernel>,
+    pub kernel: Option<GvisorCommand>,
 }
 
 /// See [`crate::embedded::gvisor`].
 #[derive(Debug, Serialize, Deserialize)]
-pub struct OwnKernel {
+pub struct GvisorCommand {
     pub program: String,
     pub arguments: Vec<String>,
     /// The configuration of an OCI runtime.

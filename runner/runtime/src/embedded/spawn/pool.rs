@@ -11,7 +11,7 @@ use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::zygote_client::{Maker, ParkedInit};
+use super::zygote_client::{ParkedInit, ZygoteClient};
 use crate::blocking::blocking;
 use crate::embedded::isolation::cgroup::Cgroups;
 use crate::embedded::network::{Network, link};
@@ -29,7 +29,7 @@ const PAGE_BYTES: u64 = 4096;
 const SHARED_MEMORY_BYTES: u64 = 256 << 20;
 
 pub(crate) struct Pool {
-    maker: Maker,
+    zygote_client: ZygoteClient,
     cgroups: Arc<Cgroups>,
     network: Arc<Network>,
     slots: Mutex<Slots>,
@@ -49,7 +49,7 @@ struct Slots {
 
 impl Pool {
     pub(crate) fn new(
-        maker: Maker,
+        zygote_client: ZygoteClient,
         cgroups: Arc<Cgroups>,
         network: Arc<Network>,
         slots_max: u16,
@@ -57,7 +57,7 @@ impl Pool {
     ) -> Pool {
         let max = slots_max.min(network.layout().slots());
         Pool {
-            maker,
+            zygote_client,
             cgroups,
             network,
             slots: Mutex::new(Slots { used: BTreeSet::new(), max }),
@@ -167,7 +167,7 @@ impl Pool {
         let parked = blocking(move || {
             let cgroup = pool.cgroups.create(slot).map_err(host("make a sandbox's control groups"))?;
             let pages = SHARED_MEMORY_BYTES / PAGE_BYTES;
-            pool.maker.park(slot, cgroup, pages).map_err(host("make a sandbox's namespaces"))
+            pool.zygote_client.park(slot, cgroup, pages).map_err(host("make a sandbox's namespaces"))
         });
         let mut init = match parked.await {
             Ok(init) => init,

@@ -21,7 +21,7 @@ const BECOME_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Makes inits, one at a time. Starts the zygote, and a new one after it has died.
 #[derive(Debug)]
-pub(crate) struct Maker {
+pub(crate) struct ZygoteClient {
     /// The command that runs [`super::zygote::run`], with its socket as standard input.
     command: Vec<OsString>,
     state_dir: PathBuf,
@@ -77,9 +77,9 @@ impl Drop for Running {
     }
 }
 
-impl Maker {
-    pub(crate) fn new(command: Vec<OsString>, state_dir: PathBuf, uid_base: u32) -> Maker {
-        Maker { command, state_dir, uid_base, running: Mutex::new(None) }
+impl ZygoteClient {
+    pub(crate) fn new(command: Vec<OsString>, state_dir: PathBuf, uid_base: u32) -> ZygoteClient {
+        ZygoteClient { command, state_dir, uid_base, running: Mutex::new(None) }
     }
 
     /// Blocks for some milliseconds.
@@ -159,11 +159,11 @@ impl Maker {
 
 impl ParkedInit {
     /// Returns when the daemon has been exec'ed. `fds` are those that [`Become`] lists.
-    pub(crate) fn become_sandbox(&self, wish: &Become, fds: &[BorrowedFd<'_>]) -> Result<(), BecomeError> {
+    pub(crate) fn become_sandbox(&self, request: &Become, fds: &[BorrowedFd<'_>]) -> Result<(), BecomeError> {
         let host =
             |error: io::Error| BecomeError::Host(format!("cannot start a sandbox's first process: {error}"));
         channel::set_receive_deadline(&self.control, BECOME_DEADLINE).map_err(host)?;
-        channel::send(&self.control, wish, fds).map_err(host)?;
+        channel::send(&self.control, request, fds).map_err(host)?;
         match channel::receive::<Failed>(&self.control) {
             Ok(None) => Ok(()),
             Ok(Some((Failed { image: true, reason }, _))) => Err(BecomeError::Image(reason)),

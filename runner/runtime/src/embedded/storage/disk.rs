@@ -19,7 +19,7 @@ use rustix::mount::{
     fsconfig_set_flag, fsconfig_set_string, fsmount, fsopen, mount_remount, move_mount, unmount,
 };
 
-use crate::embedded::keyed_mutex::Turns;
+use crate::embedded::keyed_mutex::KeyedMutex;
 use crate::embedded::sys;
 
 const GIB: u64 = 1 << 30;
@@ -35,13 +35,13 @@ pub(crate) struct Disks {
     templates: PathBuf,
     /// Why disks have no limit here.
     unbounded: Option<String>,
-    mounting: Turns<PathBuf>,
+    mounting: KeyedMutex<PathBuf>,
 }
 
 impl Disks {
     pub(crate) fn open(templates: PathBuf) -> io::Result<Disks> {
         fs::create_dir_all(&templates)?;
-        let mut disks = Disks { templates, unbounded: None, mounting: Turns::default() };
+        let mut disks = Disks { templates, unbounded: None, mounting: KeyedMutex::default() };
         disks.unbounded = disks.probe().err().map(|error| error.to_string());
         Ok(disks)
     }
@@ -77,7 +77,7 @@ impl Disks {
     /// Succeeds if it is already mounted.
     pub(crate) fn mount(&self, dir: &Path) -> io::Result<()> {
         // The file system is checked only while nobody uses it, and mounted once.
-        let _turn = self.mounting.take(dir.to_owned());
+        let _guard = self.mounting.lock(dir.to_owned());
         let (image, place) = (image(dir), fs_dir(dir));
         fs::create_dir_all(&place)?;
         if !image.exists() || is_mounted(&place)? {

@@ -18,30 +18,30 @@ const REFILL_PAUSE: Duration = Duration::from_millis(5);
 const REFILL_RETRY: Duration = Duration::from_secs(30);
 
 /// A pool of empty sandbox folders with mounted disks.
-pub(crate) struct Blanks {
+pub(crate) struct DiskPool {
     dir: PathBuf,
     disks: Arc<Disks>,
     target: usize,
-    ready: Mutex<VecDeque<Blank>>,
+    ready: Mutex<VecDeque<SpareDisk>>,
     /// The size requested last, which is probably also the next. 0 before the first request.
     gib: AtomicU32,
     next: AtomicU64,
     refill: Notify,
 }
 
-struct Blank {
+struct SpareDisk {
     dir: PathBuf,
     gib: u32,
 }
 
-impl Blanks {
+impl DiskPool {
     /// Removes what an earlier process left in `dir`.
-    pub(crate) fn open(dir: PathBuf, disks: Arc<Disks>, target: usize) -> io::Result<Blanks> {
+    pub(crate) fn open(dir: PathBuf, disks: Arc<Disks>, target: usize) -> io::Result<DiskPool> {
         fs::create_dir_all(&dir)?;
         for entry in fs::read_dir(&dir)? {
             disks.destroy(&entry?.path())?;
         }
-        Ok(Blanks {
+        Ok(DiskPool {
             dir,
             disks,
             target,
@@ -77,10 +77,10 @@ impl Blanks {
                 () = self.refill.notified() => tokio::time::sleep(REFILL_AFTER).await,
             }
             while let Some(gib) = self.lacking().filter(|_| !closing.is_cancelled()) {
-                let blanks = self.clone();
-                let made = tokio::task::spawn_blocking(move || blanks.make(gib)).await;
+                let disk_pool = self.clone();
+                let made = tokio::task::spawn_blocking(move || disk_pool.make(gib)).await;
                 match made.unwrap_or_else(|error| Err(io::Error::other(error))) {
-                    Ok(dir) => self.ready().push_back(Blank { dir, gib }),
+                    Ok(dir) => self.ready().push_back(SpareDisk { dir, gib }),
                     Err(error) => {
                         tracing::warn!(%error, "cannot make a disk ahead of time");
                         let _ = tokio::time::timeout(REFILL_RETRY, closing.cancelled()).await;
@@ -93,7 +93,7 @@ impl Blanks {
 
     /// Destroys the disks that are ready. Blocks.
     pub(crate) fn drain(&self) -> io::Result<()> {
-        let ready: Vec<Blank> = self.ready().drain(..).collect();
+        let ready: Vec<SpareDisk> = self.ready().drain(..).collect();
         ready.iter().try_for_each(|blank| self.disks.destroy(&blank.dir))
     }
 
@@ -130,7 +130,7 @@ impl Blanks {
         }
     }
 
-    fn ready(&self) -> MutexGuard<'_, VecDeque<Blank>> {
+    fn ready(&self) -> MutexGuard<'_, VecDeque<SpareDisk>> {
         self.ready.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -33,13 +33,13 @@ const LOOK_OFTEN: Duration = Duration::from_millis(100);
 const LOOKS_SHARE: u32 = 10;
 
 #[derive(Default)]
-pub(crate) struct Room {
+pub(crate) struct DiskPressureMonitor {
     /// What the files of each sandbox took at the last look, by its folder.
     used: HashMap<PathBuf, u64>,
     held: Vec<(Arc<Sandbox>, Arc<Live>)>,
 }
 
-impl Room {
+impl DiskPressureMonitor {
     /// Returns when to look again. Blocks for some milliseconds.
     pub(crate) fn look(
         &mut self,
@@ -133,7 +133,7 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for DiskPressureMonitor {
     fn drop(&mut self) {
         self.let_go();
     }

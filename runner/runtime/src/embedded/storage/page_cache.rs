@@ -32,7 +32,7 @@ const UNTOUCHED: OFlags = OFlags::RDONLY
     .union(OFlags::CLOEXEC);
 
 #[derive(Default)]
-pub(crate) struct Reclaim(HashMap<Incarnation, Seen>);
+pub(crate) struct PageCacheReclaimer(HashMap<Incarnation, Seen>);
 
 #[derive(Default, Clone, Copy)]
 struct Seen {
@@ -42,7 +42,7 @@ struct Seen {
     least_bytes: u64,
 }
 
-impl Reclaim {
+impl PageCacheReclaimer {
     /// Drops the cache of those that were idle since the last look. Blocks.
     pub(crate) fn look(&mut self, sandboxes: &[(Incarnation, Arc<Sandbox>)]) {
         let before = std::mem::take(&mut self.0);

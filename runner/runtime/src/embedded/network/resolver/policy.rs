@@ -9,7 +9,7 @@ use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 
 use super::wire::Question;
-use crate::embedded::network::restrictions::{Wish, allows};
+use crate::embedded::network::restrictions::{Restriction, allows};
 use crate::embedded::network::rules;
 
 pub(super) enum Verdict {
@@ -35,11 +35,11 @@ pub(super) struct Sifted {
 
 /// If a sandbox has a list of names, only those are resolved for it. If it has only a list of networks, any name is
 /// resolved to the addresses in them. Such a list cannot stop a sandbox from sending data out in its questions.
-pub(super) fn judge(question: &Question, wish: Option<&Wish>) -> Verdict {
-    let purpose = match wish {
+pub(super) fn decide(question: &Question, restriction: Option<&Restriction>) -> Verdict {
+    let purpose = match restriction {
         None => Purpose::Everything,
-        Some(Wish::Untold) => return Verdict::Refuse,
-        Some(Wish::Told(allowed)) => match &**allowed {
+        Some(Restriction::Untold) => return Verdict::Refuse,
+        Some(Restriction::Told(allowed)) => match &**allowed {
             Allowed::Everybody => Purpose::Everything,
             Allowed::Nobody => return Verdict::Refuse,
             Allowed::Only { .. } if !question.name.is_empty() && allows(allowed, &question.name) => {

@@ -15,7 +15,7 @@ use crate::embedded::spawn::messages::Park;
 use crate::embedded::sys;
 
 /// Mounts that are attached in the staging folder for now, each with what is mounted on it.
-pub(crate) struct Furniture {
+pub(crate) struct PseudoMounts {
     pub(crate) proc: OwnedFd,
     pub(crate) sys: OwnedFd,
     pub(crate) dev: OwnedFd,
@@ -62,7 +62,7 @@ const PLAIN: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID
     .union(MountAttrFlags::MOUNT_ATTR_NOEXEC);
 
 /// The staging folder is the working directory.
-pub(crate) fn furnish(park: &Park) -> Result<Furniture, Fault> {
+pub(crate) fn furnish(park: &Park) -> Result<PseudoMounts, Fault> {
     let dev = devices()?;
     let attributes = PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY;
     let empty =
@@ -97,7 +97,7 @@ pub(crate) fn furnish(park: &Park) -> Result<Furniture, Fault> {
             attach(&group, "sys/fs/cgroup").step("attach /sys/fs/cgroup")?;
         }
     }
-    Ok(Furniture { proc: proc_mount, sys: sys_mount, dev })
+    Ok(PseudoMounts { proc: proc_mount, sys: sys_mount, dev })
 }
 
 /// The zygote's device nodes, with the sandbox's own terminals and message queues.

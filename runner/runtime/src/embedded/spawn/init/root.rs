@@ -12,7 +12,7 @@ use rustix::mount::{
 };
 use rustix::process::{chdir, chroot, fchdir, pivot_root};
 
-use super::pseudo_fs::{self, Furniture, attach_at, new_mount};
+use super::pseudo_fs::{self, PseudoMounts, attach_at, new_mount};
 use super::{Fault, Step};
 use crate::embedded::sandbox::machine_files::{IN_PROC, IN_SYS};
 
@@ -64,10 +64,10 @@ fn attach(mount: &OwnedFd, root: &OwnedFd, name: &str) -> Result<(), Fault> {
 pub(crate) fn move_in(
     root: &OwnedFd,
     etc: &OwnedFd,
-    furniture: &Furniture,
+    pseudo_mounts: &PseudoMounts,
     shared_memory_bytes: u64,
 ) -> Result<(), Fault> {
-    let Furniture { proc, sys, dev } = furniture;
+    let PseudoMounts { proc, sys, dev } = pseudo_mounts;
     for (mount, name) in [(proc, "proc"), (sys, "sys"), (dev, "dev")] {
         attach(mount, root, name)?;
     }

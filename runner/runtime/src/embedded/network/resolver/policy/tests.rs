@@ -40,22 +40,24 @@ fn addresses(message: &Message) -> Vec<String> {
 
 #[test]
 fn who_may_ask_what() {
-    let told = |allowed| Some(Wish::Told(allowed));
-    let verdict = |wish: &Option<Wish>, name, of| match judge(&question(name, of), wish.as_ref()) {
-        Verdict::Refuse => "refuse",
-        Verdict::Nothing => "nothing",
-        Verdict::Ask(Purpose::Everything) => "everything",
-        Verdict::Ask(Purpose::Open(_)) => "open",
-        Verdict::Ask(Purpose::Within(_)) => "within",
-    };
+    let told = |allowed| Some(Restriction::Told(allowed));
+    let verdict =
+        |restriction: &Option<Restriction>, name, of| match decide(&question(name, of), restriction.as_ref())
+        {
+            Verdict::Refuse => "refuse",
+            Verdict::Nothing => "nothing",
+            Verdict::Ask(Purpose::Everything) => "everything",
+            Verdict::Ask(Purpose::Open(_)) => "open",
+            Verdict::Ask(Purpose::Within(_)) => "within",
+        };
     let (names, networks) = (told(only(&["10.0.0.0/8"], &["*.a.org"])), told(only(&["10.0.0.0/8"], &[])));
-    for (wish, name, of, expected) in [
+    for (restriction, name, of, expected) in [
         (&None, "b.org.", RecordType::A, "everything"),
         (&None, "b.org.", RecordType::AAAA, "nothing"),
         (&None, "b.org.", RecordType::HTTPS, "everything"),
         (&None, "b.org.", RecordType::ANY, "refuse"),
         (&told(Arc::new(Allowed::Nobody)), "a.org.", RecordType::A, "refuse"),
-        (&Some(Wish::Untold), "a.org.", RecordType::A, "refuse"),
+        (&Some(Restriction::Untold), "a.org.", RecordType::A, "refuse"),
         (&names, "www.a.org.", RecordType::A, "open"),
         (&names, "WWW.A.org.", RecordType::TXT, "open"),
         (&names, "www.a.org.", RecordType::AAAA, "nothing"),
@@ -65,7 +67,7 @@ fn who_may_ask_what() {
         (&networks, "b.org.", RecordType::A, "within"),
         (&networks, "b.org.", RecordType::TXT, "refuse"),
     ] {
-        assert_eq!(verdict(wish, name, of), expected, "{name} {of}");
+        assert_eq!(verdict(restriction, name, of), expected, "{name} {of}");
     }
 }
 
