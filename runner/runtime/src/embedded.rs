@@ -19,6 +19,7 @@ pub mod network;
 mod admission;
 mod context;
 mod isolation;
+mod kernel;
 mod keyed_mutex;
 mod runtime;
 mod sandbox;

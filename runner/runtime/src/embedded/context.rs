@@ -26,9 +26,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::admission;
 use super::buckets::Buckets;
-use super::gvisor::Gvisor;
-use super::gvisor::memory;
 use super::isolation::cgroup::Cgroups;
+use super::kernel::{Kernels, memory};
 use super::network::Network;
 use super::runtime::{EmbeddedConfig, ensure_private_dir, host};
 use super::sandbox::Sandbox;
@@ -65,7 +64,7 @@ pub(crate) struct HostContext {
     pub(crate) daemon: String,
     pub(crate) namespaces: Namespaces,
     pub(crate) timings: Timings,
-    pub(crate) gvisor: Option<Gvisor>,
+    pub(crate) kernels: Kernels,
     pub(crate) buckets: Buckets,
     cgroups: Arc<Cgroups>,
     trashed: AtomicU64,
@@ -104,7 +103,7 @@ impl HostContext {
             mounter: Mounter::new(state.join("scratch"), config.attach_layers),
             namespaces: Namespaces::spawn()?,
             timings: Timings::default(),
-            gvisor: config.gvisor.clone().map(Gvisor::new),
+            kernels: Kernels::new(config.gvisor.clone()),
             trashed: AtomicU64::new(rand::random()),
             buckets: Buckets::open(
                 state,
@@ -295,8 +294,7 @@ impl HostContext {
         let unbounded = self.disks.unbounded().map(|reason| {
             Finding::Limitation(format!("the disk limit of sandboxes is not enforced on this host: {reason}"))
         });
-        let gvisor = self.gvisor.as_ref().and_then(Gvisor::check);
-        unbounded.into_iter().chain(gvisor).chain(self.buckets.check()).collect()
+        unbounded.into_iter().chain(self.kernels.check()).chain(self.buckets.check()).collect()
     }
 
     /// All sandboxes must have been removed, the pool drained and the network torn down.

@@ -16,29 +16,31 @@ use std::sync::OnceLock;
 
 use atoll_api::sandbox::VolumeMount;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::isolation::capabilities::{DOCKERS_NAMES, KEPT_NAMES};
+use super::kernel::StartMode;
+use super::sandbox::live::Live;
 use super::sandbox::machine_files::{IN_PROC, IN_SYS};
 use super::spawn::init::{CONFIG_FD, DAEMON_DIR, ETC_FILES, HELLO_FD, OPEN_FILES};
-use super::spawn::messages::GvisorCommand;
 use super::storage::mounts;
 use crate::runtime::Finding;
 pub(crate) use release::Release;
 use release::Releases;
 
 /// Where the init puts what `runsc` works with, as `runsc` sees it.
-pub(crate) const SANDBOX: &str = "root";
-pub(crate) const PROGRAMS: &str = "gvisor";
-pub(crate) const BUNDLE: &str = "bundle";
-pub(crate) const MACHINE: &str = "machine";
-pub(crate) const STATE: &str = "run";
+const SANDBOX: &str = "root";
+const PROGRAMS: &str = "gvisor";
+const BUNDLE: &str = "bundle";
+const MACHINE: &str = "machine";
+const STATE: &str = "run";
 /// On the sandbox's disk and in none of its checkpoints. Emptied at each start.
-pub(crate) const SCRATCH: &str = "/machine/scratch";
+const SCRATCH: &str = "/machine/scratch";
 /// What it calls its one sandbox.
 const CONTAINER: &str = "sandbox";
-pub(crate) const TRUSTED: [&str; 8] = ["proc", "dev", "tmp", SANDBOX, PROGRAMS, BUNDLE, MACHINE, STATE];
+const TRUSTED: [&str; 8] = ["proc", "dev", "tmp", SANDBOX, PROGRAMS, BUNDLE, MACHINE, STATE];
 
 /// Descriptors are handed to the daemon by it. Releases have it since 2023; earlier ones get them as standard streams.
 const PASS_FD: &str = "pass-fd";
@@ -73,12 +75,16 @@ pub(crate) struct Gvisor {
     releases: Releases,
 }
 
-/// What a sandbox's programs begin from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StartMode {
-    Fresh,
-    /// They go on from what an earlier gVisor has written of them. Its folder takes the place of the daemon's configuration.
-    Restore,
+/// The `runsc` command that a sandbox's init process executes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct GvisorCommand {
+    pub(crate) program: String,
+    pub(crate) arguments: Vec<String>,
+    /// The OCI runtime configuration, as JSON.
+    pub(crate) spec: String,
+    /// The daemon reads its configuration from stdin and sends its hello to stdout.
+    #[serde(default)]
+    pub(crate) by_standard_streams: bool,
 }
 
 /// How the daemon is to be started.
@@ -138,7 +144,7 @@ impl Gvisor {
     }
 
     /// What the init does with `program`, and the folder that it finds `runsc` in.
-    pub(crate) fn kernel_for(
+    pub(crate) fn command_for(
         &self,
         program: &Program<'_>,
         root: &OwnedFd,
@@ -314,8 +320,17 @@ fn is_folder(root: &OwnedFd, path: &str) -> bool {
     openat2(root.as_fd(), path, flags, Mode::empty(), resolve).is_ok()
 }
 
+/// Sends SIGTERM to the gVisor kernel, which forwards it to the daemon. The sandbox's first process, `runsc`,
+/// would exit immediately instead, so it is signalled only if the kernel process is not found.
+pub(crate) fn terminate(live: &Live) {
+    match kernel_below(live.run.pid) {
+        Some(kernel) => drop(pidfd_send_signal(kernel, Signal::TERM)),
+        None => live.signal(Signal::TERM),
+    }
+}
+
 /// The process that is the kernel of a sandbox, whose first process is `first`.
-pub(crate) fn kernel_below(first: i32) -> Option<OwnedFd> {
+fn kernel_below(first: i32) -> Option<OwnedFd> {
     let is_kernel = |pid: &i32| {
         let read = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
         let parent = read("status").lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok());

@@ -25,8 +25,8 @@ use tokio_util::task::TaskTracker;
 use self::background::{keep_reclaiming, watch_disk_pressure};
 use self::lifecycle::{end, forget, release, steady, watch};
 use super::context::HostContext;
-use super::gvisor::memory;
-use super::gvisor::{GvisorConfig, StartMode};
+use super::gvisor::GvisorConfig;
+use super::kernel::{StartMode, memory};
 use super::keyed_mutex::KeyedMutex;
 use super::network::NetworkConfig;
 use super::sandbox::live::Live;
@@ -400,7 +400,9 @@ impl Runtime for EmbeddedRuntime {
             let Some(live) = sandbox.live().filter(|_| !sandbox.record().is_suspended) else {
                 return Ok(sandbox.record().is_suspended);
             };
-            if !live.run.own_kernel || live.is_still().map_err(host("look at a sandbox's control group"))? {
+            if !live.run.kernel.can_save_memory()
+                || live.is_still().map_err(host("look at a sandbox's control group"))?
+            {
                 return Ok(false);
             }
             match shared.write_memory(&sandbox, &live).await {
@@ -458,7 +460,7 @@ impl Runtime for EmbeddedRuntime {
                 return blocking(move || memory::read_for_fork(&context, &held).map_err(cannot())).await;
             }
             let live = sandbox.live().ok_or(RuntimeError::NotRunning)?;
-            if !live.run.own_kernel {
+            if !live.run.kernel.can_save_memory() {
                 return Ok(None);
             }
             if live.is_still().map_err(host("look at a sandbox's control group"))? {

@@ -10,12 +10,11 @@ use rustix::fs::{AtFlags, Mode, chmodat, mkdirat};
 use rustix::mount::MountAttrFlags;
 use rustix::thread::set_no_new_privs;
 
-use super::{BUNDLE, MACHINE, PROGRAMS, SANDBOX, SCRATCH, TRUSTED};
+use super::{BUNDLE, GvisorCommand, MACHINE, PROGRAMS, SANDBOX, SCRATCH, TRUSTED};
 use crate::embedded::isolation::seccomp::Filters;
 use crate::embedded::spawn::init::pseudo_fs::{PseudoMounts, attach, attach_at, new_mount};
 use crate::embedded::spawn::init::root::{self, directory};
 use crate::embedded::spawn::init::{Fault, Step, c_strings};
-use crate::embedded::spawn::messages::GvisorCommand;
 
 /// For what `runsc` notes about its one sandbox.
 const WORLD_BYTES: &str = "16m";

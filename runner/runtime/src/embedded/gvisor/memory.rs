@@ -30,12 +30,13 @@ use super::control::{image_path, tell, user_namespace, within};
 use crate::embedded::admission;
 use crate::embedded::context::HostContext;
 use crate::embedded::isolation::cgroup::Limits;
+use crate::embedded::kernel::Kernel;
 use crate::embedded::runtime::host;
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::node_files::NodeFiles;
 use crate::embedded::sandbox::record::Programs;
-use crate::embedded::sandbox::start::{limits, own_kernel};
+use crate::embedded::sandbox::start::limits;
 use crate::embedded::storage::disk::{SYSTEM_PATH, fs_dir};
 use crate::embedded::storage::layer_stream::stream;
 use crate::embedded::storage::layers::diff::write_layer;
@@ -94,7 +95,7 @@ pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io
 /// Holds the programs, and has gVisor write all that is in memory to this folder, which is emptied first. It has more memory from then on.
 fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
     let record = sandbox.record();
-    let gvisor = context.gvisor.as_ref().filter(|_| live.run.own_kernel);
+    let gvisor = context.kernels.gvisor().filter(|_| live.run.kernel == Kernel::Gvisor);
     let gvisor = gvisor.ok_or_else(|| io::Error::other("it has no kernel of its own"))?;
     if live.run.own_network_stack {
         return Err(io::Error::other("gVisor cannot write down the networks of Docker"));
@@ -179,8 +180,19 @@ fn sync_record(sandbox: &Sandbox) {
     }
 }
 
+/// Returns why a suspended sandbox's memory can never be restored, or `None` if it can be. An error leaves
+/// the memory intact, so that the caller can retry.
+pub(crate) fn restore_obstacle(
+    context: &HostContext,
+    sandbox: &Sandbox,
+) -> Result<Option<String>, RuntimeError> {
+    let gvisor = context.kernels.gvisor();
+    let gvisor = gvisor.ok_or_else(|| RuntimeError::Host("this node has no gVisor any more".into()))?;
+    Ok(ensure_fits(gvisor, sandbox.record().programs.as_ref()).err().map(|reason| reason.to_string()))
+}
+
 /// Whether the gVisor that is installed now is the one that the sandbox runs on, or was suspended by.
-pub(crate) fn ensure_fits(gvisor: &Gvisor, programs: Option<&Programs>) -> io::Result<()> {
+fn ensure_fits(gvisor: &Gvisor, programs: Option<&Programs>) -> io::Result<()> {
     let release = gvisor.release()?;
     if !release.brings_back {
         return Err(io::Error::other("this release of gVisor cannot bring back memory from disk"));
@@ -206,7 +218,7 @@ pub(crate) fn let_go(context: &HostContext, sandbox: &Sandbox, live: &Live) -> i
         return Ok(());
     }
     let gvisor =
-        context.gvisor.as_ref().ok_or_else(|| io::Error::other("this node has no gVisor any more"))?;
+        context.kernels.gvisor().ok_or_else(|| io::Error::other("this node has no gVisor any more"))?;
     match tell(gvisor, live, &["resume"], None, within(ANSWERED_WITHIN)) {
         // The command that should have held them had failed.
         Err(error) if error.to_string().contains("in state running") => {}
@@ -279,7 +291,7 @@ fn recall_from(context: &HostContext, sandbox: &Sandbox, layer: &Layer) -> Resul
     let _stays = context.layers.hold(&layer.diff_id).map_err(|error| cannot()(io::Error::other(error)))?;
     let unpacked = context.layers.path(&layer.diff_id);
     let unpacked = unpacked.ok_or_else(|| cannot()(io::Error::other("it is not unpacked here")))?;
-    if own_kernel(context, &sandbox.record().spec)?.is_none() {
+    if context.kernels.select(&sandbox.record().spec)? == Kernel::Host {
         return Err(RuntimeError::MemoryLost("the sandbox shares this node's kernel".into()));
     }
     let programs =
@@ -292,7 +304,7 @@ fn fitting(context: &HostContext, layer: &Path) -> io::Result<Programs> {
     let mut names = Vec::new();
     open_file(&layer.join(PROGRAMS))?.take(PROGRAMS_BYTES_MAX).read_to_end(&mut names)?;
     let programs: Programs = serde_json::from_slice(&names)?;
-    let gvisor = context.gvisor.as_ref().ok_or_else(|| io::Error::other("this node has no gVisor"))?;
+    let gvisor = context.kernels.gvisor().ok_or_else(|| io::Error::other("this node has no gVisor"))?;
     ensure_fits(gvisor, Some(&programs))?;
     let is_name = programs.daemon.len() == 64 && programs.daemon.bytes().all(|byte| byte.is_ascii_hexdigit());
     if !is_name || !context.daemon_dir(&programs.daemon).is_dir() {

@@ -9,8 +9,7 @@ use rustix::process::Signal;
 use super::{Shared, host};
 use crate::blocking::blocking;
 use crate::embedded::context::HostContext;
-use crate::embedded::gvisor::StartMode;
-use crate::embedded::gvisor::memory;
+use crate::embedded::kernel::{StartMode, memory};
 use crate::embedded::sandbox::Sandbox;
 use crate::embedded::sandbox::live::Live;
 use crate::embedded::sandbox::record::LastExit;
@@ -71,15 +70,10 @@ impl Shared {
         // What has written it may still be ending.
         end(sandbox, Duration::ZERO).await?;
         let (context, held) = (self.context.clone(), sandbox.clone());
-        let fits = blocking(move || {
-            let gvisor = context.gvisor.as_ref();
-            let gvisor =
-                gvisor.ok_or_else(|| RuntimeError::Host("this node has no gVisor any more".into()))?;
-            Ok(memory::ensure_fits(gvisor, held.record().programs.as_ref()))
-        });
-        let lost = match fits.await? {
-            Err(reason) => reason.to_string(),
-            Ok(()) => {
+        let obstacle = blocking(move || memory::restore_obstacle(&context, &held));
+        let lost = match obstacle.await? {
+            Some(reason) => reason,
+            None => {
                 // If this fails, the host lacks something, and the next attempt may find it.
                 let live = self.begin(sandbox, incarnation, StartMode::Restore).await?;
                 if memory::is_awake(&self.context, &live).await {
@@ -107,7 +101,7 @@ pub(super) async fn end(sandbox: &Sandbox, grace: Duration) -> Result<(), Runtim
     if !grace.is_zero() {
         let asked = live.clone();
         blocking(move || {
-            asked.ask_to_end();
+            asked.run.kernel.terminate(&asked);
             Ok(())
         })
         .await?;

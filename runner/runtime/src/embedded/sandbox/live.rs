@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use super::record::{Run, process_started_at};
 use super::stderr_log::StderrLog;
 use crate::boot_id::BootId;
-use crate::embedded::gvisor;
 use crate::embedded::isolation::cgroup::Cgroup;
 use crate::namespace::Live as Inside;
 use crate::runtime::Exit;
@@ -174,15 +173,6 @@ impl Live {
     pub(crate) fn signal(&self, signal: Signal) {
         // It may have ended meanwhile.
         let _ = pidfd_send_signal(&self.pidfd, signal);
-    }
-
-    /// Asks the daemon to end everything. Blocks for a moment.
-    pub(crate) fn ask_to_end(&self) {
-        match self.run.own_kernel.then(|| gvisor::kernel_below(self.run.pid)).flatten() {
-            // gVisor's first process would end at once, and its kernel passes the signal on.
-            Some(kernel) => drop(pidfd_send_signal(kernel, Signal::TERM)),
-            None => self.signal(Signal::TERM),
-        }
     }
 
     /// Waits for the end of the first process, which also ends all others, and reaps it.

@@ -16,6 +16,7 @@ use atoll_api::sandbox::SandboxSpec;
 use serde::{Deserialize, Serialize};
 
 use crate::boot_id::BootId;
+use crate::embedded::kernel::Kernel;
 use crate::image::Image;
 use crate::mount_dir::MountDir;
 use crate::runtime::Incarnation;
@@ -73,9 +74,8 @@ pub(crate) struct Run {
     /// `None` if an earlier release wrote the record.
     #[serde(default)]
     pub(crate) boot_id: Option<BootId>,
-    /// Its first process is gVisor's, and not the daemon.
-    #[serde(default)]
-    pub(crate) own_kernel: bool,
+    #[serde(default, rename = "own_kernel")]
+    pub(crate) kernel: Kernel,
     /// Its ports are reached through its daemon.
     #[serde(default)]
     pub(crate) own_network_stack: bool,

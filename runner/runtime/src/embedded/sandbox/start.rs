@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use atoll_api::daemon::BINARY_PATH;
 use atoll_api::ids::SandboxId;
-use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{SandboxSpec, VolumeMount};
 
 use super::Sandbox;
@@ -20,11 +19,9 @@ use super::timings::StartTimings;
 use crate::blocking::blocking;
 use crate::boot_id::BootId;
 use crate::embedded::context::HostContext;
-use crate::embedded::gvisor::memory;
-use crate::embedded::gvisor::{Gvisor, Program, StartMode};
 use crate::embedded::isolation::cgroup::Limits;
+use crate::embedded::kernel::{Kernel, Launch, StartMode, memory};
 use crate::embedded::runtime::host;
-use crate::embedded::spawn::init::{CONFIG_FD, HELLO_FD};
 use crate::embedded::spawn::messages::Become;
 use crate::embedded::spawn::zygote_client::{BecomeError, ParkedInit};
 use crate::embedded::storage::disk::fs_dir;
@@ -72,14 +69,14 @@ pub(crate) async fn start(
         };
         let record = sandbox.record();
         let settled = settle(&context, &sandbox, incarnation, &record, &init, &volumes, mode, &mut timings);
-        let (programs, stderr_log) = match settled {
+        let (kernel, programs, stderr_log) = match settled {
             Ok(settled) => settled,
             Err(error) => return Ok(Err((init, error))),
         };
         timings.total_us = micros(began);
         context.timings.note(timings);
         tracing::debug!(sandbox_id = %incarnation.sandbox_id, ?timings, "started");
-        begun(&sandbox, init, programs, stderr_log).map(Ok)
+        begun(&sandbox, init, kernel, programs, stderr_log).map(Ok)
     });
     match settled.await? {
         Ok(live) => Ok(live),
@@ -118,7 +115,7 @@ fn settle(
     volumes: &[Arc<Sandbox>],
     mode: StartMode,
     timings: &mut StartTimings,
-) -> Result<(Option<Programs>, StderrLog), RuntimeError> {
+) -> Result<(Kernel, Option<Programs>, StderrLog), RuntimeError> {
     let step = Instant::now();
     let limits = limits(context, &record.spec);
     init.cgroup.limit(&limits).map_err(host("limit a sandbox"))?;
@@ -168,17 +165,10 @@ fn settle(
         StartMode::Fresh => NodeFiles::open(&record.mount_dir)?,
         StartMode::Restore => memory::files(&sandbox.dir, user_namespace)?,
     };
-    let kernel = own_kernel(context, &record.spec)?;
-    let programs = match kernel {
-        Some(gvisor) => {
-            let release = gvisor.release().map_err(host("read gVisor's program"))?;
-            Some(Programs { gvisor: release.id, daemon: daemon.clone(), can_fork })
-        }
-        None => None,
-    };
+    let kernel = context.kernels.select(&record.spec)?;
+    let programs = kernel.programs(&context.kernels, daemon, can_fork)?;
     let stderr_log = StderrLog::new().map_err(host("make a sandbox's log"))?;
-    let passes_descriptors = kernel.is_none_or(Gvisor::passes_descriptors);
-    let (config_fd, hello_fd) = if passes_descriptors { (CONFIG_FD, HELLO_FD) } else { (0, 1) };
+    let (config_fd, hello_fd) = kernel.daemon_fds(&context.kernels);
     let mut request = Become {
         hostname,
         env: environment(&record.image, &limits),
@@ -197,54 +187,27 @@ fn settle(
         no_new_privileges: !record.spec.allow_sudo || !context.layers.has_sudo(&record.image)?,
         shared_memory_bytes: SHM_BYTES.min(memory_bytes(&record.spec) / 2),
         volumes: mounted.iter().map(|volume| volume.path.clone()).collect(),
-        kernel: None,
+        launch: Launch::Daemon,
     };
-    let moved_in = kernel.map(|gvisor| {
-        let program = Program {
-            hostname: &request.hostname,
-            path: &request.program,
-            arguments: &request.arguments,
-            env: &std::mem::take(&mut request.env),
-            work_dir: request.work_dir.as_deref(),
-            no_new_privileges: request.no_new_privileges,
-            shared_memory_bytes: request.shared_memory_bytes,
-            volumes: &mounted,
-            docker: record.spec.docker,
-        };
-        gvisor.kernel_for(&program, &root, mode).map_err(host("start gVisor"))
-    });
-    let (kernel, runsc_dir) = moved_in.transpose()?.unzip();
-    request.kernel = kernel;
+    let binaries =
+        kernel.prepare_launch(&context.kernels, &mut request, &record.spec, &mounted, &root, mode)?;
     let fds = [&root, &program_dir, &etc, &stderr_log.0, &config, &hello]
         .into_iter()
         .chain(&volumes)
-        .chain(&runsc_dir);
+        .chain(&binaries);
     let fds: Vec<BorrowedFd<'_>> = fds.map(|fd| fd.as_fd()).collect();
     init.become_sandbox(&request, &fds).map_err(|error| match error {
         BecomeError::Image(reason) => RuntimeError::Spec(reason),
         BecomeError::Host(reason) => RuntimeError::Host(reason),
     })?;
     timings.exec_us = micros(step);
-    Ok((programs, stderr_log))
-}
-
-/// `None`: the host's kernel will do.
-pub(crate) fn own_kernel<'a>(
-    context: &'a HostContext,
-    spec: &SandboxSpec,
-) -> Result<Option<&'a Gvisor>, RuntimeError> {
-    match &context.gvisor {
-        Some(gvisor) if gvisor.is_for_all() || spec.isolation == Isolation::Gvisor => Ok(Some(gvisor)),
-        None if spec.isolation == Isolation::Gvisor => {
-            Err(RuntimeError::Host("this node has no gVisor (`atoll doctor` says more)".into()))
-        }
-        _ => Ok(None),
-    }
+    Ok((kernel, programs, stderr_log))
 }
 
 fn begun(
     sandbox: &Sandbox,
     init: ParkedInit,
+    kernel: Kernel,
     programs: Option<Programs>,
     stderr_log: StderrLog,
 ) -> Result<Arc<Live>, RuntimeError> {
@@ -254,7 +217,7 @@ fn begun(
         pid: init.pid,
         started_at,
         boot_id: BootId::current().ok(),
-        own_kernel: programs.is_some(),
+        kernel,
         own_network_stack: sandbox.record().spec.docker,
         holds_programs: false,
     };

@@ -14,7 +14,6 @@ use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, se
 
 use super::channel;
 use super::messages::{Become, Failed, Park, Settle, Settled};
-use crate::embedded::gvisor;
 use crate::embedded::isolation::seccomp::Filters;
 use crate::embedded::isolation::{capabilities, cgroup};
 use crate::embedded::sys;
@@ -130,12 +129,7 @@ fn become_sandbox(
     rustix::system::sethostname(request.hostname.as_bytes()).step("set the host name")?;
     let volumes: Vec<(&str, OwnedFd)> = request.volumes.iter().map(String::as_str).zip(volumes).collect();
     root::furnish(&root, &volumes, &program_dir, &etc)?;
-    match (&request.kernel, programs) {
-        (Some(kernel), Some(programs)) => {
-            gvisor::init::move_in(&root, &programs, &etc, &pseudo_mounts, &kernel.spec)?
-        }
-        _ => root::move_in(&root, &etc, &pseudo_mounts, request.shared_memory_bytes)?,
-    }
+    request.launch.enter_root(&root, &etc, programs, &pseudo_mounts, request.shared_memory_bytes)?;
 
     let null = rustix::fs::open(
         "/dev/null",
@@ -143,7 +137,7 @@ fn become_sandbox(
         rustix::fs::Mode::empty(),
     )
     .step("open /dev/null")?;
-    let by_standard_streams = request.kernel.as_ref().is_some_and(|kernel| kernel.by_standard_streams);
+    let by_standard_streams = request.launch.uses_standard_streams();
     match by_standard_streams {
         true => place([(config, 0), (hello, 1), (stderr, 2)])?,
         false => place([
@@ -164,10 +158,11 @@ fn become_sandbox(
     let files = Rlimit { current: Some(hard.min(OPEN_FILES.0)), maximum: Some(hard) };
     setrlimit(Resource::Nofile, files).step("limit open files")?;
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
-    if let Some(kernel) = &request.kernel {
-        return gvisor::init::exec(kernel, filters);
-    }
+    request.launch.exec(request, filters)
+}
 
+/// Drops privileges and executes the daemon on the host's kernel.
+pub(crate) fn exec_daemon(request: &Become, filters: &Filters) -> Result<std::convert::Infallible, Fault> {
     let program = CString::new(request.program.as_os_str().as_encoded_bytes()).step("name the daemon")?;
     let arguments = c_strings(&request.arguments)?;
     let env = c_strings(&request.env)?;

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::embedded::kernel::Launch;
+
 /// Runner → zygote: make an init. Each is answered by one [`Parked`], in order. The descriptors that come with it lead
 /// into the slot's control groups.
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,10 +45,10 @@ pub struct Settled {
 
 /// Runner → init: become this sandbox. Descriptors, in this order: the root mount; the daemon's folder (a detached
 /// read-only mount); `etc` (a detached mount of a folder with `hosts`, `hostname`, `resolv.conf` and the machine
-/// files); standard error; the daemon's configuration; the socket for its hello; a detached mount for each of `volumes`; for `kernel`, that of the
+/// files); standard error; the daemon's configuration; the socket for its hello; a detached mount for each of `volumes`; if `launch` needs it, that of the
 /// folder with its program.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Become {
+pub(crate) struct Become {
     pub hostname: String,
     /// Each has the form `NAME=value`.
     pub env: Vec<String>,
@@ -60,20 +62,9 @@ pub struct Become {
     pub shared_memory_bytes: u64,
     /// Where each volume is mounted: absolute paths.
     pub volumes: Vec<String>,
-    /// Start this instead, which then starts the daemon. `env`, `program`, `arguments` and `work_dir` are not used then.
-    pub kernel: Option<GvisorCommand>,
-}
-
-/// See [`crate::embedded::gvisor`].
-#[derive(Debug, Serialize, Deserialize)]
-pub struct GvisorCommand {
-    pub program: String,
-    pub arguments: Vec<String>,
-    /// The configuration of an OCI runtime.
-    pub spec: String,
-    /// The daemon gets its configuration as standard input, and says hello on standard output.
-    #[serde(default)]
-    pub by_standard_streams: bool,
+    /// What to execute. Only [`Launch::Daemon`] uses `env`, `program`, `arguments` and `work_dir`.
+    #[serde(default, rename = "kernel")]
+    pub launch: Launch,
 }
 
 /// Init → runner, only after a failure. On success the exec closes the socket.

@@ -1,0 +1,265 @@
+//! The kernel that serves a sandbox's system calls: the host's, or gVisor.
+//!
+//! This module is the runtime's only interface to [`gvisor`]. [`Kernel`] covers the steps that differ
+//! in the runner, and [`Launch`] those that differ in the sandbox's init process.
+
+use std::convert::Infallible;
+use std::os::fd::{OwnedFd, RawFd};
+
+use atoll_api::isolation::Isolation;
+use atoll_api::sandbox::{SandboxSpec, VolumeMount};
+use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+
+use super::gvisor::{self, Gvisor, GvisorCommand, GvisorConfig, Program};
+use super::isolation::seccomp::Filters;
+use super::runtime::host;
+use super::sandbox::live::Live;
+use super::sandbox::record::Programs;
+use super::spawn::init::pseudo_fs::PseudoMounts;
+use super::spawn::init::{self, CONFIG_FD, Fault, HELLO_FD, root};
+use super::spawn::messages::Become;
+use crate::runtime::{Finding, RuntimeError};
+
+/// Saving and restoring a sandbox's memory, for kernels that [support it](Kernel::can_save_memory).
+pub(crate) use super::gvisor::memory;
+
+/// The kernels that this host offers.
+#[derive(Debug)]
+pub(crate) struct Kernels {
+    gvisor: Option<Gvisor>,
+}
+
+/// The kernel of one run of a sandbox. Stored in records as a boolean that is true for gVisor.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "bool", into = "bool")]
+pub(crate) enum Kernel {
+    #[default]
+    Host,
+    Gvisor,
+}
+
+/// What a sandbox's init process executes. Sent as an optional gVisor command.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(from = "Option<GvisorCommand>", into = "Option<GvisorCommand>")]
+pub(crate) enum Launch {
+    /// The daemon itself, on the host's kernel.
+    #[default]
+    Daemon,
+    /// `runsc`, which then starts the daemon.
+    Gvisor(GvisorCommand),
+}
+
+/// How a sandbox's processes are started.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StartMode {
+    /// Start a new daemon.
+    Fresh,
+    /// Restore the processes from saved memory, whose directory replaces the daemon's configuration.
+    Restore,
+}
+
+impl Kernels {
+    pub(crate) fn new(gvisor: Option<GvisorConfig>) -> Kernels {
+        Kernels { gvisor: gvisor.map(Gvisor::new) }
+    }
+
+    /// Chooses the kernel for a sandbox. Fails if the sandbox requires gVisor and this host has none.
+    pub(crate) fn select(&self, spec: &SandboxSpec) -> Result<Kernel, RuntimeError> {
+        if spec.isolation == Isolation::Gvisor || self.gvisor().is_some_and(Gvisor::is_for_all) {
+            self.require_gvisor().map(|_| Kernel::Gvisor)
+        } else {
+            Ok(Kernel::Host)
+        }
+    }
+
+    /// Reports a configured kernel that is unusable or limited.
+    pub(crate) fn check(&self) -> Option<Finding> {
+        self.gvisor().and_then(Gvisor::check)
+    }
+
+    /// The installed gVisor. It may be absent even though an adopted sandbox runs on gVisor.
+    pub(crate) fn gvisor(&self) -> Option<&Gvisor> {
+        self.gvisor.as_ref()
+    }
+
+    fn require_gvisor(&self) -> Result<&Gvisor, RuntimeError> {
+        let missing = || RuntimeError::Host("this node has no gVisor (`atoll doctor` says more)".into());
+        self.gvisor().ok_or_else(missing)
+    }
+}
+
+impl Kernel {
+    /// Whether a sandbox on this kernel can be suspended to disk, or forked with its memory.
+    pub(crate) fn can_save_memory(self) -> bool {
+        match self {
+            Kernel::Host => false,
+            Kernel::Gvisor => true,
+        }
+    }
+
+    /// Identifies the binaries needed to restore this run's memory, if its memory can be saved.
+    pub(crate) fn programs(
+        self,
+        kernels: &Kernels,
+        daemon: &str,
+        can_fork: bool,
+    ) -> Result<Option<Programs>, RuntimeError> {
+        match self {
+            Kernel::Host => Ok(None),
+            Kernel::Gvisor => {
+                let release = kernels.require_gvisor()?.release().map_err(host("read gVisor's program"))?;
+                Ok(Some(Programs { gvisor: release.id, daemon: daemon.to_owned(), can_fork }))
+            }
+        }
+    }
+
+    /// The file descriptors on which the daemon finds its configuration and its hello socket.
+    pub(crate) fn daemon_fds(self, kernels: &Kernels) -> (RawFd, RawFd) {
+        match self {
+            // Old releases of gVisor pass on only the standard streams.
+            Kernel::Gvisor if !kernels.gvisor().is_some_and(Gvisor::passes_descriptors) => (0, 1),
+            Kernel::Host | Kernel::Gvisor => (CONFIG_FD, HELLO_FD),
+        }
+    }
+
+    /// Adapts the request for the init process to this kernel. Returns a mount of the kernel's binaries, if
+    /// it has any, which must be sent after all other file descriptors.
+    pub(crate) fn prepare_launch(
+        self,
+        kernels: &Kernels,
+        request: &mut Become,
+        spec: &SandboxSpec,
+        volumes: &[VolumeMount],
+        root: &OwnedFd,
+        mode: StartMode,
+    ) -> Result<Option<OwnedFd>, RuntimeError> {
+        match self {
+            Kernel::Host => Ok(None),
+            Kernel::Gvisor => {
+                let program = Program {
+                    hostname: &request.hostname,
+                    path: &request.program,
+                    arguments: &request.arguments,
+                    env: &std::mem::take(&mut request.env),
+                    work_dir: request.work_dir.as_deref(),
+                    no_new_privileges: request.no_new_privileges,
+                    shared_memory_bytes: request.shared_memory_bytes,
+                    volumes,
+                    docker: spec.docker,
+                };
+                let gvisor = kernels.require_gvisor()?;
+                let (command, binaries) =
+                    gvisor.command_for(&program, root, mode).map_err(host("start gVisor"))?;
+                request.launch = Launch::Gvisor(command);
+                Ok(Some(binaries))
+            }
+        }
+    }
+
+    /// Sends SIGTERM to the sandbox's daemon. Blocks briefly.
+    pub(crate) fn terminate(self, live: &Live) {
+        match self {
+            Kernel::Host => live.signal(Signal::TERM),
+            Kernel::Gvisor => gvisor::terminate(live),
+        }
+    }
+}
+
+impl Launch {
+    /// Pivots the init process into its final root. `binaries` comes from [`Kernel::prepare_launch`].
+    pub(crate) fn enter_root(
+        &self,
+        root: &OwnedFd,
+        etc: &OwnedFd,
+        binaries: Option<OwnedFd>,
+        pseudo_mounts: &PseudoMounts,
+        shared_memory_bytes: u64,
+    ) -> Result<(), Fault> {
+        match (self, binaries) {
+            (Launch::Gvisor(command), Some(binaries)) => {
+                gvisor::init::move_in(root, &binaries, etc, pseudo_mounts, &command.spec)
+            }
+            _ => root::move_in(root, etc, pseudo_mounts, shared_memory_bytes),
+        }
+    }
+
+    /// Whether the daemon reads its configuration from stdin and sends its hello to stdout.
+    pub(crate) fn uses_standard_streams(&self) -> bool {
+        match self {
+            Launch::Daemon => false,
+            Launch::Gvisor(command) => command.by_standard_streams,
+        }
+    }
+
+    /// Drops the init process's privileges and replaces the process. Returns only on failure.
+    pub(crate) fn exec(&self, request: &Become, filters: &Filters) -> Result<Infallible, Fault> {
+        match self {
+            Launch::Daemon => init::exec_daemon(request, filters),
+            Launch::Gvisor(command) => gvisor::init::exec(command, filters),
+        }
+    }
+}
+
+impl From<bool> for Kernel {
+    fn from(is_gvisor: bool) -> Kernel {
+        if is_gvisor { Kernel::Gvisor } else { Kernel::Host }
+    }
+}
+
+impl From<Kernel> for bool {
+    fn from(kernel: Kernel) -> bool {
+        kernel == Kernel::Gvisor
+    }
+}
+
+impl From<Option<GvisorCommand>> for Launch {
+    fn from(command: Option<GvisorCommand>) -> Launch {
+        command.map_or(Launch::Daemon, Launch::Gvisor)
+    }
+}
+
+impl From<Launch> for Option<GvisorCommand> {
+    fn from(launch: Launch) -> Option<GvisorCommand> {
+        match launch {
+            Launch::Daemon => None,
+            Launch::Gvisor(command) => Some(command),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::embedded::sandbox::record::Run;
+
+    #[test]
+    fn the_kernel_is_recorded_in_the_format_of_earlier_releases() {
+        for (flag, kernel) in [(false, Kernel::Host), (true, Kernel::Gvisor)] {
+            let stored = format!(
+                r#"{{"slot":1,"pid":2,"started_at":3,"boot_id":null,"own_kernel":{flag},"own_network_stack":false,"holds_programs":false}}"#
+            );
+            let run: Run = serde_json::from_str(&stored).unwrap();
+            assert_eq!(run.kernel, kernel);
+            assert_eq!(serde_json::to_string(&run).unwrap(), stored);
+        }
+        let before_gvisor: Run = serde_json::from_str(r#"{"slot":1,"pid":2,"started_at":3}"#).unwrap();
+        assert_eq!(before_gvisor.kernel, Kernel::Host);
+    }
+
+    #[test]
+    fn a_launch_is_sent_as_an_optional_gvisor_command() {
+        let command = GvisorCommand {
+            program: "/gvisor/runsc".into(),
+            arguments: vec!["runsc".into()],
+            spec: "{}".into(),
+            by_standard_streams: true,
+        };
+        for command in [None, Some(command)] {
+            let sent = rmp_serde::to_vec_named(&command).unwrap();
+            let launch: Launch = rmp_serde::from_slice(&sent).unwrap();
+            assert_eq!(launch.uses_standard_streams(), command.is_some());
+            assert_eq!(rmp_serde::to_vec_named(&launch).unwrap(), sent);
+        }
+    }
+}
