@@ -1,16 +1,17 @@
-//! Runs sandboxes without a container engine, directly with namespaces, overlayfs, control groups and seccomp. Needs
-//! Linux 5.19 and root.
+//! Runs sandboxes without a container engine, directly with namespaces, overlayfs, cgroups and seccomp.
+//! Requires Linux 5.19 and root.
 //!
 //! ```text
-//!  create   takes an empty disk of the requested size, or copies a formatted one        blanks, disk
-//!  start    ── claims a parked init: namespaces, ids, control groups, network           zygote, maker, pool
-//!           ── stacks the image's layers and the disk, ids shifted                      mounts, layers
-//!           ── the init moves in, drops its privileges, execs the daemon                init, capabilities, seccomp
-//!  stop     ── signals its first process; the kernel ends all others with it
+//!  create   takes an empty disk of the requested size, or copies a formatted one     storage
+//!  start    ── claims a parked init: namespaces, ids, cgroups, network               spawn, network
+//!           ── mounts the image's layers and the disk as an idmapped overlay         storage
+//!           ── the init pivots into it, drops its privileges and execs the daemon    spawn, isolation
+//!  stop     ── signals the init process; the kernel kills all others with it
 //! ```
-//! A sandbox with a kernel of its own has another program between its first process and the daemon: see `gvisor`.
 //!
-//! Sandboxes keep running when this process ends. The next one adopts them from the records on disk.
+//! On gVisor the init executes `runsc`, which starts the daemon. The `kernel` module hides this difference.
+//!
+//! Sandboxes keep running when the runner exits. The next runner adopts them from their records on disk.
 
 pub mod buckets;
 pub mod gvisor;

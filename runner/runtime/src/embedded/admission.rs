@@ -1,4 +1,5 @@
-//! Refuses new sandboxes when the host is short of memory or disk, whatever the node has promised.
+//! Rejects new sandboxes when the host is low on memory or disk space, regardless of the capacity that the
+//! node has advertised.
 
 use std::fs;
 use std::io;

@@ -1,13 +1,13 @@
-//! What the runtime has found and made on this host.
+//! The host-wide resources that all sandboxes of this runtime share, and its state directory.
 //!
 //! ```text
-//! <state>/               0700, a private mount, so that sandboxes' disks do not propagate to other mount namespaces
-//!     sandboxes/         see record
-//!     blanks/ trash/     folders of future and of removed sandboxes
+//! <state>/               0700, a private mount, so that sandbox disks do not propagate to other namespaces
+//!     sandboxes/         see sandbox::record
+//!     blanks/ trash/     spare disks, and directories of removed sandboxes
 //!     buckets/           see buckets
 //!     templates/         formatted disk images
-//!     daemon/<sha256>/   the daemon's binary, seen in sandboxes at /.atoll
-//!     staging/ scratch/  empty; mount points for the zygote, and for kernels before 6.15
+//!     daemon/<sha256>/   the daemon binary, mounted in sandboxes at /.atoll
+//!     staging/ scratch/  empty mount points for the zygote, and for kernels before 6.15
 //! ```
 
 use std::collections::BTreeSet;

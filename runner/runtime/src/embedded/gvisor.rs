@@ -1,5 +1,7 @@
-//! Sandboxes with a kernel of their own. `runsc`, gVisor's program, takes the place of the daemon as first process: in the same namespaces,
-//! control groups and network, on the same disk. It serves the system calls of the daemon and of everything that the daemon starts.
+//! Runs sandboxes on gVisor. `runsc` replaces the daemon as the sandbox's first process, with the same
+//! namespaces, cgroups, network and disk, and serves the system calls of the daemon and its descendants.
+//!
+//! The rest of the runtime uses this module through [`super::kernel`].
 
 mod control;
 pub(crate) mod init;

@@ -1,4 +1,4 @@
-//! Lets one thread at a time work on each of many things.
+//! A mutex per key.
 
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};

@@ -1,4 +1,4 @@
-//! What is wrong with a bucket, in a small file that the runner reads when a mount fails.
+//! Stores a bucket's most recent error in a small file, which the runner reads when a mount fails.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};

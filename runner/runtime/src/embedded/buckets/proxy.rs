@@ -1,5 +1,5 @@
-//! The client's only way out: it has a network of its own, in which every address is this process. Whatever it connects to, it reaches its bucket's
-//! service or nobody, also when that tells it to go elsewhere.
+//! The bucket client's only network egress. In the client's network namespace every address leads to this
+//! proxy, which connects only to the bucket's service, even if that service redirects elsewhere.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};

@@ -1,4 +1,5 @@
-//! The little that the client sees of this host: programs and libraries to read, its cache, and a `fusermount` that gives it our relay for a mount.
+//! The bucket client's minimal root file system: read-only binaries and libraries, its cache, and a
+//! `fusermount` replacement that connects it to the relay instead of mounting.
 
 use std::fs::{self, File};
 use std::io;

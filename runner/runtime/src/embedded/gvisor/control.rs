@@ -1,5 +1,5 @@
-//! Tells the gVisor of a running sandbox what to do. `runsc` runs inside the sandbox's walls for that, as the files that it reads there may
-//! have been changed by whoever broke out of gVisor.
+//! Sends commands to the gVisor of a running sandbox. `runsc` runs inside the sandbox's namespaces and
+//! cgroups for this, because an attacker who escaped gVisor may have modified the files that it reads.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,4 +1,5 @@
-//! Puts gVisor between the sandbox and the host's kernel. Its program gets a small root of its own, in which the sandbox's is one folder.
+//! The gVisor-specific steps of the init process. `runsc` gets a minimal root file system that contains the
+//! sandbox's root as a subdirectory.
 
 use std::convert::Infallible;
 use std::ffi::CString;

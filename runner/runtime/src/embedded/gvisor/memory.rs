@@ -1,14 +1,18 @@
-//! Suspends a sandbox that has a kernel of its own: gVisor writes its memory to disk and ends, and later another gVisor goes on from there.
+//! Suspends and restores sandboxes. gVisor saves the sandbox's memory to disk and exits; a new gVisor process
+//! restores it later.
 //!
 //! ```text
-//! <sandbox>/memory/    whole if the record says that the sandbox is suspended
+//! <sandbox>/memory/    complete if the record marks the sandbox as suspended
 //!
-//!  runs ──programs held──▶ written, synced ──record──▶ suspended, gVisor ends ──▶ wakes in a new one ──record──▶ runs
-//!           └── anything fails: frozen, with its memory ◀──┘                       └── fails: stopped, memory lost
+//! running ──pause──▶ saved, synced ──record──▶ suspended, gVisor exits ──▶ restoring ──record──▶ running
+//!            └── on failure: frozen, memory kept ◀──┘                         └── on failure: stopped, memory lost
 //! ```
-//! From when the programs are held until the end, none of them does anything that would be missing in what was written.
 //!
-//! For a fork, the same is written to a folder of its own, and the programs go on when the disk has been read, too.
+//! The sandbox's processes stay paused from before the save until gVisor exits, so the saved state is
+//! complete.
+//!
+//! For a fork, the memory is saved to a separate directory, and the processes resume once the disk has been
+//! captured too.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

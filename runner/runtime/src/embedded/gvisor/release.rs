@@ -1,4 +1,4 @@
-//! Which gVisor this is. What it writes of a sandbox's memory only fits the very programs that wrote it.
+//! Identifies the installed gVisor release. Saved memory can only be restored by the binaries that wrote it.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};

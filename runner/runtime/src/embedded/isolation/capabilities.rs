@@ -1,4 +1,4 @@
-//! What root in a sandbox may do beyond an ordinary user: a few capabilities, all within its own user namespace.
+//! The few capabilities that root keeps in a sandbox. They apply only within the sandbox's user namespace.
 
 use std::io;
 

@@ -1,11 +1,12 @@
-//! Control groups limit a sandbox's memory, CPU and processes, and can freeze it. Supports cgroup v2, and v1 with its
-//! separate hierarchies, also on hybrid hosts, where a v2 hierarchy without controllers is mounted as well.
+//! Cgroups limit a sandbox's memory, CPU and process count, and can freeze it. Supports cgroup v2 and v1,
+//! including hybrid hosts that also mount a v2 hierarchy without controllers.
 //!
 //! ```text
 //! version 1   <memory|cpu|pids|freezer>/atoll-<node>/s<slot>
 //! version 2   <parent>/atoll-<node>/s<slot>
 //! ```
-//! Groups are named by slot, because they exist before it is known which sandbox will use them.
+//!
+//! Cgroups are named by slot, because they are created before a sandbox is assigned to them.
 
 mod hierarchy;
 pub(crate) mod migration;

@@ -1,5 +1,5 @@
-//! Which system calls a sandbox may make. Unlisted ones fail with ENOSYS, so that programs fall back as on an older
-//! kernel. Forbidden ones fail with EPERM, as for an unprivileged user.
+//! The seccomp filters of a sandbox. Unlisted system calls fail with ENOSYS, so that applications fall back
+//! as on an older kernel. Forbidden ones fail with EPERM, as for an unprivileged user.
 
 use std::io;
 

@@ -1,8 +1,9 @@
-//! A veth pair within a sandbox's network namespace, for a gVisor that has a network stack of its own. gVisor takes every device that has an
-//! address, and the address with it. The other end stays the kernel's, so that the runner can connect: see [`atoll_api::daemon::relay`].
+//! A veth pair inside a sandbox's network namespace, for a gVisor that uses its own network stack. gVisor
+//! takes over every device that has an address. The other end stays with the host kernel, so that the runner
+//! can connect: see [`atoll_api::daemon::relay`].
 //!
 //! ```text
-//!   runner's socket ── kernel ── runner0 ──veth── atoll0 ── gVisor ── daemon ── program on localhost
+//!   runner's socket ── kernel ── runner0 ──veth── atoll0 ── gVisor ── daemon ── process on localhost
 //!                                        host ──veth── eth0 ──┘
 //! ```
 

@@ -1,4 +1,5 @@
-//! Notices when a route beyond this host appears or disappears: a VPN, a late interface, a new router.
+//! Detects when a route to another network appears or disappears, for example through a VPN, a late interface
+//! or a new router.
 
 use std::io;
 

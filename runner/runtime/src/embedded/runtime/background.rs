@@ -1,4 +1,4 @@
-//! What the runtime looks after by itself, for all of its sandboxes.
+//! Background tasks that cover all sandboxes: disk pressure monitoring and page cache reclaim.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;

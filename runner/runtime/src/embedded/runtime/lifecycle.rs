@@ -1,4 +1,4 @@
-//! How one run of a sandbox begins and ends, also by way of its memory on disk.
+//! Starts, suspends, restores and stops one run of a sandbox.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! A running sandbox: its first process, and what it holds on this host.
+//! A running sandbox: its first process and the host resources that it holds.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

@@ -1,9 +1,9 @@
-//! Files and variables that tell programs how large the machine is. In a sandbox they show the sandbox's limits, as
-//! thread pools, heaps and caches are sized by them.
+//! The files and environment variables that report the machine's size. In a sandbox they report the sandbox's
+//! limits, because applications size thread pools, heaps and caches by them.
 //!
-//! The files cover those of the kernel. With cgroup v2 a sandbox also sees its own control group, as in any container,
-//! and newer language runtimes read that. CPU affinity is not restricted, so a busy sandbox can use whichever CPUs of
-//! the host are idle.
+//! The files are mounted over the kernel's. With cgroup v2 a sandbox also sees its own cgroup, as any
+//! container does, and newer language runtimes read that. CPU affinity is not restricted, so a busy sandbox
+//! can use any idle CPU of the host.
 
 use std::fmt::Write as _;
 use std::fs;

@@ -1,5 +1,5 @@
-//! Opens what the node has prepared for a sandbox, and writes the sandbox's files for /etc. The node is another, less
-//! trusted user: none of its files is opened through a symlink, and what is read has a size limit.
+//! Opens the files that the node prepared for a sandbox, and writes the sandbox's /etc files. The node runs
+//! as a less trusted user, so its files are never opened through symlinks and reads are limited in size.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

@@ -1,9 +1,9 @@
-//! What the runtime records about each sandbox, so that a later process can adopt it.
+//! The persistent record of each sandbox, from which a later runner process adopts it.
 //!
 //! ```text
-//! <state>/sandboxes/<id>-g<generation>/record.json    replaced as a whole, by rename
-//!                                     /disk.img /fs/  its disk
-//!                                     /memory/ /memory-copy-<n>/    see memory
+//! <state>/sandboxes/<id>-g<generation>/record.json    replaced atomically, by rename
+//!                                     /disk.img /fs/  the sandbox's disk
+//!                                     /memory/ /memory-copy-<n>/    see gvisor::memory
 //! ```
 
 use std::fs;

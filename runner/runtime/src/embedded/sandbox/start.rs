@@ -1,4 +1,4 @@
-//! Starts a sandbox that exists, up to its daemon's first instruction.
+//! Starts an existing sandbox, up to the exec of its daemon.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! What a sandbox's first process says before it fails.
+//! Captures the stderr of a sandbox's first process, to be logged if that process fails.
 
 use std::fs::File;
 use std::io;

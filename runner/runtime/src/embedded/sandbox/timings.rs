@@ -1,4 +1,4 @@
-//! How long the steps of a start took.
+//! The duration of each step of a sandbox start.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};

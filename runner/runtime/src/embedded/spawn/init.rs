@@ -1,5 +1,6 @@
-//! The first process of a sandbox, from its creation in new namespaces to the exec of the daemon. It trusts neither the
-//! image nor what an earlier run left in it: every path inside is opened beneath the root, and through no symlink.
+//! A sandbox's first process, from its creation in new namespaces to the exec of the daemon. The image and
+//! the files of earlier runs are untrusted: every path is opened beneath the root, without following
+//! symlinks.
 
 pub(crate) mod pseudo_fs;
 pub(crate) mod root;

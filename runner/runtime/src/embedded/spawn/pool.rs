@@ -1,5 +1,5 @@
-//! Parked inits that are ready to become sandboxes, and slots. A slot is the number from which a running sandbox's ids,
-//! control groups and address are derived.
+//! The pool of parked init processes, and slot allocation. A slot is the number from which a running
+//! sandbox's user ids, cgroups and address are derived.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::os::fd::AsFd;

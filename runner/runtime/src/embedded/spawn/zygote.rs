@@ -1,12 +1,13 @@
-//! A small process with a single thread that makes inits. The runner has many threads, and a copy of such a process
-//! cannot run safely.
+//! A small single-threaded process that clones init processes. The runner is multithreaded, so a clone of it
+//! could not run safely.
 //!
 //! ```text
 //! runner ─Park─▶ zygote ──clone3──▶ init: child of the runner (CLONE_PARENT), pid 1 of its namespaces
-//!                   │ maps its ids ─Settle─▶        enters its control groups, mounts /proc, /sys and /dev
-//!        ◀─Parked───┘ pidfd, control socket                          ─Settled─▶ runner … ─Become─▶ execs the daemon
+//!                   │ maps its ids ─Settle─▶        enters its cgroups, mounts /proc, /sys and /dev
+//!        ◀─Parked───┘ pidfd, control socket                 ─Settled─▶ runner … ─Become─▶ execs the daemon
 //! ```
-//! It has its own mount namespace, so that inits do not hold mounts of removed sandboxes.
+//!
+//! The zygote has its own mount namespace, so that inits do not keep the mounts of removed sandboxes alive.
 
 use std::fs;
 use std::io;

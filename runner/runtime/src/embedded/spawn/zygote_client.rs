@@ -1,4 +1,4 @@
-//! The runner's side of the zygote: requests parked inits.
+//! The runner's client for the zygote, from which it requests parked (pre-warmed) init processes.
 
 use std::ffi::OsString;
 use std::io;

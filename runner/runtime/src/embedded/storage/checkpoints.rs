@@ -1,14 +1,16 @@
-//! Writes what a sandbox's disk has changed since a checkpoint, and remembers what that was.
+//! Writes incremental checkpoints of a sandbox's disk, and keeps the index that each was based on.
 //!
 //! ```text
-//! <sandbox>/checkpoints/<mark>    the disk's index at the newest checkpoint, and at the one before, whose layer may not have been kept
+//! <sandbox>/checkpoints/<mark>    the disk's index at the latest checkpoint, and at the previous one in
+//!                                 case the latest layer was not stored
 //! ```
 //!
-//! If much has changed, most of it is read *ahead*, while programs go on writing. What they change meanwhile is all that is left to read while
-//! the sandbox is held still.
+//! Large changes are mostly read ahead, while the sandbox keeps running. Only the files that change in the
+//! meantime are read while it is frozen.
 //!
-//! A checkpoint is a stack of layers above the sandbox's image. So that the stack stays low, each new layer also holds what the small ones
-//! before it have, and takes their place; and once most of the stack is out of date, one layer of the whole disk replaces all of it.
+//! A checkpoint is a stack of layers on top of the sandbox's image. To keep the stack shallow, each new layer
+//! absorbs the small layers before it. Once most of the stack is obsolete, one layer of the whole disk
+//! replaces it.
 
 use std::fs;
 use std::io;

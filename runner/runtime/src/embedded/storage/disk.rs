@@ -1,9 +1,10 @@
-//! A sandbox's disk: a folder for its writable layer, on a file system of the requested size.
+//! A sandbox's disk: the directory of its writable layer, on a file system of the requested size.
 //!
 //! ```text
-//! <dir>/disk.img    sparse, ext4; absent if this host cannot make or mount one: then the disk has no limit
-//! <dir>/fs/         the image mounted, or a plain folder
-//!     upper/ work/  for overlayfs       etc/  hosts, hostname, resolv.conf, and the machine files
+//! <dir>/disk.img    sparse ext4 image; absent if the host cannot create or mount one (no size limit then)
+//! <dir>/fs/         the mounted image, or a plain directory
+//!     upper/ work/  for overlayfs
+//!     etc/          hosts, hostname, resolv.conf and the machine files
 //! ```
 
 use std::fs::{self, File};

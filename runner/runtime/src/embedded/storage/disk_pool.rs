@@ -1,4 +1,4 @@
-//! Disks made in advance, because making and mounting one takes longer than the rest of a create.
+//! A pool of pre-created disks. Creating and mounting a disk takes longer than the rest of a sandbox create.
 
 use std::collections::VecDeque;
 use std::fs;

@@ -1,11 +1,12 @@
-//! Holds sandboxes still that write while the host's disk is nearly full.
+//! Freezes sandboxes that are writing while the host's disk is nearly full.
 //!
-//! Their disks are sparse files there. On a full disk the kernel would lose what they write, and tell only programs that wait for a sync. A node
-//! keeps its own state on the same disk as a rule, and ends when it is full.
+//! Sandbox disks are sparse files on the host. If the host's disk fills up, the kernel drops their writes and
+//! reports the error only to processes that sync. The node usually keeps its own state on the same disk, and
+//! exits when that is full.
 //!
 //! ```text
-//!  left = free − what sandboxes have written and the kernel not yet
-//!  left < LEFT_BYTES_MIN: whose files grow is held      left ≥ LEFT_BYTES_AGAIN: all go on
+//! left = free space − dirty data of sandboxes
+//! left < LEFT_BYTES_MIN: freeze sandboxes whose files grow      left ≥ LEFT_BYTES_AGAIN: thaw all
 //! ```
 
 use std::collections::HashMap;

@@ -1,4 +1,4 @@
-//! Streams a layer while it is being written.
+//! Streams a layer tar to its reader while it is being written.
 
 use std::io::{self, Write};
 

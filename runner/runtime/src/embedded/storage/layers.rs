@@ -1,19 +1,19 @@
-//! Unpacks image layers on disk, once for all sandboxes and all processes that share the folder. [`diff`] does the
+//! Unpacks image layers once, for all sandboxes and all processes that share the directory. [`diff`] does the
 //! reverse: it writes a sandbox's writable layer as a tar. Runs in the root process; calls block.
 //!
 //! ```text
 //! <dir>/                     0700
 //!     <hex of diff_id>/      complete as soon as it has this name
-//!         root/              the lower layer as overlayfs wants it; ids as in the image
-//!         about.json         its size on disk; modified when the layer was last used
-//!         blobs/<hex>        one for each compressed blob that was seen to have this content; no folder if an older version unpacked it
-//!         unlisted           folders that exist only as parents of entries; absent if an older version unpacked it
-//!     <hex of a stack>/      the same for the top of a stack of layers, see unlisted.rs; root/ only if it needs one
-//!         top                says that it is one, and no layer that an image may name
+//!         root/              the overlayfs lower directory, with the image's user ids
+//!         about.json         size on disk; its mtime is the layer's last use
+//!         blobs/<hex>        compressed blobs verified to have this content; absent in older versions
+//!         unlisted           directories that exist only as parents of entries; absent in older versions
+//!     <hex of a stack>/      the same for a stack's top layer (see unlisted.rs); root/ only if needed
+//!         top                marks a top layer, which no image may refer to
 //!     .<hex>.partial/        being unpacked, or left by a process that died
 //!     .<hex>.removed/        being removed
-//!     locks/<hex>            locked while a layer is made or removed
-//!     holders/<name>         the digests that one process needs for its sandboxes, also stopped ones, and their folder
+//!     locks/<hex>            locked while a layer is created or removed
+//!     holders/<name>         one process's state directory, and the layers of its sandboxes (running or not)
 //! ```
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
-//! Makes a sandbox's mounts as the host's root, and hands them over as descriptors. Files on disk have the ids of the
-//! image; each mount shifts them into the sandbox's own range.
+//! Creates a sandbox's mounts as the host's root user and returns them as file descriptors. Files on disk
+//! keep the image's user ids; idmapped mounts shift them into the sandbox's range.
 
 use std::ffi::CString;
 use std::fs;

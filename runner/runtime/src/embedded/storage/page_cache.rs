@@ -1,7 +1,8 @@
-//! Gives the host back what the kernel has cached of idle sandboxes' own files.
+//! Drops the page cache of idle sandboxes' own files.
 //!
-//! What programs free goes back at once, on gVisor too. The cache of an image's layers stays: it is charged to whoever read them first, and other
-//! sandboxes use it. That is why this goes by the files of the sandbox's disk, and does not have the kernel empty its control group.
+//! Memory that processes free returns to the host immediately, also on gVisor. The cache of image layers must
+//! stay, because it is charged to the first reader but shared with other sandboxes. This module therefore
+//! evicts the files on the sandbox's disk one by one, instead of reclaiming the whole cgroup.
 
 use std::collections::HashMap;
 use std::io;

@@ -1,7 +1,9 @@
-//! Volumes: folders that several sandboxes of this host mount at once.
+//! Volumes: directories that several sandboxes on this host mount at the same time.
 //!
-//! A volume is a sandbox that nobody connects to. Its files are in its own writable layer, below [`FOLDER`], so they are saved, moved and bounded like
-//! those of any sandbox. Others mount that folder itself. The volume's own processes never look into it, as its overlay would not notice changes.
+//! A volume is implemented as a sandbox that accepts no connections. Its files are in its writable layer,
+//! under [`FOLDER`], so they are checkpointed, moved and size-limited like any sandbox's. Other sandboxes
+//! mount that directory directly. The volume's own processes never read it, because their overlay would not
+//! see the changes.
 
 use std::fs::{self, Permissions};
 use std::io::{self, Read};

@@ -1,4 +1,4 @@
-//! Finds this host's controllers, and makes the node's parent groups.
+//! Discovers the host's cgroup controllers and creates the node's parent cgroups.
 
 use std::fs;
 use std::io;

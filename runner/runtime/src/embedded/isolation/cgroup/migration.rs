@@ -1,7 +1,8 @@
-//! Makes a service's own control group the place for sandboxes, and moves those that run below another service into it.
+//! Makes a systemd service's cgroup the parent of all sandboxes, and migrates sandboxes that run under
+//! another service into it.
 //!
-//! systemd cannot restart a service whose group has been divided while something runs in it. So sandboxes have a
-//! service's group to themselves. Earlier releases kept them below the runner's.
+//! systemd cannot restart a service whose cgroup has populated child cgroups, so sandboxes get a dedicated
+//! service. Earlier releases kept them under the runner's.
 
 use std::fs;
 use std::io;

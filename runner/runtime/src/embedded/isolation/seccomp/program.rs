@@ -1,5 +1,6 @@
-//! Makes a short program of a filter's rules. The kernel checks and compiles it anew for each sandbox, while its create waits, and seccompiler alone
-//! writes five instructions for each of some 300 calls. Here those without conditions are matched as ranges of numbers.
+//! Compiles filter rules into a compact BPF program. The kernel verifies and compiles the program on every
+//! sandbox start, and seccompiler alone emits five instructions for each of about 300 system calls. This
+//! module matches unconditional calls by number ranges instead.
 
 use std::collections::BTreeMap;
 use std::io;

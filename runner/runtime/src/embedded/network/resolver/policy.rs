@@ -1,4 +1,4 @@
-//! Decides which questions are forwarded to a nameserver, and what of an answer is returned. Pure.
+//! Decides which DNS queries are forwarded upstream, and filters the responses. Performs no I/O.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

@@ -1,4 +1,4 @@
-//! Mounts and masks /proc, /sys and /dev, before it is known which sandbox they are for.
+//! Mounts and masks /proc, /sys and /dev, before the init process is assigned to a sandbox.
 
 use std::fs;
 use std::io;

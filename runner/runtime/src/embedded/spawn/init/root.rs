@@ -1,4 +1,5 @@
-//! Moves into the sandbox's root file system. Its content is hostile: an image, or what an earlier run left.
+//! Pivots into the sandbox's root file system, whose content (the image and the files of earlier runs) is
+//! untrusted.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

@@ -1,9 +1,9 @@
-//! Writes a sandbox's writable layer (the upper folder of an overlay) as an uncompressed OCI layer. The same tree gives
-//! the same bytes.
+//! Writes a sandbox's writable layer (the overlay's upper directory) as an uncompressed OCI layer. The output
+//! is deterministic.
 //!
-//! Files with holes are written in PAX sparse format 1.0, which GNU tar, Go's tar and our own reader know, so a sparse
-//! file of a terabyte takes only what it holds. Times are written to the nanosecond. Left out are sockets, devices,
-//! names that begin with `.wh.`, which a layer cannot represent, and what the runtime and its daemon made.
+//! Sparse files use PAX sparse format 1.0, which GNU tar, Go's tar and Atoll's reader support, so holes take
+//! no space. Timestamps have nanosecond precision. The layer omits sockets, devices, names that begin with
+//! `.wh.` (which a layer cannot represent), and files created by the runtime and the daemon.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;

@@ -1,9 +1,9 @@
-//! What a sandbox's writable layer held at its last checkpoint, and since which checkpoint each entry has been as it is. With that, a
-//! layer can have only what has changed since any of them.
+//! An index of a sandbox's writable layer at its last checkpoint. It records the checkpoint at which each
+//! entry last changed, so a layer can be written relative to any earlier checkpoint.
 //!
-//! Checkpoints are numbered from 1. An entry has changed when its inode or the time of the inode's last change is another one: every
-//! write, rename, link and change of attributes sets that time, and nobody can set it back. What was there and is gone, a layer must
-//! say by a mark; so the index remembers removals, too.
+//! Checkpoints are numbered from 1. An entry has changed if its inode number or ctime differs: every write,
+//! rename, link and attribute change updates the ctime, and no process can set it back. The index also
+//! records removals, because a layer needs a whiteout for each.
 
 use std::collections::BTreeMap;
 

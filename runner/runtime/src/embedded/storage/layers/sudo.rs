@@ -1,4 +1,4 @@
-//! Looks for a set-user-id `sudo` in a stack of layers, as the mounted image would show it.
+//! Checks whether a stack of layers, once mounted, would contain a setuid `sudo`.
 
 use std::ffi::OsStr;
 use std::io;

@@ -1,7 +1,7 @@
-//! Unlisted folders: a layer has entries in them but does not list the folders themselves. Each layer is unpacked by
-//! itself, once for all images, and there such a folder belongs to root and has mode 755. In a stack it must have the
-//! owner and mode that it has in the layers below. So the stack gets one more layer on top, which has only folders,
-//! with the right attributes.
+//! Fixes the attributes of unlisted directories: those that contain entries of a layer but have no entry of
+//! their own. Layers are unpacked independently and shared between images, so such a directory is created as
+//! root with mode 755. In a stack it must keep the owner and mode from the layers below. The stack therefore
+//! gets an extra top layer that contains only directories with the correct attributes.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;

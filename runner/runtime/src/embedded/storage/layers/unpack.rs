@@ -1,5 +1,5 @@
-//! Unpacks the entries of a layer into a folder, in the form that overlayfs expects of lower layers. Trusts nothing in
-//! the tar: every path is resolved beneath the folder without following links, and every amount has a limit.
+//! Unpacks a layer into a directory in the overlayfs lower-layer format. The tar is untrusted: every path is
+//! resolved beneath the directory without following symlinks, and every size and count is limited.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
