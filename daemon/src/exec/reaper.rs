@@ -9,8 +9,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use rustix::process::{Pid, Signal};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, WaitOptions, wait};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
@@ -123,25 +123,63 @@ impl Reaper {
 
     fn reap(&self) {
         loop {
-            let (pid, exit) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(pid, code)) => (pid, Exit::Code(code)),
-                Ok(WaitStatus::Signaled(pid, signal, _)) => (pid, Exit::Signal(signal as i32)),
-                Ok(WaitStatus::StillAlive) | Err(nix::errno::Errno::ECHILD) => return,
-                Ok(_) | Err(nix::errno::Errno::EINTR) => continue,
+            // Not nix's `waitpid`: it reaps a process that a real-time signal killed, then fails to decode the
+            // status and loses the pid.
+            let (pid, status) = match wait(WaitOptions::NOHANG) {
+                Ok(Some((pid, status))) => (pid.as_raw_nonzero().get(), status),
+                Ok(None) | Err(Errno::CHILD) => return,
+                Err(Errno::INTR) => continue,
                 Err(error) => {
                     tracing::error!(%error, "wait for children");
                     return;
                 }
             };
-            match self.lock().remove(&pid.as_raw()) {
+            let exit = status.exit_status().map(Exit::Code).or(status.terminating_signal().map(Exit::Signal));
+            let Some(exit) = exit else { continue };
+            match self.lock().remove(&pid) {
                 // Nobody may be interested any more.
                 Some(waiting) => drop(waiting.send(Some(exit))),
-                None => tracing::trace!(pid = pid.as_raw(), ?exit, "orphan reaped"),
+                None => tracing::trace!(pid, ?exit, "orphan reaped"),
             }
         }
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<i32, watch::Sender<Option<Exit>>>> {
         self.adopted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+    use std::time::Instant;
+
+    use super::*;
+
+    #[test]
+    #[expect(clippy::zombie_processes, reason = "the reaper waits for them")]
+    fn exits_are_reported_for_codes_and_for_standard_and_real_time_signals() {
+        // The reaper would also collect the children of other tests, so this test reruns itself alone.
+        const ALONE: &str = "ATOLL_REAPER_TEST_ALONE";
+        if std::env::var_os(ALONE).is_none() {
+            let mut rerun = Command::new(std::env::current_exe().unwrap());
+            let output = rerun.arg("reaper::tests::exits_are_reported").env(ALONE, "1").output().unwrap();
+            let report = String::from_utf8_lossy(&output.stdout);
+            assert!(output.status.success() && report.contains(" 1 passed"), "{report}");
+            return;
+        }
+        let reaper = Reaper::default();
+        for (script, expected) in
+            [("exit 3", Exit::Code(3)), ("kill -9 $$", Exit::Signal(9)), ("kill -40 $$", Exit::Signal(40))]
+        {
+            let child = Command::new("/bin/sh").args(["-c", script]).spawn().unwrap();
+            let exit = reaper.adopt(Pid::from_child(&child));
+            let deadline = Instant::now() + Duration::from_secs(10);
+            while exit.now().is_none() && Instant::now() < deadline {
+                std::thread::sleep(LOOK_EVERY);
+                reaper.reap();
+            }
+            assert_eq!(exit.now(), Some(expected), "{script}");
+        }
     }
 }
