@@ -6,6 +6,7 @@ mod calls;
 pub mod consensus;
 pub mod disk;
 mod duties;
+pub mod feature;
 mod front;
 pub mod group;
 pub mod lease;
@@ -21,6 +22,7 @@ pub mod state;
 pub mod warm;
 
 pub use consensus::{Compaction, Consensus, ConsensusConfig, Timings};
+pub use feature::Feature;
 pub use group::{ClusterGroup, Group, GroupError, GroupStatus, RegionGroup};
 pub use raft::seed_this_thread;
 pub use raft::{Offline, Remains};

@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
+use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{NodeHealth, RegionCommand, RegionOutcome, SandboxRecord};
 use atoll_reconciler::{Report, ReportKind, RunnerHandle};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -31,7 +31,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::clock::now_ms;
-use crate::leader::duties::{LOST_ARCHIVES_SINCE, SUSPENDING_SINCE};
 use crate::owner::buckets::SandboxBuckets;
 use crate::owner::captures::Captures;
 use crate::owner::idle::idle_wish;
@@ -82,7 +81,7 @@ impl Owner {
             }
             // Earlier uses are unknown, so the intervals of what runs count from then.
             let known_since_ms = self.activity.known_since_ms();
-            let archives_lost = self.cluster.read(ClusterState::command_version) >= LOST_ARCHIVES_SINCE;
+            let archives_lost = self.cluster.supports(Feature::LostNodeArchives);
             let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
                 let wish = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
                     let unknown = (record.phase == Phase::Running).then_some(known_since_ms);
@@ -176,7 +175,7 @@ impl Owner {
         };
         // Replicas of earlier releases would not keep a reason, and differ from others.
         let because = |phase, reason| {
-            let is_understood = self.cluster.read(ClusterState::command_version) >= SUSPENDING_SINCE;
+            let is_understood = self.cluster.supports(Feature::SuspendToDisk);
             in_phase(phase, Some(reason).filter(|_| is_understood))
         };
         let command = match kind {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use atoll_api::ids::NodeId;
-use atoll_consensus::ClusterGroup;
 use atoll_consensus::state::cluster::ClusterState;
+use atoll_consensus::{ClusterGroup, Feature};
 use atoll_mesh::endpoint::MeshEndpoint;
 use atoll_reconciler::Report;
 use tokio::sync::{broadcast, mpsc};
@@ -38,7 +38,7 @@ use crate::images::bucket::Sweep;
 use crate::images::build_logs::BuildLogs;
 use crate::images::catalogue::{Builder, Catalogue, Puller};
 use crate::images::copies::Copies;
-use crate::leader::duties::{Duties, JOURNAL_SINCE};
+use crate::leader::duties::Duties;
 use crate::leader::preview_tokens::PreviewTokens;
 use crate::leader::refill::Refill;
 use crate::leader::webhooks::Courier;
@@ -115,7 +115,8 @@ impl Control {
         tasks.spawn(watch_members(replicas.mesh.clone(), replicas.cluster.clone(), cancel.clone()));
         let (storing, stop) = (replicas.consensus.clone(), cancel.clone());
         tasks.spawn(async move {
-            let modernized = stop.run_until_cancelled(storing.modernize_storage(JOURNAL_SINCE)).await;
+            let modernized =
+                stop.run_until_cancelled(storing.modernize_storage(Feature::Journal.since())).await;
             if let Some(Err(error)) = modernized {
                 error!(%error, "the Raft log goes on without a journal");
             }

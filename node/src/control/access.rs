@@ -4,14 +4,13 @@ use atoll_api::access::Caller;
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox_token::{Claims, SandboxToken};
 use atoll_api::tokens::{PreviewToken, SignedPreviewToken, SshToken};
+use atoll_consensus::Feature;
 use atoll_consensus::state::region::{Issuer, RegionCommand};
 
 use super::region::{RegionVerbs, bad_request};
-use super::requirements::all_nodes_know;
 use super::verb::sandboxes as ask;
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::{ISSUERS_SINCE, SANDBOX_TOKENS_SINCE, SIGNING_KEYS_SINCE};
 use crate::membership::trust::signing_secret;
 
 const SSH_EXPIRY_MINUTES_MAX: u64 = 60 * 24 * 30;
@@ -45,7 +44,7 @@ impl RegionVerbs {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, SANDBOX_TOKENS_SINCE, "ends signed previews one by one only")?;
+        self.cluster.require(Feature::SandboxTokens, "ends signed previews one by one only")?;
         let sandbox_id = self.found(caller, sandbox).await?.sandbox_id;
         self.propose(RegionCommand::RevokePreviewTokens { sandbox_id, now_ms: now_ms() }).await
     }
@@ -84,12 +83,12 @@ impl RegionVerbs {
 
     /// With whose membership a token ends.
     fn issuer(&self, caller: &Caller) -> Option<Issuer> {
-        all_nodes_know(&self.cluster, ISSUERS_SINCE, "forgets who made a token").ok()?;
+        self.cluster.require(Feature::TokenIssuers, "forgets who made a token").ok()?;
         Some(Issuer { organization_id: caller.organization_id, user_id: caller.user_id })
     }
 
     fn all_know_signing_keys(&self) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, SIGNING_KEYS_SINCE, "knows no signed links to files")
+        Ok(self.cluster.require(Feature::SigningKeys, "knows no signed links to files")?)
     }
 
     pub(super) async fn rotate_signing_key(
@@ -124,7 +123,7 @@ impl RegionVerbs {
         caller: &Caller,
         grant: ask::GrantAccess,
     ) -> Result<Password, VerbError> {
-        all_nodes_know(&self.cluster, SANDBOX_TOKENS_SINCE, "knows no sandbox tokens")?;
+        self.cluster.require(Feature::SandboxTokens, "knows no sandbox tokens")?;
         let ask::GrantAccess { sandbox, operations, ports, expires_at_ms } = grant;
         let view = self.found(caller, &sandbox).await?;
         let claims = Claims {

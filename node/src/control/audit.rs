@@ -2,16 +2,14 @@
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RequestId};
+use atoll_consensus::Feature;
 use futures_util::future::join_all;
 
 use super::cluster::may_administer;
 use super::plane::ControlPlane;
-use super::requirements::all_nodes_know;
-use super::verb::Ask;
-use super::verb::VerbError;
 use super::verb::sandboxes::AuditOfNode;
+use super::verb::{Ask, VerbError};
 use crate::audit::{AuditPage, AuditQuery};
-use crate::leader::duties::MEMBERS_SINCE;
 
 impl ControlPlane {
     /// What a node has noted that does not answer is missing.
@@ -21,7 +19,7 @@ impl ControlPlane {
         request_id: &RequestId,
         query: &AuditQuery,
     ) -> Result<AuditPage, VerbError> {
-        all_nodes_know(&self.cluster, MEMBERS_SINCE, "keeps no log of changes")?;
+        self.cluster.require(Feature::Members, "keeps no log of changes")?;
         let may_see = caller.organization_id == query.organization_id
             || self.cluster.read(|state| may_administer(state, caller));
         if !may_see {

@@ -9,6 +9,7 @@ use atoll_api::buckets::{BucketAccess, BucketMount, Endpoint};
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
 use atoll_api::sandbox::VolumeMount;
 use atoll_api::secrets::SecretHost;
+use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{BucketRecord, ClusterCommand, ClusterOutcome};
 use atoll_consensus::state::region::{RegionRejection, some_of};
@@ -18,11 +19,10 @@ use tracing::info;
 use super::catalogue::rejected;
 use super::plane::ControlPlane;
 use super::region::{RegionVerbs, unavailable};
-use super::requirements::{all_nodes_know, not_suspended};
+use super::requirements::not_suspended;
 use super::verb::sandboxes::{DeleteVolume, UsersOfBucket, Volume};
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::BUCKETS_SINCE;
 use crate::leader::webhooks::reach::Reach;
 use crate::membership::secrets::Secrets;
 use crate::owner::buckets::key_of;
@@ -208,7 +208,7 @@ impl ControlPlane {
         request_id: &RequestId,
         wish: BucketWish,
     ) -> Result<AnyVolume, VerbError> {
-        all_nodes_know(&self.cluster, BUCKETS_SINCE, UNKNOWN)?;
+        self.cluster.require(Feature::BucketMounts, UNKNOWN)?;
         not_suspended(&self.cluster, caller)?;
         let name = SandboxReference::Name(wish.name.clone());
         match Box::pin(self.find_volume(caller, request_id, &name)).await {
@@ -276,7 +276,7 @@ impl ControlPlane {
             create.buckets.push(BucketMount { mount, access: None });
         }
         if !create.buckets.is_empty() {
-            all_nodes_know(&self.cluster, BUCKETS_SINCE, UNKNOWN)?;
+            self.cluster.require(Feature::BucketMounts, UNKNOWN)?;
         }
         Ok(create)
     }

@@ -4,6 +4,7 @@
 use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
 use atoll_api::rest::BuildProgress;
+use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     Activation, ClusterCommand, ClusterOutcome, ClusterState, Listing, SnapshotKey, SnapshotRecord,
     SnapshotSource, SnapshotState,
@@ -13,10 +14,8 @@ use tracing::info;
 
 use super::catalogue::rejected;
 use super::region::{RegionVerbs, unavailable};
-use super::requirements::all_nodes_know;
 use super::verb::{BuildView, BuildWish, SandboxView, VerbError};
 use crate::clock::now_ms;
-use crate::leader::duties::BUILDS_SINCE;
 use crate::membership::founding::DEFAULT_RESOURCES;
 
 /// Maximum attempts when other requests change the same build.
@@ -39,7 +38,7 @@ impl RegionVerbs {
             return Ok((name, snapshot));
         }
         self.cluster.linearize().await.map_err(unavailable)?;
-        all_nodes_know(&self.cluster, BUILDS_SINCE, "does not build images")?;
+        self.cluster.require(Feature::Builds, "does not build images")?;
         for _ in 0..TRIES_MAX {
             let command = match look() {
                 None => self.first_build(organization_id, &name, wish),

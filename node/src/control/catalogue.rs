@@ -6,6 +6,7 @@ use std::sync::Arc;
 use atoll_api::access::Caller;
 use atoll_api::ids::RegionName;
 use atoll_api::sandbox::Resources;
+use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{
     Activation, ClusterCommand, ClusterOutcome, ClusterRejection, Listing, RegistryRecord, SnapshotRecord,
@@ -18,12 +19,11 @@ use uuid::Uuid;
 use super::build::{again, is_build};
 use super::cluster::may_administer;
 use super::region::unavailable;
-use super::requirements::{all_nodes_know, known_region, not_suspended};
+use super::requirements::{known_region, not_suspended};
 use super::verb::catalogue::{self as ask, CatalogueVerb};
 use super::verb::*;
 use crate::clock::now_ms;
 use crate::images::names;
-use crate::leader::duties::{CATALOGUE_SINCE, CLASSES_SINCE};
 use crate::membership::founding::DEFAULT_RESOURCES;
 use crate::membership::secrets::Secrets;
 
@@ -115,7 +115,7 @@ impl CatalogueVerbs {
         let NewSnapshot { name, source, entrypoint, cpu, memory_gib, disk_gib, region, isolation } = new;
         not_suspended(&self.cluster, caller)?;
         if !isolation.is_default() {
-            all_nodes_know(&self.cluster, CLASSES_SINCE, "has one class of sandboxes")?;
+            self.cluster.require(Feature::SandboxClasses, "has one class of sandboxes")?;
         }
         if let Some(region) = &region {
             known_region(&self.cluster, region)?;
@@ -305,7 +305,7 @@ impl CatalogueVerbs {
     }
 
     pub(super) async fn propose(&self, command: ClusterCommand) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, CATALOGUE_SINCE, "does not know this")?;
+        self.cluster.require(Feature::Catalogue, "does not know this")?;
         match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
             ClusterOutcome::Rejected(rejection) => Err(rejected(rejection)),

@@ -14,16 +14,14 @@ use atoll_consensus::state::cluster::{
     ApiKeyRecord, ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState,
 };
 use atoll_consensus::state::region::NodeHealth;
-use atoll_consensus::{Consensus, RegionGroup};
+use atoll_consensus::{Consensus, Feature, RegionGroup};
 use atoll_mesh::link::Link;
 
 use super::forward::Forwarder;
 use super::region::unavailable;
-use super::requirements::all_nodes_know;
 use super::verb::cluster::{self as ask, ClusterVerb};
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::{CHECKPOINTS_SINCE, CORDONS_SINCE};
 use crate::leader::webhooks::reach::Reach;
 use crate::membership::founding::hint;
 use crate::membership::peers::Peers;
@@ -93,7 +91,7 @@ impl ClusterVerbs {
             }
             ClusterVerb::HoldVersion(ask::HoldVersion { held }) => {
                 self.administrator(caller)?;
-                all_nodes_know(&self.cluster, CORDONS_SINCE, "cannot be held back")?;
+                self.cluster.require(Feature::Cordons, "cannot be held back")?;
                 let now = self.cluster.read(ClusterState::command_version);
                 let hold = ClusterCommand::HoldVersion { command_version: held.then_some(now) };
                 ask::HoldVersion::reply(self.propose(hold).await?)
@@ -190,7 +188,7 @@ impl ClusterVerbs {
     }
 
     async fn cordon(&self, node_id: NodeId, cordoned: bool) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, CORDONS_SINCE, "cannot be cordoned")?;
+        self.cluster.require(Feature::Cordons, "cannot be cordoned")?;
         self.propose(ClusterCommand::CordonNode { node_id, cordoned }).await?;
         let is_done = async {
             loop {
@@ -212,7 +210,7 @@ impl ClusterVerbs {
 
     /// Moves one sandbox. The node must take no new ones, or it would never be done.
     async fn drain(&self, node_id: NodeId, dry_run: bool) -> Result<DrainStep, VerbError> {
-        all_nodes_know(&self.cluster, CHECKPOINTS_SINCE, "cannot be drained")?;
+        self.cluster.require(Feature::Checkpoints, "cannot be drained")?;
         let is_cordoned = self.cluster.read(|state| state.nodes.get(&node_id).map(|node| node.cordoned));
         let is_cordoned =
             is_cordoned.ok_or_else(|| VerbError::NotFound("no such node in the cluster".into()))?;

@@ -9,6 +9,7 @@ use atoll_api::isolation::{DOCKER, DOCKER_DATA, ISOLATION, Isolation, wants_dock
 use atoll_api::rest::BuildProgress;
 use atoll_api::sandbox::{Desired, Link, Phase, Resources, SandboxSpec, VolumeMount, Volumes};
 use atoll_api::tokens::PreviewToken;
+use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::place::{Needs, PassedOver, PlaceRequest, Reason, WhyNot, place};
 use atoll_consensus::state::cluster::{ClusterCommand, SnapshotKey, SnapshotRecord, SnapshotState};
@@ -24,13 +25,11 @@ use super::buckets::NO_CLIENT;
 use super::plane::not_found;
 use super::queue::NotPlaced;
 use super::region::{RegionVerbs, SETTLE_DEADLINE, rejected, unavailable};
-use super::requirements::all_nodes_know;
 use super::resources::ends_after;
 use super::secrets::NO_PROXY;
 use super::verb::*;
 use super::volumes::BESIDE_VOLUMES;
 use crate::clock::now_ms;
-use crate::leader::duties::{DOCKER_SINCE, FORKED_MEMORY_SINCE, ISOLATION_SINCE, SANDBOX_TOKENS_SINCE};
 use crate::owner::causes::{Told, tell};
 
 /// Maximum placements proposed for one sandbox.
@@ -51,7 +50,7 @@ impl RegionVerbs {
         create: CreateSandbox,
     ) -> Result<SandboxView, VerbError> {
         if let Some(request) = create.request {
-            all_nodes_know(&self.cluster, SANDBOX_TOKENS_SINCE, "does not recognize a repeated create")?;
+            self.cluster.require(Feature::SandboxTokens, "does not recognize a repeated create")?;
             if let Some(sandbox_id) = self.created_by(caller, request) {
                 return self.made(sandbox_id).await;
             }
@@ -220,8 +219,7 @@ impl RegionVerbs {
             snapshot.memory.as_ref().filter(|_| create.goes_on && !is_to_share && !has_docker(create))?;
         let can_copy = |node: &RegionNode| !node.isolation.is_default() && node.health == NodeHealth::Ready;
         let has_gvisor = |state: &RegionState| state.nodes.values().any(can_copy);
-        let can_go_on = all_nodes_know(&self.cluster, FORKED_MEMORY_SINCE, "copies no memory").is_ok()
-            && self.group.read(has_gvisor);
+        let can_go_on = self.cluster.supports(Feature::MemoryForks) && self.group.read(has_gvisor);
         can_go_on.then(|| memory.image.clone())
     }
 
@@ -399,10 +397,10 @@ pub(super) fn isolation_of(
         )));
     }
     if !isolation.is_default() {
-        all_nodes_know(cluster, ISOLATION_SINCE, "gives all sandboxes the same isolation")?;
+        cluster.require(Feature::Isolation, "gives all sandboxes the same isolation")?;
     }
     if has_docker(create) {
-        all_nodes_know(cluster, DOCKER_SINCE, "runs no Docker in sandboxes")?;
+        cluster.require(Feature::DockerInSandbox, "runs no Docker in sandboxes")?;
     }
     Ok(isolation)
 }

@@ -7,17 +7,15 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
 use atoll_api::tokens::PreviewToken;
+use atoll_consensus::Feature;
 use atoll_consensus::place::Needs;
 use atoll_consensus::state::region::{Disk, Intervals, MemoryWish, NewSandbox, RegionCommand, SandboxRecord};
 use tracing::info;
 
 use super::plane::not_found;
 use super::region::{RegionVerbs, unavailable};
-use super::requirements::all_nodes_know;
-use super::verb::sandboxes as ask;
-use super::verb::{SandboxReference, SandboxView, VerbError};
+use super::verb::{SandboxReference, SandboxView, VerbError, sandboxes as ask};
 use crate::clock::now_ms;
-use crate::leader::duties::{CHECKPOINTS_SINCE, FORKED_MEMORY_SINCE, SANDBOX_TOKENS_SINCE};
 use crate::owner::captures::{enter_snapshot, snapshot_named};
 
 /// Requests return after this even if the disk is not captured yet, which the sandbox's state then shows.
@@ -76,7 +74,7 @@ impl RegionVerbs {
     pub(super) async fn fork(&self, caller: &Caller, fork: ask::Fork) -> Result<SandboxView, VerbError> {
         let ask::Fork { sandbox, name, request, memory } = fork;
         if let Some(request) = request {
-            all_nodes_know(&self.cluster, SANDBOX_TOKENS_SINCE, "does not recognize a repeated fork")?;
+            self.cluster.require(Feature::SandboxTokens, "does not recognize a repeated fork")?;
             if let Some(sandbox_id) = self.created_by(caller, request) {
                 return self.made(sandbox_id).await;
             }
@@ -144,11 +142,11 @@ impl RegionVerbs {
             let refusal = "the memory of a sandbox with Docker cannot be copied: leave memory out".to_owned();
             return asked.map_or(Ok(MemoryWish::Nothing), |_| Err(VerbError::Conflict(refusal)));
         }
-        let is_known = all_nodes_know(&self.cluster, FORKED_MEMORY_SINCE, "copies no memory");
+        let is_known = self.cluster.require(Feature::MemoryForks, "copies no memory");
         let node = |node_id: &NodeId| self.group.read(|state| state.nodes.get(node_id).cloned());
         let has_gvisor = node(&parent.placement.node_id).is_some_and(|node| !node.isolation.is_default());
         match asked {
-            Some(true) if has_gvisor => is_known.map(|()| MemoryWish::Everything),
+            Some(true) if has_gvisor => Ok(is_known.map(|()| MemoryWish::Everything)?),
             Some(true) => Err(VerbError::Conflict(format!(
                 "the sandbox shares the kernel of its node, which cannot copy memory: {FORK_WITHOUT_MEMORY}"
             ))),
@@ -243,7 +241,7 @@ impl RegionVerbs {
     ) -> Result<SandboxView, VerbError> {
         let view = self.found(caller, sandbox).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
-        all_nodes_know(&self.cluster, CHECKPOINTS_SINCE, "take no checkpoints")?;
+        self.cluster.require(Feature::Checkpoints, "take no checkpoints")?;
         if !matches!(record.phase, Phase::Running | Phase::Stopped) {
             return Ok(view);
         }

@@ -1,6 +1,7 @@
 //! Verbs on custom domains.
 
 use atoll_api::access::Caller;
+use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, DomainCommand,
 };
@@ -8,10 +9,7 @@ use reqwest::Url;
 
 use super::cluster::ClusterVerbs;
 use super::region::unavailable;
-use super::requirements::all_nodes_know;
-use super::verb::VerbError;
-use super::verb::cluster as ask;
-use crate::leader::duties::DOMAINS_SINCE;
+use super::verb::{VerbError, cluster as ask};
 
 impl ClusterVerbs {
     pub(super) async fn point_domain(
@@ -45,7 +43,7 @@ impl ClusterVerbs {
     }
 
     async fn change_domain(&self, command: DomainCommand) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, DOMAINS_SINCE, "knows no custom domains")?;
+        self.cluster.require(Feature::CustomDomains, "knows no custom domains")?;
         let outcome =
             self.cluster.propose(ClusterCommand::Domain(Box::new(command))).await.map_err(unavailable)?;
         let ClusterOutcome::Rejected(rejection) = outcome else { return Ok(()) };

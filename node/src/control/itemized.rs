@@ -2,16 +2,15 @@
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
+use atoll_consensus::Feature;
 use atoll_consensus::state::region::Span;
 use futures_util::future::join_all;
 
 use super::plane::{ControlPlane, not_found};
 use super::region::RegionVerbs;
-use super::requirements::all_nodes_know;
 use super::verb::sandboxes::{UseBySandbox, UseBySandboxInRegion, UseOfSandbox};
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::ITEMIZED_SINCE;
 
 /// Sandboxes that one answer names. It counts the others, too.
 const NAMED_MAX: usize = 10_000;
@@ -48,7 +47,7 @@ impl ControlPlane {
     }
 
     fn can_itemize(&self) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, ITEMIZED_SINCE, "does not know what each sandbox has used")
+        Ok(self.cluster.require(Feature::ItemizedUsage, "does not know what each sandbox has used")?)
     }
 }
 

@@ -4,15 +4,13 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::permissions::{Permission, Permissions, allow};
 use atoll_api::tokens::{ApiKey, TokenHash};
+use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, ClusterState};
 use tracing::info;
 
 use super::cluster::{ClusterVerbs, PUSH_GRANT_NAME, may_administer};
-use super::requirements::all_nodes_know;
-use super::verb::cluster as ask;
-use super::verb::{NewApiKey, Password, VerbError};
+use super::verb::{NewApiKey, Password, VerbError, cluster as ask};
 use crate::clock::now_ms;
-use crate::leader::duties::API_KEYS_SINCE;
 use crate::membership::founding::hint;
 use crate::routing::logins::{LOGIN_NAME, is_login};
 
@@ -40,7 +38,7 @@ impl ClusterVerbs {
             may_administer: administers,
             expires_at_ms,
         } = create;
-        all_nodes_know(&self.cluster, API_KEYS_SINCE, "knows no keys but the first")?;
+        self.cluster.require(Feature::ApiKeys, "knows no keys but the first")?;
         let (organization_id, user_id, own) = match organization_id {
             Some(other) if other != caller.organization_id => match self.may_there(caller, other) {
                 Some(own) if !allow(&own, Permission::ManageApiKeys) => {
@@ -112,7 +110,7 @@ impl ClusterVerbs {
         user_id: Option<UserId>,
         name: &str,
     ) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, API_KEYS_SINCE, "knows no keys but the first")?;
+        self.cluster.require(Feature::ApiKeys, "knows no keys but the first")?;
         let user_id = user_id.unwrap_or(caller.user_id);
         let is_limited_member = caller.permissions.is_some()
             && self.cluster.read(|state| state.users.contains_key(&caller.user_id));

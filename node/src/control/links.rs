@@ -3,14 +3,14 @@
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId};
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_consensus::Feature;
 
 use super::organizations::default_region;
 use super::plane::{ControlPlane, not_found};
 use super::region::RegionVerbs;
-use super::requirements::{all_nodes_know, known_region};
+use super::requirements::known_region;
 use super::verb::sandboxes::Get;
 use super::verb::*;
-use crate::leader::duties::LINKS_SINCE;
 
 impl ControlPlane {
     /// The region to create a sandbox in: that of its volumes, or of the sandbox that it is linked to, or else `target`, or else this one.
@@ -32,7 +32,7 @@ impl ControlPlane {
                 .clone()
                 .unwrap_or_else(|| default_region(&self.cluster, &self.home, caller)));
         };
-        all_nodes_know(&self.cluster, LINKS_SINCE, "knows no linked sandboxes")?;
+        self.cluster.require(Feature::LinkedSandboxes, "knows no linked sandboxes")?;
         let region = match sandbox {
             SandboxReference::Id(id) => self.region_by_ordinal(id.region()).ok_or_else(|| not_found(id))?,
             SandboxReference::Name(_) => {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::permissions::{MemberRole, Permission};
+use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{
     BUILT_IN_ROLES, BuiltInRole, ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState,
@@ -17,11 +18,9 @@ use uuid::Uuid;
 use super::cluster::may_administer;
 use super::keys::shown_keys;
 use super::region::unavailable;
-use super::requirements::all_nodes_know;
 use super::verb::members::{self as ask, MemberVerb};
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::MEMBERS_SINCE;
 use crate::mail::Mailer;
 use crate::routing::logins::is_login;
 
@@ -181,7 +180,7 @@ impl MemberVerbs {
     }
 
     pub(super) async fn propose(&self, command: ClusterCommand) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, MEMBERS_SINCE, "knows no members")?;
+        self.cluster.require(Feature::Members, "knows no members")?;
         match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
             ClusterOutcome::Rejected(ClusterRejection::NotFound) => Err(no_member()),

@@ -7,7 +7,8 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId};
 use atoll_api::sandbox::Desired;
-use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterState, NameReservation};
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, NameReservation};
 use atoll_consensus::state::region::CreateRequest;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +19,6 @@ use super::plane::ControlPlane;
 use super::verb::sandboxes::{self as ask, SandboxVerb};
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::NAMES_SINCE;
 
 /// For the group `cluster`, and again for the regions: several round trips around the Earth.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
@@ -73,7 +73,7 @@ impl ControlPlane {
         caller: &Caller,
         name: &str,
     ) -> Result<Option<Uuid>, VerbError> {
-        if self.cluster.read(ClusterState::command_version) < NAMES_SINCE {
+        if !self.cluster.supports(Feature::GlobalNames) {
             return Ok(None);
         }
         let (id, began) = (Uuid::new_v4(), Instant::now());

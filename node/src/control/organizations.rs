@@ -2,6 +2,7 @@
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RegionName};
+use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{ClusterCommand, OrganizationChange, OrganizationRecord, Suspension};
 use tracing::info;
@@ -9,11 +10,10 @@ use uuid::Uuid;
 
 use super::cluster::ClusterVerbs;
 use super::region::unavailable;
-use super::requirements::{all_nodes_know, known_region};
+use super::requirements::known_region;
 use super::verb::VerbError;
 use super::verb::cluster::CreateOrganization;
 use crate::clock::now_ms;
-use crate::leader::duties::{MEMBERS_SINCE, ORGANIZATIONS_SINCE, QUEUE_SINCE};
 
 /// For a create that names no region: the organization's, or else this node's.
 pub(super) fn default_region(cluster: &ClusterGroup, home: &RegionName, caller: &Caller) -> RegionName {
@@ -33,7 +33,7 @@ impl ClusterVerbs {
     ) -> Result<(OrganizationId, OrganizationRecord), VerbError> {
         let CreateOrganization { name, default_region } = create;
         self.administrator(caller)?;
-        all_nodes_know(&self.cluster, ORGANIZATIONS_SINCE, "knows one organization only")?;
+        self.cluster.require(Feature::Organizations, "knows one organization only")?;
         if let Some(region) = &default_region {
             known_region(&self.cluster, region)?;
         }
@@ -60,7 +60,7 @@ impl ClusterVerbs {
         organization_id: OrganizationId,
     ) -> Result<(), VerbError> {
         self.administrator(caller)?;
-        all_nodes_know(&self.cluster, ORGANIZATIONS_SINCE, "knows one organization only")?;
+        self.cluster.require(Feature::Organizations, "knows one organization only")?;
         if organization_id == caller.organization_id {
             let why = "your API key belongs to this organization: use a key of another one to delete it";
             return Err(VerbError::BadRequest(why.into()));
@@ -89,7 +89,7 @@ impl ClusterVerbs {
         minutes: Option<u32>,
     ) -> Result<(), VerbError> {
         self.owner(caller, organization_id)?;
-        all_nodes_know(&self.cluster, QUEUE_SINCE, "knows no queue for creates")?;
+        self.cluster.require(Feature::CreateQueue, "knows no queue for creates")?;
         self.revise(organization_id, OrganizationChange::DefaultQueueMinutes(minutes)).await
     }
 
@@ -112,7 +112,7 @@ impl ClusterVerbs {
         organization_id: OrganizationId,
         change: OrganizationChange,
     ) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, MEMBERS_SINCE, "cannot change organizations")?;
+        self.cluster.require(Feature::Members, "cannot change organizations")?;
         self.must_be_there(organization_id).await?;
         self.propose(ClusterCommand::ReviseOrganization { organization_id, change }).await
     }

@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
 use atoll_api::wire;
+use atoll_consensus::Feature;
 use futures_util::future::join_all;
 
 use super::orders::OrderCursor;
 use super::plane::ControlPlane;
-use super::requirements::{all_nodes_know, known_region};
+use super::requirements::known_region;
 use super::verb::sandboxes::{self as ask, SandboxVerb};
 use super::verb::*;
 use crate::control::cursor::merge_pages;
-use crate::leader::duties::{CLASS_FILTER_SINCE, ORDERS_SINCE};
 
 /// A region that takes longer to answer a list is reported as unreachable.
 const LIST_DEADLINE: Duration = Duration::from_secs(5);
@@ -41,11 +41,11 @@ impl ControlPlane {
         let is_new =
             !newest_first || list.bounds != Bounds { isolation: list.bounds.isolation, ..Bounds::default() };
         if is_new {
-            all_nodes_know(&self.cluster, ORDERS_SINCE, "cannot sort or filter so")?;
+            self.cluster.require(Feature::SortedLists, "cannot sort or filter so")?;
         }
         // Earlier nodes list all sandboxes as containers.
         if list.bounds.isolation.is_some_and(|isolation| !isolation.is_default()) {
-            all_nodes_know(&self.cluster, CLASS_FILTER_SINCE, "cannot filter by class")?;
+            self.cluster.require(Feature::ClassFilter, "cannot filter by class")?;
         }
         match newest_first && !has_order {
             true => self.newest(caller, request_id, list).await,

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use atoll_api::access::Caller;
 use atoll_api::ids::SandboxId;
+use atoll_consensus::Feature;
 use atoll_consensus::place::Needs;
 use atoll_consensus::queue::{may_get_room, turns};
 use atoll_consensus::state::region::{NewSandbox, RegionCommand};
@@ -13,10 +14,8 @@ use tracing::info;
 use super::create::LOOKS_AGAIN_AFTER;
 use super::plane::not_found;
 use super::region::RegionVerbs;
-use super::requirements::all_nodes_know;
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::QUEUE_SINCE;
 use crate::leader::queue::barred;
 
 /// The region's leader gives away free room every half second.
@@ -45,7 +44,7 @@ impl From<NotPlaced> for VerbError {
 impl RegionVerbs {
     /// How many minutes a create waits for room; `None`: not at all. While a node of an earlier release is there, none waits.
     pub(super) fn patience(&self, caller: &Caller, create: &CreateSandbox) -> Option<u32> {
-        all_nodes_know(&self.cluster, QUEUE_SINCE, "knows no queue").ok()?;
+        self.cluster.require(Feature::CreateQueue, "knows no queue").ok()?;
         let of_organization = || {
             self.cluster.read(|state| state.organizations.get(&caller.organization_id)?.default_queue_minutes)
         };

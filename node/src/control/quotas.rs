@@ -2,6 +2,7 @@
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RegionName, RequestId};
+use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::ClusterCommand;
 use atoll_consensus::state::region::{Quota, RegionCommand};
 use futures_util::future::join_all;
@@ -9,11 +10,10 @@ use futures_util::future::join_all;
 use super::cluster::{ClusterVerbs, may_administer};
 use super::plane::ControlPlane;
 use super::region::{RegionVerbs, unavailable};
-use super::requirements::{all_nodes_know, known_region};
+use super::requirements::known_region;
 use super::verb::sandboxes::{SetQuota, UsageOfRegion};
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::{DEFAULT_QUOTA_SINCE, MEMBERS_SINCE};
 
 const LACKING: &str = "knows no quotas";
 
@@ -25,7 +25,7 @@ impl ControlPlane {
         request_id: &RequestId,
         organization_id: OrganizationId,
     ) -> Result<Vec<RegionUsage>, VerbError> {
-        all_nodes_know(&self.cluster, MEMBERS_SINCE, LACKING)?;
+        self.cluster.require(Feature::Members, LACKING)?;
         let mut all = self.region_verbs.usage(caller, organization_id).await?;
         let others = self.other_regions();
         let ask = UsageOfRegion { organization_id };
@@ -45,7 +45,7 @@ impl ControlPlane {
         request_id: &RequestId,
         set: SetQuota,
     ) -> Result<Vec<RegionUsage>, VerbError> {
-        all_nodes_know(&self.cluster, MEMBERS_SINCE, LACKING)?;
+        self.cluster.require(Feature::Members, LACKING)?;
         self.cluster_verbs.administrator(caller)?;
         self.cluster_verbs.must_be_there(set.organization_id).await?;
         let regions = match &set.region {
@@ -68,7 +68,7 @@ impl ControlPlane {
 impl ClusterVerbs {
     pub(super) async fn default_quota(&self, change: QuotaChange) -> Result<Quota, VerbError> {
         if change != QuotaChange::default() {
-            all_nodes_know(&self.cluster, DEFAULT_QUOTA_SINCE, "knows no default quota")?;
+            self.cluster.require(Feature::DefaultQuota, "knows no default quota")?;
             self.propose(ClusterCommand::ChangeDefaultQuota { change }).await?;
         }
         self.cluster.linearize().await.map_err(unavailable)?;
@@ -118,7 +118,7 @@ impl RegionVerbs {
             return Err(VerbError::Forbidden("only administrators of the cluster set quotas".into()));
         }
         let SetQuota { organization_id, region: _, change } = set;
-        let stays = all_nodes_know(&self.cluster, DEFAULT_QUOTA_SINCE, "knows no default quota").is_ok();
+        let stays = self.cluster.supports(Feature::DefaultQuota);
         self.propose(RegionCommand::ChangeQuota { organization_id, change, stays }).await?;
         self.linearize().await?;
         Ok(vec![self.usage_now(&self.region, organization_id)])

@@ -7,6 +7,7 @@ use atoll_api::access::{Caller, Credential, SandboxFacts, Target, authorize};
 use atoll_api::egress::Change;
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
 use atoll_api::isolation::{DOCKER, ISOLATION, Isolation, wants_docker};
+use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::region::{
     Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
@@ -17,12 +18,10 @@ use tokio_util::sync::CancellationToken;
 use super::claim::Claiming;
 use super::orders::Orders;
 use super::plane::not_found;
-use super::requirements::all_nodes_know;
 use super::verb::sandboxes::{self as ask, SandboxVerb};
 use super::verb::*;
 use crate::audit::AuditLog;
 use crate::clock::now_ms;
-use crate::leader::duties::SANDBOX_TOKENS_SINCE;
 use crate::membership::peers::Peers;
 use crate::membership::secrets::Secrets;
 use crate::owner::claims::Claims;
@@ -243,7 +242,7 @@ impl RegionVerbs {
         caller: &Caller,
         set: ask::SetPublicPort,
     ) -> Result<SandboxView, VerbError> {
-        all_nodes_know(&self.cluster, SANDBOX_TOKENS_SINCE, "knows no single public ports")?;
+        self.cluster.require(Feature::SandboxTokens, "knows no single public ports")?;
         let ask::SetPublicPort { sandbox, port, public } = set;
         let command =
             |sandbox_id, _: &_| RegionCommand::SetPublicPort { sandbox_id, port, public, now_ms: now_ms() };

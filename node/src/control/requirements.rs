@@ -7,17 +7,6 @@ use atoll_consensus::group::ClusterGroup;
 use super::verb::VerbError;
 use crate::clock::now_ms;
 
-/// Fails if the oldest node would not understand a command. `lacking` says what older nodes cannot do.
-pub fn all_nodes_know(cluster: &ClusterGroup, since: u32, lacking: &str) -> Result<(), VerbError> {
-    let (version, is_held) = cluster.read(|state| (state.command_version(), state.held_version.is_some()));
-    let message = match (version >= since, is_held) {
-        (true, _) => return Ok(()),
-        (false, true) => "not before the upgrade is finished: atoll cluster upgrade-finish".to_owned(),
-        (false, false) => format!("some nodes are of an older version that {lacking}: update them"),
-    };
-    Err(VerbError::Unavailable { message, retry_after_s: 60 })
-}
-
 /// A suspended organization keeps what it has, and gets nothing new to run.
 pub(super) fn not_suspended(cluster: &ClusterGroup, caller: &Caller) -> Result<(), VerbError> {
     let suspended = cluster.read(|state| {

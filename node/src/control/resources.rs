@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use atoll_api::access::{Caller, SandboxFacts};
 use atoll_api::sandbox::{Desired, Phase, Resources};
+use atoll_consensus::Feature;
 use atoll_consensus::state::region::{NodeUsage, RegionCommand};
 use atoll_mesh::dial::{ByteStream, IdleTimer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -12,11 +13,9 @@ use tracing::info;
 use super::plane::not_found;
 use super::public_state::is_recoverable;
 use super::region::RegionVerbs;
-use super::requirements::all_nodes_know;
 use super::verb::sandboxes::Resize;
 use super::verb::{Metrics, SandboxReference, SandboxView, VerbError};
 use crate::clock::now_ms;
-use crate::leader::duties::RESIZING_SINCE;
 
 /// A disk may need a file system check before it grows. If that takes longer, the state returned is `resizing`.
 const RESIZED_DEADLINE: Duration = Duration::from_secs(30);
@@ -27,7 +26,7 @@ const LOG_DEADLINE: Duration = Duration::from_secs(10);
 
 impl RegionVerbs {
     pub(super) fn all_know_resizing(&self) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, RESIZING_SINCE, "cannot resize a sandbox or end it at a time")
+        Ok(self.cluster.require(Feature::Resizing, "cannot resize a sandbox or end it at a time")?)
     }
 
     pub(super) async fn resize(&self, caller: &Caller, resize: Resize) -> Result<SandboxView, VerbError> {

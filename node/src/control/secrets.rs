@@ -6,17 +6,16 @@ use atoll_api::access::Caller;
 use atoll_api::sandbox::Egress;
 use atoll_api::secrets::PLACEHOLDER_PREFIX;
 use atoll_certs::seal::ClusterSecret;
+use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, SecretRecord};
 use atoll_consensus::state::region::RegionCommand;
 use uuid::Uuid;
 
 use super::catalogue::{CatalogueVerbs, rejected};
 use super::region::{RegionVerbs, unavailable};
-use super::requirements::all_nodes_know;
 use super::verb::sandboxes::SetSecrets;
 use super::verb::{Password, SandboxView, SecretWish, VerbError};
 use crate::clock::now_ms;
-use crate::leader::duties::{PROXIES_SINCE, SECRETS_SINCE};
 use crate::owner::secrets::{AUTHORITY_SEED, HEARS_WITHIN, key_of, opened};
 
 /// Somebody else may change the same at the same time.
@@ -103,7 +102,7 @@ impl CatalogueVerbs {
         mut secret: SecretRecord,
         value: Option<Password>,
     ) -> Result<Option<(Uuid, SecretRecord)>, VerbError> {
-        all_nodes_know(&self.cluster, SECRETS_SINCE, "knows no secrets")?;
+        self.cluster.require(Feature::Secrets, "knows no secrets")?;
         let has_lines = value.as_ref().is_some_and(|Password(value)| value.chars().any(char::is_control));
         if has_lines && !secret.everywhere {
             return Err(VerbError::BadRequest(LINES.into()));
@@ -170,7 +169,7 @@ impl RegionVerbs {
         if names.is_empty() {
             return Ok(BTreeMap::new());
         }
-        all_nodes_know(&self.cluster, SECRETS_SINCE, "knows no secrets")?;
+        self.cluster.require(Feature::Secrets, "knows no secrets")?;
         let look = || {
             self.cluster.read(|state| {
                 let by_name: BTreeMap<&str, Uuid> = state
@@ -205,7 +204,7 @@ impl RegionVerbs {
             Some(_) if has_secrets => Err(VerbError::BadRequest(
                 "outboundProxyUrl cannot be used with secrets: their values are put into requests that leave directly".into(),
             )),
-            Some(_) => all_nodes_know(&self.cluster, PROXIES_SINCE, "knows no outbound proxies"),
+            Some(_) => Ok(self.cluster.require(Feature::OutboundProxies, "knows no outbound proxies")?),
         }
     }
 

@@ -2,13 +2,11 @@
 
 use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
+use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::OrganizationChange;
 
 use super::cluster::ClusterVerbs;
-use super::requirements::all_nodes_know;
-use super::verb::VerbError;
-use super::verb::cluster as ask;
-use crate::leader::duties::SETTINGS_SINCE;
+use super::verb::{VerbError, cluster as ask};
 use crate::owner::telemetry;
 
 impl ClusterVerbs {
@@ -65,7 +63,7 @@ impl ClusterVerbs {
         organization_id: OrganizationId,
         change: OrganizationChange,
     ) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, SETTINGS_SINCE, "does not know this setting")?;
+        self.cluster.require(Feature::OrganizationSettings, "does not know this setting")?;
         self.revise(organization_id, change).await
     }
 }

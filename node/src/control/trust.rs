@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use atoll_certs::ca::ClusterCa;
 use atoll_certs::seal::ClusterSecret;
 use atoll_certs::ssh_host_key::SshHostKeySeed;
+use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection, Resealed, Sealed,
 };
@@ -13,9 +14,7 @@ use tracing::{info, warn};
 use super::catalogue::password_of;
 use super::cluster::ClusterVerbs;
 use super::region::unavailable;
-use super::requirements::all_nodes_know;
 use super::verb::{Rotated, VerbError};
-use crate::leader::duties::ROTATION_SINCE;
 use crate::leader::webhooks::signature;
 use crate::membership::public_certificate::{ACME_ACCOUNT, PUBLIC_KEY};
 use crate::membership::secrets::NEXT_SECRET;
@@ -28,7 +27,7 @@ const TRIES_MAX: usize = 10;
 
 impl ClusterVerbs {
     pub(super) async fn rotate(&self, what: Rotated) -> Result<(), VerbError> {
-        all_nodes_know(&self.cluster, ROTATION_SINCE, "cannot replace its keys while it runs")?;
+        self.cluster.require(Feature::KeyRotation, "cannot replace its keys while it runs")?;
         for _ in 0..TRIES_MAX {
             self.cluster.linearize().await.map_err(unavailable)?;
             let identity = self.cluster.read(|state| state.identity.clone());

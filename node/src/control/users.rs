@@ -3,17 +3,16 @@
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::tokens::ApiKey;
+use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, OrganizationRecord, UserRecord};
 use tracing::info;
 use uuid::Uuid;
 
 use super::cluster::ClusterVerbs;
 use super::region::unavailable;
-use super::requirements::all_nodes_know;
 use super::verb::cluster::CreateUser;
 use super::verb::{NewApiKey, Password, VerbError};
 use crate::clock::now_ms;
-use crate::leader::duties::MEMBERS_SINCE;
 use crate::mail::address;
 use crate::membership::founding::hint;
 use crate::routing::logins::derived;
@@ -26,7 +25,7 @@ impl ClusterVerbs {
         create: CreateUser,
     ) -> Result<NewApiKey, VerbError> {
         self.administrator(caller)?;
-        all_nodes_know(&self.cluster, MEMBERS_SINCE, "knows no users")?;
+        self.cluster.require(Feature::Members, "knows no users")?;
         let email = address(&create.email).map_err(VerbError::BadRequest)?;
         self.cluster.linearize().await.map_err(unavailable)?;
         let (user_id, organization_id) = self.ids_for(&email);

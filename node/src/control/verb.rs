@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
 use atoll_api::webhooks::MessageId;
+use atoll_consensus::feature::Unsupported;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, OrganizationRecord, RegistryRecord, SecretRecord, SnapshotRecord, WebhookRecord,
 };
@@ -322,4 +323,10 @@ pub enum VerbError {
     TimedOut(String),
     #[error("internal error: {0}")]
     Internal(String),
+}
+
+impl From<Unsupported> for VerbError {
+    fn from(unsupported: Unsupported) -> Self {
+        VerbError::Unavailable { message: unsupported.to_string(), retry_after_s: 60 }
+    }
 }

@@ -7,21 +7,19 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RegionName, RequestId, SandboxId};
 use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec, VolumeMount, Volumes};
 use atoll_api::tokens::PreviewToken;
+use atoll_consensus::Feature;
 use atoll_consensus::place::{Needs, can_take};
 use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, SandboxRecord, Tie};
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 
 use super::create::{Where, spec_of_default};
 use super::plane::ControlPlane;
 use super::region::RegionVerbs;
-use super::requirements::all_nodes_know;
 use super::verb::sandboxes::{CreateVolume, Volume, VolumesOfRegion};
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::{VOLUME_MOVES_SINCE, VOLUMES_SINCE};
 use crate::owner::moves::move_volume;
 
 /// Sandboxes' own names have no slash.
@@ -78,7 +76,7 @@ impl ControlPlane {
         create: &CreateSandbox,
     ) -> Result<Option<RegionName>, VerbError> {
         let Some(first) = create.volumes.first() else { return Ok(None) };
-        all_nodes_know(&self.cluster, VOLUMES_SINCE, "knows no volumes")?;
+        self.cluster.require(Feature::Volumes, "knows no volumes")?;
         let region = match &first.volume {
             SandboxReference::Id(id) => {
                 self.region_by_ordinal(id.region()).ok_or_else(|| not_found(&first.volume))?
@@ -159,7 +157,7 @@ impl RegionVerbs {
         create: CreateVolume,
     ) -> Result<VolumeView, VerbError> {
         let CreateVolume { name, disk_gib, labels } = create;
-        all_nodes_know(&self.cluster, VOLUMES_SINCE, "knows no volumes")?;
+        self.cluster.require(Feature::Volumes, "knows no volumes")?;
         if self.peers.cannot_link(self.peers.me()) {
             return Err(VerbError::BadRequest(format!("no volume can be made here: {DOCKER}")));
         }
@@ -252,7 +250,7 @@ impl RegionVerbs {
         let Some((.., home)) = mounts.iter().filter_map(|mount| look(mount.volume)).map(rank).min() else {
             return Ok(None);
         };
-        let can_move = self.cluster.read(|state| state.command_version()) >= VOLUME_MOVES_SINCE;
+        let can_move = self.cluster.supports(Feature::VolumeMoves);
         for VolumeMount { volume, name, .. } in mounts {
             let Some((is_free, _, from)) = look(*volume).filter(|(.., node_id)| *node_id != home) else {
                 continue;

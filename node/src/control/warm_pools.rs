@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, WarmPoolId};
 use atoll_api::sandbox::Resources;
+use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, WarmPoolRecord,
 };
@@ -14,11 +15,9 @@ use uuid::Uuid;
 use super::cluster::ClusterVerbs;
 use super::organizations::default_region;
 use super::region::unavailable;
-use super::requirements::all_nodes_know;
 use super::verb::cluster::CreateWarmPool;
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::WARM_POOLS_SINCE;
 
 impl ClusterVerbs {
     pub(super) async fn list_warm_pools(&self, caller: &Caller) -> Result<WarmPools, VerbError> {
@@ -41,7 +40,7 @@ impl ClusterVerbs {
     ) -> Result<WarmPoolView, VerbError> {
         let CreateWarmPool { snapshot, size, target } = create;
         self.cluster.linearize().await.map_err(unavailable)?;
-        all_nodes_know(&self.cluster, WARM_POOLS_SINCE, "does not know warm pools")?;
+        self.cluster.require(Feature::WarmPools, "does not know warm pools")?;
         let found = self
             .cluster
             .read(|state| state.snapshot(caller.organization_id, &snapshot).map(|(name, _)| name.clone()));

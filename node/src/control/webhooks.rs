@@ -6,6 +6,7 @@ pub mod endpoints;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RegionName, RequestId};
 use atoll_api::webhooks::MessageId;
+use atoll_consensus::Feature;
 use atoll_consensus::replicated::HasOutbox;
 use atoll_consensus::state::cluster::{ClusterCommand, WebhookCommand};
 use atoll_consensus::state::outbox::{Message, Next, OutboxCommand};
@@ -17,12 +18,10 @@ use uuid::Uuid;
 use super::members::{belongs, owns};
 use super::plane::ControlPlane;
 use super::region::{RegionVerbs, unavailable};
-use super::requirements::all_nodes_know;
 use super::verb::sandboxes::{MessagesOfRegion, ResendInRegion, WatchInRegion};
 use super::verb::webhooks::{self as ask, WebhookVerb};
 use super::verb::*;
 use crate::clock::now_ms;
-use crate::leader::duties::WEBHOOKS_SINCE;
 
 const LACKING: &str = "knows no webhooks";
 
@@ -33,7 +32,7 @@ impl ControlPlane {
         request_id: &RequestId,
         verb: WebhookVerb,
     ) -> Result<VerbAnswer, VerbError> {
-        all_nodes_know(&self.cluster, WEBHOOKS_SINCE, LACKING)?;
+        self.cluster.require(Feature::Webhooks, LACKING)?;
         // Whoever has just changed something through another node is to see it.
         self.cluster.linearize().await.map_err(unavailable)?;
         Ok(match verb {

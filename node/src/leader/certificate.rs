@@ -17,17 +17,15 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use atoll_certs::public_tls::{PublicCertificate, PublicName, RequestKey};
-use atoll_consensus::ClusterGroup;
 use atoll_consensus::state::cluster::{
-    AcmeAccountRecord, AcmeCommand, ClusterCommand, ClusterOutcome, ClusterState, PublicCertificateRecord,
+    AcmeAccountRecord, AcmeCommand, ClusterCommand, ClusterOutcome, PublicCertificateRecord,
 };
+use atoll_consensus::{ClusterGroup, Feature};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::duties::{ACME_SINCE, TLS_PROOFS_SINCE};
 use crate::config::AcmeConfig;
-use crate::control::requirements::all_nodes_know;
 use crate::membership::public_certificate::{ACME_ACCOUNT, PUBLIC_KEY, issued};
 use crate::membership::secrets::Secrets;
 use authority::{Authority, Credentials, Proof};
@@ -84,9 +82,7 @@ impl Renewal {
 
     fn is_mine(&self) -> bool {
         // One that is cut off from the others is no leader for long.
-        self.cluster.is_leader()
-            && self.cluster.leader().is_some()
-            && self.cluster.read(ClusterState::command_version) >= ACME_SINCE
+        self.cluster.is_leader() && self.cluster.leader().is_some() && self.cluster.supports(Feature::Acme)
     }
 
     fn is_due(&self, now: SystemTime) -> bool {
@@ -159,7 +155,7 @@ impl Renewal {
 }
 
 async fn publish_proofs(cluster: &ClusterGroup, digests: BTreeMap<String, [u8; 32]>) -> Result<()> {
-    all_nodes_know(cluster, TLS_PROOFS_SINCE, "proves no names by TLS")?;
+    cluster.require(Feature::TlsAlpnChallenges, "proves no names by TLS")?;
     put(cluster, AcmeCommand::PutProofs(digests)).await?;
     tokio::time::sleep(REPLICATED_WITHIN).await;
     Ok(())

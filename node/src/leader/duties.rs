@@ -7,14 +7,13 @@ use std::time::Duration;
 use atoll_api::ids::{NodeId, OrganizationId, RegionName};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::plan::{Cordoned, PlanConfig, plan};
-use atoll_consensus::state::cluster::{
-    ClusterCommand, ClusterState, NodeAddresses, NodeCapacity, OrganizationRecord,
-};
+use atoll_consensus::state::cluster::{ClusterCommand, NodeAddresses, NodeCapacity, OrganizationRecord};
 use atoll_consensus::state::outbox::OutboxCommand;
 use atoll_consensus::state::region::{FencePromise, Issuer, NodeHealth, RegionCommand, SandboxRecord};
-use atoll_consensus::{Consensus, GroupError};
+use atoll_consensus::{Consensus, Feature, GroupError};
 use atoll_mesh::stream::GroupName;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -25,93 +24,6 @@ use crate::membership::peers::Peers;
 
 const RETRY_EVERY: Duration = Duration::from_millis(200);
 const JUDGE_EVERY: Duration = Duration::from_millis(500);
-/// The newest command version that this build understands. While no node is lost, a leader proposes by itself only commands that the first release can read,
-/// whatever all nodes know: its nodes may join later, and read the log from its beginning.
-pub const COMMAND_VERSION: u32 = 18;
-/// First version with warm pools.
-pub const WARM_POOLS_SINCE: u32 = 2;
-/// First version with registries, and with snapshots that belong to an organization.
-pub const CATALOGUE_SINCE: u32 = 2;
-/// First version with sandboxes that wait for a build.
-pub const BUILDS_SINCE: u32 = 3;
-/// First version with signed links to files, whose signing keys can be replaced.
-pub const SIGNING_KEYS_SINCE: u32 = 4;
-/// First version that can resize a sandbox, or delete it at a set time.
-pub const RESIZING_SINCE: u32 = 5;
-/// First version with linked sandboxes.
-pub const LINKS_SINCE: u32 = 6;
-/// First version with nodes that an operator has cordoned.
-pub const CORDONS_SINCE: u32 = 7;
-/// First version with checkpoints of running sandboxes, which start elsewhere when their node is lost.
-pub const CHECKPOINTS_SINCE: u32 = 7;
-/// First version that can replace the cluster's CA, its secret and the SSH host key.
-pub const ROTATION_SINCE: u32 = 8;
-/// First version with API keys that users make, and their permissions.
-pub const API_KEYS_SINCE: u32 = 8;
-/// First version with copies of disks in a bucket.
-pub const BUCKET_SINCE: u32 = 8;
-/// First version with volumes.
-pub const VOLUMES_SINCE: u32 = 8;
-/// First version with buckets that are mounted like volumes.
-pub const BUCKETS_SINCE: u32 = 14;
-/// First version with secrets.
-pub const SECRETS_SINCE: u32 = 9;
-/// First version with more than one organization.
-pub const ORGANIZATIONS_SINCE: u32 = 10;
-/// First version with tokens for one sandbox, and with creates that may be repeated.
-pub const SANDBOX_TOKENS_SINCE: u32 = 10;
-/// First version with members, logins, invitations and quotas.
-pub const MEMBERS_SINCE: u32 = 11;
-/// First version that knows which sandboxes need a kernel of their own.
-pub const ISOLATION_SINCE: u32 = 12;
-/// First version with a certificate from a public authority.
-pub const ACME_SINCE: u32 = 13;
-/// First version that proves names to that authority by TLS.
-pub const TLS_PROOFS_SINCE: u32 = 15;
-/// First version with webhooks.
-pub const WEBHOOKS_SINCE: u32 = 12;
-/// First version whose Raft log has a journal.
-pub const JOURNAL_SINCE: u32 = 13;
-/// First version whose tokens for sandboxes end with their maker's membership.
-pub const ISSUERS_SINCE: u32 = 13;
-/// First version with a quota for organizations that have none of their own.
-pub const DEFAULT_QUOTA_SINCE: u32 = 13;
-/// First version that knows what each sandbox has used.
-pub const ITEMIZED_SINCE: u32 = 14;
-/// First version whose nodes tell each other when API keys were last used, and a restarted one when sandboxes were.
-pub const LAST_USES_SINCE: u32 = 17;
-/// First version whose nodes tell other regions of events.
-pub const EVENTS_SINCE: u32 = 13;
-/// First version with sandboxes that wait for room.
-pub const QUEUE_SINCE: u32 = 13;
-/// First version with paused sandboxes whose memory is on disk.
-pub const SUSPENDING_SINCE: u32 = 13;
-/// First version with forks that go on from their parent's memory.
-pub const FORKED_MEMORY_SINCE: u32 = 14;
-/// First version with sandboxes that use a proxy.
-pub const PROXIES_SINCE: u32 = 10;
-/// First version with lists that can be sorted and filtered in every way.
-pub const ORDERS_SINCE: u32 = 5;
-/// First version that accepts other nodes' news about which sandboxes are in use.
-pub const ACTIVITY_SINCE: u32 = 5;
-/// First version that takes word of which traced request a sandbox is made for.
-pub const TRACES_SINCE: u32 = 8;
-/// First version that reserves names of sandboxes over all regions.
-pub const NAMES_SINCE: u32 = 15;
-/// First version with `OrganizationSettings`.
-pub const SETTINGS_SINCE: u32 = 15;
-/// First version with custom domains.
-pub const DOMAINS_SINCE: u32 = 15;
-/// Sandboxes that Docker runs in.
-pub const DOCKER_SINCE: u32 = 16;
-/// Snapshots whose sandboxes have a kernel of their own.
-pub const CLASSES_SINCE: u32 = 16;
-/// Lists of sandboxes by their class.
-pub const CLASS_FILTER_SINCE: u32 = 17;
-/// Idle sandboxes of a lost node are archived from their checkpoints.
-pub const LOST_ARCHIVES_SINCE: u32 = 18;
-/// Volumes that nobody mounts are handed to other nodes.
-pub const VOLUME_MOVES_SINCE: u32 = 17;
 
 pub struct Duties {
     pub me: NodeId,
@@ -164,7 +76,7 @@ impl Duties {
 
     /// Says once more what this node can give sandboxes when every node understands it: replicas of earlier releases have dropped it.
     pub async fn offer_again(&self) {
-        let is_understood = || self.cluster.read(ClusterState::command_version) >= ISOLATION_SINCE;
+        let is_understood = || self.cluster.supports(Feature::Isolation);
         let mut changes = self.cluster.changes();
         if self.isolation.is_default() || is_understood() {
             return;
@@ -272,9 +184,9 @@ impl Duties {
 impl Duties {
     /// Of removed nodes that are down: those without sandboxes, except some being deleted, are withdrawn, and the others given up.
     fn withdrawals(&self) -> Vec<RegionCommand> {
-        let (removed, command_version) = self.cluster.read(|state| {
+        let (removed, has_checkpoints) = self.cluster.read(|state| {
             let removed: Vec<NodeId> = state.removed_nodes.keys().copied().collect();
-            (removed, state.command_version())
+            (removed, state.supports(Feature::Checkpoints))
         });
         self.region.read(|state| {
             let part_with = |node_id: NodeId| {
@@ -282,7 +194,7 @@ impl Duties {
                 if state.assignments(node_id).all(|(_, record)| record.desired == Desired::Deleted) {
                     return Some(RegionCommand::WithdrawNode { node_id });
                 }
-                let is_due = !node.is_given_up && command_version >= CHECKPOINTS_SINCE;
+                let is_due = !node.is_given_up && has_checkpoints;
                 is_due.then_some(RegionCommand::GiveUpNode { node_id })
             };
             removed.into_iter().filter_map(part_with).collect()
@@ -291,7 +203,7 @@ impl Duties {
 
     fn metering(&self, now_ms: u64) -> Option<RegionCommand> {
         let ordinal = self.region.read(|state| state.ordinal.filter(|_| state.metered_since_ms.is_none()))?;
-        let can_all = self.cluster.read(ClusterState::command_version) >= MEMBERS_SINCE;
+        let can_all = self.cluster.supports(Feature::Members);
         can_all.then_some(RegionCommand::FoundRegion {
             ordinal,
             metered_since_ms: Some(now_ms),
@@ -302,7 +214,7 @@ impl Duties {
     fn itemizing(&self, now_ms: u64) -> Option<RegionCommand> {
         let ordinal =
             self.region.read(|state| state.ordinal.filter(|_| state.itemized.since_ms.is_none()))?;
-        let can_all = self.cluster.read(ClusterState::command_version) >= ITEMIZED_SINCE;
+        let can_all = self.cluster.supports(Feature::ItemizedUsage);
         let itemized_since_ms = Some(now_ms);
         can_all.then_some(RegionCommand::FoundRegion { ordinal, metered_since_ms: None, itemized_since_ms })
     }

@@ -11,6 +11,7 @@ use atoll_certs::ca::ClusterCa;
 use atoll_certs::identity::{NodeIdentity, NodeKey};
 use atoll_certs::seal::ClusterSecret;
 use atoll_certs::ssh_host_key::SshHostKeySeed;
+use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, ClusterCommand, ClusterIdentity, NodeCas, NodeRecord, OrganizationRecord, SnapshotRecord,
 };
@@ -18,7 +19,6 @@ use atoll_consensus::state::cluster::{
 use crate::clock::now_ms;
 use crate::config::{Config, FURTHER_SNAPSHOTS};
 use crate::files::{private_dir, write_private};
-use crate::leader::duties::COMMAND_VERSION;
 use crate::membership::trust::SEALED_CA_KEY;
 
 /// The resources of a snapshot that specifies none. A create without numbers gets its snapshot's.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName};
+use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::lease::{Grant, Grants};
 use atoll_mesh::dial::ByteStream;
@@ -15,7 +16,6 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::trace;
 
-use crate::leader::duties::{ACTIVITY_SINCE, LAST_USES_SINCE};
 use crate::membership::peers::{GAP, Load, Peers};
 use crate::routing::activity::{Activity, LastUses, News};
 
@@ -52,7 +52,7 @@ impl Heartbeats {
             tokio::time::sleep(self.every).await;
             let mut due = self.peers.in_touch();
             due.retain(|node_id, gaps| recalled.get(node_id) != Some(gaps));
-            if due.is_empty() || self.cluster.read(|state| state.command_version()) < LAST_USES_SINCE {
+            if due.is_empty() || !self.cluster.supports(Feature::LastUses) {
                 continue;
             }
             let mut answers = Vec::new();
@@ -100,7 +100,7 @@ impl Heartbeats {
     /// Lost news is not sent again: who has missed it asks, see [`Heartbeats::recall`].
     fn tell_news(&self, sending: &mut JoinSet<()>) {
         let waiting = Arc::new(self.activity.waiting());
-        if self.cluster.read(|state| state.command_version()) < ACTIVITY_SINCE {
+        if !self.cluster.supports(Feature::ActivityReports) {
             return;
         }
         let Some(news) = self.activity.news() else { return };

@@ -7,11 +7,11 @@ use anyhow::{Context, Result};
 use atoll_api::ids::NodeId;
 use atoll_certs::identity::NodeKey;
 use atoll_certs::join_token::JoinToken;
+use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_mesh::join::{JoinRequest, NodeAddresses, NodeCapacity, join};
 
 use crate::config::Config;
 use crate::files::write_private;
-use crate::leader::duties::COMMAND_VERSION;
 use crate::membership::founding::prepare_data_dir;
 
 pub async fn join_cluster(config: &Config, peer: &str, token: &JoinToken) -> Result<NodeId> {

@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use atoll_api::ids::{Generation, NodeId, OrganizationId, SandboxId};
 use atoll_api::sandbox::Placement;
+use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, SnapshotMemory, SnapshotRecord, SnapshotSource,
@@ -20,7 +21,6 @@ use tracing::{debug, info, warn};
 
 use crate::clock::now_ms;
 use crate::images::copies::{Copies, forget, supersede};
-use crate::leader::duties::CHECKPOINTS_SINCE;
 
 pub struct Captures {
     me: NodeId,
@@ -65,7 +65,7 @@ impl Captures {
 
     /// Nodes of earlier releases do not know checkpoints.
     pub fn are_checkpoints_known(&self) -> bool {
-        self.cluster.read(|state| state.command_version()) >= CHECKPOINTS_SINCE
+        self.cluster.supports(Feature::Checkpoints)
     }
 
     /// Copies a checkpoint to another node and notes it. If that fails, the next one holds its changes as well.

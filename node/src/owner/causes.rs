@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::trace::{SPANS, TraceParent};
+use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::region::RegionCommand;
 use atoll_mesh::dial::ByteStream;
@@ -22,7 +23,6 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, debug, info_span};
 
 use crate::control::verb::VERB_DEADLINE_MS;
-use crate::leader::duties::TRACES_SINCE;
 use crate::traces;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
@@ -47,7 +47,7 @@ pub fn tell(cluster: &ClusterGroup, link: &Arc<dyn Link>, node_id: NodeId, comma
         _ => return Told(None),
     };
     let Some(trace) = traces::current() else { return Told(None) };
-    if cluster.read(|state| state.command_version()) < TRACES_SINCE {
+    if !cluster.supports(Feature::Traces) {
         return Told(None);
     }
     let link = link.clone();

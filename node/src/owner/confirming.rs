@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_consensus::Feature;
 use atoll_consensus::state::region::{Checkpoint, SandboxRecord};
 use atoll_runtime::Incarnation;
 use futures_util::stream::{self, StreamExt};
@@ -14,7 +15,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::Owner;
 use crate::clock::now_ms;
-use crate::leader::duties::LOST_ARCHIVES_SINCE;
 
 const TICK: Duration = Duration::from_secs(2);
 const ASKED_AT_ONCE: usize = 4;
@@ -28,7 +28,7 @@ impl Owner {
         // Of these a new checkpoint is on its way.
         let mut changed: HashMap<SandboxId, Version> = HashMap::new();
         while cancel.run_until_cancelled(tick.tick()).await.is_some() {
-            if self.cluster.read(|state| state.command_version()) < LOST_ARCHIVES_SINCE {
+            if !self.cluster.supports(Feature::LostNodeArchives) {
                 continue;
             }
             let began_at_ms = now_ms();

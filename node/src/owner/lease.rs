@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::lease::{Grant, Grants, Tenant, renew};
 use atoll_consensus::state::region::{FencePromise, NodeHealth, RegionCommand, RegionNode, RegionOutcome};
@@ -18,7 +19,6 @@ use tracing::{debug, info};
 use super::Owner;
 use super::assignments::is_spared;
 use crate::clock::now_ms;
-use crate::leader::duties::CHECKPOINTS_SINCE;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const NODES_MIN: usize = 3;
@@ -123,7 +123,7 @@ impl Leasing {
     /// Whether anybody could run this node's sandboxes while it is away.
     fn is_to_promise(&self) -> bool {
         self.makes_checkpoints
-            && self.cluster.read(|state| state.command_version()) >= CHECKPOINTS_SINCE
+            && self.cluster.supports(Feature::Checkpoints)
             && self.owner.region.read(|state| state.nodes.values().filter(|node| !node.is_given_up).count())
                 >= NODES_MIN
     }

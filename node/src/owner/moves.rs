@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::{Phase, Placement};
+use atoll_consensus::Feature;
 use atoll_consensus::plan::{Liveness, next_owner};
-use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{Checkpoint, RegionCommand, RegionOutcome, SandboxRecord};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
@@ -31,7 +31,6 @@ use tracing::{info, warn};
 use super::Owner;
 use crate::clock::now_ms;
 use crate::images::copies::Copies;
-use crate::leader::duties::{SUSPENDING_SINCE, VOLUME_MOVES_SINCE};
 use crate::leader::queue::barred;
 use crate::membership::peers::Peers;
 
@@ -190,7 +189,7 @@ impl Moves {
 
     /// Those that can move now, how many others run here, and which would be lost with this node.
     fn sandboxes(&self) -> (BTreeMap<SandboxId, SandboxRecord>, u32, BTreeSet<SandboxId>) {
-        let moves_volumes = self.owner.cluster.read(ClusterState::command_version) >= VOLUME_MOVES_SINCE;
+        let moves_volumes = self.owner.cluster.supports(Feature::VolumeMoves);
         self.owner.region.read(|state| {
             let running =
                 state.assignments(self.owner.me).filter(|(_, record)| record.phase == Phase::Running);
@@ -221,7 +220,7 @@ impl Moves {
             self.copies.prepare(to, &checkpoint.image).await?;
         }
 
-        let can_remember = self.owner.cluster.read(ClusterState::command_version) >= SUSPENDING_SINCE;
+        let can_remember = self.owner.cluster.supports(Feature::SuspendToDisk);
         let carried = match can_remember && !record.is_volume() && !self.heavy().remove(&sandbox_id) {
             true => Carried::DiskAndMemory,
             false => Carried::Disk,

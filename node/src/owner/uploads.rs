@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Placement};
+use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::{BucketNews, Checkpoint, RegionCommand, RegionOutcome, RegionState};
 use atoll_images::store::Store;
@@ -15,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::images::bucket::{Bucket, BucketError};
-use crate::leader::duties::BUCKET_SINCE;
 
 const LOOK_EVERY: Duration = Duration::from_secs(3);
 /// Images that are uploaded at the same time. More wait, and then only their newest.
@@ -144,7 +144,7 @@ impl Uploads {
 
     /// Nodes of earlier releases would decide otherwise.
     fn is_known(&self) -> bool {
-        self.cluster.read(|state| state.command_version()) >= BUCKET_SINCE
+        self.cluster.supports(Feature::CheckpointBucket)
     }
 }
 

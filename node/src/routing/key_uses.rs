@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use atoll_api::tokens::TokenHash;
+use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
@@ -18,7 +19,6 @@ use tracing::warn;
 
 use crate::clock::now_ms;
 use crate::files::write_private;
-use crate::leader::duties::LAST_USES_SINCE;
 
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 /// A list does not wait longer for a node that is away.
@@ -59,7 +59,7 @@ impl KeyUses {
         keys: &[TokenHash],
     ) -> BTreeMap<TokenHash, u64> {
         let others: Vec<_> = cluster.read(|state| {
-            let is_understood = state.command_version() >= LAST_USES_SINCE;
+            let is_understood = state.supports(Feature::LastUses);
             state
                 .nodes
                 .keys()

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, anyhow};
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::tokens::Login;
+use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, OrganizationRecord, UserRecord,
@@ -21,8 +22,6 @@ use uuid::Uuid;
 
 use crate::clock::now_ms;
 use crate::config::LoginConfig;
-use crate::control::requirements::all_nodes_know;
-use crate::leader::duties::MEMBERS_SINCE;
 
 /// In place of a key's name. No key has a name that begins so.
 pub const LOGIN_NAME: &str = "login of ";
@@ -84,8 +83,7 @@ impl Logins {
         let Some(mut user) = news() else { return Ok(()) };
         self.may_come(&user)?;
         let unavailable = |error: &dyn std::fmt::Display| DirectoryError::Unreachable(error.to_string());
-        all_nodes_know(&self.cluster, MEMBERS_SINCE, "knows no logins")
-            .map_err(|error| unavailable(&error))?;
+        self.cluster.require(Feature::Members, "knows no logins").map_err(|error| unavailable(&error))?;
         let personal = OrganizationId(derived(&["personal", &user_id.to_string()]));
         user.personal = user.personal.or(Some(personal));
         let organization = OrganizationRecord {

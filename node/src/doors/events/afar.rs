@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, OrganizationId, RegionName};
 use atoll_api::rest::SandboxState;
+use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_mesh::dial::ByteStream;
@@ -26,7 +27,6 @@ use tracing::debug;
 
 use crate::control::verb::SandboxView;
 use crate::doors::rest::{Event, SandboxEvent};
-use crate::leader::duties::EVENTS_SINCE;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 const SEND_DEADLINE: Duration = Duration::from_secs(5);
@@ -166,7 +166,7 @@ impl Afar {
     /// While a node of an earlier release is there, none is asked.
     fn others(&self) -> Vec<RegionName> {
         self.cluster.read(|state: &ClusterState| {
-            let is_understood = state.command_version() >= EVENTS_SINCE;
+            let is_understood = state.supports(Feature::RemoteEvents);
             let regions = state.regions.keys().filter(|region| is_understood && **region != self.home);
             regions.cloned().collect()
         })

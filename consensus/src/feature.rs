@@ -1,0 +1,243 @@
+//! Feature gates for rolling upgrades.
+//!
+//! Each node announces the newest command version that it understands. A feature may be used once the lowest
+//! version in the cluster has reached the version that introduced the feature.
+
+use crate::group::ClusterGroup;
+use crate::state::cluster::ClusterState;
+
+/// The newest command version that this build understands.
+///
+/// While no node is lost, a leader proposes on its own only commands of version 1, whatever the current nodes
+/// support: a node of that version may join later and read the log from its beginning.
+pub const COMMAND_VERSION: u32 = 18;
+
+/// A capability that every node must have before any node uses it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Feature {
+    /// Warm pools.
+    WarmPools,
+    /// Registries, and snapshots that belong to an organization.
+    Catalogue,
+    /// Sandboxes that wait for an image build.
+    Builds,
+    /// Signed file URLs and the rotation of their signing keys.
+    SigningKeys,
+    /// Resizing a sandbox, and deleting it at a set time.
+    Resizing,
+    /// Sandbox lists with every sort order and filter.
+    SortedLists,
+    /// Reports between nodes about which sandboxes are in use.
+    ActivityReports,
+    /// Linked sandboxes.
+    LinkedSandboxes,
+    /// Cordoned nodes.
+    Cordons,
+    /// Checkpoints of running sandboxes, and failover from them.
+    Checkpoints,
+    /// Rotation of the cluster's CA, its secret and the SSH host key.
+    KeyRotation,
+    /// API keys that users create, and their permissions.
+    ApiKeys,
+    /// Copies of disks in the region's bucket.
+    CheckpointBucket,
+    /// Volumes.
+    Volumes,
+    /// Trace context sent to the owner of a new sandbox.
+    Traces,
+    /// Secrets.
+    Secrets,
+    /// More than one organization.
+    Organizations,
+    /// Tokens scoped to one sandbox, and idempotent creates.
+    SandboxTokens,
+    /// Sandboxes that use an outbound proxy.
+    OutboundProxies,
+    /// Members, logins, invitations and quotas.
+    Members,
+    /// Sandboxes that require gVisor.
+    Isolation,
+    /// Webhooks.
+    Webhooks,
+    /// Certificates from a public CA.
+    Acme,
+    /// The journal of the Raft log.
+    Journal,
+    /// Sandbox tokens that are revoked when their issuer leaves the organization.
+    TokenIssuers,
+    /// A default quota for organizations.
+    DefaultQuota,
+    /// Events sent to other regions.
+    RemoteEvents,
+    /// Creates that wait for capacity.
+    CreateQueue,
+    /// Paused sandboxes whose memory is on disk.
+    SuspendToDisk,
+    /// Buckets that are mounted like volumes.
+    BucketMounts,
+    /// Usage records per sandbox.
+    ItemizedUsage,
+    /// Forks that resume from their parent's memory.
+    MemoryForks,
+    /// ACME TLS-ALPN-01 challenges.
+    TlsAlpnChallenges,
+    /// Sandbox names that are reserved across all regions.
+    GlobalNames,
+    /// Organization settings.
+    OrganizationSettings,
+    /// Custom domains.
+    CustomDomains,
+    /// Docker inside sandboxes.
+    DockerInSandbox,
+    /// Snapshots whose sandboxes run under gVisor.
+    SandboxClasses,
+    /// Exchange of the last use of API keys and sandboxes between nodes.
+    LastUses,
+    /// Sandbox lists filtered by class.
+    ClassFilter,
+    /// Moving unmounted volumes to other nodes.
+    VolumeMoves,
+    /// Archiving the idle sandboxes of a lost node from their checkpoints.
+    LostNodeArchives,
+}
+
+impl Feature {
+    /// The first command version with this feature. Released nodes rely on these numbers, so they never change.
+    pub const fn since(self) -> u32 {
+        match self {
+            Self::WarmPools | Self::Catalogue => 2,
+            Self::Builds => 3,
+            Self::SigningKeys => 4,
+            Self::Resizing | Self::SortedLists | Self::ActivityReports => 5,
+            Self::LinkedSandboxes => 6,
+            Self::Cordons | Self::Checkpoints => 7,
+            Self::KeyRotation | Self::ApiKeys | Self::CheckpointBucket | Self::Volumes | Self::Traces => 8,
+            Self::Secrets => 9,
+            Self::Organizations | Self::SandboxTokens | Self::OutboundProxies => 10,
+            Self::Members => 11,
+            Self::Isolation | Self::Webhooks => 12,
+            Self::Acme
+            | Self::Journal
+            | Self::TokenIssuers
+            | Self::DefaultQuota
+            | Self::RemoteEvents
+            | Self::CreateQueue
+            | Self::SuspendToDisk => 13,
+            Self::BucketMounts | Self::ItemizedUsage | Self::MemoryForks => 14,
+            Self::TlsAlpnChallenges
+            | Self::GlobalNames
+            | Self::OrganizationSettings
+            | Self::CustomDomains => 15,
+            Self::DockerInSandbox | Self::SandboxClasses => 16,
+            Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
+            Self::LostNodeArchives => 18,
+        }
+    }
+}
+
+/// The reason why a feature cannot be used yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Unsupported {
+    /// An operator holds the cluster at an older version.
+    #[error("not before the upgrade is finished: atoll cluster upgrade-finish")]
+    UpgradeHeld,
+    /// At least one node runs a release without the feature.
+    #[error("some nodes are of an older version that {lacking}: update them")]
+    OlderNodes { lacking: &'static str },
+}
+
+impl ClusterState {
+    /// Whether every node has the feature and no upgrade hold excludes it.
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.command_version() >= feature.since()
+    }
+
+    /// Fails unless the cluster supports the feature. `lacking` completes the phrase "an older version that …".
+    pub fn require(&self, feature: Feature, lacking: &'static str) -> Result<(), Unsupported> {
+        match (self.supports(feature), self.held_version) {
+            (true, _) => Ok(()),
+            (false, Some(_)) => Err(Unsupported::UpgradeHeld),
+            (false, None) => Err(Unsupported::OlderNodes { lacking }),
+        }
+    }
+}
+
+impl ClusterGroup {
+    /// [`ClusterState::supports`] on the local replica.
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.read(|state| state.supports(feature))
+    }
+
+    /// [`ClusterState::require`] on the local replica.
+    pub fn require(&self, feature: Feature, lacking: &'static str) -> Result<(), Unsupported> {
+        self.read(|state| state.require(feature, lacking))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_features_keep_their_versions() {
+        for (feature, version) in [
+            (Feature::WarmPools, 2),
+            (Feature::Catalogue, 2),
+            (Feature::Builds, 3),
+            (Feature::SigningKeys, 4),
+            (Feature::Resizing, 5),
+            (Feature::LinkedSandboxes, 6),
+            (Feature::Cordons, 7),
+            (Feature::Checkpoints, 7),
+            (Feature::KeyRotation, 8),
+            (Feature::ApiKeys, 8),
+            (Feature::CheckpointBucket, 8),
+            (Feature::Volumes, 8),
+            (Feature::BucketMounts, 14),
+            (Feature::Secrets, 9),
+            (Feature::Organizations, 10),
+            (Feature::SandboxTokens, 10),
+            (Feature::Members, 11),
+            (Feature::Isolation, 12),
+            (Feature::Acme, 13),
+            (Feature::TlsAlpnChallenges, 15),
+            (Feature::Webhooks, 12),
+            (Feature::Journal, 13),
+            (Feature::TokenIssuers, 13),
+            (Feature::DefaultQuota, 13),
+            (Feature::ItemizedUsage, 14),
+            (Feature::LastUses, 17),
+            (Feature::RemoteEvents, 13),
+            (Feature::CreateQueue, 13),
+            (Feature::SuspendToDisk, 13),
+            (Feature::MemoryForks, 14),
+            (Feature::OutboundProxies, 10),
+            (Feature::SortedLists, 5),
+            (Feature::ActivityReports, 5),
+            (Feature::Traces, 8),
+            (Feature::GlobalNames, 15),
+            (Feature::OrganizationSettings, 15),
+            (Feature::CustomDomains, 15),
+            (Feature::DockerInSandbox, 16),
+            (Feature::SandboxClasses, 16),
+            (Feature::ClassFilter, 17),
+            (Feature::LostNodeArchives, 18),
+            (Feature::VolumeMoves, 17),
+        ] {
+            assert_eq!(feature.since(), version, "{feature:?}");
+            assert!(version <= COMMAND_VERSION, "{feature:?}");
+        }
+    }
+
+    #[test]
+    fn the_error_tells_older_nodes_from_an_upgrade_hold() {
+        let error = |state: &ClusterState| {
+            state.require(Feature::Volumes, "knows no volumes").unwrap_err().to_string()
+        };
+        let mut state = ClusterState::default();
+        assert_eq!(error(&state), "some nodes are of an older version that knows no volumes: update them");
+
+        state.held_version = Some(Feature::Volumes.since() - 1);
+        assert_eq!(error(&state), "not before the upgrade is finished: atoll cluster upgrade-finish");
+    }
+}
