@@ -11,9 +11,8 @@ pub const DOCKER: &str = "atoll/docker";
 pub const DOCKER_DATA: &str = "/var/lib/docker";
 
 /// Ordered: the later ones keep more apart.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Isolation {
     /// Namespaces, control groups and filters of system calls on the host's kernel.

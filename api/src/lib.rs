@@ -14,7 +14,6 @@ pub mod isolation;
 pub mod permissions;
 pub mod preview_host;
 pub mod public_address;
-pub mod rest;
 pub mod sandbox;
 pub mod sandbox_token;
 pub mod secrets;

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use atoll_api::ids::NodeId;
-use atoll_api::rest::OidcConfig;
+use atoll_api_rest::OidcConfig;
 use atoll_assets::{dashboard, manual};
 use atoll_certs::public_tls::edge_server_config;
 use atoll_consensus::{ClusterGroup, RegionGroup};
@@ -24,24 +24,21 @@ use super::replicas::{Replicas, public_names};
 use super::sandboxes::Sandboxes;
 use super::{DRAIN_DEADLINE, Process};
 use crate::access_log::AccessLog;
-use crate::audit;
 use crate::config::{CertificateSource, Config};
-use crate::doors::acme;
 use crate::doors::events::afar::{Afar, Listened};
 use crate::doors::events::{publish_sandboxes, publish_snapshots};
-use crate::doors::mcp;
 use crate::doors::objects::{Issuer, ObjectStorage};
 use crate::doors::registry::{self, Registry, Uploads};
 use crate::doors::rest::{self, Component, Readiness};
-use crate::doors::traced;
 use crate::doors::waking::Waking;
+use crate::doors::{acme, mcp, traced};
 use crate::images::anywhere::AnyStore;
 use crate::images::upkeep::Upkeep;
 use crate::leader::certificate::Renewal;
 use crate::membership::public_certificate::keep_showing;
 use crate::membership::trust::{KeyedDoors, Trust, cookie_key, objects_key, signing_secret};
 use crate::metrics::{Metrics, Vitals};
-use crate::traces;
+use crate::{audit, traces};
 
 /// Open files kept for the log, snapshots, the mesh and the runtime.
 const FILES_RESERVED: u64 = 2048;

@@ -1,7 +1,7 @@
 //! `atoll domain`: names of one's own for ports of sandboxes.
 
 use anyhow::{Context, Result};
-use atoll_api::rest::Domain;
+use atoll_api_rest::Domain;
 use reqwest::Method;
 use serde_json::json;
 

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use atoll_api::permissions::Permission;
-use atoll_api::rest::{ApiKeyList, Timestamp};
+use atoll_api_rest::{ApiKeyList, Timestamp};
 use reqwest::Method;
 use serde_json::json;
 

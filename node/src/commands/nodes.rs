@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
-use atoll_api::rest::{Cluster, DrainStep, MovedSandbox};
+use atoll_api_rest::{Cluster, DrainStep, MovedSandbox};
 use reqwest::Method;
 use serde_json::{Value, json};
 

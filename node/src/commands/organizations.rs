@@ -1,7 +1,7 @@
 //! `atoll organization`: who shares a cluster without seeing each other.
 
 use anyhow::{Context, Result, ensure};
-use atoll_api::rest::{
+use atoll_api_rest::{
     Organization, OrganizationUsageOverview, OrganizationUser, UpdateOrganizationRegionQuota,
 };
 use reqwest::Method;

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use atoll_api::rest::{PaginatedSnapshots, Secret, SnapshotDto, SnapshotState, VolumeBucket, VolumeDto};
+use atoll_api_rest::{PaginatedSnapshots, Secret, SnapshotDto, SnapshotState, VolumeBucket, VolumeDto};
 use reqwest::Method;
 use serde_json::{Value, json};
 

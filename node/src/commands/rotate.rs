@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use atoll_api::rest::Cluster;
+use atoll_api_rest::Cluster;
 use reqwest::Method;
 
 use super::client::Client;

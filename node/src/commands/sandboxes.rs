@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
-use atoll_api::rest::{CreateSandbox, SandboxVolume};
+use atoll_api_rest::{CreateSandbox, SandboxVolume};
 use reqwest::Method;
 use serde::Serialize;
 use serde_json::{Value, json};

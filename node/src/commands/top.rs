@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use atoll_api::rest::MetricsResponse;
+use atoll_api_rest::MetricsResponse;
 use futures_util::StreamExt;
 use reqwest::Method;
 use rustix::termios::tcgetwinsize;

@@ -3,7 +3,7 @@
 
 use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
-use atoll_api::rest::BuildProgress;
+use atoll_api_rest::BuildProgress;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     Activation, ClusterCommand, ClusterOutcome, ClusterState, Listing, SnapshotKey, SnapshotRecord,

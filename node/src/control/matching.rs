@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use atoll_api::ids::{OrganizationId, RegionName, SandboxId};
-use atoll_api::rest::SandboxState;
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_api_rest::SandboxState;
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::{RegionState, SandboxFilter, SandboxRecord};
 use serde::Deserialize;

@@ -1,12 +1,12 @@
 //! Events as the receivers of webhooks read them, in the public API's words.
 
 use atoll_api::ids::{OrganizationId, SandboxId};
-use atoll_api::rest::{
+use atoll_api::webhooks::WebhookEvent;
+use atoll_api_rest::{
     BuildProgress, SandboxCreatedWebhook, SandboxState, SandboxStateUpdatedWebhook, SnapshotCreatedWebhook,
     SnapshotRemovedWebhook, SnapshotState, SnapshotStateUpdatedWebhook, Timestamp, VolumeCreatedWebhook,
     VolumeState, VolumeStateUpdatedWebhook,
 };
-use atoll_api::webhooks::WebhookEvent;
 use atoll_consensus::state::outbox::{Event, Message, SandboxChange, SnapshotChange};
 use atoll_consensus::state::region::Stage;
 use serde::Serialize;

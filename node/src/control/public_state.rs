@@ -1,7 +1,7 @@
 //! The state of a sandbox as the public API names it, for responses, filters and events.
 
-use atoll_api::rest::{BuildProgress, SandboxState, Start, VolumeState};
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_api_rest::{BuildProgress, SandboxState, Start, VolumeState};
 use atoll_consensus::state::region::{Beginning, Disk, SandboxRecord, Stage, Work};
 use atoll_reconciler::DISK_GONE;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, RegionName, WarmPoolId};
 use atoll_api::isolation::Isolation;
-use atoll_api::rest::{Allocation, NodeLoad};
+use atoll_api_rest::{Allocation, NodeLoad};
 use atoll_consensus::state::region::{NodeHealth, RegionNode};
 use atoll_mesh::stream::StreamHeader;
 use serde::{Deserialize, Serialize};

@@ -226,8 +226,8 @@ fn differences_of_snapshots(before: &SaidOfSnapshots, now: &SaidOfSnapshots) -> 
 
 #[cfg(test)]
 mod tests {
-    use atoll_api::rest::SnapshotState;
     use atoll_api::sandbox::Resources;
+    use atoll_api_rest::SnapshotState;
     use atoll_consensus::state::cluster::SnapshotState as State;
 
     use super::*;

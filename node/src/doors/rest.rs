@@ -57,7 +57,7 @@ use std::sync::Arc;
 
 use atoll_api::file_link::SigningSecret;
 use atoll_api::ids::NodeId;
-use atoll_api::rest::{
+use atoll_api_rest::{
     OidcConfig, SandboxCreatedWebhook, SandboxStateUpdatedWebhook, SnapshotCreatedWebhook,
     SnapshotRemovedWebhook, SnapshotStateUpdatedWebhook, VolumeCreatedWebhook, VolumeStateUpdatedWebhook,
 };

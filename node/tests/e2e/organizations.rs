@@ -100,7 +100,7 @@ fn ended_keys(world: &World) {
     };
     let (ends_at, ends_at_ms) = (Instant::now() + REVOKED_WITHIN, SystemTime::now() + REVOKED_WITHIN);
     let ends_at_ms = ends_at_ms.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
-    let expiring = key(json!({ "name": "expiring", "expiresAt": atoll_api::rest::Timestamp(ends_at_ms) }));
+    let expiring = key(json!({ "name": "expiring", "expiresAt": atoll_api_rest::Timestamp(ends_at_ms) }));
     let found = statuses(&expiring);
     assert!(found == [200; 4] || Instant::now() >= ends_at, "{found:?}");
     let deleted = key(json!({ "name": "deleted" }));

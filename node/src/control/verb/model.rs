@@ -6,9 +6,9 @@ use atoll_api::buckets::{BucketMount, Endpoint};
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::{MemberRole, Permission};
-use atoll_api::rest::BuildProgress;
 use atoll_api::sandbox::{Egress, Resources};
 use atoll_api::webhooks::MessageId;
+use atoll_api_rest::BuildProgress;
 use atoll_consensus::group::GroupStatus;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, BucketRecord, NodeRecord, SnapshotSource, WarmPoolRecord, WebhookRecord,
@@ -446,7 +446,7 @@ pub struct NodeView {
     pub isolation: Option<Isolation>,
     /// `None` if its region did not say.
     #[serde(default)]
-    pub load: Option<atoll_api::rest::NodeLoad>,
+    pub load: Option<atoll_api_rest::NodeLoad>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

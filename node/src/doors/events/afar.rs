@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use atoll_api::ids::{NodeId, OrganizationId, RegionName};
-use atoll_api::rest::SandboxState;
+use atoll_api_rest::SandboxState;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::ClusterState;

@@ -1,6 +1,6 @@
 //! The XML documents of S3: those that are sent, and the one that is parsed.
 
-use atoll_api::rest::Timestamp;
+use atoll_api_rest::Timestamp;
 use quick_xml::Reader;
 use quick_xml::escape::escape;
 use quick_xml::events::Event;

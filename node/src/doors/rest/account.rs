@@ -1,6 +1,6 @@
 //! The caller's own user, and new ones.
 
-use atoll_api::rest::{CreateUser, ErrorBody, NewUser, Timestamp, User};
+use atoll_api_rest::{CreateUser, ErrorBody, NewUser, Timestamp, User};
 use atoll_consensus::state::cluster::ApiKeyRecord;
 use axum::Json;
 use axum::extract::State;
@@ -11,8 +11,7 @@ use super::api_keys::name_of;
 use super::errors::ApiError;
 use super::input::Body;
 use super::visitor::Visitor;
-use crate::control::verb::NewApiKey;
-use crate::control::verb::cluster as ask;
+use crate::control::verb::{NewApiKey, cluster as ask};
 
 /// Creates a user with an organization of their own and a key to it, for administrators.
 #[utoipa::path(

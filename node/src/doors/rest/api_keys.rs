@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use atoll_api::ids::UserId;
 use atoll_api::permissions::{Permission, Permissions};
-use atoll_api::rest::{ApiKeyList, ApiKeyResponse, CreateApiKey, ErrorBody, Timestamp};
+use atoll_api_rest::{ApiKeyList, ApiKeyResponse, CreateApiKey, ErrorBody, Timestamp};
 use atoll_consensus::state::cluster::ApiKeyRecord;
 use axum::Json;
 use axum::extract::State;
@@ -16,8 +16,7 @@ use super::errors::ApiError;
 use super::input::{Body, Segments};
 use super::visitor::Visitor;
 use crate::clock::now_ms;
-use crate::control::verb::NewApiKey;
-use crate::control::verb::cluster as ask;
+use crate::control::verb::{NewApiKey, cluster as ask};
 
 const NAME_CHARS_MAX: usize = 255;
 

@@ -5,10 +5,10 @@ use std::sync::{Arc, OnceLock};
 
 use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
-use atoll_api::rest::{
+use atoll_api::tokens::ApiKey;
+use atoll_api_rest::{
     AuditLog, AuditScenarios, AuditTargetScenario, ErrorBody, PaginatedAuditLogs, Timestamp,
 };
-use atoll_api::tokens::ApiKey;
 use atoll_consensus::state::cluster::UserRecord;
 use axum::Json;
 use axum::extract::State;

@@ -1,7 +1,7 @@
 //! What `atoll cluster backup` reads. For administrators.
 
-use atoll_api::rest::ErrorBody;
 use atoll_api::wire;
+use atoll_api_rest::ErrorBody;
 use atoll_runtime::Digest;
 use axum::body::Body;
 use axum::extract::State;

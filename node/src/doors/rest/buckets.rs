@@ -1,6 +1,6 @@
 //! How a bucket that is to be mounted like a volume is written.
 
-use atoll_api::rest::VolumeBucket;
+use atoll_api_rest::VolumeBucket;
 
 use super::create::sandbox_name;
 use super::errors::ApiError;

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use atoll_api::rest::{BuildLogsUrl, ErrorBody};
+use atoll_api_rest::{BuildLogsUrl, ErrorBody};
 use atoll_consensus::state::cluster::{SnapshotKey, SnapshotSource};
 use axum::Json;
 use axum::body::Body;

@@ -1,7 +1,7 @@
 //! The cluster, for operators: nodes, Raft groups and join tokens.
 
 use atoll_api::ids::NodeId;
-use atoll_api::rest::{
+use atoll_api_rest::{
     Cluster, ClusterGroup, ClusterNode, CreateJoinToken, DrainNode, DrainStep, ErrorBody, JoinToken,
     MovedSandbox, Timestamp,
 };
@@ -14,8 +14,7 @@ use super::RestState;
 use super::errors::ApiError;
 use super::input::{Body, Segments, within};
 use super::visitor::Visitor;
-use crate::control::verb::cluster as ask;
-use crate::control::verb::{GroupStatusView, Invitation, NodeView, Rotated};
+use crate::control::verb::{GroupStatusView, Invitation, NodeView, Rotated, cluster as ask};
 
 const TOKEN_TTL_S_DEFAULT: i64 = 3_600;
 const TOKEN_TTL_S_MAX: i64 = 604_800;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use atoll_api::durability::{self, Durability, wakes_on_request};
 use atoll_api::egress;
 use atoll_api::isolation::Isolation;
-use atoll_api::rest::{CreateBuildInfo, CreateSandbox as Asked};
 use atoll_api::sandbox::Egress;
+use atoll_api_rest::{CreateBuildInfo, CreateSandbox as Asked};
 
 use super::errors::ApiError;
 use super::input::{NAME_CHARS_MAX, within};

@@ -1,6 +1,6 @@
 //! Operations on a sandbox's disk: snapshots, forks, archives.
 
-use atoll_api::rest::{CreateSandboxSnapshot, ErrorBody, ForkSandbox, Sandbox};
+use atoll_api_rest::{CreateSandboxSnapshot, ErrorBody, ForkSandbox, Sandbox};
 use axum::Json;
 
 use super::create::{given, sandbox_name};

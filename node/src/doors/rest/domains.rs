@@ -1,7 +1,7 @@
 //! Custom domains: names of the caller's organization that lead to ports of its sandboxes.
 
 use atoll_api::access::is_ours;
-use atoll_api::rest::{Domain, ErrorBody, PointDomain};
+use atoll_api_rest::{Domain, ErrorBody, PointDomain};
 use atoll_certs::public_tls::PublicName;
 use atoll_consensus::state::cluster::{DomainRecord, is_within};
 use axum::Json;

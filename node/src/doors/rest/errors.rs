@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_api::ids::RequestId;
-use atoll_api::rest::{ErrorBody, ErrorSource, Health, Timestamp};
+use atoll_api_rest::{ErrorBody, ErrorSource, Health, Timestamp};
 use atoll_mesh::dial::DirectoryError;
 use axum::Json;
 use axum::response::{IntoResponse, Response};

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, SandboxId};
-use atoll_api::rest::{SandboxState, SnapshotState};
+use atoll_api_rest::{SandboxState, SnapshotState};
 use atoll_consensus::state::cluster::SnapshotRecord;
 use atoll_mesh::dial::DirectoryError;
 use axum::extract::State;
@@ -23,13 +23,12 @@ use serde_json::{Value, json};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
-use super::RestState;
 use super::door::Door;
 use super::errors::ApiError;
 use super::input::Queries;
-use super::present;
 use super::visitor::{self, Shown, Through};
 use super::vocabulary::Vocabulary;
+use super::{RestState, present};
 use crate::control::verb::SandboxView;
 
 const PING_INTERVAL_MS: u64 = 25_000;

@@ -1,6 +1,6 @@
 //! Invitations into organizations.
 
-use atoll_api::rest::{
+use atoll_api_rest::{
     CreateOrganizationInvitation, ErrorBody, InvitationToken, NewOrganizationInvitation,
     OrganizationInvitation, RedeemInvitation, RedeemedInvitation, Timestamp, UpdateOrganizationInvitation,
 };
@@ -14,8 +14,7 @@ use super::input::{Body, Segments};
 use super::members::{role, role_name};
 use super::organizations::named;
 use super::visitor::{Anybody, Stranger, Visitor};
-use crate::control::verb::members as ask;
-use crate::control::verb::{InvitationView, Password};
+use crate::control::verb::{InvitationView, Password, members as ask};
 
 #[utoipa::path(
     get, path = "/organizations/{organizationId}/invitations", operation_id = "listOrganizationInvitations", tag = "organizations", security(("bearer" = [])),

@@ -1,7 +1,7 @@
 //! What sandboxes have used, at the paths and in the shapes of the public analytics API.
 
 use atoll_api::ids::SandboxId;
-use atoll_api::rest::{AggregatedUsage, ErrorBody, SandboxUsage, Timestamp, UsagePeriod};
+use atoll_api_rest::{AggregatedUsage, ErrorBody, SandboxUsage, Timestamp, UsagePeriod};
 use atoll_consensus::state::region::{Span, Used};
 use axum::Json;
 

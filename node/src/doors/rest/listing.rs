@@ -1,7 +1,7 @@
 //! Lists of sandboxes, with all filters, sort orders and ways of paging that clients use.
 
 use atoll_api::isolation::Isolation;
-use atoll_api::rest::{ErrorBody, ListSandboxesResponse, PaginatedSandboxes, SandboxState};
+use atoll_api_rest::{ErrorBody, ListSandboxesResponse, PaginatedSandboxes, SandboxState};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 
@@ -9,8 +9,7 @@ use super::errors::ApiError;
 use super::input::Queries;
 use super::present;
 use super::visitor::Visitor;
-use crate::control::verb::sandboxes as ask;
-use crate::control::verb::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy};
+use crate::control::verb::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, sandboxes as ask};
 
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: i64 = 200;

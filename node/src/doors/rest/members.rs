@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use atoll_api::ids::UserId;
 use atoll_api::permissions::{MemberRole, Permission};
-use atoll_api::rest::{
+use atoll_api_rest::{
     ErrorBody, OrganizationRole, OrganizationUser, RoleWish, Timestamp, UpdateOrganizationMemberAccess,
 };
 use axum::Json;
@@ -16,8 +16,7 @@ use super::errors::ApiError;
 use super::input::{Body, Segments};
 use super::organizations::named;
 use super::visitor::Visitor;
-use crate::control::verb::members as ask;
-use crate::control::verb::{MemberView, RoleView};
+use crate::control::verb::{MemberView, RoleView, members as ask};
 
 const DESCRIPTION_CHARS_MAX: usize = 1_000;
 

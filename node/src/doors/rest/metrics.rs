@@ -1,6 +1,6 @@
 //! The resource usage of a sandbox. Its daemon has that of the last two hours, while it runs.
 
-use atoll_api::rest::{ErrorBody, MetricDataPoint, MetricSeries, MetricsResponse, Timestamp};
+use atoll_api_rest::{ErrorBody, MetricDataPoint, MetricSeries, MetricsResponse, Timestamp};
 use axum::Json;
 use serde_json::Value;
 
@@ -8,8 +8,7 @@ use super::errors::ApiError;
 use super::input::{Queries, Segments};
 use super::visitor::Visitor;
 use crate::clock::now_ms;
-use crate::control::verb::Metrics;
-use crate::control::verb::sandboxes as ask;
+use crate::control::verb::{Metrics, sandboxes as ask};
 
 /// A period that ends or begins this close to now includes it, as clients' clocks differ.
 const NOW_MS: u64 = 60_000;

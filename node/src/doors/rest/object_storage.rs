@@ -1,6 +1,6 @@
 //! Credentials for uploading build contexts. The uploads themselves are handled by [`crate::doors::objects`].
 
-use atoll_api::rest::{ErrorBody, StorageAccessDto};
+use atoll_api_rest::{ErrorBody, StorageAccessDto};
 use axum::Json;
 use axum::extract::State;
 

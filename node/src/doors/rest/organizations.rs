@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 
 use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
-use atoll_api::rest::{
+use atoll_api_rest::{
     CreateOrganization, ErrorBody, Organization, OrganizationSuspension, OtelConfig, Timestamp,
     UpdateOrganizationDefaultQueueTimeout, UpdateOrganizationDefaultRegion,
 };

@@ -1,11 +1,11 @@
 //! Converts the answers of verbs to the types of the public API.
 
 use atoll_api::ids::RegionName;
-use atoll_api::rest::{
+use atoll_api::sandbox::{Desired, Phase, VolumeMount};
+use atoll_api_rest::{
     BucketOfVolume, BuildInfo, Sandbox, SandboxState, SandboxVolume, SnapshotDto, SnapshotState, Timestamp,
     VolumeDto, VolumeState, WarmPool,
 };
-use atoll_api::sandbox::{Desired, Phase, VolumeMount};
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource, SnapshotState as State};
 use atoll_consensus::state::region::{Checkpoint, Disk, SandboxRecord};
 use axum::response::Response;

@@ -1,12 +1,11 @@
 //! Credentials to push images with, for the CLI's `snapshot push`.
 
-use atoll_api::rest::{ErrorBody, RegistryPushAccessDto, Timestamp};
+use atoll_api_rest::{ErrorBody, RegistryPushAccessDto, Timestamp};
 use axum::Json;
 
 use super::errors::ApiError;
 use super::visitor::Visitor;
-use crate::control::verb::PushGrant;
-use crate::control::verb::cluster as ask;
+use crate::control::verb::{PushGrant, cluster as ask};
 
 /// Any name works: the registry checks only the password.
 const USERNAME: &str = "atoll";

@@ -1,6 +1,6 @@
 //! What organizations use, and what they may use. 0 is no limit.
 
-use atoll_api::rest::{
+use atoll_api_rest::{
     AvailableSandboxClass, DayOfUse, ErrorBody, OrganizationUsageOverview, RegionUsageOverview,
     UpdateOrganizationQuota, UpdateOrganizationRegionQuota,
 };
@@ -16,8 +16,7 @@ use super::input::{Body, Segments};
 use super::organizations::named;
 use super::visitor::Visitor;
 use crate::control::verb::cluster::DefaultQuota;
-use crate::control::verb::sandboxes as ask;
-use crate::control::verb::{QuotaChange, RegionUsage};
+use crate::control::verb::{QuotaChange, RegionUsage, sandboxes as ask};
 
 const CLASS: &str = "container";
 

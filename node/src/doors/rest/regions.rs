@@ -1,6 +1,6 @@
 //! The regions that sandboxes can be created in.
 
-use atoll_api::rest::{ErrorBody, Region, RegionType, Timestamp};
+use atoll_api_rest::{ErrorBody, Region, RegionType, Timestamp};
 use axum::Json;
 use axum::extract::State;
 

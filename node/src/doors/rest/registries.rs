@@ -1,6 +1,6 @@
 //! The registries that an organization's images are pulled from. Passwords can be set but never read.
 
-use atoll_api::rest::{
+use atoll_api_rest::{
     CreateDockerRegistry, DockerRegistry, ErrorBody, RegistryType, Timestamp, UpdateDockerRegistry,
 };
 use atoll_consensus::state::cluster::RegistryRecord;
@@ -10,8 +10,7 @@ use http::StatusCode;
 use super::errors::ApiError;
 use super::input::{Body, Segments};
 use super::visitor::Visitor;
-use crate::control::verb::catalogue as ask;
-use crate::control::verb::{Ask, Password, RegistryWish};
+use crate::control::verb::{Ask, Password, RegistryWish, catalogue as ask};
 
 const NAME_CHARS_MAX: usize = 128;
 const URL_CHARS_MAX: usize = 255;

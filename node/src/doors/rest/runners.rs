@@ -1,7 +1,7 @@
 //! Nodes under the name that the public API has for them.
 
 use atoll_api::ids::NodeId;
-use atoll_api::rest::{ErrorBody, Runner, RunnerScheduling, RunnerState, Timestamp};
+use atoll_api_rest::{ErrorBody, Runner, RunnerScheduling, RunnerState, Timestamp};
 use atoll_consensus::state::region::NodeHealth;
 use axum::Json;
 use http::StatusCode;

@@ -1,6 +1,6 @@
 //! Sandboxes: their lifecycle, settings and access.
 
-use atoll_api::rest::{
+use atoll_api_rest::{
     CreateSandbox, ErrorBody, PortPreviewUrl, ResizeSandbox, Sandbox, SandboxLabels, SignedPortPreviewUrl,
     SshAccessDto, SshAccessValidationDto, Timestamp, ToolboxProxyUrl, UpdateSandboxNetworkSettings,
     UpdateSandboxSecrets,
@@ -10,16 +10,13 @@ use axum::extract::State;
 use http::{HeaderMap, StatusCode};
 use serde_json::json;
 
-use super::RestState;
-use super::create;
 use super::errors::ApiError;
-use super::idempotency;
 use super::input::{Body, Queries, Segments};
-use super::present;
-use super::secrets;
 use super::visitor::Visitor;
-use crate::control::verb::sandboxes as ask;
-use crate::control::verb::{self, Ask, IntervalChange, PreviewAccess, SandboxView, SignedPreview, SshAccess};
+use super::{RestState, create, idempotency, present, secrets};
+use crate::control::verb::{
+    self, Ask, IntervalChange, PreviewAccess, SandboxView, SignedPreview, SshAccess, sandboxes as ask,
+};
 
 const SSH_MINUTES_DEFAULT: i64 = 60;
 /// As control has it: 30 days.

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use atoll_api::rest::{CreateSecret, ErrorBody, ListSecretsResponse, Secret, Timestamp, UpdateSecret};
 use atoll_api::secrets::SecretHost;
+use atoll_api_rest::{CreateSecret, ErrorBody, ListSecretsResponse, Secret, Timestamp, UpdateSecret};
 use atoll_consensus::state::cluster::SecretRecord;
 use axum::Json;
 use base64::Engine;
@@ -14,8 +14,7 @@ use http::StatusCode;
 use super::errors::ApiError;
 use super::input::{Body, Queries, Segments};
 use super::visitor::Visitor;
-use crate::control::verb::catalogue as ask;
-use crate::control::verb::{Password, SecretWish};
+use crate::control::verb::{Password, SecretWish, catalogue as ask};
 
 const NAME_CHARS_MAX: usize = 128;
 /// Also the most that a header of common servers holds, twice.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::rest::{DaytonaConfiguration, Health, HealthIndicator};
+use atoll_api_rest::{DaytonaConfiguration, Health, HealthIndicator};
 use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse, Redirect, Response};
@@ -13,9 +13,8 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::create::AUTO_ARCHIVE_MINUTES_MAX;
-use super::errors;
 use super::visitor::Through;
-use super::{Component, Readiness, RestState};
+use super::{Component, Readiness, RestState, errors};
 
 /// For whoever opens the address: people see the dashboard.
 pub(super) async fn welcome(State(state): State<RestState>, headers: HeaderMap) -> Response {

@@ -1,6 +1,6 @@
 //! Changes the settings of an organization. They are shown with it.
 
-use atoll_api::rest::{ErrorBody, GivenDomains, OtelConfig, RequiredIsolation, SshAuthorities};
+use atoll_api_rest::{ErrorBody, GivenDomains, OtelConfig, RequiredIsolation, SshAuthorities};
 use http::StatusCode;
 
 use super::domains::host_name;
@@ -8,8 +8,7 @@ use super::errors::ApiError;
 use super::input::{Body, Segments};
 use super::organizations::named;
 use super::visitor::Visitor;
-use crate::control::verb::Password;
-use crate::control::verb::cluster as ask;
+use crate::control::verb::{Password, cluster as ask};
 
 const SSH_AUTHORITIES_MAX: usize = 8;
 const DOMAINS_MAX: usize = 100;

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use atoll_api::isolation::Isolation;
-use atoll_api::rest::{CreateSnapshot as Asked, ErrorBody, PaginatedSnapshots, SnapshotDto};
+use atoll_api_rest::{CreateSnapshot as Asked, ErrorBody, PaginatedSnapshots, SnapshotDto};
 use atoll_consensus::state::cluster::{Activation, SnapshotRecord, SnapshotSource};
 use axum::Json;
 use http::StatusCode;
@@ -13,8 +13,7 @@ use super::errors::ApiError;
 use super::input::{Body, Queries, Segments};
 use super::present;
 use super::visitor::Visitor;
-use crate::control::verb::catalogue as ask;
-use crate::control::verb::{Ask, BuildWish, NewSnapshot};
+use crate::control::verb::{Ask, BuildWish, NewSnapshot, catalogue as ask};
 
 const PAGE_LIMIT_DEFAULT: i64 = 100;
 const PAGE_LIMIT_MAX: i64 = 200;

@@ -26,10 +26,10 @@ use atoll_api::ids::{
     Generation, NodeId, OrganizationId, RegionOrdinal, RequestId, SandboxId, UserId, WarmPoolId,
 };
 use atoll_api::permissions::{MemberRole, Permission};
-use atoll_api::rest::{BuildProgress, SandboxState, Timestamp};
 use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec, Volumes};
 use atoll_api::tokens::{ApiKey, SignedPreviewToken, SshToken, TokenHash};
 use atoll_api::webhooks::{MessageId, WebhookEvent};
+use atoll_api_rest::{BuildProgress, SandboxState, Timestamp};
 use atoll_consensus::state::cluster::{
     Activation, ApiKeyRecord, BucketRecord, ClusterState, NodeAddresses, NodeCapacity, NodeCas, NodeRecord,
     OrganizationRecord, RegionRecord, RegistryRecord, SecretRecord, SnapshotKey, SnapshotRecord,
@@ -61,12 +61,12 @@ use tower::ServiceExt;
 use super::*;
 use crate::audit::{AuditPage, AuditQuery};
 use crate::control::public_state::public_state;
-use crate::control::verb::catalogue::CatalogueVerb;
-use crate::control::verb::cluster::ClusterVerb;
-use crate::control::verb::members::MemberVerb;
-use crate::control::verb::sandboxes::SandboxVerb;
-use crate::control::verb::webhooks::WebhookVerb;
-use crate::control::verb::{catalogue, cluster, members, sandboxes, webhooks as hooks, *};
+use crate::control::verb::catalogue::{self, CatalogueVerb};
+use crate::control::verb::cluster::{self, ClusterVerb};
+use crate::control::verb::members::{self, MemberVerb};
+use crate::control::verb::sandboxes::{self, SandboxVerb};
+use crate::control::verb::webhooks::{self as hooks, WebhookVerb};
+use crate::control::verb::*;
 use crate::doors::objects::{Contexts, Issuer};
 use crate::images::build_logs::Reading;
 use fakes::*;

@@ -1,7 +1,7 @@
 //! Which states a client can read. Python SDKs before 0.170 raise an error for a whole answer that has one state which is newer than they are,
 //! so one paused sandbox would break every list. They get the nearest state that they know.
 
-use atoll_api::rest::{SandboxDesiredState, SandboxState, SnapshotState};
+use atoll_api_rest::{SandboxDesiredState, SandboxState, SnapshotState};
 use http::HeaderMap;
 
 const SOURCE_HEADER: &str = "x-daytona-source";

@@ -1,17 +1,15 @@
 //! Volumes: folders that outlive every sandbox and that many of them mount at once.
 
-use atoll_api::rest::{CreateVolume, ErrorBody, VolumeDto};
+use atoll_api_rest::{CreateVolume, ErrorBody, VolumeDto};
 use axum::Json;
 use http::StatusCode;
 
-use super::buckets;
 use super::create::{self, DISK_GIB_MAX, given, resource, sandbox_name};
 use super::errors::ApiError;
 use super::input::{Body, Segments};
-use super::present;
 use super::visitor::Visitor;
-use crate::control::verb::SandboxReference;
-use crate::control::verb::sandboxes as ask;
+use super::{buckets, present};
+use crate::control::verb::{SandboxReference, sandboxes as ask};
 
 #[utoipa::path(
     get, path = "/volumes", operation_id = "listVolumes", tag = "volumes", security(("bearer" = [])),

@@ -1,7 +1,7 @@
 //! Warm pools: sandboxes of one snapshot that are kept running in a region in advance.
 
 use atoll_api::ids::{RegionName, WarmPoolId};
-use atoll_api::rest::{CreateWarmPool, ErrorBody, UpdateWarmPool, WarmPool};
+use atoll_api_rest::{CreateWarmPool, ErrorBody, UpdateWarmPool, WarmPool};
 use atoll_consensus::state::cluster::WARM_PER_POOL_MAX;
 use axum::Json;
 use axum::response::{IntoResponse, Response};
@@ -12,8 +12,7 @@ use super::errors::ApiError;
 use super::input::{Body, Segments, within};
 use super::present;
 use super::visitor::Visitor;
-use crate::control::verb::WarmPools;
-use crate::control::verb::cluster as ask;
+use crate::control::verb::{WarmPools, cluster as ask};
 
 /// Lists the organization's warm pools.
 ///

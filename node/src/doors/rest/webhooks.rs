@@ -1,13 +1,13 @@
 //! An organization's webhooks, for its owners. The first four operations are the public API's, whose webhooks are another service's: here an
 //! organization has them from the beginning, and the dashboard is where people look after them.
 
-use atoll_api::rest::{
+use atoll_api::webhooks::MessageId;
+use atoll_api_rest::{
     CreateWebhookEndpoint, ErrorBody, NewWebhookEndpoint, ResendWebhookMessage, Timestamp,
     UpdateWebhookEndpoint, WebhookAppPortalAccess, WebhookAttempt, WebhookDelivery, WebhookDeliveryState,
     WebhookEndpoint, WebhookInitializationStatus, WebhookMessage, WebhookMessages, WebhookSecret,
     WebhookTest,
 };
-use atoll_api::webhooks::MessageId;
 use atoll_consensus::state::cluster::{WebhookChange, WebhookRecord};
 use atoll_consensus::state::outbox::{Attempt, Delivery, Message, Next};
 use axum::Json;
@@ -23,8 +23,7 @@ use super::organizations::{found, named};
 use super::present::with_unreachable_regions;
 use super::visitor::Visitor;
 use crate::control::payload::Payload;
-use crate::control::verb::webhooks as ask;
-use crate::control::verb::{EndpointSecret, MessageFilter};
+use crate::control::verb::{EndpointSecret, MessageFilter, webhooks as ask};
 
 const DESCRIPTION_CHARS_MAX: usize = 1_000;
 const MESSAGES_MAX: i64 = 200;

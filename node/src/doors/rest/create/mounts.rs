@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use atoll_api::rest::SandboxVolume;
+use atoll_api_rest::SandboxVolume;
 use atoll_consensus::state::region::VOLUMES_MAX;
 
 use super::super::errors::ApiError;

@@ -167,7 +167,7 @@ async fn a_listener_hears_of_its_organizations_snapshots_and_of_everybodys() {
     assert_eq!((&created[0], &created[1]["general"]), (&json!("snapshot.created"), &json!(true)));
     Reference::ours().check("SnapshotDto", &created[1], "snapshot.created");
 
-    let old = atoll_api::rest::SnapshotState::Pulling;
+    let old = atoll_api_rest::SnapshotState::Pulling;
     say(SnapshotEvent::StateChanged { old, snapshot: snapshot(Some(organization_id())) });
     let changed = hear().await;
     assert_eq!(changed[0], "snapshot.state.updated");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::rest::Timestamp;
+use atoll_api_rest::Timestamp;
 use serde_json::Value;
 
 pub const REFERENCE: &str = include_str!("reference.json");

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use atoll_api::access::Caller;
 use atoll_api::file_link::{FileOperation, SigningKey};
 use atoll_api::permissions::Permission;
-use atoll_api::rest::Timestamp;
 use atoll_api::sandbox_token::Operation;
+use atoll_api_rest::Timestamp;
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
@@ -21,8 +21,7 @@ use super::model::{
 };
 use super::sandboxes::named;
 use crate::clock::now_ms;
-use crate::control::verb::sandboxes as ask;
-use crate::control::verb::{PreviewAccess, SandboxView};
+use crate::control::verb::{PreviewAccess, SandboxView, sandboxes as ask};
 
 pub(super) const TTL_S_DEFAULT: u64 = 3_600;
 const TTL_S_MAX: i64 = 86_400;

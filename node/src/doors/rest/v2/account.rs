@@ -1,7 +1,7 @@
 //! Who the caller is.
 
 use atoll_api::permissions::Permission;
-use atoll_api::rest::Timestamp;
+use atoll_api_rest::Timestamp;
 use axum::Json;
 use axum::extract::State;
 

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use atoll_api::rest::{BuildLogsUrl, Timestamp};
+use atoll_api_rest::{BuildLogsUrl, Timestamp};
 use atoll_consensus::state::cluster::{SnapshotKey, SnapshotRecord, SnapshotSource, SnapshotState};
 use axum::Json;
 use axum::body::Body;

@@ -117,7 +117,7 @@ pub(super) async fn wish(state: &RestState, visitor: &Visitor, id: &str) -> Resu
         contexts.text_of(visitor.caller.organization_id, &sha256, &dockerfile).await.map_err(stored)?;
     let text =
         text.ok_or_else(|| ApiError::Invalid(format!("the build context has no file {dockerfile}")))?;
-    build_wish(atoll_api::rest::CreateBuildInfo {
+    build_wish(atoll_api_rest::CreateBuildInfo {
         dockerfile_content: text,
         context_hashes: Some(vec![sha256.to_string()]),
     })

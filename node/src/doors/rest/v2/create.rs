@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::rest::{CreateSandbox as Asked, SandboxVolume};
+use atoll_api_rest::{CreateSandbox as Asked, SandboxVolume};
 use serde_json::Value;
 
 use super::super::create;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use atoll_api::rest::Timestamp;
+use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::{Listing, SnapshotRecord, SnapshotSource, SnapshotState};
 use axum::Json;
 use axum::extract::State;
@@ -22,8 +22,7 @@ use super::model::{CreateImage, Image, ImagePage, ImageSource, NameImage, Operat
 use super::present::CLASS;
 use super::sandboxes::Accepted;
 use crate::control::build::{is_build, name_of};
-use crate::control::verb::catalogue as ask;
-use crate::control::verb::{BuildWish, NewSnapshot, VerbError};
+use crate::control::verb::{BuildWish, NewSnapshot, VerbError, catalogue as ask};
 
 /// They mark ids.
 const RESERVED_PREFIXES: [&str; 5] = ["img_", "snap_", "sbx_", "vol_", "fn_"];
@@ -85,7 +84,7 @@ fn parse(asked: CreateImage, uploaded: Option<BuildWish>) -> Result<NewSnapshot,
                 "source must be {{\"type\": \"registry\", \"ref\": …}}, with at most {REFERENCE_CHARS_MAX} characters"
             )));
         }
-        (None, Some(dockerfile), None) => built(build_wish(atoll_api::rest::CreateBuildInfo {
+        (None, Some(dockerfile), None) => built(build_wish(atoll_api_rest::CreateBuildInfo {
             dockerfile_content: dockerfile,
             context_hashes: None,
         })?),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::ids::SandboxId;
-use atoll_api::rest::Timestamp;
+use atoll_api_rest::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;

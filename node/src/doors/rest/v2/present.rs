@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use atoll_api::durability::{WAKE_ON_REQUEST, wakes_on_request};
-use atoll_api::rest::{SandboxState, Timestamp};
 use atoll_api::sandbox::{Desired, Phase};
+use atoll_api_rest::{SandboxState, Timestamp};
 use atoll_consensus::state::region::SandboxRecord;
 
-use super::super::RestState;
-use super::super::present as first;
 use super::super::visitor::Visitor;
+use super::super::{RestState, present as first};
 use super::model::{LifecyclePolicy, Reference, Sandbox};
 use crate::control::build::is_build;
 use crate::control::public_state::state_of;

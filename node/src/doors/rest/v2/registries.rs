@@ -1,6 +1,6 @@
 //! The registries that images are imported from, by host.
 
-use atoll_api::rest::Timestamp;
+use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::RegistryRecord;
 use axum::Json;
 use http::StatusCode;

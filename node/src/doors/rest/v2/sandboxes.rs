@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_api::durability::WAKE_ON_REQUEST;
-use atoll_api::rest::Timestamp;
+use atoll_api_rest::Timestamp;
 use axum::Json;
 use axum::extract::State;
 use http::{HeaderMap, StatusCode};
@@ -11,20 +11,18 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-use super::super::RestState;
 use super::super::create::{given, labels as checked_labels, sandbox_name};
 use super::super::errors::ApiError;
-use super::super::idempotency;
 use super::super::input::{Body, NAME_CHARS_MAX, Queries, Segments};
 use super::super::visitor::Visitor;
+use super::super::{RestState, idempotency};
 use super::model::{
     CaptureImage, CreateSandbox, Created, ForkSandbox, Forked, Labels, Operation, Sandbox, SandboxPage,
     SetLabels,
 };
 use super::{access, create, images, present, search, waiting};
 use crate::clock::now_ms;
-use crate::control::verb::sandboxes as ask;
-use crate::control::verb::{Ask, SandboxReference, SandboxView};
+use crate::control::verb::{Ask, SandboxReference, SandboxView, sandboxes as ask};
 
 /// A create answers by then, whatever state the sandbox is in.
 const WAIT_CAP_S: u64 = 30;

@@ -1,6 +1,6 @@
 //! Lists of sandboxes with the filters of the v2 interface.
 
-use atoll_api::rest::SandboxState;
+use atoll_api_rest::SandboxState;
 use axum::Json;
 use axum::extract::State;
 
@@ -10,8 +10,7 @@ use super::super::input::Queries;
 use super::super::visitor::Visitor;
 use super::model::SandboxPage;
 use super::present::{self, CLASS, NAME_LABEL};
-use crate::control::verb::sandboxes as ask;
-use crate::control::verb::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy};
+use crate::control::verb::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, sandboxes as ask};
 
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: i64 = 200;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::rest::{Timestamp, UpdateSecret};
+use atoll_api_rest::{Timestamp, UpdateSecret};
 use atoll_consensus::state::cluster::SecretRecord;
 use axum::Json;
 use axum::response::{IntoResponse, Response};
@@ -19,8 +19,7 @@ use super::images::Page;
 use super::model::{PutSecret, SandboxSecrets, Secret, SecretBinding, SecretPage, SetSandboxSecrets};
 use super::network::{etag, expect, revision};
 use super::sandboxes;
-use crate::control::verb::SandboxView;
-use crate::control::verb::{catalogue, sandboxes as ask};
+use crate::control::verb::{SandboxView, catalogue, sandboxes as ask};
 
 /// For any host. The first interface has an empty list for it.
 const ANY: &str = "*";

@@ -1,6 +1,6 @@
 //! Snapshots of sandboxes, which are the images that were made of one. They have its files, and on gVisor what ran there.
 
-use atoll_api::rest::Timestamp;
+use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource};
 use axum::Json;
 use axum::extract::State;

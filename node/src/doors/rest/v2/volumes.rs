@@ -131,7 +131,7 @@ fn not_found(error: ApiError) -> ApiError {
 }
 
 fn shown(view: AnyVolume) -> Volume {
-    use atoll_api::rest::VolumeState;
+    use atoll_api_rest::VolumeState;
     let told = first::any_volume(view);
     Volume {
         id: told.id.to_string(),

@@ -1,10 +1,10 @@
 //! What sandboxes can be made from and where: snapshots, the registries of their images, regions.
 
+use atoll_api::ids::OrganizationId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{CreateBuildInfo, Timestamp};
-use crate::ids::OrganizationId;
+use crate::{CreateBuildInfo, Timestamp};
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]

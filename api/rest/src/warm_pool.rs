@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::ids::OrganizationId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Timestamp;
-use crate::ids::OrganizationId;
+use crate::Timestamp;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]

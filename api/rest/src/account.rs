@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::ids::{OrganizationId, UserId};
+use atoll_api::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Timestamp;
-use crate::ids::{OrganizationId, UserId};
-use crate::isolation::Isolation;
+use crate::Timestamp;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]

@@ -1,5 +1,8 @@
-//! The REST door's shapes: exactly the fields, names and nullability that the public SDKs expect.
-//! A field that the SDKs' models require is never left out; one that may be null is written as null.
+//! Request and response bodies of the REST API, with the field names and nullability that the public SDKs expect.
+//!
+//! A field that the SDKs' models require is never omitted, and a nullable field is written as `null`.
+
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 use std::fmt;
 

@@ -1,10 +1,10 @@
 //! What sandboxes have used, in the words of the public analytics API: seconds times CPUs, and times GiB.
 
+use atoll_api::ids::SandboxId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Timestamp;
-use crate::ids::SandboxId;
+use crate::Timestamp;
 
 /// A time in which a sandbox had the same resources.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

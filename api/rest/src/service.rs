@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::ids::{NodeId, SandboxId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::Timestamp;
-use crate::ids::{NodeId, SandboxId};
+use crate::Timestamp;
 
 /// What a client may know before it has a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -105,7 +105,7 @@ pub struct ClusterNode {
     pub sandboxes: u32,
     /// The most that it can give a sandbox. Absent when its region cannot be asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub isolation: Option<crate::isolation::Isolation>,
+    pub isolation: Option<atoll_api::isolation::Isolation>,
     /// For administrators. Absent when its region cannot be asked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<NodeLoad>,

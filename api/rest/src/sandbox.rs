@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::sandbox::{Desired, Phase};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{BuildInfo, Timestamp};
-use crate::ids::{OrganizationId, SandboxId};
-use crate::sandbox::{Desired, Phase};
+use crate::{BuildInfo, Timestamp};
 
 /// A sandbox, as every answer about a single one shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

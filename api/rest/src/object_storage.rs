@@ -1,9 +1,8 @@
 //! Where build contexts are uploaded to, and with which credentials.
 
+use atoll_api::ids::OrganizationId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-use crate::ids::OrganizationId;
 
 /// Of S3, for the organization's own keys only and not for long.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

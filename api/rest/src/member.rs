@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use atoll_api::ids::{OrganizationId, UserId};
+use atoll_api::permissions::MemberRole;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use super::Timestamp;
-use crate::ids::{OrganizationId, UserId};
-use crate::permissions::MemberRole;
+use crate::Timestamp;
 
 /// Somebody who belongs to an organization, or has a key of it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

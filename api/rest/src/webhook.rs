@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::webhooks::WebhookEvent;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use super::{SandboxState, SnapshotState, Timestamp, VolumeState};
-use crate::ids::{OrganizationId, SandboxId};
-use crate::webhooks::WebhookEvent;
+use crate::{SandboxState, SnapshotState, Timestamp, VolumeState};
 
 /// Where people look after an organization's webhooks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
