@@ -10,73 +10,22 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
-use atoll_api::access::Caller;
-use atoll_api::ids::OrganizationId;
 use atoll_consensus::ClusterGroup;
-use atoll_consensus::state::cluster::UserRecord;
 use atoll_edge::ToolboxCall;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use uuid::Uuid;
 
-use file::Files;
-pub use search::{AuditPage, AuditQuery};
-
 use crate::clock::now_ms;
+use crate::control::verb::audit::{AuditEntry, AuditPage, AuditQuery, TOOLBOX, actor, client_of};
+use file::Files;
 
 /// Lines that wait to be written. A burst of many seconds.
 const WAITING_MAX: usize = 16_384;
-const TEXT_CHARS_MAX: usize = 256;
-/// The actions of calls into sandboxes begin so.
-const TOOLBOX: &str = "toolbox";
 /// Written at once.
 const TOGETHER_MAX: usize = 1_024;
 const EXPIRE_EVERY: Duration = Duration::from_secs(60 * 60);
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuditEntry {
-    pub id: Uuid,
-    pub at_ms: u64,
-    pub organization_id: OrganizationId,
-    pub actor_id: Uuid,
-    /// By which they are known: a user's address or name, or that of the key.
-    pub actor: String,
-    /// The key's first and last characters. None for who has logged in.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub key: Option<(String, String)>,
-    pub action: String,
-    pub target_type: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub target_id: Option<String>,
-    /// Of the answer. None for what is passed on into a sandbox.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub status: Option<u16>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub address: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub user_agent: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub source: Option<String>,
-}
-
-impl AuditEntry {
-    fn is_toolbox_call(&self) -> bool {
-        self.action.starts_with(TOOLBOX)
-    }
-
-    /// Clients choose these words, and a line must not be long.
-    fn shortened(mut self) -> AuditEntry {
-        let texts = [&mut self.target_id, &mut self.address, &mut self.user_agent, &mut self.source];
-        for text in texts.into_iter().flatten().chain([&mut self.actor]) {
-            if let Some((end, _)) = text.char_indices().nth(TEXT_CHARS_MAX) {
-                text.truncate(end);
-            }
-        }
-        self
-    }
-}
 
 /// Cheap to clone.
 #[derive(Debug, Clone)]
@@ -161,22 +110,6 @@ impl atoll_edge::Ledger for ForEdge {
             source: None,
         });
     }
-}
-
-/// By their address or name, as anybody may name a key as they like. Whoever has only a key is known by its name.
-pub fn actor(caller: &Caller, user: Option<&UserRecord>) -> String {
-    match user {
-        Some(user) if user.email_verified && !user.email.is_empty() => user.email.clone(),
-        Some(user) => user.name.clone(),
-        None => caller.key_name.clone(),
-    }
-}
-
-/// The client's address, from a list to which each proxy has added whom it was asked by. What is further to the left may be the client's invention.
-pub fn client_of(addresses: &str) -> String {
-    let mut from_right = addresses.rsplit(',').map(str::trim);
-    let last = from_right.next().unwrap_or_default();
-    from_right.next().unwrap_or(last).to_owned()
 }
 
 /// By the first two words of the path: later ones may be names that users gave.

@@ -21,7 +21,6 @@ use tracing::info;
 
 use crate::config::{Config, Layout};
 use crate::files::private_dir;
-use crate::process::{memory, service_manager};
 
 use control::Control;
 use doors::Doors;
@@ -30,6 +29,14 @@ use sandboxes::Sandboxes;
 
 /// How long a stopping node waits for requests in flight.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
+
+/// The files that the binary carries.
+pub struct Assets {
+    /// The static executable that runs in each sandbox.
+    pub daemon: &'static [u8],
+    /// The routes of the dashboard and the manual.
+    pub pages: axum::Router,
+}
 
 /// Passed to every stage.
 struct Process {
@@ -40,8 +47,8 @@ struct Process {
     cancel: CancellationToken,
 }
 
-/// Runs the node until `stop`, or until one of its replicas has failed for good.
-pub async fn run(config: Config, stop: CancellationToken) -> Result<()> {
+/// Runs the node until `stop`, or until one of its replicas has failed for good. Calls `on_ready` once the node serves.
+pub async fn run(config: Config, assets: Assets, on_ready: fn(), stop: CancellationToken) -> Result<()> {
     let cancel = CancellationToken::new();
     // A start is broken off. A node that serves has something to say first.
     let starting = tokio::spawn({
@@ -57,7 +64,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<()> {
     let _lock = lock(layout)?;
     std::fs::write(layout.pid_file(), std::process::id().to_string()).context("write the pid file")?;
 
-    let (replicas, sandboxes, control, doors) = match start(&process).await {
+    let (replicas, sandboxes, control, doors) = match start(&process, assets).await {
         Ok(started) => started,
         // Asked for, so the service manager is not to count it as a failure.
         Err(error) if stop.is_cancelled() => {
@@ -67,10 +74,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<()> {
         Err(error) => return Err(error),
     };
     starting.abort();
-    #[cfg(feature = "jemalloc")]
-    crate::process::allocator::return_freed();
-    memory::unmap_program();
-    service_manager::notify_ready();
+    on_ready();
     info!(http = %config.listen.http, ssh = %config.listen.ssh, mesh = %config.listen.mesh, "node serves");
 
     let died = tokio::select! {
@@ -92,11 +96,11 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<()> {
     }
 }
 
-async fn start(process: &Process) -> Result<(Replicas, Sandboxes, Control, Doors)> {
+async fn start(process: &Process, assets: Assets) -> Result<(Replicas, Sandboxes, Control, Doors)> {
     let replicas = Replicas::start(process).await?;
-    let (sandboxes, reports) = Sandboxes::start(process, &replicas).await?;
+    let (sandboxes, reports) = Sandboxes::start(process, &replicas, assets.daemon).await?;
     let control = Control::start(process, &replicas, &sandboxes, reports).await?;
-    let doors = Doors::open(process, &replicas, &sandboxes, &control).await?;
+    let doors = Doors::open(process, &replicas, &sandboxes, &control, assets.pages).await?;
     Ok((replicas, sandboxes, control, doors))
 }
 

@@ -7,6 +7,7 @@ use atoll_api::ids::RegionName;
 use clap::{Args, Parser, Subcommand};
 
 use crate::commands::login::Profile;
+use crate::process::runner::RunnerArgs;
 
 mod organization;
 mod user;
@@ -158,23 +159,6 @@ pub struct LifeArgs {
     /// End when this process, which must be the parent, has ended.
     #[arg(long, value_name = "PID", hide = true)]
     pub parent: Option<i32>,
-}
-
-#[derive(Debug, Args)]
-pub struct RunnerArgs {
-    /// The node's own configuration.
-    #[arg(long, value_name = "FILE", default_value = "/etc/atoll/node.toml")]
-    pub config: PathBuf,
-    /// The control group (version 2) that sandboxes get theirs in, as in /proc/self/cgroup. Default: this process's own if it
-    /// was delegated (systemd's Delegate=yes), else the root.
-    #[arg(long, value_name = "GROUP")]
-    pub cgroup_parent: Option<PathBuf>,
-    /// End when this process, which must be the parent, has ended.
-    #[arg(long, value_name = "PID", hide = true)]
-    pub parent: Option<i32>,
-    /// Remove every sandbox then.
-    #[arg(long, hide = true, requires = "parent")]
-    pub remove_with_parent: bool,
 }
 
 #[derive(Debug, Args)]

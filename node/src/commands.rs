@@ -6,6 +6,7 @@ mod base_snapshot;
 mod build_context;
 pub mod client;
 pub mod dev;
+pub mod dispatch;
 pub mod doctor;
 pub mod domains;
 mod host_ranges;

@@ -11,7 +11,6 @@ use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 use crate::files::write_public;
-use crate::membership::founding::DEFAULT_RESOURCES;
 use crate::traces::Collector;
 
 mod bucket;
@@ -29,6 +28,9 @@ pub use rate_limits::RateLimits;
 pub use runtime::{
     CACHE_DIR, FURTHER_SNAPSHOTS, RuntimeConfig, RuntimeKind, UID_BASE, base_layout, default_image, layouts,
 };
+
+/// The resources of a snapshot that specifies none. A create without numbers gets its snapshot's.
+pub const DEFAULT_RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 3 };
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -4,6 +4,7 @@
 
 mod access_log;
 mod audit;
+mod body_limit;
 mod boot;
 mod cli;
 mod clock;
@@ -18,6 +19,7 @@ mod mail;
 mod membership;
 mod metrics;
 mod owner;
+mod percent;
 mod process;
 mod routing;
 mod streams;
@@ -30,17 +32,18 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use atoll_api::trace::SPANS;
-use clap::{CommandFactory, Parser};
+use atoll_assets::{dashboard, manual};
+use clap::Parser;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use cli::{Cli, ClusterCommand, Command, JoinArgs, LifeArgs, NodeCommand, TokenCommand};
+use cli::{Cli, ClusterCommand, Command, JoinArgs, LifeArgs, NodeCommand};
 use commands::output::harmless;
 use commands::recover::Recovery;
 use commands::restore::{BackupFile, restore};
-use commands::{backup, client, dev, doctor, make_config};
+use commands::{backup, make_config};
 use config::Config;
 use membership::{founding, joining};
 use process::{parent, privileges, runner, service_manager, signals};
@@ -149,10 +152,10 @@ fn begin_other(command: Command) -> Result<ExitCode> {
             Err(std::process::Command::new("sleep").arg("infinity").exec()).context("become `sleep infinity`")
         }
         Command::Runner(args) => on_threads(Threads::Two, async {
-            runner::run(args, signals::stop_requested()?).await?;
+            runner::run(args, atoll_assets::daemon, signals::stop_requested()?).await?;
             Ok(ExitCode::SUCCESS)
         }),
-        command => on_threads(Threads::OnePerCore, run(command)),
+        command => on_threads(Threads::OnePerCore, commands::dispatch::run(command, atoll_assets::daemon)),
     }
 }
 
@@ -195,12 +198,27 @@ async fn start_node(config: Config, traces: Option<Traces>, life: LifeArgs) -> R
     let stop = signals::stop_requested()?;
     parent::follow(life.parent, &stop)?;
     let sending = traces.map(Traces::send).transpose()?;
-    let ended = boot::run(config, stop).await;
+    let assets = assets(&config)?;
+    let ended = boot::run(config, assets, on_ready, stop).await;
     if let Some(sending) = sending {
         sending.finish().await;
     }
     ended?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn assets(config: &Config) -> Result<boot::Assets> {
+    let issuer = config.login.as_ref().map(|login| login.issuer.as_str());
+    let pages = dashboard::router(issuer, &config.preview_domain)?.merge(manual::router());
+    Ok(boot::Assets { daemon: atoll_assets::daemon()?, pages })
+}
+
+/// Releases the memory that only startup has needed, and tells the service manager that the node serves.
+fn on_ready() {
+    #[cfg(feature = "jemalloc")]
+    process::allocator::return_freed();
+    process::memory::unmap_program();
+    service_manager::notify_ready();
 }
 
 async fn join(config: Config, traces: Option<Traces>, path: PathBuf, args: JoinArgs) -> Result<ExitCode> {
@@ -211,73 +229,6 @@ async fn join(config: Config, traces: Option<Traces>, path: PathBuf, args: JoinA
         true => Ok(ExitCode::SUCCESS),
         false => start_node(config, traces, args.life).await,
     }
-}
-
-async fn run(command: Command) -> Result<ExitCode> {
-    match command {
-        Command::Cluster(ClusterCommand::Token(TokenCommand::Create { ttl_s, uses, api })) => {
-            client::Client::new(&api)?.create_token(ttl_s, uses).await?;
-        }
-        Command::Cluster(ClusterCommand::Status(show)) => commands::nodes::status(show).await?,
-        Command::Cluster(ClusterCommand::RemoveNode { node, force }) => {
-            commands::nodes::remove(&node, force).await?;
-        }
-        Command::Cluster(ClusterCommand::Rotate { what, dry_run, api }) => {
-            commands::rotate::run(what, dry_run, &api).await?;
-        }
-        Command::Cluster(ClusterCommand::Quota { quota, show }) => {
-            commands::organizations::quota(quota, show).await?;
-        }
-        Command::Cluster(ClusterCommand::UpgradeStatus(show)) => {
-            commands::nodes::upgrade_status(show).await?;
-        }
-        Command::Cluster(ClusterCommand::UpgradeHold(api)) => commands::nodes::hold(&api, true).await?,
-        Command::Cluster(ClusterCommand::UpgradeFinish(api)) => commands::nodes::hold(&api, false).await?,
-        Command::Cluster(ClusterCommand::Backup { disks, dry_run: true, api, .. }) => {
-            backup::rehearse(disks, &api).await?
-        }
-        Command::Cluster(ClusterCommand::Backup { file, passphrase_file, disks, api, .. }) => {
-            backup::run(&file, &passphrase_file, disks, &api).await?;
-        }
-        Command::Node(NodeCommand::Leave { node, force }) => commands::nodes::leave(&node, force).await?,
-        Command::Node(NodeCommand::Cordon(node)) => commands::nodes::cordon(&node, true).await?,
-        Command::Node(NodeCommand::Uncordon(node)) => commands::nodes::cordon(&node, false).await?,
-        Command::Node(NodeCommand::Drain(node)) => commands::nodes::drain(&node).await?,
-        Command::Dev(args) => dev::run(args, signals::stop_requested()?).await?,
-        Command::Doctor(args) => return doctor::run(args).await,
-        Command::Sandbox(command) => return commands::sandboxes::run(command).await,
-        Command::Snapshot(command) => commands::resources::snapshots(command).await?,
-        Command::Volume(command) => commands::resources::volumes(command).await?,
-        Command::Secret(command) => commands::resources::secrets(command).await?,
-        Command::Login(api) => commands::login::login(&api).await?,
-        Command::Logout { profile } => commands::login::logout(profile.as_ref())?,
-        Command::Profiles { output } => commands::login::list(output)?,
-        Command::Docs(api) => commands::manual::run(&api)?,
-        Command::Top(args) => commands::top::run(args).await?,
-        Command::Mcp(api) => {
-            let cluster = client::Client::without_deadline(&api)?.into_cluster();
-            atoll_mcp::serve_stdio(cluster).await.context("speak to the agent")?;
-        }
-        Command::Completion { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "atoll", &mut std::io::stdout());
-        }
-        Command::Key(command) => commands::keys::run(command).await?,
-        Command::Organization(command) => commands::organizations::run(command).await?,
-        Command::Domain(command) => commands::domains::run(command).await?,
-        Command::User(command) => commands::users::run(command).await?,
-        Command::Image(command) => commands::images::run(command).await?,
-        Command::Node(NodeCommand::Start(_) | NodeCommand::Join(_))
-        | Command::Runner(_)
-        | Command::Zygote { .. }
-        | Command::BucketClient { .. }
-        | Command::ControlGroup { .. }
-        | Command::Cluster(
-            ClusterCommand::Init { .. } | ClusterCommand::Restore { .. } | ClusterCommand::Recover { .. },
-        ) => {
-            unreachable!("begun above")
-        }
-    }
-    Ok(ExitCode::SUCCESS)
 }
 
 /// Called once.

@@ -31,9 +31,6 @@ use crate::images::bucket::Bucket;
 
 const GIB: f64 = (1_u64 << 30) as f64;
 
-/// Text as Prometheus reads it.
-pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-
 /// What is read when somebody asks.
 pub struct Vitals {
     pub me: NodeId,
@@ -49,7 +46,6 @@ pub struct Vitals {
     pub components: Box<dyn Fn() -> Vec<(String, bool)> + Send + Sync>,
 }
 
-#[derive(Default)]
 pub struct Metrics(Registry);
 
 impl Metrics {

@@ -6,6 +6,7 @@
 pub mod activity;
 pub mod dialer;
 pub mod directory;
+pub mod forward;
 pub mod key_uses;
 pub mod local;
 pub mod logins;

@@ -294,12 +294,14 @@ pub fn continued(parent: Option<TraceParent>, span: impl FnOnce() -> Span) -> Sp
     span
 }
 
-fn continue_from(span: &Span, parent: TraceParent) {
+/// Makes `span` a child of a span in another process.
+pub fn continue_from(span: &Span, parent: TraceParent) {
     // Fails only without a collector.
     let _ = span.set_parent(context_of(parent));
 }
 
-fn parent_of(context: &opentelemetry::Context) -> Option<TraceParent> {
+/// The context's span in the form that is sent to other processes.
+pub fn parent_of(context: &opentelemetry::Context) -> Option<TraceParent> {
     let span = context.span().span_context().clone();
     span.is_valid().then(|| TraceParent {
         trace_id: span.trace_id().to_bytes(),
@@ -314,24 +316,6 @@ pub fn context_of(TraceParent { trace_id, span_id, sampled }: TraceParent) -> op
     let (trace_id, span_id) = (TraceId::from_bytes(trace_id), SpanId::from_bytes(span_id));
     let span = SpanContext::new(trace_id, span_id, flags, true, TraceState::default());
     opentelemetry::Context::new().with_remote_span_context(span)
-}
-
-/// For the edge, which knows nothing of OpenTelemetry.
-#[derive(Debug)]
-pub struct ForEdge;
-
-impl atoll_edge::Traces for ForEdge {
-    fn continue_from(&self, span: &Span, parent: TraceParent) {
-        continue_from(span, parent);
-    }
-
-    fn parent(&self, span: &Span) -> Option<TraceParent> {
-        if span.is_disabled() { None } else { parent_of(&span.context()) }
-    }
-
-    fn rename(&self, span: &Span, name: String) {
-        span.context().span().update_name(name);
-    }
 }
 
 #[cfg(test)]

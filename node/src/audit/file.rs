@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use super::AuditEntry;
+use crate::control::verb::audit::AuditEntry;
 
 const FILE_BYTES_MAX: u64 = 8 << 20;
 /// Some 200,000 lines.

@@ -1,73 +1,8 @@
 //! Looks for entries, the newest first.
 
-use std::cmp::Reverse;
 
-use atoll_api::ids::OrganizationId;
-use serde::{Deserialize, Serialize};
-use uuid::Uuid;
-
-use super::AuditEntry;
 use super::file::Files;
-
-/// What is `None` is not looked at.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuditQuery {
-    pub organization_id: OrganizationId,
-    #[serde(default)]
-    pub from_ms: Option<u64>,
-    #[serde(default)]
-    pub to_ms: Option<u64>,
-    /// Only what is older than this entry.
-    #[serde(default)]
-    pub before: Option<(u64, Uuid)>,
-    #[serde(default)]
-    pub actor_id: Option<String>,
-    #[serde(default)]
-    pub action: Option<String>,
-    #[serde(default)]
-    pub target_type: Option<String>,
-    #[serde(default)]
-    pub target_id: Option<String>,
-    #[serde(default)]
-    pub status: Option<u16>,
-    /// How many at most.
-    pub limit: usize,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuditPage {
-    pub entries: Vec<AuditEntry>,
-    /// How many there are, whatever the limit and `before` say.
-    pub total: u64,
-}
-
-impl AuditQuery {
-    fn finds(&self, entry: &AuditEntry) -> bool {
-        let is = |wanted: &Option<String>, value: &str| wanted.as_ref().is_none_or(|wanted| wanted == value);
-        entry.organization_id == self.organization_id
-            && self.from_ms.is_none_or(|from_ms| entry.at_ms >= from_ms)
-            && self.to_ms.is_none_or(|to_ms| entry.at_ms <= to_ms)
-            && is(&self.actor_id, &entry.actor_id.to_string())
-            && is(&self.action, &entry.action)
-            && is(&self.target_type, &entry.target_type)
-            && is(&self.target_id, entry.target_id.as_deref().unwrap_or_default())
-            && self.status.is_none_or(|status| entry.status == Some(status))
-    }
-}
-
-impl AuditPage {
-    /// What several nodes have, as if one had it all.
-    pub fn merged(pages: impl IntoIterator<Item = AuditPage>, limit: usize) -> AuditPage {
-        let mut all = AuditPage::default();
-        for page in pages {
-            all.entries.extend(page.entries);
-            all.total += page.total;
-        }
-        all.entries.sort_by_key(|entry| Reverse((entry.at_ms, entry.id)));
-        all.entries.truncate(limit);
-        all
-    }
-}
+use crate::control::verb::audit::{AuditEntry, AuditPage, AuditQuery};
 
 impl Files {
     pub(super) fn search(&self, query: &AuditQuery) -> AuditPage {
@@ -94,7 +29,9 @@ impl Files {
 
 #[cfg(test)]
 mod tests {
+    use atoll_api::ids::OrganizationId;
     use tokio_util::sync::CancellationToken;
+    use uuid::Uuid;
 
     use super::super::AuditLog;
     use super::*;

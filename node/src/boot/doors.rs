@@ -9,7 +9,6 @@ use std::time::SystemTime;
 use anyhow::{Context, Result};
 use atoll_api::ids::NodeId;
 use atoll_api_rest::OidcConfig;
-use atoll_assets::{dashboard, manual};
 use atoll_certs::public_tls::edge_server_config;
 use atoll_consensus::{ClusterGroup, RegionGroup};
 use atoll_edge::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic, TrustedProxies};
@@ -56,6 +55,7 @@ impl Doors {
         replicas: &Replicas,
         sandboxes: &Sandboxes,
         control: &Control,
+        pages: axum::Router,
     ) -> Result<Doors> {
         let Process { config, layout, tasks, cancel } = process;
         let ssh_config = SshConfig::new(config.listen.ssh, *replicas.ssh_host_key.reveal());
@@ -89,7 +89,7 @@ impl Doors {
             note_change: Arc::new(move |entry| log.note(entry)),
             throttle: Arc::new(rest::Throttle::new(config.rate_limits)),
             readiness,
-            metrics: Arc::new(metrics),
+            metrics: Arc::new(move || metrics.text()),
             blobs: Arc::new(blobs),
             events: control.events.clone(),
             listened: listen_for_events(process, replicas, control),
@@ -102,11 +102,7 @@ impl Doors {
         let mut router = rest::router(state)
             .merge(registry::router(registry))
             .merge(acme::router(replicas.cluster.clone()))
-            .merge(dashboard::router(
-                config.login.as_ref().map(|login| login.issuer.as_str()),
-                &config.preview_domain,
-            )?)
-            .merge(manual::router())
+            .merge(pages)
             .merge(mcp::router(config.listen.http, &layout.api_socket(), cancel.clone())?);
         if traces::are_sent() {
             router = router.layer(axum::middleware::from_fn(traced::traced));
@@ -130,7 +126,7 @@ impl Doors {
             threads: None,
             limits: edge_limits(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)),
             traffic,
-            traces: Arc::new(traces::ForEdge),
+            traces: Arc::new(traced::ForEdge),
             ledger: Arc::new(audit::ForEdge {
                 log: control.audit.clone(),
                 cluster: replicas.cluster.clone(),

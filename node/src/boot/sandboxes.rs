@@ -49,6 +49,7 @@ impl Sandboxes {
     pub(super) async fn start(
         process: &Process,
         replicas: &Replicas,
+        daemon: &'static [u8],
     ) -> Result<(Sandboxes, mpsc::Receiver<Report>)> {
         let Process { config, tasks, cancel, .. } = process;
         let Replicas { me, secrets, link, cluster, peers, grants, .. } = replicas;
@@ -57,7 +58,7 @@ impl Sandboxes {
         let store = images::open_store(config)?;
         let passwords = RegistryPasswords { cluster: cluster.clone(), secrets: secrets.clone() };
         store.set_known_credentials(Arc::new(passwords.clone()));
-        let daemon = Bytes::from_static(atoll_assets::daemon()?);
+        let daemon = Bytes::from_static(daemon);
         let builds = ImageBuilds::open(config, runtime.clone(), &store, daemon.clone()).await?;
         let source = images::source(config, &store);
         let roots =

@@ -19,7 +19,7 @@ use reqwest::{Method, Response};
 use super::client::Client;
 use crate::cli::ApiArgs;
 use crate::commands::restore::{announce_blob, digest_of, write_newer_state, write_state};
-use crate::control::backup::Backup;
+use crate::control::verb::Backup;
 
 /// How often the state is read again because an image was gone when its turn came.
 const ROUNDS: u32 = 4;

@@ -19,12 +19,12 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::{ApiArgs, DevArgs};
-use crate::commands::base_snapshot;
 use crate::commands::client::Client;
 use crate::commands::host_ranges::HostRanges;
-use crate::commands::login;
+use crate::commands::{base_snapshot, login};
 use crate::config::{RuntimeKind, default_image};
 use crate::membership::founding;
+use crate::process::runtimes::LoadDaemon;
 use member::Member;
 
 const NODES_MAX: usize = 16;
@@ -61,7 +61,7 @@ struct ReadyNode {
     restart_command: Vec<String>,
 }
 
-pub async fn run(args: DevArgs, cancel: CancellationToken) -> Result<()> {
+pub async fn run(args: DevArgs, daemon: LoadDaemon, cancel: CancellationToken) -> Result<()> {
     ensure!((1..=NODES_MAX).contains(&args.nodes), "--nodes must be 1 to {NODES_MAX}");
     ensure!(!args.regions.is_empty(), "--regions needs at least one name");
     let last_port = u32::from(args.base_port) + args.nodes as u32 * u32::from(PORTS_PER_NODE);
@@ -78,7 +78,7 @@ pub async fn run(args: DevArgs, cancel: CancellationToken) -> Result<()> {
     let mut nodes = configure(&args, &root)?;
     let mut is_ready = false;
     let outcome = serve(&args, &mut nodes, &cancel, &mut is_ready).await;
-    let cleaned = tear_down(&mut nodes, args.ready_file.as_deref().filter(|_| is_ready)).await;
+    let cleaned = tear_down(&mut nodes, args.ready_file.as_deref().filter(|_| is_ready), daemon).await;
     match (outcome, cleaned) {
         (Err(error), Err(left)) => bail!("{error:#}; and something is left on this host: {left:#}"),
         (outcome, cleaned) => outcome.and(cleaned),
@@ -300,7 +300,7 @@ fn write_ready(path: &Path, ready: &Ready<'_>) -> Result<()> {
         .with_context(|| format!("write {}", path.display()))
 }
 
-async fn tear_down(nodes: &mut [Member], ready_file: Option<&Path>) -> Result<()> {
+async fn tear_down(nodes: &mut [Member], ready_file: Option<&Path>, daemon: LoadDaemon) -> Result<()> {
     eprintln!("stopping {} nodes", nodes.len());
     login::forget_dev();
     if let Some(path) = ready_file {
@@ -310,7 +310,7 @@ async fn tear_down(nodes: &mut [Member], ready_file: Option<&Path>) -> Result<()
     let mut removed = Ok(());
     for node in nodes.iter() {
         // If one node fails here, the sandboxes of the others must still be removed.
-        removed = removed.and(node.remove_sandboxes().await);
+        removed = removed.and(node.remove_sandboxes(daemon).await);
     }
     member::stop(nodes, Member::runner_pids).await;
     removed

@@ -13,21 +13,22 @@ use crate::config::{
     TracesConfig, WebhooksConfig, base_layout, default_preview_domain, default_snapshot,
 };
 use crate::images::bucket::Bucket;
-use crate::process::{runner, runtimes};
+use crate::process::runner;
+use crate::process::runtimes::{self, LoadDaemon};
 
 /// For the Raft logs and snapshots of the state.
 const DATA_DISK_FREE_GIB_MIN: u32 = 1;
 /// UDP buffers below this cost throughput between nodes on fast links.
 const UDP_BUFFER_BYTES_MIN: u64 = 2 * 1024 * 1024;
 
-pub async fn run(args: DoctorArgs) -> Result<ExitCode> {
+pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
     let config = match &args.config {
         Some(path) => Config::load(path)?,
         None => config_without_node(&args),
     };
     let mut findings = match args.config {
-        Some(_) => of_node(&config).await,
-        None => here(&config).await,
+        Some(_) => of_node(&config, daemon).await,
+        None => here(&config, daemon).await,
     };
     findings.extend(base_image(&config.runtime));
     let free_gib = config.free_disk_gib();
@@ -84,11 +85,11 @@ async fn check_bucket(config: &BucketConfig) -> Result<()> {
 }
 
 /// Asks the node's runner, which knows its own privileges. If none runs, checks what this process could do.
-async fn of_node(config: &Config) -> Vec<Finding> {
+async fn of_node(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
     match runner::remote(config).check().await {
         Ok(findings) => findings,
         Err(error) => {
-            let mut findings = here(config).await;
+            let mut findings = here(config, daemon).await;
             findings.push(Finding::Fault(error.to_string()));
             findings
         }
@@ -132,11 +133,11 @@ fn config_without_node(args: &DoctorArgs) -> Config {
 }
 
 /// Checks with temporary folders and a random node id.
-async fn here(config: &Config) -> Vec<Finding> {
+async fn here(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
     let checked = async {
         let scratch = tempfile::Builder::new().prefix("atoll-doctor-").tempdir()?;
         let (state_dir, layers_dir) = (scratch.path().join("state"), scratch.path().join("layers"));
-        let runtime = runtimes::open_in(state_dir, layers_dir, config, NodeId(rand::random()), None)?;
+        let runtime = runtimes::open_in(state_dir, layers_dir, config, NodeId(rand::random()), None, daemon)?;
         let findings = runtime.check().await;
         runner::teardown(&*runtime).await?;
         Ok::<_, anyhow::Error>(findings?)

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::client::Client;
 use super::output::{Table, show};
 use crate::cli::{DomainCommand, Output, ShowArgs};
-use crate::doors::objects::escaped;
+use crate::percent::escaped;
 
 pub async fn run(command: DomainCommand) -> Result<()> {
     let path = |name: &str| format!("/domains/{}", escaped(name.as_bytes()));

@@ -12,7 +12,7 @@ use super::client::{Client, text};
 use super::organizations::found;
 use super::output::{Table, say, show};
 use crate::cli::{KeyCommand, ShowArgs};
-use crate::doors::objects::escaped;
+use crate::percent::escaped;
 
 pub async fn run(command: KeyCommand) -> Result<()> {
     match command {

@@ -13,7 +13,7 @@ use super::client::{Client, text};
 use super::output::{Table, pass_on, say, show};
 use super::progress;
 use crate::cli::{BucketArgs, Output, SecretCommand, ShowArgs, SnapshotCommand, VolumeCommand};
-use crate::doors::objects::escaped;
+use crate::percent::escaped;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 

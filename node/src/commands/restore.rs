@@ -22,7 +22,7 @@ use atoll_runtime::Digest;
 use crate::clock::now_ms;
 use crate::commands::backup::TELL_EVERY;
 use crate::config::Config;
-use crate::control::backup::Backup;
+use crate::control::verb::Backup;
 use crate::images::open_store;
 use crate::membership::founding::{node_record, prepare_data_dir};
 use crate::membership::trust::cluster_ca;

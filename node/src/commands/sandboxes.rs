@@ -14,7 +14,7 @@ use super::output::{Table, pass_on, say, show};
 use super::progress::during;
 use super::ssh::{HOST, Way};
 use crate::cli::{ApiArgs, CreateArgs, Output, SandboxArgs, SandboxCommand, ShowArgs};
-use crate::doors::objects::escaped;
+use crate::percent::escaped;
 
 pub async fn run(command: SandboxCommand) -> Result<ExitCode> {
     match command {

@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use super::client::{Client, text};
 use super::login;
-use crate::doors::objects::escaped;
 use crate::files::{private_dir, write_private};
+use crate::percent::escaped;
 
 /// What the sandbox is called in the file.
 pub const HOST: &str = "sandbox";

@@ -18,7 +18,7 @@ use super::output::{Table, harmless, show, size};
 use super::progress::during;
 use super::sandboxes::each;
 use crate::cli::{Output, ShowArgs, TopArgs, TopSort};
-use crate::doors::objects::escaped;
+use crate::percent::escaped;
 use crate::process::signals;
 
 const EVERY: Duration = Duration::from_secs(2);

@@ -5,11 +5,11 @@ use atoll_api::ids::{NodeId, RequestId};
 use atoll_consensus::Feature;
 use futures_util::future::join_all;
 
-use super::cluster::may_administer;
 use super::plane::ControlPlane;
+use super::verb::callers::may_administer;
 use super::verb::sandboxes::AuditOfNode;
 use super::verb::{Ask, VerbError};
-use crate::audit::{AuditPage, AuditQuery};
+use crate::control::verb::audit::{AuditPage, AuditQuery};
 
 impl ControlPlane {
     /// What a node has noted that does not answer is missing.

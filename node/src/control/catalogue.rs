@@ -16,15 +16,17 @@ use atoll_images::store::Version;
 use tracing::info;
 use uuid::Uuid;
 
-use super::build::{again, is_build};
-use super::cluster::may_administer;
+use super::build::again;
 use super::region::unavailable;
 use super::requirements::{known_region, not_suspended};
+use super::verb::builds::is_build;
+use super::verb::callers::may_administer;
 use super::verb::catalogue::{self as ask, CatalogueVerb};
 use super::verb::*;
 use crate::clock::now_ms;
+use crate::config::DEFAULT_RESOURCES;
+use crate::images::credentials::password_of;
 use crate::images::names;
-use crate::membership::founding::DEFAULT_RESOURCES;
 use crate::membership::secrets::Secrets;
 
 pub struct CatalogueVerbs {
@@ -315,11 +317,6 @@ impl CatalogueVerbs {
     pub(super) async fn linearize(&self) -> Result<(), VerbError> {
         self.cluster.linearize().await.map_err(unavailable)
     }
-}
-
-/// The purpose that a registry's password is sealed for, so that it cannot be unsealed as another registry's.
-pub fn password_of(registry_id: Uuid) -> String {
-    format!("password of registry {registry_id}")
 }
 
 /// Tags that are moved regularly, so that a snapshot would not be reproducible.

@@ -17,16 +17,17 @@ use atoll_consensus::state::region::NodeHealth;
 use atoll_consensus::{Consensus, Feature, RegionGroup};
 use atoll_mesh::link::Link;
 
-use super::forward::Forwarder;
 use super::region::unavailable;
 use super::verb::cluster::{self as ask, ClusterVerb};
 use super::verb::*;
 use crate::clock::now_ms;
+use crate::control::verb::callers::{PUSH_GRANT_NAME, may_administer};
 use crate::leader::webhooks::reach::Reach;
 use crate::membership::founding::hint;
 use crate::membership::peers::Peers;
 use crate::membership::secrets::Secrets;
 use crate::owner::moves::{MovesHere, move_next};
+use crate::routing::forward::Forwarder;
 use crate::routing::key_uses::KeyUses;
 
 const JOIN_TTL_S_MAX: u64 = 7 * 24 * 3600;
@@ -35,13 +36,6 @@ const JOIN_USES_MAX: u32 = 1000;
 const PUSH_GRANT_MS: u64 = 3_600_000;
 /// Unexpired grants per organization. Each `snapshot push` of the CLI takes one.
 const PUSH_GRANTS_MAX: usize = 500;
-/// Prefix of the names of keys that are granted for pushes.
-pub(super) const PUSH_GRANT_NAME: &str = "registry push ";
-
-/// Whether the caller shows what was granted for a push, which opens nothing but the registry.
-pub fn only_pushes(caller: &Caller) -> bool {
-    caller.key_name.starts_with(PUSH_GRANT_NAME)
-}
 
 /// How long a region's leader may take to carry out a cordon. It looks every half second.
 const CORDON_DEADLINE: Duration = Duration::from_secs(5);
@@ -295,9 +289,4 @@ impl ClusterVerbs {
             ClusterOutcome::Rejected(rejection) => Err(VerbError::Conflict(rejection.to_string())),
         }
     }
-}
-
-pub fn may_administer(state: &ClusterState, caller: &Caller) -> bool {
-    let own = state.api_key_named(caller.organization_id, caller.user_id, &caller.key_name);
-    own.is_some_and(|(_, key)| key.may_administer)
 }

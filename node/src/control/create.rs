@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use atoll_api::access::Caller;
 use atoll_api::ids::{NodeId, RegionOrdinal, SandboxId};
 use atoll_api::isolation::{DOCKER, DOCKER_DATA, ISOLATION, Isolation, wants_docker};
-use atoll_api::sandbox::{Desired, Link, Phase, Resources, SandboxSpec, VolumeMount, Volumes};
+use atoll_api::sandbox::{Desired, Link, Phase, SandboxSpec, VolumeMount, Volumes};
 use atoll_api::tokens::PreviewToken;
 use atoll_api_rest::BuildProgress;
 use atoll_consensus::Feature;
@@ -30,6 +30,7 @@ use super::secrets::NO_PROXY;
 use super::verb::*;
 use super::volumes::BESIDE_VOLUMES;
 use crate::clock::now_ms;
+use crate::control::verb::spec::{AUTO_ARCHIVE_MINUTES, spec_of};
 use crate::owner::causes::{Told, tell};
 
 /// Maximum placements proposed for one sandbox.
@@ -40,8 +41,6 @@ const KNOWS_NODES_WITHIN: Duration = Duration::from_secs(3);
 pub(super) const LOOKS_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 const AUTO_STOP_MINUTES: u32 = 15;
-
-pub const AUTO_ARCHIVE_MINUTES: u32 = 7 * 24 * 60;
 
 impl RegionVerbs {
     pub(super) async fn create(
@@ -466,34 +465,5 @@ impl Where {
             | Reason::NoGvisor => VerbError::Conflict(message),
             _ => VerbError::NoRoom(message),
         })
-    }
-}
-
-/// The specification of a create that names only its snapshot.
-pub fn spec_of_default(snapshot_name: String, snapshot: SnapshotRecord) -> SandboxSpec {
-    spec_of(&CreateSandbox::default(), snapshot_name, snapshot)
-}
-
-fn spec_of(create: &CreateSandbox, snapshot_name: String, snapshot: SnapshotRecord) -> SandboxSpec {
-    let default = snapshot.default_resources;
-    SandboxSpec {
-        snapshot: snapshot_name,
-        image: snapshot.image,
-        user: create.user.clone().unwrap_or(snapshot.default_user),
-        env: create.env.clone(),
-        entrypoint: snapshot.entrypoint,
-        resources: Resources {
-            cpu: create.cpu.unwrap_or(default.cpu),
-            memory_gib: create.memory_gib.unwrap_or(default.memory_gib),
-            disk_gib: create.disk_gib.unwrap_or(default.disk_gib),
-        },
-        egress: create.egress.clone(),
-        allow_sudo: snapshot.allow_sudo,
-        link: None,
-        volumes: Default::default(),
-        secrets: Default::default(),
-        buckets: create.buckets.clone(),
-        isolation: snapshot.isolation,
-        docker: false,
     }
 }

@@ -12,8 +12,8 @@ use super::users::first_key;
 use super::verb::members as ask;
 use super::verb::*;
 use crate::clock::now_ms;
+use crate::control::verb::callers::is_login;
 use crate::mail::address;
-use crate::routing::logins;
 
 const VALID_FOR_MS: u64 = 7 * 24 * 3_600 * 1_000;
 const VALID_FOR_MS_MAX: u64 = 90 * 24 * 3_600 * 1_000;
@@ -164,7 +164,7 @@ impl MemberVerbs {
         } else {
             (caller.user_id, None)
         };
-        let key = (!logins::is_login(caller)).then(|| ApiKey::from_random(rand::random()));
+        let key = (!is_login(caller)).then(|| ApiKey::from_random(rand::random()));
         let record = |key: &ApiKey| first_key(key, organization_id, user_id);
         let joining = Joining { user_id, user, key: key.as_ref().map(|key| (key.hash(), record(key))) };
         self.join(invitation.invitation_id, joining).await?;

@@ -8,11 +8,12 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, ClusterState};
 use tracing::info;
 
-use super::cluster::{ClusterVerbs, PUSH_GRANT_NAME, may_administer};
+use super::cluster::ClusterVerbs;
+use super::verb::callers::{PUSH_GRANT_NAME, may_administer};
 use super::verb::{NewApiKey, Password, VerbError, cluster as ask};
 use crate::clock::now_ms;
+use crate::control::verb::callers::{LOGIN_NAME, is_login};
 use crate::membership::founding::hint;
-use crate::routing::logins::{LOGIN_NAME, is_login};
 
 impl ClusterVerbs {
     pub(super) async fn list_api_keys(&self, caller: &Caller) -> Vec<ApiKeyRecord> {

@@ -11,8 +11,8 @@ use atoll_consensus::state::region::{RegionState, SandboxFilter, SandboxRecord};
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 
-use super::build::progress;
 use super::public_state::{is_recoverable, public_state};
+use super::verb::builds::progress;
 use super::verb::{Between, Bounds, ListSandboxes, SortBy, SortKey};
 
 /// Last use of a sandbox, in milliseconds since the epoch.

@@ -15,14 +15,14 @@ use atoll_consensus::state::cluster::{
 use tracing::info;
 use uuid::Uuid;
 
-use super::cluster::may_administer;
 use super::keys::shown_keys;
 use super::region::unavailable;
+use super::verb::callers::may_administer;
 use super::verb::members::{self as ask, MemberVerb};
 use super::verb::*;
 use crate::clock::now_ms;
+use crate::control::verb::callers::is_login;
 use crate::mail::Mailer;
-use crate::routing::logins::is_login;
 
 pub struct MemberVerbs {
     pub cluster: ClusterGroup,

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::public_state::{state_at, volume_state};
-use super::volumes::name_given;
+use super::verb::volume_names::name_given;
 
 /// The event of a message that somebody tries an endpoint with.
 pub const TEST: &str = "webhook.test";

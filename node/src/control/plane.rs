@@ -17,7 +17,6 @@ use super::buckets::BucketVerbs;
 use super::catalogue::CatalogueVerbs;
 use super::cluster::ClusterVerbs;
 use super::create::isolation_of;
-use super::forward::Forwarder;
 use super::members::MemberVerbs;
 use super::organizations::default_region;
 use super::region::RegionVerbs;
@@ -25,6 +24,7 @@ use super::requirements::not_suspended;
 use super::verb::sandboxes::{self as ask, SandboxVerb};
 use super::verb::*;
 use super::webhooks::endpoints::WebhookVerbs;
+use crate::routing::forward::Forwarder;
 
 pub struct ControlPlane {
     pub home: RegionName,

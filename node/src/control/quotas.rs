@@ -7,10 +7,11 @@ use atoll_consensus::state::cluster::ClusterCommand;
 use atoll_consensus::state::region::{Quota, RegionCommand};
 use futures_util::future::join_all;
 
-use super::cluster::{ClusterVerbs, may_administer};
+use super::cluster::ClusterVerbs;
 use super::plane::ControlPlane;
 use super::region::{RegionVerbs, unavailable};
 use super::requirements::known_region;
+use super::verb::callers::may_administer;
 use super::verb::sandboxes::{SetQuota, UsageOfRegion};
 use super::verb::*;
 use crate::clock::now_ms;

@@ -11,10 +11,10 @@ use atoll_consensus::state::cluster::{
 };
 use tracing::{info, warn};
 
-use super::catalogue::password_of;
 use super::cluster::ClusterVerbs;
 use super::region::unavailable;
 use super::verb::{Rotated, VerbError};
+use crate::images::credentials::password_of;
 use crate::leader::webhooks::signature;
 use crate::membership::public_certificate::{ACME_ACCOUNT, PUBLIC_KEY};
 use crate::membership::secrets::NEXT_SECRET;

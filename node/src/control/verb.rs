@@ -14,11 +14,12 @@ use atoll_consensus::state::cluster::{
 use atoll_consensus::state::region::{Quota, Span};
 use serde::{Deserialize, Serialize};
 
-use crate::audit::AuditPage;
+use crate::control::verb::audit::AuditPage;
 
 mod listing;
 mod model;
 
+pub use backup::Backup;
 pub use listing::*;
 pub use model::*;
 
@@ -100,10 +101,16 @@ macro_rules! verbs {
     };
 }
 
+pub mod audit;
+mod backup;
+pub mod builds;
+pub mod callers;
 pub mod catalogue;
 pub mod cluster;
 pub mod members;
 pub mod sandboxes;
+pub mod spec;
+pub mod volume_names;
 pub mod webhooks;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -9,21 +9,21 @@ use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec, VolumeM
 use atoll_api::tokens::PreviewToken;
 use atoll_consensus::Feature;
 use atoll_consensus::place::{Needs, can_take};
-use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, SandboxRecord, Tie};
+use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, Tie};
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 
-use super::create::{Where, spec_of_default};
+use super::create::Where;
 use super::plane::ControlPlane;
 use super::region::RegionVerbs;
 use super::verb::sandboxes::{CreateVolume, Volume, VolumesOfRegion};
+use super::verb::spec::spec_of_default;
 use super::verb::*;
 use crate::clock::now_ms;
+use crate::control::verb::volume_names::{PREFIX, volume_name};
 use crate::owner::moves::move_volume;
 
-/// Sandboxes' own names have no slash.
-const PREFIX: &str = "volume/";
 /// Its process only waits, so nothing else is reserved for it.
 const RESOURCES: Resources = Resources { cpu: 0, memory_gib: 0, disk_gib: 10 };
 /// One whose node does not answer is shown without what it holds.
@@ -31,15 +31,6 @@ const USAGE_WITHIN: Duration = Duration::from_secs(1);
 const ASKED_AT_ONCE: usize = 32;
 const DOCKER: &str =
     "its node runs sandboxes by Docker, which cannot share their files: use nodes with the embedded runtime";
-
-/// The name that its user gave it.
-pub fn volume_name(record: &SandboxRecord) -> &str {
-    name_given(&record.name)
-}
-
-pub fn name_given(name: &str) -> &str {
-    name.strip_prefix(PREFIX).unwrap_or(name)
-}
 
 /// SDKs up to 0.120 look for these words before they create a volume.
 fn not_found(volume: &SandboxReference) -> VerbError {

@@ -14,9 +14,9 @@ use futures_util::future::select_all;
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::control::build::build_of;
 use crate::control::public_state::state_of;
 use crate::control::verb::SandboxView;
+use crate::control::verb::builds::build_of;
 use crate::doors::rest::{Event, SandboxEvent, SnapshotEvent, snapshot_state};
 
 pub mod afar;

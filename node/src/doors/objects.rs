@@ -37,7 +37,6 @@ pub use contexts::ContextHash;
 pub use contexts::Contexts;
 pub use credentials::{Issued, Issuer};
 pub use door::{ObjectStorage, router};
-pub use signature::escaped;
 
 /// The only bucket. Path-style requests only: `https://node/<bucket>/…`.
 pub const BUCKET: &str = "atoll-contexts";

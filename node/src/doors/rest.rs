@@ -73,18 +73,16 @@ use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::audit::AuditEntry;
 use crate::control::verb::Control;
+use crate::control::verb::audit::AuditEntry;
 use crate::doors::events::afar::Listened;
 use crate::doors::objects::{self, Issuer, ObjectStorage};
 use crate::images::anywhere::Blobs;
 use crate::images::build_logs::BuildLogSource;
-use crate::metrics::Metrics;
 
 pub use door::Door;
 pub use events::{Event, SandboxEvent, SnapshotEvent};
 pub use facts::ClusterFacts;
-pub(crate) use input::is_too_long;
 pub use present::snapshot_state;
 pub use serve::serve;
 pub use throttle::Throttle;
@@ -109,8 +107,8 @@ pub struct RestParts {
     /// What `/api/health/ready` answers. Called for each request: must not block.
     pub readiness: Arc<dyn Fn() -> Readiness + Send + Sync>,
     pub blobs: Arc<dyn Blobs>,
-    /// What `/metrics` answers.
-    pub metrics: Arc<Metrics>,
+    /// Renders the body of `/metrics`. May block.
+    pub metrics: Arc<dyn Fn() -> Result<String, std::fmt::Error> + Send + Sync>,
     /// Events for listening SDKs. A listener that lags behind by more than the channel's capacity is disconnected.
     pub events: broadcast::Sender<Event>,
     /// By whom events of other regions are asked for.

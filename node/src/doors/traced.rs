@@ -7,8 +7,11 @@ use axum::middleware::Next;
 use axum::response::Response;
 use http::HeaderValue;
 use opentelemetry::context::FutureExt;
+use opentelemetry::trace::TraceContextExt;
+use tracing::Span;
+use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-use crate::traces::context_of;
+use crate::traces::{context_of, continue_from, parent_of};
 
 pub async fn traced(request: Request, next: Next) -> Response {
     let parent = request.headers().get(TraceParent::HEADER).and_then(|text| text.to_str().ok()?.parse().ok());
@@ -19,4 +22,22 @@ pub async fn traced(request: Request, next: Next) -> Response {
         response.headers_mut().insert(ROUTE_HEADER, route);
     }
     response
+}
+
+/// For the edge, which knows nothing of OpenTelemetry.
+#[derive(Debug)]
+pub struct ForEdge;
+
+impl atoll_edge::Traces for ForEdge {
+    fn continue_from(&self, span: &Span, parent: TraceParent) {
+        continue_from(span, parent);
+    }
+
+    fn parent(&self, span: &Span) -> Option<TraceParent> {
+        if span.is_disabled() { None } else { parent_of(&span.context()) }
+    }
+
+    fn rename(&self, span: &Span, name: String) {
+        span.context().span().update_name(name);
+    }
 }

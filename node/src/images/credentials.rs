@@ -8,7 +8,6 @@ use atoll_consensus::state::cluster::RegistryRecord;
 use atoll_images::store::{Credentials, KnownCredentials, Reference};
 use tracing::error;
 
-use crate::control::catalogue::password_of;
 use crate::membership::secrets::Secrets;
 
 #[derive(Clone)]
@@ -54,6 +53,11 @@ impl KnownCredentials for RegistryPasswords {
 fn is_in_project(repository: &str, project: &str) -> bool {
     !project.is_empty()
         && repository.strip_prefix(project).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// The purpose that a registry's password is sealed for, so that it cannot be unsealed as another registry's.
+pub fn password_of(registry_id: uuid::Uuid) -> String {
+    format!("password of registry {registry_id}")
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! What an image's name means to an organization: one of its own images, pushed to any node, or one of an external
 //! registry. It cannot see other organizations' images.
 
-use atoll_api::ids::OrganizationId;
+use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_images::store::{LOCAL_HOST, Named, Reference, Store, StoreError};
 
@@ -94,6 +94,16 @@ fn is_a_door_of_ours(state: &ClusterState, host: &str) -> bool {
 
 fn begins_with_an_id(repository: &str) -> bool {
     repository.split('/').next().is_some_and(|first| first.parse::<uuid::Uuid>().is_ok())
+}
+
+/// Name of the image of a sandbox's disk, without a version.
+pub fn image_name(organization_id: OrganizationId, sandbox_id: SandboxId) -> String {
+    format!("{LOCAL_HOST}/{organization_id}/sandbox-{sandbox_id}")
+}
+
+/// Whose disks are in a repository of ours. See [`image_name`].
+pub fn sandbox_of(repository: &str) -> Option<SandboxId> {
+    repository.split_once('/')?.1.strip_prefix("sandbox-")?.parse().ok()
 }
 
 #[cfg(test)]

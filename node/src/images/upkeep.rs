@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use crate::doors::registry::Registry;
 use crate::images::blobs::{PeerStores, names_of};
-use crate::owner::captures::sandbox_of;
+use crate::images::names::sandbox_of;
 
 const COLLECT_EVERY: Duration = Duration::from_secs(600);
 /// How often the checkpoints of deleted sandboxes are looked for. If there are any, the store is collected early.

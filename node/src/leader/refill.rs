@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::clock::now_ms;
-use crate::control::create::{AUTO_ARCHIVE_MINUTES, spec_of_default};
+use crate::control::verb::spec::{AUTO_ARCHIVE_MINUTES, spec_of_default};
 use crate::leader::queue::barred;
 use crate::membership::peers::Peers;
 use crate::membership::secrets::Secrets;

@@ -17,12 +17,10 @@ use atoll_consensus::state::cluster::{
 };
 
 use crate::clock::now_ms;
-use crate::config::{Config, FURTHER_SNAPSHOTS};
+use crate::config::{Config, DEFAULT_RESOURCES, FURTHER_SNAPSHOTS};
 use crate::files::{private_dir, write_private};
 use crate::membership::trust::SEALED_CA_KEY;
 
-/// The resources of a snapshot that specifies none. A create without numbers gets its snapshot's.
-pub const DEFAULT_RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 3 };
 /// A browser and a screen need more, and so do containers.
 const FURTHER_RESOURCES: Resources = Resources { cpu: 2, memory_gib: 4, disk_gib: 8 };
 const DEFAULT_USER: &str = "daytona";

@@ -14,8 +14,8 @@ use atoll_runtime::Kept;
 use tokio_util::sync::CancellationToken;
 
 use super::Owner;
-use super::captures::image_name;
 use super::specs::Specs;
+use crate::images::names::image_name;
 
 /// All assignments are made and sent on this tick, in case a change was missed.
 const TICK: Duration = Duration::from_secs(2);

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
-use atoll_api::ids::{Generation, NodeId, OrganizationId, SandboxId};
+use atoll_api::ids::{Generation, NodeId, SandboxId};
 use atoll_api::sandbox::Placement;
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
@@ -14,7 +14,7 @@ use atoll_consensus::state::cluster::{
 use atoll_consensus::state::region::{
     CaptureOutcome, CapturePurpose, Checkpoint, MemoryOutcome, RegionCommand, RegionOutcome, SandboxRecord,
 };
-use atoll_images::store::{LOCAL_HOST, Origin, Reference, Store};
+use atoll_images::store::{Origin, Reference, Store};
 use atoll_reconciler::{Captured, CheckpointTaken};
 use atoll_runtime::Kept;
 use tracing::{debug, info, warn};
@@ -30,16 +30,6 @@ pub struct Captures {
     store: Store,
     /// Captures being settled: the runner repeats its reports meanwhile.
     under_way: Mutex<BTreeSet<(SandboxId, u64)>>,
-}
-
-/// Name of the image of a sandbox's disk, without a version.
-pub fn image_name(organization_id: OrganizationId, sandbox_id: SandboxId) -> String {
-    format!("{LOCAL_HOST}/{organization_id}/sandbox-{sandbox_id}")
-}
-
-/// Whose disks are in a repository of ours. See [`image_name`].
-pub fn sandbox_of(repository: &str) -> Option<SandboxId> {
-    repository.split_once('/')?.1.strip_prefix("sandbox-")?.parse().ok()
 }
 
 impl Captures {

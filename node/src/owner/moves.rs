@@ -30,6 +30,7 @@ use tracing::{info, warn};
 
 use super::Owner;
 use crate::clock::now_ms;
+use crate::control::verb::{DrainStep, MovedSandbox};
 use crate::images::copies::Copies;
 use crate::leader::queue::barred;
 use crate::membership::peers::Peers;
@@ -50,28 +51,6 @@ struct Question {
     /// Instead of the next sandbox to any node. Only to nodes that know it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     only: Option<(SandboxId, NodeId)>,
-}
-
-/// One step of draining a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DrainStep {
-    /// `None`: nothing is left to move.
-    pub moved: Option<MovedSandbox>,
-    /// Running sandboxes that can still be moved.
-    pub left: u32,
-    /// Running sandboxes that cannot: linked ones, members of warm pools, and those with volumes.
-    pub staying: u32,
-    /// Sandboxes, running or not, of whose disk no other node has a copy, or none yet with the last changes.
-    #[serde(default)]
-    pub only_here: u32,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MovedSandbox {
-    pub sandbox_id: SandboxId,
-    pub name: String,
-    pub to: NodeId,
-    pub interruption_ms: u64,
 }
 
 /// Set once this node owns sandboxes.

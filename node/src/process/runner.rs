@@ -14,22 +14,40 @@ use atoll_api::ids::NodeId;
 use atoll_certs::identity::NodeIdentity;
 use atoll_runtime::Runtime;
 use atoll_runtime::remote::{ServeConfig, bind, serve};
+use clap::Args;
 use rustix::process::geteuid;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-use crate::cli::RunnerArgs;
 use crate::config::Config;
 use crate::process::account::Ids;
 use crate::process::parent::{self, Parent};
-use crate::process::{runtimes, service_manager};
+use crate::process::runtimes::{self, LoadDaemon};
+use crate::process::service_manager;
 
 /// How often to check whether `cluster init` or `node join` has created this runner's node.
 const LOOK_FOR_IDENTITY_EVERY: Duration = Duration::from_millis(100);
 const PREPARE_DEADLINE: Duration = Duration::from_secs(60);
 const TEARDOWN_DEADLINE: Duration = Duration::from_secs(120);
 
-pub async fn run(args: RunnerArgs, cancel: CancellationToken) -> Result<()> {
+#[derive(Debug, Args)]
+pub struct RunnerArgs {
+    /// The node's own configuration.
+    #[arg(long, value_name = "FILE", default_value = "/etc/atoll/node.toml")]
+    pub config: PathBuf,
+    /// The control group (version 2) that sandboxes get theirs in, as in /proc/self/cgroup. Default: this process's own if it
+    /// was delegated (systemd's Delegate=yes), else the root.
+    #[arg(long, value_name = "GROUP")]
+    pub cgroup_parent: Option<PathBuf>,
+    /// End when this process, which must be the parent, has ended.
+    #[arg(long, value_name = "PID", hide = true)]
+    pub parent: Option<i32>,
+    /// Remove every sandbox then.
+    #[arg(long, hide = true, requires = "parent")]
+    pub remove_with_parent: bool,
+}
+
+pub async fn run(args: RunnerArgs, daemon: LoadDaemon, cancel: CancellationToken) -> Result<()> {
     let config = Config::load(&args.config)?;
     let (node, state_dir) = (node_ids(&config)?, config.state_dir());
     if !geteuid().is_root() {
@@ -42,7 +60,7 @@ pub async fn run(args: RunnerArgs, cancel: CancellationToken) -> Result<()> {
     let pid_file = state_dir.join("runner.pid");
     std::fs::write(&pid_file, std::process::id().to_string()).context("write the pid file")?;
 
-    let served = serve_node(&config, node, &cancel, &parent_ended, &args).await;
+    let served = serve_node(&config, node, &cancel, &parent_ended, &args, daemon).await;
     let _ = std::fs::remove_file(pid_file);
     served
 }
@@ -53,9 +71,10 @@ async fn serve_node(
     cancel: &CancellationToken,
     parent: &Parent,
     args: &RunnerArgs,
+    daemon: LoadDaemon,
 ) -> Result<()> {
     let Some(node_id) = identity_arrives(config, cancel).await? else { return Ok(()) };
-    let runtime = runtimes::open(config, node_id, args.cgroup_parent.clone())?;
+    let runtime = runtimes::open(config, node_id, args.cgroup_parent.clone(), daemon)?;
     // What runs already must be known before the node asks for it. The node reports a problem and tries again.
     let prepared = cancel.run_until_cancelled(tokio::time::timeout(PREPARE_DEADLINE, runtime.prepare()));
     let Some(prepared) = prepared.await else { return end(&*runtime, parent, args).await };

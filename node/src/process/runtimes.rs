@@ -20,10 +20,18 @@ pub const ZYGOTE: &str = "zygote";
 /// The same for what mounts buckets.
 pub const BUCKET_CLIENT: &str = "bucket-client";
 
+/// Returns the sandbox daemon. The binary crate supplies this function, so that no library depends on the assets.
+pub type LoadDaemon = fn() -> Result<&'static [u8]>;
+
 /// Blocks for some milliseconds. Creates nothing outside the runtime's own folder and control groups.
-pub fn open(config: &Config, node_id: NodeId, cgroup_parent: Option<PathBuf>) -> Result<Arc<dyn Runtime>> {
+pub fn open(
+    config: &Config,
+    node_id: NodeId,
+    cgroup_parent: Option<PathBuf>,
+    daemon: LoadDaemon,
+) -> Result<Arc<dyn Runtime>> {
     let state_dir = config.state_dir().join("embedded");
-    open_in(state_dir, config.layers_dir(), config, node_id, cgroup_parent)
+    open_in(state_dir, config.layers_dir(), config, node_id, cgroup_parent, daemon)
 }
 
 /// Like [`open`], with folders chosen by the caller.
@@ -33,6 +41,7 @@ pub fn open_in(
     config: &Config,
     node_id: NodeId,
     cgroup_parent: Option<PathBuf>,
+    daemon: LoadDaemon,
 ) -> Result<Arc<dyn Runtime>> {
     let runtime = &config.runtime;
     match runtime.kind {
@@ -54,7 +63,7 @@ pub fn open_in(
                 bucket_client: vec![program.clone().into_os_string(), OsString::from(BUCKET_CLIENT)],
                 bucket_networks: runtime.bucket_networks()?,
                 zygote: vec![program.into_os_string(), OsString::from(ZYGOTE)],
-                daemon_binary: Bytes::from_static(atoll_assets::daemon()?),
+                daemon_binary: Bytes::from_static(daemon()?),
                 cgroup_parent,
                 uid_base: runtime.uid_base,
                 network: NetworkConfig { range, ..NetworkConfig::new(node_id) },

@@ -19,7 +19,7 @@ use atoll_mesh::stream::{StreamHeader, answer, read_message};
 use serde::{Deserialize, Serialize};
 
 use crate::clock::now_ms;
-use crate::control::forward::Forwarder;
+use crate::routing::forward::Forwarder;
 use crate::routing::key_uses::KeyUses;
 use crate::routing::logins::Logins;
 

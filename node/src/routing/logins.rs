@@ -22,16 +22,10 @@ use uuid::Uuid;
 
 use crate::clock::now_ms;
 use crate::config::LoginConfig;
+use crate::control::verb::callers::LOGIN_NAME;
 
-/// In place of a key's name. No key has a name that begins so.
-pub const LOGIN_NAME: &str = "login of ";
 const CONNECTED_WITHIN: Duration = Duration::from_secs(3);
 const NAME_CHARS_MAX: usize = 255;
-
-/// Whether the caller has logged in, and shows no API key.
-pub fn is_login(caller: &Caller) -> bool {
-    caller.key_name.starts_with(LOGIN_NAME)
-}
 
 pub struct Logins {
     provider: Provider,

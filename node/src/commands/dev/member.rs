@@ -15,7 +15,8 @@ use crate::commands::host_ranges::HostRanges;
 use crate::commands::make_config;
 use crate::config::{Capacity, Config};
 use crate::process::account::Account;
-use crate::process::{runner, runtimes};
+use crate::process::runner;
+use crate::process::runtimes::{self, LoadDaemon};
 
 const STOP_DEADLINE: Duration = Duration::from_secs(15);
 /// Above the ids that distributions give to accounts. systemd may use them for services with `DynamicUser=`.
@@ -176,14 +177,14 @@ impl Member {
     }
 
     /// Removes them through the node's runner, or directly if that no longer runs.
-    pub(super) async fn remove_sandboxes(&self) -> Result<()> {
+    pub(super) async fn remove_sandboxes(&self, daemon: LoadDaemon) -> Result<()> {
         let Ok(Some(identity)) = NodeIdentity::load(&self.config.layout().identity_dir()) else {
             return Ok(());
         };
         let removed = match self.runner_pids().iter().any(|pid| is_alive(*pid)) {
             true => runner::teardown(&*runner::remote(&self.config)).await,
             false => {
-                let runtime = runtimes::open(&self.config, identity.node_id(), None)?;
+                let runtime = runtimes::open(&self.config, identity.node_id(), None, daemon)?;
                 runner::teardown(&*runtime).await
             }
         };

@@ -21,8 +21,6 @@ use atoll_consensus::state::region::{
 use serde::{Deserialize, Serialize};
 
 use super::SandboxReference;
-pub use crate::control::backup::Backup;
-pub use crate::owner::moves::DrainStep;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateSandbox {
@@ -494,4 +492,26 @@ pub struct MessagePage {
     pub messages: Vec<(MessageId, Message)>,
     pub dropped: u64,
     pub unreachable_regions: Vec<RegionName>,
+}
+
+/// One step of draining a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainStep {
+    /// `None`: nothing is left to move.
+    pub moved: Option<MovedSandbox>,
+    /// Running sandboxes that can still be moved.
+    pub left: u32,
+    /// Running sandboxes that cannot: linked ones, members of warm pools, and those with volumes.
+    pub staying: u32,
+    /// Sandboxes, running or not, of whose disk no other node has a copy, or none yet with the last changes.
+    #[serde(default)]
+    pub only_here: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovedSandbox {
+    pub sandbox_id: SandboxId,
+    pub name: String,
+    pub to: NodeId,
+    pub interruption_ms: u64,
 }

@@ -15,7 +15,7 @@ use super::{
     RegionUsage, SandboxPage, SandboxReference, SandboxView, SignedPreview, SortKey, SshAccess, SshValidity,
     VolumeView,
 };
-use crate::audit::{AuditPage, AuditQuery};
+use crate::control::verb::audit::{AuditPage, AuditQuery};
 
 verbs! {
     SandboxVerb in Sandbox {

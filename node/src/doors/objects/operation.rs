@@ -6,7 +6,8 @@ use http::{Method, Uri};
 use super::BUCKET;
 use super::contexts::ContextHash;
 use super::errors::S3Error;
-use super::signature::{escaped, unescaped};
+use super::signature::unescaped;
+use crate::percent::escaped;
 
 /// The only file of a context.
 pub(super) const FILE: &str = "context.tar";

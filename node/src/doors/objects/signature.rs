@@ -8,6 +8,7 @@ use super::credentials::Issued;
 use super::errors::S3Error;
 use super::operation::Query;
 use super::payload::Payload;
+use crate::percent::escaped;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const SERVICE: &str = "s3";
@@ -306,20 +307,6 @@ fn signing_key(secret: &str, scope: &str) -> hmac::Key {
 /// Clients escape different characters in the path, but what they sign is escaped in one way.
 fn canonical_path(path: &str) -> String {
     path.split('/').map(|segment| escaped(&unescaped(segment))).collect::<Vec<_>>().join("/")
-}
-
-/// Percent-encodes everything but letters, digits and `-._~`.
-pub fn escaped(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for byte in bytes {
-        match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                text.push(char::from(*byte))
-            }
-            _ => text.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    text
 }
 
 /// Malformed escapes stay as they are.

@@ -16,8 +16,8 @@ use http::{HeaderMap, Request};
 use ring::{digest, hmac};
 use tower::ServiceExt;
 
-use super::signature::escaped;
 use super::*;
+use crate::percent::escaped;
 
 const HASH: &str = "0123456789abcdef0123456789abcdef";
 const HOST: &str = "127.0.0.1:9101";

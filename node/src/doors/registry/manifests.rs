@@ -220,7 +220,7 @@ async fn read_body(asked: &Asked<'_>, body: &mut Untaken) -> Result<bytes::Bytes
     }
     match timeout(BODY_DEADLINE, axum::body::to_bytes(body.take(), BYTES_MAX)).await {
         Ok(Ok(json)) => Ok(json),
-        Ok(Err(error)) if crate::doors::rest::is_too_long(&error) => Err(too_large),
+        Ok(Err(error)) if crate::body_limit::is_too_long(&error) => Err(too_large),
         Ok(Err(_)) | Err(_) => Err(RegistryError::BodyBroken),
     }
 }

@@ -20,8 +20,8 @@ use super::errors::ApiError;
 use super::input::{Queries, Segments};
 use super::organizations::named;
 use super::visitor::Visitor;
-use crate::audit::{AuditEntry, AuditQuery, actor, client_of};
 use crate::clock::now_ms;
+use crate::control::verb::audit::{AuditEntry, AuditQuery, actor, client_of};
 use crate::control::verb::sandboxes::Audit;
 
 const PAGE_MAX: i64 = 200;

@@ -8,8 +8,7 @@ use atoll_consensus::state::cluster::{
     ApiKeyRecord, ClusterState, DomainRecord, NodeRecord, OrganizationRecord, RegionRecord, UserRecord,
 };
 
-use crate::control::cluster::may_administer;
-use crate::routing::logins::is_login;
+use crate::control::verb::callers::{is_login, may_administer};
 
 /// Reads of this node's replica, which may be a moment behind. Never blocks.
 pub trait ClusterFacts: Send + Sync + 'static {

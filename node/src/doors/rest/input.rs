@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 
 use super::RestState;
 use super::errors::ApiError;
+use crate::body_limit::is_too_long;
 use crate::control::verb::SandboxReference;
 
 pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
@@ -238,17 +239,6 @@ async fn read(body: axum::body::Body) -> Result<Bytes, ApiError> {
         Ok(Err(_)) => Err(ApiError::Invalid("the body ended before its announced length".to_owned())),
         Err(_) => Err(ApiError::BodyTooSlow),
     }
-}
-
-pub(crate) fn is_too_long(error: &axum::Error) -> bool {
-    let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
-    while let Some(error) = cause {
-        if error.is::<http_body_util::LengthLimitError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
 }
 
 fn parse<T: DeserializeOwned>(bytes: &Bytes) -> Result<Body<T>, ApiError> {

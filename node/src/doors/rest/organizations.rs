@@ -21,8 +21,8 @@ use super::input::{Body, Segments};
 use super::secrets::SECRETS_PER_SANDBOX_MAX;
 use super::visitor::Visitor;
 use crate::clock::now_ms;
+use crate::control::verb::callers::is_login;
 use crate::control::verb::cluster as ask;
-use crate::routing::logins::is_login;
 
 const REASON_CHARS_MAX: usize = 1_000;
 

@@ -13,10 +13,10 @@ use http::HeaderValue;
 
 use super::door::Door;
 use super::vocabulary::Vocabulary;
-use crate::control::build::is_build;
 use crate::control::public_state::{is_recoverable, state_of, volume_state};
+use crate::control::verb::builds::is_build;
+use crate::control::verb::volume_names::volume_name;
 use crate::control::verb::{AnyVolume, BucketView, BuildView, SandboxView, VolumeView, WarmPoolView};
-use crate::control::volumes::volume_name;
 
 /// Lists the regions whose sandboxes are missing from a response.
 pub(super) const UNREACHABLE_REGIONS_HEADER: &str = "x-atoll-unreachable-regions";

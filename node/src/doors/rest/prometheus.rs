@@ -11,14 +11,16 @@ use serde::Serialize;
 use super::RestState;
 use super::errors::ApiError;
 use super::visitor::Visitor;
-use crate::metrics;
+
+/// The Prometheus text exposition format.
+const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 pub(super) async fn metrics(State(state): State<RestState>, visitor: Visitor) -> Result<Response, ApiError> {
     administrator(&state, &visitor)?;
     let metrics = state.metrics.clone();
-    let written = tokio::task::spawn_blocking(move || metrics.text()).await;
+    let written = tokio::task::spawn_blocking(move || metrics()).await;
     match written {
-        Ok(Ok(text)) => Ok(([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response()),
+        Ok(Ok(text)) => Ok(([(CONTENT_TYPE, TEXT_FORMAT)], text).into_response()),
         failed => Err(ApiError::Bug(format!("cannot write the metrics: {failed:?}"))),
     }
 }

@@ -59,8 +59,8 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use super::*;
-use crate::audit::{AuditPage, AuditQuery};
 use crate::control::public_state::public_state;
+use crate::control::verb::audit::{AuditPage, AuditQuery};
 use crate::control::verb::catalogue::{self, CatalogueVerb};
 use crate::control::verb::cluster::{self, ClusterVerb};
 use crate::control::verb::members::{self, MemberVerb};

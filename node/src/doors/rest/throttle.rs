@@ -10,8 +10,8 @@ use atoll_api::ids::OrganizationId;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
 
 use super::errors::ApiError;
-use crate::audit::client_of;
 use crate::config::RateLimits;
+use crate::control::verb::audit::client_of;
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// Counts that are kept at a time. When there are more, those whose minute is over are forgotten, and further addresses share one.

@@ -12,15 +12,14 @@ use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 
-use super::RestState;
 use super::audit::Deed;
 use super::door::Door;
 use super::errors::ApiError;
 use super::frame::Framed;
 use super::vocabulary::Vocabulary;
-use super::{held, permissions, throttle};
-use crate::control::cluster::only_pushes;
+use super::{RestState, held, permissions, throttle};
 use crate::control::verb::Ask;
+use crate::control::verb::callers::only_pushes;
 
 const ORGANIZATION_HEADER: &str = "x-daytona-organization-id";
 

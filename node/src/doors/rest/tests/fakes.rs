@@ -235,7 +235,7 @@ pub fn healthy_cluster(verb: &ClusterVerb) -> VerbAnswer {
             VerbAnswer::WarmPool(Box::new(warm_pool_view(*size)))
         }
         ClusterVerb::DrainNode(cluster::DrainNode { node_id, .. }) => {
-            let moved = crate::owner::moves::MovedSandbox {
+            let moved = crate::control::verb::MovedSandbox {
                 sandbox_id: sandbox_id(),
                 name: "mine".into(),
                 to: *node_id,

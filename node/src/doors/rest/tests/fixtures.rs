@@ -261,8 +261,8 @@ pub fn cluster_state() -> ClusterState {
     state
 }
 
-pub fn backup() -> crate::control::backup::Backup {
-    crate::control::backup::Backup {
+pub fn backup() -> crate::control::verb::Backup {
+    crate::control::verb::Backup {
         taken_at_ms: NOW_MS,
         version: "0.1.0".into(),
         secret: atoll_certs::seal::ClusterSecret::from_bytes([1; 32]),

@@ -65,7 +65,7 @@ impl World {
             facts: Arc::new(cluster_state()),
             throttle: Arc::new(Throttle::new(limits)),
             readiness,
-            metrics: Arc::default(),
+            metrics: Arc::new(|| Ok(String::new())),
             blobs: Arc::new(NoBlobs),
             events: events.clone(),
             listened: Default::default(),

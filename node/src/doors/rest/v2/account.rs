@@ -12,7 +12,7 @@ use super::super::input::Body;
 use super::super::visitor::{self, Shown, Visitor};
 use super::model::{CurrentKey, ExchangeToken, ExchangedToken, KeyContext};
 use crate::clock::now_ms;
-use crate::routing::logins::is_login;
+use crate::control::verb::callers::is_login;
 
 /// The one project that every organization has.
 const PROJECT: &str = "default";

@@ -21,7 +21,7 @@ use super::create::is_own_arch;
 use super::model::{CreateImage, Image, ImagePage, ImageSource, NameImage, Operation};
 use super::present::CLASS;
 use super::sandboxes::Accepted;
-use crate::control::build::{is_build, name_of};
+use crate::control::verb::builds::{is_build, name_of};
 use crate::control::verb::{BuildWish, NewSnapshot, VerbError, catalogue as ask};
 
 /// They mark ids.

@@ -10,9 +10,9 @@ use atoll_consensus::state::region::SandboxRecord;
 use super::super::visitor::Visitor;
 use super::super::{RestState, present as first};
 use super::model::{LifecyclePolicy, Reference, Sandbox};
-use crate::control::build::is_build;
 use crate::control::public_state::state_of;
 use crate::control::verb::SandboxView;
+use crate::control::verb::builds::is_build;
 use crate::doors::rest::vocabulary::Vocabulary;
 
 pub(super) const CLASS: &str = "linux";

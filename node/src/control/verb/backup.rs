@@ -1,0 +1,39 @@
+//! A cluster's state as one value: everything except the images of disks and snapshots.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use atoll_api::ids::RegionName;
+use atoll_certs::seal::ClusterSecret;
+use atoll_consensus::state::cluster::ClusterState;
+use atoll_consensus::state::region::{Disk, RegionState};
+use atoll_images::store::LOCAL_HOST;
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    pub taken_at_ms: u64,
+    /// Of the node that took it.
+    pub version: String,
+    /// Without it, nothing that is sealed in the state can be opened.
+    pub secret: ClusterSecret,
+    pub cluster: ClusterState,
+    pub regions: BTreeMap<RegionName, RegionState>,
+}
+
+impl Backup {
+    /// Images that are in no registry but the cluster's own: of disks, and of snapshots that were made here.
+    pub fn images(&self) -> BTreeSet<&str> {
+        let sandboxes = self.regions.values().flat_map(|region| region.sandboxes.values());
+        let disks = sandboxes.flat_map(|record| {
+            let in_disk = match &record.disk {
+                Disk::Checkpoint(checkpoint) => Some(checkpoint),
+                Disk::Image | Disk::Awaited => None,
+            };
+            record.checkpoint.iter().chain(in_disk).map(|checkpoint| checkpoint.image.as_str())
+        });
+        let cluster = &self.cluster;
+        let own = cluster.own_snapshots.values().flat_map(|own| own.values());
+        let snapshots = cluster.snapshots.values().chain(own).map(|snapshot| snapshot.image.as_str());
+        disks.chain(snapshots.filter(|image| image.starts_with(LOCAL_HOST))).collect()
+    }
+}
