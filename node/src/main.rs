@@ -2,28 +2,9 @@
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
-mod access_log;
-mod audit;
-mod body_limit;
-mod boot;
-mod cli;
-mod clock;
-mod commands;
-mod config;
-mod control;
-mod doors;
-mod files;
-mod images;
-mod leader;
-mod mail;
-mod membership;
-mod metrics;
-mod owner;
-mod percent;
-mod process;
-mod routing;
-mod streams;
-mod traces;
+#[cfg(feature = "jemalloc")]
+mod allocator;
+mod memory;
 
 use std::io::IsTerminal;
 use std::os::unix::process::CommandExt;
@@ -33,21 +14,22 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use atoll_api::trace::SPANS;
 use atoll_assets::{dashboard, manual};
+use atoll_cli::args::{Cli, ClusterCommand, Command, JoinArgs, LifeArgs, NodeCommand};
+use atoll_cli::commands::backup;
+use atoll_cli::host::make_config;
+use atoll_cli::host::recover::Recovery;
+use atoll_cli::host::restore::{BackupFile, restore};
+use atoll_cli::output::harmless;
+use atoll_cluster::membership::{bootstrap, joining};
+use atoll_common::config::Config;
+use atoll_common::traces::Traces;
+use atoll_process::{parent, privileges, runner, service_manager, signals};
+use atoll_server::boot;
 use clap::Parser;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
-
-use cli::{Cli, ClusterCommand, Command, JoinArgs, LifeArgs, NodeCommand};
-use commands::output::harmless;
-use commands::recover::Recovery;
-use commands::restore::{BackupFile, restore};
-use commands::{backup, make_config};
-use config::Config;
-use membership::{founding, joining};
-use process::{parent, privileges, runner, service_manager, signals};
-use traces::Traces;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
@@ -85,7 +67,7 @@ fn begin_other(command: Command) -> Result<ExitCode> {
         Command::Cluster(ClusterCommand::Init { region, config, make }) => {
             let (mut config, path) = make_config::given_or_made(config.as_deref(), &make, &region)?;
             privileges::take_on_node_user(&mut config)?;
-            let founded = founding::found(&config)?;
+            let founded = bootstrap::found(&config)?;
             eprintln!("The cluster's first API key, shown only now:");
             println!("{}", founded.api_key.reveal());
             eprintln!("organization {}, node {}", founded.organization_id, founded.node_id);
@@ -155,7 +137,7 @@ fn begin_other(command: Command) -> Result<ExitCode> {
             runner::run(args, atoll_assets::daemon, signals::stop_requested()?).await?;
             Ok(ExitCode::SUCCESS)
         }),
-        command => on_threads(Threads::OnePerCore, commands::dispatch::run(command, atoll_assets::daemon)),
+        command => on_threads(Threads::OnePerCore, atoll_cli::dispatch::run(command, atoll_assets::daemon)),
     }
 }
 
@@ -216,8 +198,8 @@ fn assets(config: &Config) -> Result<boot::Assets> {
 /// Releases the memory that only startup has needed, and tells the service manager that the node serves.
 fn on_ready() {
     #[cfg(feature = "jemalloc")]
-    process::allocator::return_freed();
-    process::memory::unmap_program();
+    allocator::return_freed();
+    memory::unmap_program();
     service_manager::notify_ready();
 }
 
@@ -283,7 +265,7 @@ mod tests {
             tracing::subscriber::with_default(log, || {
                 assert!(!tracing::info_span!(target: "atoll", "for the log").is_disabled(), "{wanted:?}");
                 assert!(tracing::info_span!(target: SPANS, "for a collector").is_disabled(), "{wanted:?}");
-                assert!(!traces::are_sent(), "{wanted:?}");
+                assert!(!atoll_common::traces::are_sent(), "{wanted:?}");
             });
         }
     }

@@ -1,7 +1,7 @@
 //! `node/COVERAGE.md`: each operation of the public API, and what a running cluster answers. With ATOLL_WRITE_COVERAGE=1 the page is written
 //! anew; otherwise it must be as it is.
 
-#[path = "../../src/doors/rest/tests/reference.rs"]
+#[path = "../../rest/src/tests/reference.rs"]
 mod reference;
 mod steps;
 mod walk;

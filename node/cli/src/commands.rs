@@ -1,0 +1,17 @@
+//! Commands that are clients of the REST API.
+
+pub mod backup;
+mod build_context;
+pub(crate) mod domains;
+pub(crate) mod images;
+pub(crate) mod keys;
+pub(crate) mod login;
+pub(crate) mod manual;
+pub(crate) mod nodes;
+pub(crate) mod organizations;
+pub(crate) mod resources;
+pub(crate) mod rotate;
+pub(crate) mod sandboxes;
+mod ssh;
+pub(crate) mod top;
+pub(crate) mod users;

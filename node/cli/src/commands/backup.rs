@@ -1,0 +1,191 @@
+//! `atoll cluster backup`: reads a cluster through any node's API and seals it into a file.
+
+use std::collections::BTreeSet;
+use std::fs::{File, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Error, Result, ensure};
+use atoll_api::wire;
+use atoll_certs::sealed_file::Sealer;
+use atoll_images::store::Parsed;
+use atoll_ops::Backup;
+use atoll_runtime::Digest;
+use bytes::Bytes;
+use futures_util::StreamExt;
+use reqwest::{Method, Response};
+
+use crate::args::ApiArgs;
+use crate::client::Client;
+use crate::host::restore::{announce_blob, digest_of, write_newer_state, write_state};
+
+/// How often the state is read again because an image was gone when its turn came.
+const ROUNDS: u32 = 4;
+pub const TELL_EVERY: Duration = Duration::from_secs(2);
+
+pub async fn rehearse(with_disks: bool, api: &ApiArgs) -> Result<()> {
+    let (_, backup) = read_state(&Client::without_deadline(api)?).await?;
+    let images = if with_disks { backup.images().len() } else { 0 };
+    println!("A backup would have {}", contents(&backup, images));
+    Ok(())
+}
+
+fn contents(backup: &Backup, images: usize) -> String {
+    let sandboxes: usize = backup.regions.values().map(|region| region.sandboxes.len()).sum();
+    format!(
+        "{sandboxes} sandboxes in {} regions, {images} images of disks and snapshots",
+        backup.regions.len()
+    )
+}
+
+pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &ApiArgs) -> Result<()> {
+    let passphrase = passphrase(passphrase_file)?;
+    let client = Client::without_deadline(api)?;
+    let (state, mut backup) = read_state(&client).await?;
+
+    // An earlier backup stays until this one is whole.
+    let mut partial = file.as_os_str().to_owned();
+    partial.push(".partial");
+    let partial = PathBuf::from(partial);
+    let out = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&partial);
+    let mut out = Sealer::new(out.with_context(|| format!("create {}", partial.display()))?, &passphrase)?;
+    write_state(&mut out, &state)?;
+    let (mut images, mut saved, mut missing) = (0, BTreeSet::new(), Vec::new());
+    let mut told_at = Instant::now();
+    for round in 1..=if with_disks { ROUNDS } else { 0 } {
+        images = 0;
+        missing.clear();
+        let all = backup.images();
+        for (at, image) in all.iter().enumerate() {
+            if told_at.elapsed() >= TELL_EVERY {
+                eprintln!("{at} of {} images are saved", all.len());
+                told_at = Instant::now();
+            }
+            let saved = save_image(&client, image, &mut saved, &mut out).await;
+            match saved.with_context(|| format!("save {image}"))? {
+                Some(error) => missing.push(format!("{image}: {error:#}")),
+                None => images += 1,
+            }
+        }
+        if missing.is_empty() {
+            break;
+        }
+        let (state, newer) = read_state(&client).await?;
+        forget_deleted(&mut missing, &newer.images());
+        if missing.is_empty() || round == ROUNDS {
+            break;
+        }
+        // Checkpoints have been replaced by newer ones meanwhile.
+        write_newer_state(&mut out, &state)?;
+        backup = newer;
+    }
+    let out: File = out.finish().context("write the backup")?;
+    out.sync_all()?;
+    let bytes = out.metadata()?.len();
+    std::fs::rename(&partial, file).with_context(|| format!("rename it to {}", file.display()))?;
+    println!("{}: {}, {:.1} MB", file.display(), contents(&backup, images), bytes as f64 / 1e6);
+    ensure!(
+        missing.is_empty(),
+        "no node that answers has these images, so what was made of them is not in the backup:\n{}",
+        missing.join("\n")
+    );
+    Ok(())
+}
+
+async fn read_state(client: &Client) -> Result<(Bytes, Backup)> {
+    let state = client.read("/cluster/backup").await?.bytes().await.context("read the cluster's state")?;
+    let backup =
+        wire::decode(&state).context("the answer is no backup; is the node as new as this atoll?")?;
+    Ok((state, backup))
+}
+
+pub fn passphrase(file: &Path) -> Result<String> {
+    let text = std::fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
+    let passphrase = text.trim_end_matches(['\r', '\n']);
+    ensure!(!passphrase.is_empty(), "{} is empty: a passphrase is needed", file.display());
+    Ok(passphrase.to_owned())
+}
+
+/// Nobody misses the disk of a sandbox that was deleted while the backup was made. Each of `missing` begins with an image.
+fn forget_deleted(missing: &mut Vec<String>, images_now: &BTreeSet<&str>) {
+    fn repository(image: &str) -> &str {
+        image.split_once('@').map_or(image, |(repository, _)| repository)
+    }
+    let alive: BTreeSet<&str> = images_now.iter().copied().map(repository).collect();
+    missing.retain(|image| alive.contains(repository(image)));
+}
+
+/// The manifest last, so that a restored image is whole or not there. Returns why a part of it cannot be had.
+async fn save_image(
+    client: &Client,
+    image: &str,
+    saved: &mut BTreeSet<Digest>,
+    out: &mut Sealer<File>,
+) -> Result<Option<Error>> {
+    let manifest = digest_of(image).context("it is not pinned")?;
+    if saved.contains(&manifest) {
+        return Ok(None);
+    }
+    let json = match client.read(&format!("/cluster/blobs/{manifest}")).await {
+        Ok(answer) => answer.bytes().await?,
+        Err(error) => return Ok(Some(error)),
+    };
+    for digest in Parsed::read(&json)?.references() {
+        if saved.contains(&digest) {
+            continue;
+        }
+        match client.read(&format!("/cluster/blobs/{digest}")).await {
+            Ok(answer) => save_blob(answer, &digest, out).await?,
+            Err(error) => return Ok(Some(error)),
+        }
+        saved.insert(digest);
+    }
+    announce_blob(out, &manifest, json.len() as u64)?;
+    out.write_all(&json)?;
+    saved.insert(manifest);
+    Ok(None)
+}
+
+async fn save_blob(answer: Response, digest: &Digest, out: &mut Sealer<File>) -> Result<()> {
+    let bytes = answer.content_length().context("the answer does not say how long it is")?;
+    announce_blob(out, digest, bytes)?;
+    let (mut stream, mut read) = (answer.bytes_stream(), 0);
+    while let Some(chunk) = stream.next().await {
+        let chunk = chunk.with_context(|| format!("read {digest}"))?;
+        out.write_all(&chunk)?;
+        read += chunk.len() as u64;
+    }
+    ensure!(read == bytes, "{digest} has {bytes} bytes, and {read} came");
+    Ok(())
+}
+
+impl Client {
+    /// An answer that is no JSON.
+    async fn read(&self, path: &str) -> Result<Response> {
+        let answer = self.request(Method::GET, &self.url(path)).send().await;
+        let answer = answer.with_context(|| format!("ask {}", self.url(path)))?;
+        if answer.status().is_success() {
+            return Ok(answer);
+        }
+        let status = answer.status();
+        let said: serde_json::Value = answer.json().await.unwrap_or_default();
+        anyhow::bail!("{}", said["message"].as_str().unwrap_or(status.as_str()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_missed_only_while_its_sandbox_has_one() {
+        let mut missing =
+            ["a/sandbox-1@sha256:1: gone", "a/sandbox-2@sha256:2: gone"].map(str::to_owned).to_vec();
+
+        forget_deleted(&mut missing, &["a/sandbox-2@sha256:3"].into());
+
+        assert_eq!(missing, ["a/sandbox-2@sha256:2: gone"]);
+    }
+}

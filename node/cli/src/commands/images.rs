@@ -1,0 +1,252 @@
+//! `atoll image`: imports, lists and removes an organization's images through any node's registry. This also works
+//! where no registry can be reached: an image imported as `docker.io/library/python:3.12` is used for `python:3.12`.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+use atoll_images::store::{Imported, Parsed, Progress, Reference, Registries, Store, StoreConfig, Version};
+use atoll_process::signals;
+use atoll_runtime::Digest;
+use atoll_store::names::{imported_path, of_imported_path};
+use reqwest::{Method, Response, StatusCode};
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::args::{ApiArgs, ImageCommand, Output, ShowArgs};
+use crate::client::Client;
+use crate::host::base_snapshot;
+use crate::output::{Table, say, show};
+use crate::progress::during;
+
+const PAGE: usize = 1_000;
+
+pub async fn run(command: ImageCommand) -> Result<()> {
+    match command {
+        ImageCommand::Import { file, name, api } => import(&file, name.as_deref(), &Door::new(&api)?).await,
+        ImageCommand::Make { which, cache_dir } => {
+            base_snapshot::make(&which, &cache_dir, &signals::stop_requested()?).await
+        }
+        ImageCommand::List(ShowArgs { output, api }) => list(&Door::new(&api)?, output).await,
+        ImageCommand::Remove { name, api } => {
+            let name: Reference = name.parse()?;
+            let path = format!("{}/manifests/{}", imported_path(&name)?, version(&name));
+            Door::new(&api)?
+                .ask(Method::DELETE, &path, None)
+                .await
+                .with_context(|| format!("remove {name}"))?;
+            Ok(())
+        }
+    }
+}
+
+async fn import(file: &Path, name: Option<&str>, door: &Door) -> Result<()> {
+    let name: Option<Reference> = name.map(str::parse).transpose()?;
+    let scratch = tempfile::tempdir().context("make a folder for the image's parts")?;
+    let config =
+        StoreConfig { dir: scratch.path().to_owned(), seeds: Vec::new(), registries: Registries::default() };
+    let store = Store::open(config)?;
+    let reading = || format!("read {}", file.display());
+    let imported = match file.is_dir() {
+        true => store.import_layout(file).await.with_context(reading)?,
+        false => {
+            let file = tokio::fs::File::open(file).await.with_context(reading)?;
+            store.import_archive(file).await.with_context(reading)?
+        }
+    };
+    for (digest, names) in named(imported, name)? {
+        // A layout may lack the images of other platforms. Then only the one for this machine is imported.
+        let digest = match is_whole(&store, digest)? {
+            true => digest,
+            false => store.pull(&digest.to_string(), None, Progress::default()).await?.digest,
+        };
+        for name in names {
+            let repository = imported_path(&name)?;
+            let version = version(&name);
+            during(&format!("sending {name}"), door.push(&store, &repository, digest, &version))
+                .await
+                .with_context(|| format!("import {name}"))?;
+            say(format_args!("{name}  {digest}"));
+        }
+    }
+    Ok(())
+}
+
+/// The names that each image gets.
+fn named(imported: Vec<Imported>, name: Option<Reference>) -> Result<Vec<(Digest, Vec<Reference>)>> {
+    if let Some(name) = name {
+        let [image] = imported.as_slice() else {
+            bail!("the file has {} images: --name is for one", imported.len());
+        };
+        return Ok(vec![(image.digest, vec![name])]);
+    }
+    let named = imported.into_iter().map(|image| (image.digest, image.names)).collect::<Vec<_>>();
+    ensure!(!named.is_empty(), "the file has no image");
+    ensure!(
+        named.iter().all(|(_, names)| !names.is_empty()),
+        "the file does not say what its image is called: give --name, such as docker.io/library/python:3.12"
+    );
+    Ok(named)
+}
+
+/// Whether the store has everything that this manifest refers to.
+fn is_whole(store: &Store, digest: Digest) -> Result<bool> {
+    let Some(parsed) = manifest(store, digest)? else { return Ok(false) };
+    match &parsed.1 {
+        Parsed::Manifest(_) => {
+            Ok(parsed.1.references().iter().all(|digest| store.open_here(digest).is_some()))
+        }
+        Parsed::Index(index) => {
+            for entry in &index.manifests {
+                if !is_whole(store, entry.digest)? {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        }
+    }
+}
+
+fn manifest(store: &Store, digest: Digest) -> Result<Option<(Vec<u8>, Parsed)>> {
+    let Some((mut file, _)) = store.open_here(&digest) else { return Ok(None) };
+    let mut json = Vec::new();
+    std::io::Read::read_to_end(&mut file, &mut json)?;
+    let parsed = Parsed::read(&json)?;
+    Ok(Some((json, parsed)))
+}
+
+/// What `atoll image list` shows of one.
+#[derive(Serialize)]
+struct Shown {
+    name: String,
+    digest: String,
+}
+
+async fn list(door: &Door, output: Option<Output>) -> Result<()> {
+    let mut all = Vec::new();
+    for repository in door.all("_catalog", "repositories").await? {
+        for tag in door.all(&format!("{repository}/tags/list"), "tags").await? {
+            let manifest = door.ask(Method::HEAD, &format!("{repository}/manifests/{tag}"), None).await?;
+            let digest =
+                manifest.headers().get("docker-content-digest").and_then(|digest| digest.to_str().ok());
+            let (repository, digest) = (of_imported_path(&repository), digest.unwrap_or_default());
+            let image = Shown { name: format!("{repository}:{tag}"), digest: digest.to_owned() };
+            match output {
+                None => say(format_args!("{}  {}", image.name, image.digest)),
+                Some(_) => all.push(image),
+            }
+        }
+    }
+    if let Some(output) = output {
+        let rows = all.iter().map(|image| [image.name.clone(), image.digest.clone()]);
+        show(output, &all, || Table::new(["NAME", "DIGEST"], rows))?;
+    }
+    Ok(())
+}
+
+fn version(name: &Reference) -> String {
+    match &name.version {
+        Version::Tag(tag) => tag.clone(),
+        Version::Digest(digest) => digest.to_string(),
+    }
+}
+
+/// The client of a node's registry, as the organization of the API key.
+struct Door {
+    client: Client,
+    /// For example `http://node:9100/v2/`.
+    base: String,
+}
+
+impl Door {
+    fn new(api: &ApiArgs) -> Result<Door> {
+        let client = Client::without_deadline(api)?;
+        let api = client.url("");
+        let base = format!("{}/v2/", api.strip_suffix("/api").unwrap_or(&api));
+        Ok(Door { client, base })
+    }
+
+    async fn push(&self, store: &Store, repository: &str, digest: Digest, version: &str) -> Result<()> {
+        let (json, parsed) = manifest(store, digest)?.with_context(|| format!("{digest} is missing"))?;
+        match &parsed {
+            Parsed::Manifest(_) => {
+                for blob in parsed.references() {
+                    self.push_blob(store, repository, blob).await?;
+                }
+            }
+            Parsed::Index(index) => {
+                for entry in &index.manifests {
+                    let version = entry.digest.to_string();
+                    Box::pin(self.push(store, repository, entry.digest, &version)).await?;
+                }
+            }
+        }
+        let body = Some((parsed.media_type().to_owned(), json.into()));
+        self.ask(Method::PUT, &format!("{repository}/manifests/{version}"), body).await.map(drop)
+    }
+
+    async fn push_blob(&self, store: &Store, repository: &str, blob: Digest) -> Result<()> {
+        let there = self.send(Method::HEAD, &format!("{}{repository}/blobs/{blob}", self.base), None).await?;
+        if there.status().is_success() {
+            return Ok(());
+        }
+        let (file, _) = store.open_here(&blob).with_context(|| format!("{blob} is missing"))?;
+        let begun = self.ask(Method::POST, &format!("{repository}/blobs/uploads/"), None).await?;
+        let location = begun.headers().get(reqwest::header::LOCATION).and_then(|at| at.to_str().ok());
+        let mut upload =
+            reqwest::Url::parse(&self.base)?.join(location.context("the upload has no place")?)?;
+        upload.query_pairs_mut().append_pair("digest", &blob.to_string());
+        let body = reqwest::Body::from(tokio::fs::File::from_std(file));
+        let kind = "application/octet-stream".to_owned();
+        checked(self.send(Method::PUT, upload.as_str(), Some((kind, body))).await?).await.map(drop)
+    }
+
+    /// Collects every page of a list.
+    async fn all(&self, path: &str, of: &str) -> Result<Vec<String>> {
+        let mut found: Vec<String> = Vec::new();
+        loop {
+            let last = found.last().map(|last| format!("&last={last}")).unwrap_or_default();
+            let page = self.ask(Method::GET, &format!("{path}?n={PAGE}{last}"), None).await?;
+            let page: Value = page.json().await.context("read a list")?;
+            let page = page[of].as_array().cloned().unwrap_or_default();
+            found.extend(page.iter().filter_map(|item| item.as_str().map(str::to_owned)));
+            if page.len() < PAGE {
+                return Ok(found);
+            }
+        }
+    }
+
+    async fn ask(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<(String, reqwest::Body)>,
+    ) -> Result<Response> {
+        checked(self.send(method, &format!("{}{path}", self.base), body).await?).await
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        url: &str,
+        body: Option<(String, reqwest::Body)>,
+    ) -> Result<Response> {
+        let mut request = self.client.request(method, url);
+        if let Some((kind, body)) = body {
+            request = request.header(reqwest::header::CONTENT_TYPE, kind).body(body);
+        }
+        request.send().await.with_context(|| format!("ask {url}"))
+    }
+}
+
+async fn checked(response: Response) -> Result<Response> {
+    let status = response.status();
+    if status.is_success() {
+        return Ok(response);
+    }
+    let body: Value = response.json().await.unwrap_or_default();
+    let said = body["errors"][0]["message"].as_str().map(str::to_owned);
+    match status {
+        StatusCode::NOT_FOUND if said.is_none() => bail!("there is no such image"),
+        _ => bail!("{}", said.unwrap_or_else(|| status.to_string())),
+    }
+}

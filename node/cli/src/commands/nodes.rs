@@ -1,0 +1,252 @@
+//! `atoll node cordon | uncordon | drain`, `atoll cluster status` and `remove-node`: an operator's commands about nodes.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use atoll_api::ids::NodeId;
+use atoll_api::isolation::Isolation;
+use atoll_api_rest::{Cluster, DrainStep, MovedSandbox};
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::args::{ApiArgs, NodeArgs, Output, ShowArgs};
+use crate::client::{Client, text};
+use crate::output::{Table, harmless, say, show};
+
+pub async fn cordon(args: &NodeArgs, cordoned: bool) -> Result<()> {
+    let client = Client::new(&args.api)?;
+    let node = Node::find(&client, &args.node).await?;
+    if !args.dry_run {
+        let method = if cordoned { Method::PUT } else { Method::DELETE };
+        client.send(method, &format!("/cluster/nodes/{}/cordon", node.id), None).await?;
+    }
+    let takes = if args.dry_run { "would take" } else { "takes" };
+    let Node { name, sandboxes, .. } = node;
+    match cordoned {
+        true => say(format_args!("{name} {takes} no new sandboxes; it has {sandboxes}")),
+        false => say(format_args!("{name} {takes} new sandboxes")),
+    }
+    Ok(())
+}
+
+/// What could not be moved is tried again after the others, a few times.
+const FAILURES_MAX: u32 = 5;
+const OTHERS_TRIED_MAX: u32 = 50;
+const TRY_AGAIN_AFTER: Duration = Duration::from_secs(2);
+
+/// A checkpoint is taken when a sandbox stops, and copied within seconds.
+const COPIED_WITHIN: Duration = Duration::from_secs(90);
+
+/// Drains a node, waits until others have all disks, and removes it.
+pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
+    drain(args).await?;
+    let client = Client::new(&args.api)?;
+    let Node { id, name, .. } = Node::find(&client, &args.node).await?;
+    let began = std::time::Instant::now();
+    let mut told = 0;
+    loop {
+        let DrainStep { only_here, left, .. } = drain_step(&client, &id, true).await?;
+        if args.dry_run {
+            say(format_args!(
+                "{name} would leave for good; {only_here} of its sandboxes have no copy on another node yet"
+            ));
+            return Ok(());
+        }
+        if left > 0 {
+            // Somebody has started one again.
+            drain(args).await?;
+        } else if only_here == 0 {
+            break;
+        } else if std::mem::replace(&mut told, only_here) != only_here {
+            eprintln!("waiting for copies of {only_here} sandboxes on other nodes");
+        }
+        if began.elapsed() > COPIED_WITHIN {
+            if force {
+                eprintln!("{only_here} sandboxes of {name} have no copy on another node and are lost");
+                break;
+            }
+            bail!(
+                "{only_here} sandboxes of {name} have no copy on another node and would be lost: delete them, or use --force; \
+                 until then {name} stays, cordoned"
+            );
+        }
+        tokio::time::sleep(TRY_AGAIN_AFTER).await;
+    }
+    client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
+    say(format_args!("{name} has left the cluster for good; on its machine, stop and disable its services"));
+    Ok(())
+}
+
+async fn drain_step(client: &Client, node_id: &str, dry_run: bool) -> Result<DrainStep> {
+    let path = format!("/cluster/nodes/{node_id}/drain");
+    let answer = client.send(Method::POST, &path, Some(json!({ "dryRun": dry_run }))).await?;
+    serde_json::from_value(answer).context("the answer is no step of a drain")
+}
+
+pub async fn drain(args: &NodeArgs) -> Result<()> {
+    let client = Client::new(&args.api)?;
+    let nodes = Node::all(&client).await?;
+    let Node { id, name, .. } = Node::among(&nodes, &args.node)?;
+    let step = async |dry_run: bool| drain_step(&client, id, dry_run).await;
+    let DrainStep { mut left, staying, .. } = step(true).await?;
+    say(format_args!("{name} has {left} running sandboxes to move, and {staying} that stay"));
+    if args.dry_run {
+        return Ok(());
+    }
+    client.send(Method::PUT, &format!("/cluster/nodes/{id}/cordon"), None).await?;
+    let mut failures = 0;
+    loop {
+        match step(false).await {
+            Ok(DrainStep { moved: Some(moved), left: others, .. }) => {
+                left = others;
+                let MovedSandbox { id, name, runner_id, interruption_ms } = moved;
+                let to = Node::among(&nodes, &runner_id).map_or(&runner_id, |node| &node.name);
+                say(format_args!("{name} ({id}) runs on {to} after {interruption_ms} ms; {left} left"));
+                failures = 0;
+            }
+            Ok(DrainStep { moved: None, staying, .. }) => {
+                say(format_args!(
+                    "{name} is drained and takes no new sandboxes; {staying} running ones stay"
+                ));
+                return Ok(());
+            }
+            Err(error) if failures < left.clamp(FAILURES_MAX, OTHERS_TRIED_MAX) => {
+                eprintln!("{}", harmless(&format!("{error:#}")));
+                failures += 1;
+                tokio::time::sleep(TRY_AGAIN_AFTER).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
+    let client = Client::new(&args.api)?;
+    let Node { id, name, health, sandboxes } = Node::find(&client, &args.node).await?;
+    if !force && (health != "down" || sandboxes > 0) {
+        bail!(
+            "{name} is {health} and has {sandboxes} sandboxes: --force removes it all the same. Those with a copy on another node \
+             go on there, and the others are lost"
+        );
+    }
+    if args.dry_run {
+        say(format_args!("{name} is {health}, has {sandboxes} sandboxes, and would be removed for good"));
+        return Ok(());
+    }
+    client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
+    say(format_args!("{name} is removed from the cluster"));
+    Ok(())
+}
+
+pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
+    let answer = Client::new(&api)?.send(Method::GET, "/cluster", None).await?;
+    let output = output.unwrap_or(Output::Json);
+    if output != Output::Table {
+        return show(output, &answer, || unreachable!("that is for tables"));
+    }
+    let cluster: Cluster = serde_json::from_value(answer)?;
+    let name = |id: &NodeId| {
+        let node = cluster.nodes.iter().find(|node| node.id == *id);
+        node.map_or_else(|| id.to_string(), |node| node.name.clone())
+    };
+    say(Table::new(
+        ["NODE", "REGION", "ZONE", "HEALTH", "SANDBOXES", "ADDRESS", "ISOLATION"],
+        cluster.nodes.iter().map(|node| {
+            let zone = node.zone.clone().unwrap_or_default();
+            let sandboxes = node.sandboxes.to_string();
+            let isolation = node.isolation.map_or("", Isolation::name).to_owned();
+            let (name, region, health) = (node.name.clone(), node.region.clone(), node.health.clone());
+            [name, region, zone, health, sandboxes, node.http.clone(), isolation]
+        }),
+    ));
+    say("");
+    say(Table::new(
+        ["GROUP", "LEADER", "TERM", "VOTERS", "LEARNERS"],
+        cluster.groups.iter().map(|group| {
+            let names = |ids: &[NodeId]| ids.iter().map(name).collect::<Vec<_>>().join(" ");
+            let leader = group.leader.as_ref().map(name).unwrap_or_default();
+            let term = group.term.to_string();
+            [group.name.clone(), leader, term, names(&group.voters), names(&group.learners)]
+        }),
+    ));
+    Ok(())
+}
+
+pub async fn upgrade_status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
+    let cluster: Cluster =
+        serde_json::from_value(Client::new(&api)?.send(Method::GET, "/cluster", None).await?)?;
+    let newest = cluster.nodes.iter().map(|node| node.version).max().unwrap_or_default();
+    if let Some(output) = output {
+        let Cluster { nodes, version, held, .. } = &cluster;
+        let nodes: Vec<Value> = nodes
+            .iter()
+            .map(|node| json!({ "name": node.name, "region": node.region, "health": node.health, "version": node.version }))
+            .collect();
+        let found = json!({ "version": version, "held": held, "nodes": nodes });
+        return show(output, &found, || {
+            let rows = cluster
+                .nodes
+                .into_iter()
+                .map(|node| [node.name, node.region, node.health, node.version.to_string()]);
+            Table::new(["NODE", "REGION", "HEALTH", "VERSION"], rows)
+        });
+    }
+    for node in &cluster.nodes {
+        let behind = if node.version < newest { ", to be upgraded" } else { "" };
+        say(format_args!(
+            "{:<16} {:<10} {:<8} version {}{behind}",
+            node.name, node.region, node.health, node.version
+        ));
+    }
+    let version = cluster.version;
+    say(match (cluster.held, version < newest) {
+        (true, _) => format!(
+            "The cluster is held at version {version}: nodes can go back to the release from before. `atoll cluster upgrade-finish` ends that"
+        ),
+        (false, true) => format!("The cluster uses version {version} until all nodes are upgraded"),
+        (false, false) => format!("All nodes are upgraded, and the cluster uses version {version}"),
+    });
+    Ok(())
+}
+
+pub async fn hold(api: &ApiArgs, held: bool) -> Result<()> {
+    let method = if held { Method::PUT } else { Method::DELETE };
+    Client::new(api)?.send(method, "/cluster/hold", None).await?;
+    upgrade_status(ShowArgs { output: None, api: api.clone() }).await
+}
+
+#[derive(Clone)]
+struct Node {
+    id: String,
+    name: String,
+    health: String,
+    sandboxes: u64,
+}
+
+impl Node {
+    async fn find(client: &Client, wanted: &str) -> Result<Node> {
+        Node::among(&Node::all(client).await?, wanted).cloned()
+    }
+
+    async fn all(client: &Client) -> Result<Vec<Node>> {
+        let cluster = client.send(Method::GET, "/cluster", None).await?;
+        let nodes = cluster["nodes"].as_array().context("the answer has no nodes")?;
+        nodes.iter().map(Node::read).collect()
+    }
+
+    /// By id or name. A name belongs to one node.
+    fn among<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node> {
+        let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+        let missing = format!("no node is called {wanted}; the cluster has {}", names.join(", "));
+        nodes.iter().find(|node| node.id == wanted || node.name == wanted).context(missing)
+    }
+
+    fn read(node: &Value) -> Result<Node> {
+        Ok(Node {
+            id: text(node, "id")?.to_owned(),
+            name: text(node, "name")?.to_owned(),
+            health: text(node, "health")?.to_owned(),
+            sandboxes: node["sandboxes"].as_u64().context("the answer has no number of sandboxes")?,
+        })
+    }
+}

@@ -1,0 +1,233 @@
+//! What sandboxes are made of and use: `atoll snapshot`, `atoll volume` and `atoll secret`.
+
+use std::io::Read;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use atoll_api_rest::{PaginatedSnapshots, Secret, SnapshotDto, SnapshotState, VolumeBucket, VolumeDto};
+use atoll_common::percent::escaped;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::build_context::build_info;
+use crate::args::{BucketArgs, Output, SecretCommand, ShowArgs, SnapshotCommand, VolumeCommand};
+use crate::client::{Client, text};
+use crate::output::{Table, pass_on, say, show};
+use crate::progress;
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+pub async fn snapshots(command: SnapshotCommand) -> Result<()> {
+    match command {
+        SnapshotCommand::Create { name, image, build, api } => {
+            let client = Client::new(&api)?;
+            let mut body = json!({ "name": name });
+            let is_built = build.dockerfile.is_some();
+            match build.dockerfile {
+                Some(dockerfile) => {
+                    body["buildInfo"] = build_info(&client, &dockerfile, build.context).await?;
+                }
+                None => body["imageName"] = json!(image),
+            }
+            let made = client.send(Method::POST, "/snapshots", Some(body)).await?;
+            let path = format!("/snapshots/{}", text(&made, "id")?);
+            if is_built && progress::is_seen() {
+                // Should it break off, the state still says how it ends.
+                let url = client.url(&format!("{path}/build-logs?follow=true"));
+                let _ = client.follow(&url, progress::pass_on).await;
+            }
+            progress::during("making the snapshot", until_active(&client, &path)).await?;
+            say(text(&made, "id")?);
+        }
+        SnapshotCommand::List(ShowArgs { output, api }) => {
+            let (client, mut page, mut all) = (Client::new(&api)?, 1_u64, Vec::new());
+            loop {
+                let path = format!("/snapshots?page={page}&limit=100");
+                let found: PaginatedSnapshots = read(client.send(Method::GET, &path, None).await?)?;
+                for snapshot in found.items {
+                    match output {
+                        Some(_) => all.push(snapshot),
+                        None => {
+                            let image = snapshot.image_name.as_deref().unwrap_or_default();
+                            let (id, state, name) = (snapshot.id, word(snapshot.state), &snapshot.name);
+                            say(format_args!("{id}  {state:<10} {name:<32} {image}"));
+                        }
+                    }
+                }
+                if page >= found.total_pages {
+                    break;
+                }
+                page += 1;
+            }
+            if let Some(output) = output {
+                let rows = all.iter().map(|snapshot| {
+                    let image = snapshot.image_name.clone().unwrap_or_default();
+                    [snapshot.id.to_string(), word(snapshot.state), snapshot.name.clone(), image]
+                });
+                show(output, &all, || Table::new(["ID", "STATE", "NAME", "IMAGE"], rows))?;
+            }
+        }
+        SnapshotCommand::Info { name, show: ShowArgs { output, api } } => {
+            let path = format!("/snapshots/{}", escaped(name.as_bytes()));
+            let found = Client::new(&api)?.send(Method::GET, &path, None).await?;
+            show(output.unwrap_or(Output::Json), &found, || Table::of_fields(&found))?;
+        }
+        SnapshotCommand::Logs { name, follow, api } => {
+            let client = Client::new(&api)?;
+            let path = format!("/snapshots/{}/build-logs?follow={follow}", escaped(name.as_bytes()));
+            client.follow(&client.url(&path), pass_on).await?;
+        }
+        SnapshotCommand::Delete { name, api } => {
+            let path = format!("/snapshots/{}", escaped(name.as_bytes()));
+            Client::new(&api)?.send(Method::DELETE, &path, None).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn until_active(client: &Client, path: &str) -> Result<()> {
+    loop {
+        let snapshot: SnapshotDto = read(client.send(Method::GET, path, None).await?)?;
+        match (snapshot.state, snapshot.error_reason) {
+            (SnapshotState::Active, _) => return Ok(()),
+            (state, Some(reason)) => bail!("the snapshot is in state {state:?}: {reason}"),
+            _ => tokio::time::sleep(LOOK_EVERY).await,
+        }
+    }
+}
+
+pub async fn volumes(command: VolumeCommand) -> Result<()> {
+    match command {
+        VolumeCommand::Create { name, size, bucket, api } => {
+            let mut body = json!({ "name": name });
+            if let Some(size) = size {
+                body["size"] = json!(size);
+            }
+            if let Some(bucket) = bucket_of(bucket)? {
+                body["bucket"] = serde_json::to_value(bucket)?;
+            }
+            let made = Client::new(&api)?.send(Method::POST, "/volumes", Some(body)).await?;
+            say(text(&made, "id")?);
+        }
+        VolumeCommand::List(ShowArgs { output, api }) => {
+            let volumes: Vec<VolumeDto> =
+                read(Client::new(&api)?.send(Method::GET, "/volumes", None).await?)?;
+            let bucket = |volume: &VolumeDto| {
+                let bucket = volume.bucket.as_ref()?;
+                Some(format!("{}/{}/{}", bucket.endpoint, bucket.bucket, bucket.prefix))
+            };
+            if let Some(output) = output {
+                let rows = volumes.iter().map(|volume| {
+                    let (place, size) = match bucket(volume) {
+                        None => (volume.target.clone(), format!("{} GiB", volume.size)),
+                        Some(bucket) => (bucket, String::new()),
+                    };
+                    [volume.id.to_string(), word(volume.state), size, place, volume.name.clone()]
+                });
+                return show(output, &volumes, || Table::new(["ID", "STATE", "SIZE", "PLACE", "NAME"], rows));
+            }
+            for volume in volumes {
+                let place = bucket(&volume);
+                let place = place.unwrap_or_else(|| format!("{:<8} {:>5} GiB", volume.target, volume.size));
+                say(format_args!("{}  {:<10} {place}  {}", volume.id, word(volume.state), volume.name));
+            }
+        }
+        VolumeCommand::Info { name, show: ShowArgs { output, api } } => {
+            let path = format!("/volumes/by-name/{}", escaped(name.as_bytes()));
+            let found = Client::new(&api)?.send(Method::GET, &path, None).await?;
+            show(output.unwrap_or(Output::Json), &found, || Table::of_fields(&found))?;
+        }
+        VolumeCommand::Delete { name, api } => {
+            let client = Client::new(&api)?;
+            let path = format!("/volumes/by-name/{}", escaped(name.as_bytes()));
+            let volume: VolumeDto = read(client.send(Method::GET, &path, None).await?)?;
+            client.send(Method::DELETE, &format!("/volumes/{}", volume.id), None).await?;
+        }
+    }
+    Ok(())
+}
+
+fn bucket_of(args: BucketArgs) -> Result<Option<VolumeBucket>> {
+    let BucketArgs { bucket, access_key_id, endpoint, region, prefix, read_only } = args;
+    let Some(bucket) = bucket else { return Ok(None) };
+    Ok(Some(VolumeBucket {
+        endpoint,
+        region,
+        bucket,
+        prefix,
+        read_only: read_only.then_some(true),
+        access_key_id: access_key_id.unwrap_or_default(),
+        secret_access_key: given_value()?,
+    }))
+}
+
+/// What nobody should read in a list of processes.
+fn given_value() -> Result<String> {
+    let mut value = String::new();
+    std::io::stdin().read_to_string(&mut value).context("read the value from standard input")?;
+    // `echo` and editors add one.
+    let value = value.strip_suffix('\n').unwrap_or(&value);
+    ensure!(!value.is_empty(), "the value is empty: give it on standard input");
+    Ok(value.to_owned())
+}
+
+pub async fn secrets(command: SecretCommand) -> Result<()> {
+    match command {
+        SecretCommand::Set { name, hosts, api } => {
+            let client = Client::new(&api)?;
+            let value = given_value()?;
+            let mut body = json!({ "value": value });
+            if !hosts.is_empty() {
+                body["hosts"] = json!(hosts);
+            }
+            match named(&client, &name).await? {
+                Some(there) => {
+                    client.send(Method::PATCH, &format!("/secret/{}", there.id), Some(body)).await?;
+                }
+                None => {
+                    body["name"] = json!(name);
+                    client.send(Method::POST, "/secret", Some(body)).await?;
+                }
+            }
+        }
+        SecretCommand::List(ShowArgs { output, api }) => {
+            let all = all_secrets(&Client::new(&api)?).await?;
+            let hosts = |secret: &Secret| match secret.hosts.is_empty() {
+                true => "any host".to_owned(),
+                false => secret.hosts.join(" "),
+            };
+            if let Some(output) = output {
+                let rows = all.iter().map(|secret| [secret.name.clone(), hosts(secret)]);
+                return show(output, &all, || Table::new(["NAME", "HOSTS"], rows));
+            }
+            for secret in all {
+                say(format_args!("{:<32} {}", secret.name, hosts(&secret)));
+            }
+        }
+        SecretCommand::Delete { name, api } => {
+            let client = Client::new(&api)?;
+            let secret = named(&client, &name).await?;
+            let secret =
+                secret.with_context(|| format!("there is no secret {name}: see `atoll secret list`"))?;
+            client.send(Method::DELETE, &format!("/secret/{}", secret.id), None).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn named(client: &Client, name: &str) -> Result<Option<Secret>> {
+    Ok(all_secrets(client).await?.into_iter().find(|secret| secret.name == name))
+}
+
+async fn all_secrets(client: &Client) -> Result<Vec<Secret>> {
+    read(client.send(Method::GET, "/secret", None).await?)
+}
+
+fn read<T: serde::de::DeserializeOwned>(answer: Value) -> Result<T> {
+    serde_json::from_value(answer).context("the answer is none that this version knows")
+}
+
+/// As the API writes it.
+fn word(state: impl serde::Serialize) -> String {
+    serde_json::to_value(state).ok().and_then(|state| state.as_str().map(str::to_owned)).unwrap_or_default()
+}

@@ -1,0 +1,16 @@
+//! `atoll user`: people, in a cluster without a provider of logins.
+
+use anyhow::Result;
+use reqwest::Method;
+use serde_json::json;
+
+use crate::args::UserCommand;
+use crate::client::{Client, text};
+use crate::output::say;
+
+pub async fn run(UserCommand::Create { email, name, api }: UserCommand) -> Result<()> {
+    let body = json!({ "name": name.as_ref().unwrap_or(&email), "email": email });
+    let user = Client::new(&api)?.send(Method::POST, "/users", Some(body)).await?;
+    say(text(&user, "apiKey")?);
+    Ok(())
+}

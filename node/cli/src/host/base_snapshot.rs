@@ -1,0 +1,112 @@
+//! Makes the images of the snapshots that come with Atoll. The program carries the scripts of `deploy/base`, so that
+//! none of its users needs the sources.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Stdio;
+
+use anyhow::{Context, Result, bail, ensure};
+use atoll_common::config::base_layout;
+use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use tokio::process::Command;
+use tokio_util::sync::CancellationToken;
+
+/// Of the package `atoll-base`: puts its image into a cache folder.
+const ACTIVATE_PACKAGED: &str = "/usr/lib/atoll-base/activate";
+/// What the scripts call and a small Debian lacks, or another system. Each is in the package of its name.
+const PROGRAMS: [&str; 3] = ["debootstrap", "npm", "dpkg"];
+
+macro_rules! from_deploy {
+    ($($path:literal),* $(,)?) => { &[$(($path, include_str!(concat!("../../../../deploy/", $path)))),*] };
+}
+
+const FILES: &[(&str, &str)] = from_deploy![
+    "cache.sh",
+    "base/build.sh",
+    "base/desktop.txt",
+    "base/docker.txt",
+    "base/from-npm.sh",
+    "base/layer.sh",
+    "base/npm.sh",
+    "base/packages.txt",
+    "base/rootfs.sh",
+    "base/typescript-server.sh",
+];
+
+/// Sees to it that the cache has the default snapshot's image: the packaged one, or else a new one.
+pub async fn provide(cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
+    let layout = base_layout(cache_dir);
+    if layout.join("index.json").exists() {
+        return Ok(());
+    }
+    let provided = if Path::new(ACTIVATE_PACKAGED).exists() {
+        run(&mut Command::new(ACTIVATE_PACKAGED), cache_dir, cancel).await
+    } else {
+        make("base", cache_dir, cancel).await
+    };
+    provided.with_context(|| format!("the base snapshot is not at {}", layout.display()))
+}
+
+/// `which` is an argument of `deploy/base/build.sh`.
+pub async fn make(which: &str, cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
+    ensure!(geteuid().is_root(), "only root can make a snapshot's image: run this with sudo");
+    let missing: Vec<&str> = PROGRAMS.into_iter().filter(|program| !is_in_path(program)).collect();
+    ensure!(
+        missing.is_empty(),
+        "making it needs more programs: apt-get install {}. Or install the package or the tarball atoll-base, which has it ready",
+        missing.join(" ")
+    );
+    // Not in /tmp, from where many machines run nothing.
+    fs::create_dir_all(cache_dir).with_context(|| format!("create {}", cache_dir.display()))?;
+    let scripts = tempfile::Builder::new().prefix("scripts.").tempdir_in(cache_dir)?;
+    write_scripts(scripts.path()).context("write the scripts that make it")?;
+    eprintln!("making the {which} snapshot in {}; the first time takes some minutes", cache_dir.display());
+    // In a mount namespace of its own: what debootstrap mounts goes with it, however it ends.
+    let mut command = Command::new("unshare");
+    command.arg("--mount").arg(scripts.path().join("base/build.sh")).arg(which);
+    run(&mut command, cache_dir, cancel).await
+}
+
+fn write_scripts(folder: &Path) -> std::io::Result<()> {
+    fs::create_dir(folder.join("base"))?;
+    for (path, text) in FILES {
+        fs::write(folder.join(path), text)?;
+        fs::set_permissions(folder.join(path), Permissions::from_mode(0o755))?;
+    }
+    Ok(())
+}
+
+fn is_in_path(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
+}
+
+/// All that it prints is progress: standard output is for the results of our own command.
+async fn run(command: &mut Command, cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
+    command.env("ATOLL_CACHE_DIR", std::path::absolute(cache_dir)?);
+    command.stdin(Stdio::null()).stdout(std::io::stderr()).process_group(0);
+    let mut child = command.spawn().context("start the script that makes it")?;
+    let group = child.id().and_then(|id| Pid::from_raw(id as i32)).context("the script has no process")?;
+    let Some(status) = cancel.run_until_cancelled(child.wait()).await else {
+        let _ = kill_process_group(group, Signal::TERM);
+        child.wait().await?;
+        bail!("stopped while it was being made");
+    };
+    let status = status?;
+    ensure!(status.success(), "the script that makes it ended with {status}; its reason is above");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_program_carries_every_file_of_deploy_base() {
+        for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/base")).unwrap() {
+            let path = format!("base/{}", entry.unwrap().file_name().display());
+            assert!(FILES.iter().any(|(carried, _)| *carried == path), "{path} is not in FILES");
+        }
+    }
+}

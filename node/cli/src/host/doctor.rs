@@ -1,0 +1,159 @@
+//! `atoll doctor`: checks this machine, and reports what is missing and how to fix it, one line each.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::process::ExitCode;
+
+use anyhow::Result;
+use atoll_api::ids::NodeId;
+use atoll_common::config::{
+    Advertise, BucketConfig, Capacity, Config, Listen, RateLimits, RuntimeConfig, RuntimeKind, Timing,
+    TracesConfig, WebhooksConfig, base_layout, default_preview_domain, default_snapshot,
+};
+use atoll_process::runner;
+use atoll_process::runtimes::{self, LoadDaemon};
+use atoll_runtime::{Finding, Runtime};
+use atoll_store::bucket::Bucket;
+
+use crate::args::DoctorArgs;
+
+/// For the Raft logs and snapshots of the state.
+const DATA_DISK_FREE_GIB_MIN: u32 = 1;
+/// UDP buffers below this cost throughput between nodes on fast links.
+const UDP_BUFFER_BYTES_MIN: u64 = 2 * 1024 * 1024;
+
+pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
+    let config = match &args.config {
+        Some(path) => Config::load(path)?,
+        None => config_without_node(&args),
+    };
+    let mut findings = match args.config {
+        Some(_) => of_node(&config, daemon).await,
+        None => here(&config, daemon).await,
+    };
+    findings.extend(base_image(&config.runtime));
+    let free_gib = config.free_disk_gib();
+    if args.config.is_some() && free_gib < DATA_DISK_FREE_GIB_MIN {
+        findings.push(Finding::Fault(format!(
+            "{} has {free_gib} GiB left, and the log needs room: free {DATA_DISK_FREE_GIB_MIN} GiB at least",
+            config.data_dir.display()
+        )));
+    }
+    for name in ["rmem_max", "wmem_max"] {
+        let bytes = std::fs::read_to_string(format!("/proc/sys/net/core/{name}")).unwrap_or_default();
+        if bytes.trim().parse::<u64>().is_ok_and(|bytes| bytes < UDP_BUFFER_BYTES_MIN) {
+            findings.push(Finding::Limitation(format!(
+                "UDP buffers are small, which slows the mesh on fast links: sysctl -w net.core.{name}={UDP_BUFFER_BYTES_MIN}"
+            )));
+        }
+    }
+    if let Some(bucket) = &config.bucket {
+        match check_bucket(bucket).await {
+            Ok(()) => println!("ok      the bucket {} can be written and read", bucket.name),
+            Err(error) => findings.push(Finding::Fault(format!("the bucket {}: {error:#}", bucket.name))),
+        }
+    }
+    if let Some(version) = gvisor_version(&config.runtime) {
+        println!("found   {version}");
+    }
+    let mut faults = 0;
+    for finding in &findings {
+        match finding {
+            Finding::Fault(line) => {
+                faults += 1;
+                println!("wrong   {line}");
+            }
+            Finding::Limitation(line) => println!("note    {line}"),
+        }
+    }
+    if faults > 0 {
+        return Ok(ExitCode::FAILURE);
+    }
+    println!("ok      this machine can run sandboxes");
+    Ok(ExitCode::SUCCESS)
+}
+
+/// What it cannot do is among the runner's findings.
+fn gvisor_version(config: &RuntimeConfig) -> Option<String> {
+    let runsc = config.gvisor()?.runsc;
+    let said = std::process::Command::new(&runsc).arg("--version").output().ok()?.stdout;
+    Some(format!("gVisor at {}: {}", runsc.display(), String::from_utf8_lossy(&said).lines().next()?))
+}
+
+async fn check_bucket(config: &BucketConfig) -> Result<()> {
+    let folder = format!("doctor-{:08x}", rand::random::<u32>());
+    Ok(Bucket::open(config, &folder)?.check().await?)
+}
+
+/// Asks the node's runner, which knows its own privileges. If none runs, checks what this process could do.
+async fn of_node(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
+    match runner::remote(config).check().await {
+        Ok(findings) => findings,
+        Err(error) => {
+            let mut findings = here(config, daemon).await;
+            findings.push(Finding::Fault(error.to_string()));
+            findings
+        }
+    }
+}
+
+fn config_without_node(args: &DoctorArgs) -> Config {
+    let nowhere = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+    let runtime = RuntimeConfig {
+        kind: args.runtime,
+        image: args.image.clone(),
+        seeds: vec![base_layout(&args.cache_dir)],
+        ..RuntimeConfig::default()
+    };
+    Config {
+        name: "doctor".into(),
+        region: "none".parse().expect("a region's name"),
+        zone: None,
+        data_dir: std::env::temp_dir(),
+        listen: Listen { http: nowhere, https: None, ssh: nowhere, mesh: nowhere },
+        advertise: Advertise::default(),
+        preview_domain: default_preview_domain(),
+        preview_warning: false,
+        preview_tcp: false,
+        names_per_region: false,
+        trusted_proxies: Vec::new(),
+        trust_forwarded_host: false,
+        default_snapshot: default_snapshot(),
+        runtime,
+        capacity: Capacity::default(),
+        timing: Timing::default(),
+        traces: TracesConfig::default(),
+        access_log: None,
+        certificate: None,
+        bucket: None,
+        login: None,
+        mail: None,
+        webhooks: WebhooksConfig::default(),
+        rate_limits: RateLimits::default(),
+    }
+}
+
+/// Checks with temporary folders and a random node id.
+async fn here(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
+    let checked = async {
+        let scratch = tempfile::Builder::new().prefix("atoll-doctor-").tempdir()?;
+        let (state_dir, layers_dir) = (scratch.path().join("state"), scratch.path().join("layers"));
+        let runtime = runtimes::open_in(state_dir, layers_dir, config, NodeId(rand::random()), None, daemon)?;
+        let findings = runtime.check().await;
+        runner::teardown(&*runtime).await?;
+        Ok::<_, anyhow::Error>(findings?)
+    };
+    checked.await.unwrap_or_else(|error| vec![Finding::Fault(format!("{error:#}"))])
+}
+
+/// Docker keeps its own images, and its own check reports a missing one.
+fn base_image(config: &RuntimeConfig) -> Option<Finding> {
+    let is_there = config.kind == RuntimeKind::Docker
+        || config.seeds.iter().any(|seed| seed.join("index.json").exists());
+    (!is_there).then(|| {
+        let seeds: Vec<String> = config.seeds.iter().map(|seed| seed.display().to_string()).collect();
+        Finding::Fault(format!(
+            "the base snapshot is not at {}: install the package atoll-base, make it by `atoll image make`, or let runtime.seeds name its folder",
+            seeds.join(" or ")
+        ))
+    })
+}

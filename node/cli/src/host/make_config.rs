@@ -1,0 +1,89 @@
+//! Creates a configuration file from a few options, for those who have none yet.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use atoll_api::ids::RegionName;
+use atoll_cluster::membership::bootstrap::refuse_second_node;
+use atoll_common::config::{
+    Advertise, Capacity, Config, Listen, RateLimits, RuntimeConfig, Timing, TracesConfig, WebhooksConfig,
+    default_snapshot, layouts,
+};
+use atoll_common::files::private_dir;
+
+use crate::args::MakeConfigArgs;
+use crate::host::host_ranges::HostRanges;
+
+/// Loads the given file, whose region must be the one asked for, or creates a new one in the data folder.
+pub fn given_or_made(
+    given: Option<&Path>,
+    make: &MakeConfigArgs,
+    region: &RegionName,
+) -> Result<(Config, PathBuf)> {
+    if let Some(path) = given {
+        let config = Config::load(path)?;
+        ensure!(
+            config.region == *region,
+            "--region is {region}, but {} says {}",
+            path.display(),
+            config.region
+        );
+        return Ok((config, path.to_owned()));
+    }
+    if make.base_port > u16::MAX - 3 {
+        bail!("--base-port must leave room for three more ports");
+    }
+    let data_dir = std::path::absolute(&make.data_dir).context("make --data-dir absolute")?;
+    private_dir(&data_dir).with_context(|| format!("create {}", data_dir.display()))?;
+    let ranges = HostRanges::free(make.base_port)?;
+    let config = Config {
+        name: make.name.clone().unwrap_or_else(host_name),
+        region: region.clone(),
+        zone: None,
+        data_dir: data_dir.clone(),
+        listen: Listen {
+            http: make.socket(0),
+            https: Some(make.socket(1)),
+            ssh: make.socket(2),
+            mesh: make.socket(3),
+        },
+        advertise: Advertise::default(),
+        preview_domain: make.preview_domain.clone(),
+        preview_warning: false,
+        preview_tcp: false,
+        names_per_region: false,
+        trusted_proxies: Vec::new(),
+        trust_forwarded_host: false,
+        default_snapshot: default_snapshot(),
+        runtime: RuntimeConfig {
+            kind: make.runtime,
+            image: make.image.clone(),
+            node_user: make.node_user.clone(),
+            network: ranges.network_of(0).to_string(),
+            uid_base: ranges.uid_base_of(0),
+            seeds: layouts(&std::path::absolute(&make.cache_dir).context("make --cache-dir absolute")?),
+            ..RuntimeConfig::default()
+        },
+        capacity: Capacity::default(),
+        timing: Timing::default(),
+        traces: TracesConfig::default(),
+        access_log: None,
+        certificate: None,
+        bucket: None,
+        login: None,
+        mail: None,
+        webhooks: WebhooksConfig::default(),
+        rate_limits: RateLimits::default(),
+    };
+    config.check()?;
+    // Its configuration would be overwritten.
+    refuse_second_node(&config)?;
+    let path = data_dir.join("node.toml");
+    config.save(&path)?;
+    Ok((config, path))
+}
+
+fn host_name() -> String {
+    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    if name.is_empty() { "node".into() } else { name }
+}

@@ -1,0 +1,278 @@
+//! Begins a cluster anew from a backup, with this machine as its only node. Nothing runs meanwhile.
+//!
+//! The file is a [`Sealer`]'s. In it: the version of the form (u32), then parts of `length (u64) ‖ bytes`, big endian: the [`Backup`], and any
+//! number of blobs, each after its digest as text. Where [`NEWER`] stands for a digest, a [`Backup`] follows that replaces the first one.
+
+use std::collections::BTreeSet;
+use std::fmt::{self, Display};
+use std::io::{self, Read, Write};
+use std::time::{Instant, SystemTime};
+
+use anyhow::{Context, Result, ensure};
+use atoll_api::ids::{NodeId, RegionName};
+use atoll_api::wire;
+use atoll_certs::identity::NodeKey;
+use atoll_certs::sealed_file::{Sealer, Unsealer};
+use atoll_cluster::membership::bootstrap::{node_record, prepare_data_dir};
+use atoll_cluster::membership::trust::cluster_ca;
+use atoll_common::clock::now_ms;
+use atoll_common::config::Config;
+use atoll_consensus::Offline;
+use atoll_consensus::state::region::RegionState;
+use atoll_images::store::{Reference, Store, Version};
+use atoll_mesh::stream::GroupName;
+use atoll_ops::Backup;
+use atoll_runtime::Digest;
+use atoll_store::open_store;
+
+use crate::commands::backup::TELL_EVERY;
+
+const FORM: u32 = 1;
+/// Above the state of the largest cluster. A file that claims more is refused before anything is read.
+const STATE_BYTES_MAX: u64 = 4 << 30;
+const CHUNK_BYTES: usize = 1 << 20;
+const DIGEST_BYTES: usize = "sha256:".len() + 64;
+const NEWER: [u8; DIGEST_BYTES] = [b'+'; DIGEST_BYTES];
+
+pub fn write_state(to: &mut Sealer<impl Write>, state: &[u8]) -> io::Result<()> {
+    to.write_all(&FORM.to_be_bytes())?;
+    to.write_all(&(state.len() as u64).to_be_bytes())?;
+    to.write_all(state)
+}
+
+pub fn write_newer_state(to: &mut Sealer<impl Write>, state: &[u8]) -> io::Result<()> {
+    to.write_all(&NEWER)?;
+    to.write_all(&(state.len() as u64).to_be_bytes())?;
+    to.write_all(state)
+}
+
+/// The blob's bytes are to follow.
+pub fn announce_blob(to: &mut Sealer<impl Write>, digest: &Digest, bytes: u64) -> io::Result<()> {
+    to.write_all(digest.to_string().as_bytes())?;
+    to.write_all(&bytes.to_be_bytes())
+}
+
+pub struct BackupFile<R: Read> {
+    pub backup: Backup,
+    rest: Unsealer<R>,
+}
+
+impl<R: Read> BackupFile<R> {
+    pub fn open(from: R, passphrase: &str) -> Result<BackupFile<R>> {
+        let mut rest = Unsealer::new(from, passphrase)?;
+        let form = u32::from_be_bytes(array(&mut rest)?);
+        ensure!(form == FORM, "the backup is of form {form}, and this version of atoll reads form {FORM}");
+        Ok(BackupFile { backup: read_state(&mut rest)?, rest })
+    }
+
+    /// The digest and length of the blob whose bytes follow.
+    fn next_blob(&mut self) -> Result<Option<(Digest, u64)>> {
+        loop {
+            let mut first = [0; 1];
+            if self.rest.read(&mut first)? == 0 {
+                return Ok(None);
+            }
+            let rest: [u8; DIGEST_BYTES - 1] = array(&mut self.rest)?;
+            let name = [&first[..], &rest].concat();
+            if name == NEWER {
+                self.backup = read_state(&mut self.rest)?;
+                continue;
+            }
+            let digest = String::from_utf8_lossy(&name).parse()?;
+            return Ok(Some((digest, u64::from_be_bytes(array(&mut self.rest)?))));
+        }
+    }
+
+    /// Puts the blobs into the store.
+    async fn unpack(&mut self, store: &Store) -> Result<BTreeSet<Digest>> {
+        let (mut unpacked, mut bytes, mut told_at) = (BTreeSet::new(), 0, Instant::now());
+        let mut chunk = vec![0; CHUNK_BYTES];
+        while let Some((digest, mut left)) = self.next_blob()? {
+            let mut writer = store.writer()?;
+            while left > 0 {
+                let length = CHUNK_BYTES.min(usize::try_from(left).unwrap_or(CHUNK_BYTES));
+                self.rest.read_exact(&mut chunk[..length]).context("read an image of the backup")?;
+                writer.write(&chunk[..length]).await?;
+                left -= length as u64;
+                bytes += length as u64;
+                if told_at.elapsed() >= TELL_EVERY {
+                    eprintln!("{} MB are read", bytes / 1_000_000);
+                    told_at = Instant::now();
+                }
+            }
+            writer.finish(Some(&digest)).await.context("take an image from the backup")?;
+            unpacked.insert(digest);
+        }
+        Ok(unpacked)
+    }
+
+    fn ensure_has(&self, region: &RegionName) -> Result<()> {
+        let regions = &self.backup.regions;
+        let names = regions.keys().map(RegionName::to_string).collect::<Vec<_>>().join(", ");
+        ensure!(
+            regions.contains_key(region),
+            "the backup has no region {region}, but {names}: give one of them by --region"
+        );
+        Ok(())
+    }
+
+    /// Reads the file to its end, which shows that it is whole, and says what a restore would bring back.
+    pub fn rehearse(mut self, home: &RegionName) -> Result<Outcome> {
+        self.ensure_has(home)?;
+        let mut blobs = BTreeSet::new();
+        while let Some((digest, bytes)) = self.next_blob()? {
+            let read = io::copy(&mut (&mut self.rest).take(bytes), &mut io::sink())?;
+            ensure!(read == bytes, "the backup ends within {digest}");
+            blobs.insert(digest);
+        }
+        Ok(region_anew(&mut self.backup, home, NodeId(1), |manifest| blobs.contains(manifest))?.1)
+    }
+}
+
+/// Takes the region out of the backup. An image is whole if its manifest is there.
+fn region_anew(
+    backup: &mut Backup,
+    home: &RegionName,
+    node_id: NodeId,
+    has: impl Fn(&Digest) -> bool,
+) -> Result<(RegionState, Outcome)> {
+    let is_whole = |image: &&str| digest_of(image).is_some_and(|manifest| has(&manifest));
+    let images = backup.images().into_iter().filter(is_whole).map(str::to_owned).collect();
+    let region = backup.regions.remove(home).with_context(|| format!("the backup has no region {home}"))?;
+    let before = region.sandboxes.len();
+    let region = region.begun_anew_by(node_id, &images, backup.taken_at_ms, now_ms());
+    let sandboxes = region.sandboxes.len();
+    let regions_left_out = backup.regions.keys().cloned().collect();
+    Ok((region, Outcome { node_id: None, sandboxes, sandboxes_lost: before - sandboxes, regions_left_out }))
+}
+
+fn read_state(from: &mut impl Read) -> Result<Backup> {
+    let length = u64::from_be_bytes(array(from)?);
+    ensure!(length <= STATE_BYTES_MAX, "the backup claims to have {length} bytes of state");
+    let mut state = Vec::new();
+    from.take(length).read_to_end(&mut state).context("read the backup")?;
+    wire::decode(&state).context("read the backup's state")
+}
+
+fn array<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    from.read_exact(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// What becomes of the cluster.
+pub struct Outcome {
+    /// `None` in a dry run.
+    pub node_id: Option<NodeId>,
+    pub sandboxes: usize,
+    /// Their disks are not in the backup.
+    pub sandboxes_lost: usize,
+    pub regions_left_out: Vec<RegionName>,
+}
+
+impl Display for Outcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Outcome { node_id, sandboxes, sandboxes_lost, regions_left_out } = self;
+        match node_id {
+            Some(node_id) => write!(
+                f,
+                "Node {node_id} is the cluster's only one now, with {sandboxes} sandboxes; keys work as before."
+            )?,
+            None => write!(f, "The backup is whole, and would bring back {sandboxes} sandboxes.")?,
+        }
+        if *sandboxes_lost > 0 {
+            write!(f, "\n{sandboxes_lost} sandboxes are lost: the backup has no disk of them.")?;
+        }
+        for region in regions_left_out {
+            write!(f, "\nRegion {region} is left out: the first node that joins it begins it anew.")?;
+        }
+        Ok(())
+    }
+}
+
+pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Result<Outcome> {
+    let home = &config.region;
+    file.ensure_has(home)?;
+    prepare_data_dir(config)?;
+    let layout = config.layout();
+    let store = open_store(config)?;
+    file.unpack(&store).await?;
+
+    let (now, now_ms, key) = (SystemTime::now(), now_ms(), NodeKey::generate());
+    let node_id = key.node_id();
+    let (region, outcome) =
+        region_anew(&mut file.backup, home, node_id, |manifest| store.open_here(manifest).is_some())?;
+    let Backup { secret, cluster, .. } = file.backup;
+    let founded = cluster.identity.as_ref().context("the backup is of a cluster without identity")?;
+    let ca = cluster_ca(founded, &secret)?;
+    let chain = ca.sign_node(&key.csr(), node_id, now).context("sign the node's certificate")?;
+    let identity = key.certify(&chain, now).context("become the first node")?;
+    secret.save(&layout.cluster_secret()).context("save the cluster secret")?;
+    std::fs::write(layout.ca_certificate(), ca.certificate().to_pem()).context("write the CA certificate")?;
+
+    let cluster = cluster.begun_anew_by(node_id, node_record(config, now_ms), now_ms)?;
+    // What an earlier try has left: without an identity, it is nobody's.
+    match std::fs::remove_dir_all(layout.consensus_dir()) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(error).context("clear the storage");
+        }
+        _ => {}
+    }
+    let offline = Offline::open(&layout.consensus_dir()).context("open the storage")?;
+    offline.begin_with(&GroupName::Cluster, node_id, cluster).context("write the cluster's state")?;
+    let group = GroupName::Region(home.clone());
+    offline.begin_with(&group, node_id, region).context("write the region's state")?;
+    // Last: it makes the node complete, and without it the restore can be repeated.
+    identity.save(&layout.identity_dir()).context("save the identity")?;
+    Ok(Outcome { node_id: Some(node_id), ..outcome })
+}
+
+/// Of an image that is pinned.
+pub fn digest_of(image: &str) -> Option<Digest> {
+    match image.parse::<Reference>().ok()?.version {
+        Version::Digest(digest) => Some(digest),
+        Version::Tag(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_certs::seal::ClusterSecret;
+    use atoll_consensus::state::cluster::ClusterState;
+    use atoll_images::store::StoreConfig;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_newest_state_of_a_file_counts_and_all_its_blobs() {
+        let taken_at = |taken_at_ms| Backup {
+            taken_at_ms,
+            version: "1".into(),
+            secret: ClusterSecret::generate(),
+            cluster: ClusterState::default(),
+            regions: Default::default(),
+        };
+        let (older, newer) = (taken_at(1), taken_at(2));
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(StoreConfig { dir: dir.path().into(), ..StoreConfig::default() }).unwrap();
+        let blobs = ["one", "two"].map(|content| (Digest::of(content.as_bytes()), content));
+
+        let mut sealed = Sealer::new(Vec::new(), "passphrase").unwrap();
+        write_state(&mut sealed, &wire::encode(&older).unwrap()).unwrap();
+        for (at, (digest, content)) in blobs.iter().enumerate() {
+            announce_blob(&mut sealed, digest, content.len() as u64).unwrap();
+            sealed.write_all(content.as_bytes()).unwrap();
+            if at == 0 {
+                write_newer_state(&mut sealed, &wire::encode(&newer).unwrap()).unwrap();
+            }
+        }
+        let sealed = sealed.finish().unwrap();
+        let mut file = BackupFile::open(sealed.as_slice(), "passphrase").unwrap();
+        assert_eq!(file.backup, older);
+        let unpacked = file.unpack(&store).await.unwrap();
+
+        assert_eq!(file.backup, newer);
+        assert_eq!(unpacked, blobs.iter().map(|(digest, _)| *digest).collect());
+        assert!(blobs.iter().all(|(digest, _)| store.open_here(digest).is_some()));
+    }
+}

@@ -1,0 +1,11 @@
+//! The command line of `atoll`: its arguments, and every command that does not run a node or a runner.
+
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
+
+pub mod args;
+mod client;
+pub mod commands;
+pub mod dispatch;
+pub mod host;
+pub mod output;
+mod progress;

@@ -1,0 +1,190 @@
+//! What commands print. On a terminal, text that others have chosen must not move the cursor or do anything else there: sandboxes run code
+//! that nobody trusts.
+
+use std::fmt::{Display, Write as _};
+use std::io::{self, ErrorKind, IsTerminal, Write};
+
+use anyhow::{Context, Result};
+use serde::Serialize;
+
+use crate::args::Output;
+
+const NO_COLOURS: &str = "\x1b[0m";
+
+/// Prints a line.
+pub fn say(line: impl Display) {
+    let mut text = line.to_string();
+    text.push('\n');
+    let mut out = io::stdout().lock();
+    let text = if out.is_terminal() { harmless(&text) } else { text };
+    // What a command has begun, such as a drain, goes on although nobody reads of it any more.
+    let _ = write(&mut out, &text);
+}
+
+/// Prints what a program has printed. Ends the command if nobody reads that any more.
+pub fn pass_on(printed: &str) {
+    let mut out = io::stdout().lock();
+    let text = if out.is_terminal() { with_colours(printed) } else { printed.to_owned() };
+    if !write(&mut out, &text) {
+        std::process::exit(0);
+    }
+}
+
+/// Returns `false` when whoever reads has read enough, as `head` does.
+fn write(out: &mut impl Write, text: &str) -> bool {
+    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => false,
+        Err(error) => {
+            eprintln!("atoll: print: {error}");
+            std::process::exit(1)
+        }
+        Ok(()) => true,
+    }
+}
+
+/// Shows control characters instead of sending them.
+pub fn harmless(text: &str) -> String {
+    text.chars().fold(String::with_capacity(text.len()), |mut shown, c| {
+        push_harmless(&mut shown, c);
+        shown
+    })
+}
+
+fn push_harmless(shown: &mut String, c: char) {
+    match c {
+        '\n' | '\t' => shown.push(c),
+        c if c.is_control() => shown.extend(c.escape_default()),
+        c => shown.push(c),
+    }
+}
+
+/// Like [`harmless`], but programs may have colours and write a line anew.
+pub fn with_colours(printed: &str) -> String {
+    let (mut shown, mut rest, mut coloured) = (String::with_capacity(printed.len()), printed, false);
+    while let Some(c) = rest.chars().next() {
+        if let Some(length) = colour(rest) {
+            shown.push_str(&rest[..length]);
+            rest = &rest[length..];
+            coloured = true;
+            continue;
+        }
+        match c {
+            '\r' => shown.push(c),
+            c => push_harmless(&mut shown, c),
+        }
+        rest = &rest[c.len_utf8()..];
+    }
+    if coloured {
+        shown.push_str(NO_COLOURS);
+    }
+    shown
+}
+
+/// The length of the sequence for a colour or the like (`ESC [ 1 ; 31 m`) that the text begins with.
+fn colour(text: &str) -> Option<usize> {
+    let parameters = text.strip_prefix("\x1b[")?;
+    let end = parameters.find(|c: char| !matches!(c, '0'..='9' | ';' | ':'))?;
+    parameters[end..].starts_with('m').then_some(text.len() - parameters.len() + end + 1)
+}
+
+/// Prints what was found in the way that was asked for.
+pub fn show<T: Serialize>(output: Output, found: &T, table: impl FnOnce() -> Table) -> Result<()> {
+    match output {
+        Output::Table => say(table()),
+        Output::Json => say(serde_json::to_string_pretty(found)?),
+        Output::Yaml => say(serde_saphyr::to_string(found).context("write YAML")?.trim_end()),
+    }
+    Ok(())
+}
+
+/// Columns as wide as what is in them.
+pub struct Table(Vec<Vec<String>>);
+
+impl Table {
+    pub fn new<const COLUMNS: usize>(
+        headings: [&str; COLUMNS],
+        rows: impl IntoIterator<Item = [String; COLUMNS]>,
+    ) -> Table {
+        let headings = headings.map(str::to_owned).to_vec();
+        Table(std::iter::once(headings).chain(rows.into_iter().map(Vec::from)).collect())
+    }
+
+    /// What JSON has of one thing: a line for each of its fields.
+    pub fn of_fields(found: &serde_json::Value) -> Table {
+        let rows = found.as_object().into_iter().flatten().map(|(name, value)| {
+            let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            [name.clone(), value]
+        });
+        Table::new(["FIELD", "VALUE"], rows)
+    }
+
+    pub fn lines(&self) -> impl Iterator<Item = String> {
+        let columns = self.0.first().map_or(0, Vec::len);
+        let width = |column: usize| self.0.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+        let widths: Vec<usize> = (0..columns).map(width).collect();
+        self.0.iter().map(move |row| {
+            let mut line = String::new();
+            for (cell, width) in row.iter().zip(&widths) {
+                // A cell stays within its line.
+                let cell = cell.replace(['\n', '\t'], " ");
+                write!(line, "{cell:<width$}  ").expect("a string takes it");
+            }
+            line.trim_end().to_owned()
+        })
+    }
+}
+
+impl Display for Table {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.lines().collect::<Vec<_>>().join("\n"))
+    }
+}
+
+/// `1.5 GiB`.
+pub fn size(bytes: f64) -> String {
+    let mut rest = bytes;
+    for unit in ["B", "KiB", "MiB"] {
+        if rest < 1024.0 {
+            return format!("{rest:.0} {unit}");
+        }
+        rest /= 1024.0;
+    }
+    format!("{rest:.1} GiB")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nobodys_text_controls_the_terminal() {
+        assert_eq!(harmless("a\x1b]0;title\x07b\u{9b}2J\r\n"), "a\\u{1b}]0;title\\u{7}b\\u{9b}2J\\r\n");
+        assert_eq!(harmless("ünï\tcode ☺"), "ünï\tcode ☺");
+    }
+
+    #[test]
+    fn a_program_may_have_colours_and_nothing_else() {
+        assert_eq!(with_colours("\x1b[1;31mred\x1b[0m 10 %\r"), "\x1b[1;31mred\x1b[0m 10 %\r\x1b[0m");
+        assert_eq!(with_colours("\x1b[2Jgone\x1b["), "\\u{1b}[2Jgone\\u{1b}[");
+        assert_eq!(with_colours("plain\n"), "plain\n");
+    }
+
+    #[test]
+    fn columns_are_as_wide_as_what_is_in_them() {
+        let table = Table::new(["ID", "NAME"], [["1".into(), "ä b".into()], ["123".into(), "c\nd".into()]]);
+        assert_eq!(table.to_string(), "ID   NAME\n1    ä b\n123  c d");
+    }
+
+    #[test]
+    fn yaml_keeps_text_apart_from_other_values() {
+        let found = serde_json::json!([{"count": 2, "name": "yes", "note": "a: b\u{1b}[2J", "to": []}]);
+        let text = serde_saphyr::to_string(&found).unwrap();
+        assert_eq!(text, "- count: 2\n  name: \"yes\"\n  note: \"a: b\\e[2J\"\n  to: []\n");
+    }
+
+    #[test]
+    fn sizes_have_the_unit_that_people_would_take() {
+        let shown = [0.0, 1023.0, 2048.0, 3_200_000.0, 1_610_612_736.0].map(size);
+        assert_eq!(shown, ["0 B", "1023 B", "2 KiB", "3 MiB", "1.5 GiB"]);
+    }
+}

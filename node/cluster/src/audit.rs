@@ -1,0 +1,158 @@
+//! Who has changed what: a log in files on each node, which has what was asked through it. Any node answers for all. It is bounded, and not part of
+//! the cluster's state, where each line would cost every node as much as the change itself.
+
+mod file;
+mod search;
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result};
+use atoll_common::clock::now_ms;
+use atoll_consensus::ClusterGroup;
+use atoll_edge::ToolboxCall;
+use atoll_ops::audit::{AuditEntry, AuditPage, AuditQuery, TOOLBOX, actor, client_of};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use uuid::Uuid;
+
+use file::Files;
+
+/// Lines that wait to be written. A burst of many seconds.
+const WAITING_MAX: usize = 16_384;
+/// Written at once.
+const TOGETHER_MAX: usize = 1_024;
+const EXPIRE_EVERY: Duration = Duration::from_secs(60 * 60);
+
+/// Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct AuditLog {
+    files: Logs,
+    entries: mpsc::Sender<AuditEntry>,
+    /// A search reads everything, so there is one at a time.
+    searching: Arc<Semaphore>,
+}
+
+/// What runs in a sandbox is said a thousand times as often as who may use it, and must not push that out.
+#[derive(Debug, Clone)]
+struct Logs {
+    api: Files,
+    toolbox: Files,
+}
+
+impl AuditLog {
+    /// Returns the task that writes, too.
+    pub fn open(
+        folder: &Path,
+        cancel: CancellationToken,
+    ) -> Result<(AuditLog, impl Future<Output = ()> + use<>)> {
+        let open = |name: &str| {
+            let folder = folder.join(name);
+            Files::open(&folder).with_context(|| format!("open the audit log in {}", folder.display()))
+        };
+        let files = Logs { api: open("api")?, toolbox: open("toolbox")? };
+        let (entries, waiting) = mpsc::channel(WAITING_MAX);
+        let searching = Arc::new(Semaphore::new(1));
+        Ok((AuditLog { files: files.clone(), entries, searching }, write(files, waiting, cancel)))
+    }
+
+    /// Never blocks. What finds no place is in the node's own log.
+    pub fn note(&self, entry: AuditEntry) {
+        if let Err(error) = self.entries.try_send(entry.shortened()) {
+            let (mpsc::error::TrySendError::Full(entry) | mpsc::error::TrySendError::Closed(entry)) = error;
+            warn!(?entry, "not in the audit log, which is behind");
+        }
+    }
+
+    pub async fn search(&self, query: AuditQuery) -> AuditPage {
+        let Logs { api, toolbox } = self.files.clone();
+        let turn = self.searching.clone().acquire_owned().await;
+        let searched = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            let limit = query.limit;
+            AuditPage::merged([api.search(&query), toolbox.search(&query)], limit)
+        });
+        searched.await.unwrap_or_default()
+    }
+}
+
+/// Notes what is passed on into sandboxes.
+#[derive(Clone)]
+pub struct ForEdge {
+    pub log: AuditLog,
+    pub cluster: ClusterGroup,
+}
+
+impl fmt::Debug for ForEdge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ForEdge")
+    }
+}
+
+impl atoll_edge::Ledger for ForEdge {
+    fn note(&self, call: ToolboxCall) {
+        self.log.note(AuditEntry {
+            id: Uuid::new_v4(),
+            at_ms: now_ms(),
+            organization_id: call.caller.organization_id,
+            actor_id: call.caller.user_id.0,
+            actor: self.cluster.read(|state| actor(&call.caller, state.users.get(&call.caller.user_id))),
+            key: None,
+            action: toolbox_action(&call.path),
+            target_type: "sandbox".to_owned(),
+            target_id: Some(call.sandbox_id.to_string()),
+            status: None,
+            address: call.addresses.as_deref().map(client_of),
+            user_agent: call.user_agent,
+            source: None,
+        });
+    }
+}
+
+/// By the first two words of the path: later ones may be names that users gave.
+fn toolbox_action(path: &str) -> String {
+    let mut words = path.split('/').filter(|word| !word.is_empty() && *word != "v2").take(2);
+    let is_plain = |word: &&str| word.bytes().all(|b| b.is_ascii_lowercase() || matches!(b, b'-' | b'_'));
+    words
+        .by_ref()
+        .take_while(is_plain)
+        .fold(TOOLBOX.to_owned(), |action, word| format!("{action}_{}", word.replace('-', "_")))
+}
+
+/// Ends when all is written that was noted until then.
+async fn write(files: Logs, mut waiting: mpsc::Receiver<AuditEntry>, cancel: CancellationToken) {
+    let mut expiry = tokio::time::interval(EXPIRE_EVERY);
+    loop {
+        let mut entries = Vec::new();
+        tokio::select! {
+            _ = expiry.tick() => {
+                let (Logs { api, toolbox }, now) = (files.clone(), SystemTime::now());
+                let expired = tokio::task::spawn_blocking(move || api.expire(now).and(toolbox.expire(now)));
+                if let Ok(Err(error)) = expired.await {
+                    warn!(%error, "old lines of the audit log stay for now");
+                }
+                continue;
+            }
+            count = waiting.recv_many(&mut entries, TOGETHER_MAX) => if count == 0 { return },
+            () = cancel.cancelled() => {
+                waiting.close();
+                if waiting.recv_many(&mut entries, TOGETHER_MAX).await == 0 {
+                    return;
+                }
+            }
+        }
+        let Logs { api, toolbox } = files.clone();
+        let written = tokio::task::spawn_blocking(move || {
+            let (calls, changes): (Vec<_>, Vec<_>) =
+                entries.into_iter().partition(AuditEntry::is_toolbox_call);
+            api.append(&changes).and(toolbox.append(&calls))
+        });
+        let written = written.await;
+        if let Ok(Err(error)) = written {
+            warn!(%error, "lines of the audit log are lost");
+        }
+    }
+}

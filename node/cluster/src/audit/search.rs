@@ -1,0 +1,126 @@
+//! Looks for entries, the newest first.
+
+use atoll_ops::audit::{AuditEntry, AuditPage, AuditQuery};
+
+use super::file::Files;
+
+impl Files {
+    pub(super) fn search(&self, query: &AuditQuery) -> AuditPage {
+        // Nearly all lines of others are passed over by this, which is much quicker than to read them.
+        let organization = query.organization_id.to_string();
+        let mut found = AuditPage::default();
+        for text in self.texts() {
+            let lines = text.lines().rev().filter(|line| line.contains(&organization));
+            let entries = lines.filter_map(|line| serde_json::from_str::<AuditEntry>(line).ok());
+            for entry in entries.filter(|entry| query.finds(entry)) {
+                found.total += 1;
+                if query.before.is_none_or(|before| (entry.at_ms, entry.id) < before) {
+                    found.entries.push(entry);
+                }
+            }
+            // Several writers may have been a moment apart, but no more than that.
+            if found.entries.len() > query.limit.saturating_mul(2) {
+                found = AuditPage::merged([found], query.limit);
+            }
+        }
+        AuditPage::merged([found], query.limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::ids::OrganizationId;
+    use tokio_util::sync::CancellationToken;
+    use uuid::Uuid;
+
+    use super::super::AuditLog;
+    use super::*;
+
+    const OWN: OrganizationId = OrganizationId(Uuid::from_u128(1));
+
+    fn entry(at_ms: u64, organization_id: OrganizationId, action: &str) -> AuditEntry {
+        AuditEntry {
+            id: Uuid::from_u128(at_ms.into()),
+            at_ms,
+            organization_id,
+            actor_id: Uuid::from_u128(5),
+            actor: "ada".into(),
+            key: None,
+            action: action.into(),
+            target_type: "sandbox".into(),
+            target_id: None,
+            status: Some(200),
+            address: None,
+            user_agent: None,
+            source: None,
+        }
+    }
+
+    fn query(limit: usize) -> AuditQuery {
+        AuditQuery {
+            organization_id: OWN,
+            from_ms: None,
+            to_ms: None,
+            before: None,
+            actor_id: None,
+            action: None,
+            target_type: None,
+            target_id: None,
+            status: None,
+            limit,
+        }
+    }
+
+    #[tokio::test]
+    async fn what_was_noted_is_found_the_newest_first_and_nothing_of_others() {
+        let folder = tempfile::tempdir().unwrap();
+        let cancel = CancellationToken::new();
+        let (log, writing) = AuditLog::open(folder.path(), cancel.clone()).unwrap();
+        for n in 1..=5 {
+            log.note(entry(n, OWN, if n == 3 { "start" } else { "create" }));
+            log.note(entry(n, OrganizationId(Uuid::from_u128(2)), "create"));
+        }
+        cancel.cancel();
+        writing.await;
+
+        // A line that was cut off hurts no other one.
+        let path = folder.path().join("api/00000001.jsonl");
+        let text = std::fs::read_to_string(&path).unwrap();
+        std::fs::write(&path, format!("{text}{{\"id\":\"cut")).unwrap();
+        let (log, writing) = AuditLog::open(folder.path(), CancellationToken::new()).unwrap();
+        log.note(entry(6, OWN, "create"));
+        drop(tokio::spawn(writing));
+        let first = loop {
+            let page = log.search(query(2)).await;
+            if page.total == 6 {
+                break page;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        };
+        let times = |page: &AuditPage| page.entries.iter().map(|entry| entry.at_ms).collect::<Vec<_>>();
+        assert_eq!(times(&first), [6, 5]);
+        let before = first.entries.last().map(|entry| (entry.at_ms, entry.id));
+        let second = log.search(AuditQuery { before, ..query(2) }).await;
+        assert_eq!((times(&second), second.total), (vec![4, 3], 6));
+        let started = log.search(AuditQuery { action: Some("start".into()), ..query(9) }).await;
+        assert_eq!((times(&started), started.total), (vec![3], 1));
+        let between = log.search(AuditQuery { from_ms: Some(2), to_ms: Some(4), ..query(9) }).await;
+        assert_eq!(times(&between), [4, 3, 2]);
+    }
+
+    #[test]
+    fn old_files_make_room_for_new_ones() {
+        let folder = tempfile::tempdir().unwrap();
+        let files = Files::open(folder.path()).unwrap();
+        let long = AuditEntry { user_agent: Some("x".repeat(3 << 20)), ..entry(1, OWN, "create") };
+        for n in 0..60 {
+            files.append(&[AuditEntry { at_ms: n, ..long.clone() }]).unwrap();
+        }
+
+        let left =
+            std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len());
+        let (count, bytes) = left.fold((0, 0), |(count, bytes), len| (count + 1, bytes + len));
+        assert!(((48 << 20)..(66 << 20)).contains(&bytes), "{count} files of {bytes} bytes");
+        assert_eq!(files.search(&query(1)).entries[0].at_ms, 59);
+    }
+}

@@ -1,0 +1,237 @@
+//! The conversation with an ACME authority. The only file that knows the library for it.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::pin::Pin;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use atoll_common::config::AcmeConfig;
+use atoll_consensus::ClusterGroup;
+use bytes::{Bytes, BytesMut};
+use http_body_util::{BodyExt, Full};
+use instant_acme::{
+    Account, AccountBuilder, AccountCredentials, AuthorizationStatus, BodyWrapper, BytesResponse,
+    ChallengeType, Error, HttpClient, Identifier, KeyAuthorization, NewAccount, NewOrder, Order, OrderStatus,
+    RetryPolicy,
+};
+use reqwest::redirect::Policy;
+
+use super::dns_hook::DnsHook;
+use super::publish_proofs;
+
+const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
+const ANSWER_BYTES_MAX: usize = 1024 * 1024;
+/// For the authority to look at the proofs, and to issue the certificate.
+const WAITING: RetryPolicy =
+    RetryPolicy::new().initial_delay(Duration::from_secs(1)).timeout(Duration::from_secs(300));
+const ACCOUNT_UNKNOWN: &str = "urn:ietf:params:acme:error:accountDoesNotExist";
+
+pub struct Authority {
+    account: Account,
+}
+
+/// How names are proved.
+#[derive(Clone, Copy)]
+pub enum Proof<'a> {
+    Http,
+    /// By all nodes, which are told through the cluster's state.
+    Tls(&'a ClusterGroup),
+    /// By the operator's program.
+    Dns(&'a Path),
+}
+
+/// What proves that an account is ours.
+pub struct Credentials(Vec<u8>);
+
+impl Credentials {
+    pub fn from_bytes(bytes: Vec<u8>) -> Credentials {
+        Credentials(bytes)
+    }
+
+    pub fn reveal(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Authority {
+    pub async fn new(config: &AcmeConfig) -> Result<(Authority, Credentials)> {
+        let contact = config.email.as_ref().map(|email| format!("mailto:{email}"));
+        let contact: Vec<&str> = contact.as_deref().into_iter().collect();
+        let new =
+            NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
+        let creating = builder(config)?.create(&new, config.directory.clone(), None);
+        let (account, credentials) = creating.await.context("make an account with the authority")?;
+        let credentials = serde_json::to_vec(&credentials).context("write the account's credentials")?;
+        Ok((Authority { account }, Credentials(credentials)))
+    }
+
+    pub async fn known(config: &AcmeConfig, credentials: Credentials) -> Result<Authority> {
+        let credentials: AccountCredentials =
+            serde_json::from_slice(&credentials.0).context("read the account's credentials")?;
+        let account = builder(config)?.from_credentials(credentials).await.context("reach the authority")?;
+        Ok(Authority { account })
+    }
+
+    pub fn thumbprint(&self) -> &str {
+        self.account.key_thumbprint()
+    }
+
+    /// Proves each name that the authority does not know yet, and has it sign `request`. Returns the chain in PEM.
+    pub async fn certify(&self, names: &[String], request: &[u8], proof: Proof<'_>) -> Result<String> {
+        let ordered: Vec<_> = names.iter().map(|name| Identifier::Dns(name.clone())).collect();
+        let mut order =
+            self.account.new_order(&NewOrder::new(&ordered)).await.context("order a certificate")?;
+        match proof {
+            Proof::Http => validate(&mut order, ChallengeType::Http01).await?,
+            Proof::Tls(cluster) => {
+                let mut digests = BTreeMap::new();
+                for (name, answer) in answers(&mut order, names, ChallengeType::TlsAlpn01).await? {
+                    digests.insert(name, answer.digest().as_ref().try_into().context("no SHA-256")?);
+                }
+                publish_proofs(cluster, digests).await?;
+                validate(&mut order, ChallengeType::TlsAlpn01).await?;
+            }
+            Proof::Dns(hook) => {
+                let mut records = DnsHook::new(hook);
+                let proved = prove_by_dns(&mut order, names, &mut records).await;
+                // Also after a failure, which is the more important news.
+                records.remove_all().await;
+                proved?;
+            }
+        }
+        order.finalize_csr(request).await.context("ask for the certificate")?;
+        order.poll_certificate(&WAITING).await.context("fetch the certificate")
+    }
+}
+
+pub fn has_forgotten_us(error: &anyhow::Error) -> bool {
+    let problem = |error: &Error| matches!(error, Error::Api(problem) if problem.r#type.as_deref() == Some(ACCOUNT_UNKNOWN));
+    error.chain().any(|cause| cause.downcast_ref::<Error>().is_some_and(problem))
+}
+
+/// The DNS may answer from memory for a while, so all records are there before the authority asks for the first.
+async fn prove_by_dns(order: &mut Order, names: &[String], records: &mut DnsHook) -> Result<()> {
+    for (name, answer) in answers(order, names, ChallengeType::Dns01).await? {
+        records.add(&name, &answer.dns_value()).await?;
+    }
+    validate(order, ChallengeType::Dns01).await
+}
+
+/// For each name that is still to be proved.
+async fn answers(
+    order: &mut Order,
+    names: &[String],
+    kind: ChallengeType,
+) -> Result<Vec<(String, KeyAuthorization)>> {
+    let (mut answers, mut authorizations) = (Vec::new(), order.authorizations());
+    while let Some(authorization) = authorizations.next().await {
+        let mut authorization = authorization.context("ask what is to be proved")?;
+        if authorization.status == AuthorizationStatus::Pending {
+            let challenge = authorization.challenge(kind.clone());
+            let challenge = challenge.ok_or_else(|| anyhow!("the authority takes no proof by {kind:?}"))?;
+            let name = challenge.identifier().to_string();
+            ensure!(
+                is_ordered(&name, names),
+                "the authority wants a proof for {name:?}, which was not ordered"
+            );
+            answers.push((name, challenge.key_authorization()));
+        }
+    }
+    Ok(answers)
+}
+
+/// Has the authority look at the proofs.
+async fn validate(order: &mut Order, kind: ChallengeType) -> Result<()> {
+    let mut authorizations = order.authorizations();
+    while let Some(authorization) = authorizations.next().await {
+        let mut authorization = authorization.context("ask what is to be proved")?;
+        if authorization.status == AuthorizationStatus::Pending {
+            let challenge = authorization.challenge(kind.clone());
+            let mut challenge =
+                challenge.ok_or_else(|| anyhow!("the authority takes no proof by {kind:?}"))?;
+            challenge.set_ready().await.context("have the authority look at a proof")?;
+        }
+    }
+    match order.poll_ready(&WAITING).await.context("wait for the authority to look at the proofs")? {
+        OrderStatus::Invalid => bail!("the authority does not accept the proofs: {}", why(order).await),
+        _ => Ok(()),
+    }
+}
+
+/// The operator's program gets the name, so the authority must not choose it. It may say a name without the `*.` of the order.
+fn is_ordered(name: &str, names: &[String]) -> bool {
+    let domain = |name: &str| name.strip_prefix("*.").unwrap_or(name).to_owned();
+    names.iter().any(|ordered| domain(ordered) == domain(name))
+}
+
+/// In the authority's words.
+async fn why(order: &mut Order) -> String {
+    let mut reasons = Vec::new();
+    let mut authorizations = order.authorizations();
+    while let Some(authorization) = authorizations.next().await {
+        let Ok(mut authorization) = authorization else { continue };
+        let name = authorization.identifier().to_string();
+        let Ok(state) = authorization.refresh().await else { continue };
+        let errors = state.challenges.iter().filter_map(|challenge| challenge.error.as_ref());
+        reasons.extend(errors.map(|error| format!("{name}: {error}")));
+    }
+    if reasons.is_empty() { "it does not say why".to_owned() } else { reasons.join("; ") }
+}
+
+fn builder(config: &AcmeConfig) -> Result<AccountBuilder> {
+    let mut http =
+        reqwest::Client::builder().timeout(ANSWERED_WITHIN).redirect(Policy::none()).https_only(true);
+    if let Some(path) = &config.ca_file {
+        let pem = std::fs::read(path).with_context(|| format!("read {}", path.display()))?;
+        let ca = reqwest::Certificate::from_pem(&pem).with_context(|| format!("read {}", path.display()))?;
+        http = http.tls_certs_only([ca]);
+    }
+    Ok(Account::builder_with_http(Box::new(Http(http.build().context("set up TLS")?))))
+}
+
+struct Http(reqwest::Client);
+
+impl HttpClient for Http {
+    fn request(
+        &self,
+        request: http::Request<BodyWrapper<Bytes>>,
+    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
+        let http = self.0.clone();
+        Box::pin(async move {
+            let (parts, body) = request.into_parts();
+            let body = body.collect().await.map_or_else(|never| match never {}, |body| body.to_bytes());
+            let request = http.request(parts.method, parts.uri.to_string()).headers(parts.headers).body(body);
+            let other = |error: reqwest::Error| Error::Other(Box::new(error));
+            let mut response = request.send().await.map_err(other)?;
+            let mut answer = BytesMut::new();
+            while let Some(part) = response.chunk().await.map_err(other)? {
+                if answer.len() + part.len() > ANSWER_BYTES_MAX {
+                    return Err(Error::Other("the authority's answer is too long".into()));
+                }
+                answer.extend_from_slice(&part);
+            }
+            let mut whole = http::Response::new(Full::new(answer.freeze()));
+            *whole.status_mut() = response.status();
+            *whole.headers_mut() = response.headers().clone();
+            Ok(BytesResponse::from(whole))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_names_that_were_ordered_are_proved() {
+        let names = ["*.a.example", "b.example"].map(str::to_owned);
+
+        for name in ["*.a.example", "a.example", "b.example"] {
+            assert!(is_ordered(name, &names), "{name}");
+        }
+        for name in ["x.a.example", "*.*.a.example", "example", "--help", "", "b.example\n"] {
+            assert!(!is_ordered(name, &names), "{name:?}");
+        }
+    }
+}

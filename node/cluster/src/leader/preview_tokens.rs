@@ -1,0 +1,89 @@
+//! Sandboxes' own preview tokens are derived from the cluster's secret, and the region knows their hashes. When the secret is replaced, the
+//! region's leader replaces the hashes, so that the tokens from before open nothing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::ids::SandboxId;
+use atoll_api::tokens::{PreviewToken, TokenHash};
+use atoll_certs::seal::ClusterSecret;
+use atoll_common::secrets::Secrets;
+use atoll_consensus::state::region::{RegionCommand, RegionState};
+use atoll_consensus::{ClusterGroup, RegionGroup};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+
+const BATCH_MAX: usize = 500;
+const AGAIN_AFTER_FAILURE: Duration = Duration::from_secs(1);
+/// A create that began before the secret was replaced may end after all others have been looked at.
+const LOOK_ONCE_MORE_AFTER: Duration = Duration::from_secs(60);
+
+pub struct PreviewTokens {
+    pub cluster: ClusterGroup,
+    pub region: RegionGroup,
+    pub secrets: Arc<Secrets>,
+}
+
+impl PreviewTokens {
+    pub async fn run(self, cancel: CancellationToken) {
+        let mut changes = self.cluster.changes();
+        // How many secrets there were when all was well, for the second time.
+        let mut settled = 0;
+        loop {
+            changes.borrow_and_update();
+            let replaced = self.cluster.read(|state| state.new_secrets.len());
+            let is_due = replaced != settled && self.region.leader_since().is_some();
+            let pause = match is_due {
+                true => match self.replace_all().await {
+                    Ok(()) => {
+                        tokio::select! {
+                            _ = cancel.cancelled() => return,
+                            _ = tokio::time::sleep(LOOK_ONCE_MORE_AFTER) => {}
+                        }
+                        if self.replace_all().await.is_ok() {
+                            settled = replaced;
+                        }
+                        continue;
+                    }
+                    Err(error) => {
+                        debug!(error, "preview tokens not replaced yet");
+                        AGAIN_AFTER_FAILURE
+                    }
+                },
+                // This node may become the leader.
+                false => LOOK_ONCE_MORE_AFTER,
+            };
+            tokio::select! {
+                _ = cancel.cancelled() => return,
+                _ = tokio::time::sleep(pause) => {}
+                changed = changes.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    async fn replace_all(&self) -> Result<(), String> {
+        let mut replaced = 0;
+        loop {
+            let secret = self.secrets.now();
+            let tokens = self.region.read(|state| stale(state, &secret));
+            if tokens.is_empty() {
+                if replaced > 0 {
+                    info!(replaced, "sandboxes have new preview tokens");
+                }
+                return Ok(());
+            }
+            replaced += tokens.len();
+            let command = RegionCommand::ReplacePreviewTokens { tokens };
+            self.region.propose(command).await.map_err(|error| error.to_string())?;
+        }
+    }
+}
+
+fn stale(state: &RegionState, secret: &ClusterSecret) -> BTreeMap<SandboxId, TokenHash> {
+    let all = state.sandboxes.iter().filter_map(|(sandbox_id, record)| {
+        let wanted = PreviewToken::derive(secret.reveal(), *sandbox_id).hash();
+        (record.preview_token_hash != wanted).then_some((*sandbox_id, wanted))
+    });
+    all.take(BATCH_MAX).collect()
+}

@@ -1,0 +1,45 @@
+//! Gives free room to the sandboxes that wait for it, while this node leads the region.
+
+use atoll_api::ids::NodeId;
+use atoll_common::clock::now_ms;
+use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::queue::{Barred, Turn, turns};
+use atoll_consensus::state::region::RegionCommand;
+
+use super::region::Duties;
+use crate::membership::peers::Peers;
+
+/// Two heartbeats. Whoever waits can wait a little longer, and would lose their turn on a node that has just died, such as the leader before this one.
+const HEARD_WITHIN_MS: u64 = 1_000;
+
+/// Who gets nothing now, although there may be room.
+pub fn barred(cluster: &ClusterGroup, region: &RegionGroup, peers: &Peers) -> Barred {
+    let now_ms = now_ms();
+    let organizations = cluster.read(|state| {
+        let suspended = state.organizations.iter().filter(|(_, record)| record.suspension(now_ms).is_some());
+        suspended.map(|(organization_id, _)| *organization_id).collect()
+    });
+    let nodes = |lacks: &dyn Fn(NodeId) -> bool| {
+        region.read(|state| state.nodes.keys().copied().filter(|node_id| lacks(*node_id)).collect())
+    };
+    let without_secrets = nodes(&|node_id| peers.cannot_link(node_id));
+    let without_buckets = nodes(&|node_id| !peers.mounts_buckets(node_id));
+    Barred { organizations, without_secrets, without_buckets }
+}
+
+impl Duties {
+    pub(super) fn served(&self, now_ms: u64) -> Vec<RegionCommand> {
+        if self.region.read(|state| state.queue().next().is_none()) {
+            return Vec::new();
+        }
+        let (mut loads, barred) = (self.peers.loads(), barred(&self.cluster, &self.region, &self.peers));
+        loads.retain(|_, load| load.heard_ms_ago.is_some_and(|ms| ms <= HEARD_WITHIN_MS));
+        let turns = self.region.read(|state| turns(state, &loads, &barred));
+        let commands = |Turn { sandbox_id, placement, instead_of }| {
+            let retire = |sandbox_id| RegionCommand::RetireWarm { sandbox_id, now_ms };
+            let place = RegionCommand::PlaceSandbox { sandbox_id, placement, now_ms };
+            instead_of.into_iter().map(retire).chain([place])
+        };
+        turns.into_iter().flat_map(commands).collect()
+    }
+}

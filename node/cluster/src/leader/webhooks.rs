@@ -1,0 +1,224 @@
+//! Sends what a Raft group's outbox has to the endpoints of organizations, while this node leads the group. What became of it goes into the
+//! group's state, many messages at a time, so that the next leader goes on where this one has stopped. What it cannot know it sends again,
+//! under the same id.
+//!
+//! ```text
+//!  outbox ─▶ UnderWay ── Parcel ──▶ Sender ── HTTP ──▶ endpoint
+//!    ▲           │  ▲────────────────┘
+//!    └─ Report ──┘
+//! ```
+
+pub mod reach;
+pub mod sender;
+pub mod signature;
+mod under_way;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::ids::OrganizationId;
+use atoll_common::clock::now_ms;
+use atoll_common::secrets::Secrets;
+use atoll_consensus::replicated::HasOutbox;
+use atoll_consensus::state::cluster::{ClusterCommand, ClusterState, WebhookCommand, WebhookRecord};
+use atoll_consensus::state::outbox::{OutboxCommand, Report};
+use atoll_consensus::{ClusterGroup, Group, GroupError};
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+use uuid::Uuid;
+
+use sender::{Sender, Verdict};
+use under_way::{Parcel, Sent, UnderWay};
+
+/// Whether this node leads is no change of the state.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// Between two looks, however much changes.
+const PAUSE: Duration = Duration::from_millis(20);
+/// Between two reports: each is an entry of the group's log.
+const REPORT_EVERY: Duration = Duration::from_millis(200);
+/// How often somebody looks for messages that were given up long ago, if nothing else is reported.
+const FORGET_EVERY: Duration = Duration::from_secs(60);
+const GONE: &str = "it answered 410 Gone";
+
+/// Everybody's endpoints, as this node's replica of the cluster has them.
+pub type Endpoints = BTreeMap<OrganizationId, BTreeMap<Uuid, Arc<WebhookRecord>>>;
+
+pub struct Courier<S: HasOutbox> {
+    pub group: Group<S>,
+    pub cluster: ClusterGroup,
+    pub secrets: Arc<Secrets>,
+    pub sender: Arc<Sender>,
+}
+
+enum Cause {
+    Stop,
+    Look,
+    Sent(Box<Sent>),
+    Reported(Result<(), GroupError>),
+    /// Endpoints are known that were made before this message.
+    Learned(u64),
+}
+
+/// What a leader has begun. The next one begins with nothing but the state.
+struct Work {
+    under_way: UnderWay,
+    sending: JoinSet<Sent>,
+    reporting: Option<BoxFuture<'static, Result<(), GroupError>>>,
+    learning: Option<BoxFuture<'static, u64>>,
+    next_report: Instant,
+    next_forget: Instant,
+}
+
+impl Work {
+    fn new() -> Work {
+        let (under_way, sending, now) = (UnderWay::default(), JoinSet::new(), Instant::now());
+        Work { under_way, sending, reporting: None, learning: None, next_report: now, next_forget: now }
+    }
+}
+
+/// Who may want a message.
+struct Known {
+    endpoints: Endpoints,
+    changes: watch::Receiver<u64>,
+    /// Messages up to this one were noted when all these endpoints were there.
+    until: u64,
+}
+
+impl<S: HasOutbox> Courier<S> {
+    pub async fn run(self, cancel: CancellationToken) {
+        let mut changes = self.group.changes();
+        let mut known = Known { changes: self.cluster.changes(), endpoints: self.endpoints(), until: 0 };
+        let mut work = Work::new();
+        loop {
+            changes.borrow_and_update();
+            // One that is cut off from the others is no leader for long.
+            let wake_at = if self.group.is_leader() && self.group.leader().is_some() {
+                self.look(&mut known, &mut work).await
+            } else {
+                if !work.under_way.is_empty() {
+                    // Whoever leads now sends it.
+                    work = Work::new();
+                }
+                Instant::now() + LOOK_EVERY
+            };
+            let Work { under_way, sending, reporting, learning, .. } = &mut work;
+            let cause = tokio::select! {
+                _ = cancel.cancelled() => Cause::Stop,
+                _ = tokio::time::sleep_until(wake_at) => Cause::Look,
+                changed = changes.changed() => if changed.is_err() { Cause::Stop } else { Cause::Look },
+                Some(sent) = sending.join_next() => Cause::Sent(Box::new(sent.expect("sending never panics"))),
+                reported = async { reporting.as_mut().expect("it is there").await }, if reporting.is_some() => {
+                    Cause::Reported(reported)
+                }
+                until = async { learning.as_mut().expect("it is there").await }, if learning.is_some() => {
+                    Cause::Learned(until)
+                }
+            };
+            match cause {
+                Cause::Stop => return,
+                Cause::Look => tokio::time::sleep(PAUSE).await,
+                Cause::Learned(until) => (*learning, known.until) = (None, until),
+                Cause::Sent(sent) => {
+                    under_way.sent(*sent, now_ms(), rand::random());
+                    // Each look walks over all that waits.
+                    while let Some(sent) = sending.try_join_next() {
+                        under_way.sent(sent.expect("sending never panics"), now_ms(), rand::random());
+                    }
+                }
+                Cause::Reported(reported) => {
+                    *reporting = None;
+                    if let Err(error) = &reported {
+                        debug!(%error, "what became of messages is not noted yet");
+                    }
+                    under_way.reported(reported.is_ok());
+                }
+            }
+        }
+    }
+
+    /// Sends what is due, and reports what has become of the rest. Returns when to look again.
+    async fn look(&self, known: &mut Known, work: &mut Work) -> Instant {
+        let newest = self.group.read(|state| state.outbox().last_number);
+        if newest > known.until && work.learning.is_none() {
+            // An endpoint that was made before the event is to hear of it. Without a leader, the last ones that are known do.
+            let cluster = self.cluster.clone();
+            work.learning = Some(Box::pin(async move {
+                let _ = cluster.linearize().await;
+                newest
+            }));
+        }
+        if known.changes.has_changed().unwrap_or_default() {
+            known.changes.borrow_and_update();
+            known.endpoints = self.endpoints();
+        }
+        let (now, now_ms) = (Instant::now(), now_ms());
+        let due = self
+            .group
+            .read(|state| work.under_way.take_up(state.outbox(), &known.endpoints, known.until, now_ms));
+        for parcel in due.parcels {
+            work.sending.spawn(self.send(parcel));
+        }
+        let in_ms = due.next_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms)));
+        let wake_at = now + in_ms.unwrap_or(LOOK_EVERY).min(LOOK_EVERY);
+        if work.reporting.is_some() || !work.under_way.has_news() && now < work.next_forget {
+            return wake_at;
+        }
+        if now < work.next_report {
+            return wake_at.min(work.next_report);
+        }
+        let reports = work.under_way.reports();
+        let has_expired = self.group.read(|state| state.outbox().has_expired(now_ms));
+        if !reports.is_empty() || has_expired {
+            work.reporting = Some(self.report(reports));
+        }
+        (work.next_report, work.next_forget) = (now + REPORT_EVERY, now + FORGET_EVERY);
+        wake_at
+    }
+
+    fn endpoints(&self) -> Endpoints {
+        self.cluster.read(|state: &ClusterState| {
+            let mut all = Endpoints::new();
+            for (webhook_id, webhook) in &state.webhooks {
+                let theirs = all.entry(webhook.organization_id).or_default();
+                theirs.insert(*webhook_id, Arc::new(webhook.clone()));
+            }
+            all
+        })
+    }
+
+    fn report(&self, reports: Vec<Report>) -> BoxFuture<'static, Result<(), GroupError>> {
+        let group = self.group.clone();
+        let command = S::about_outbox(OutboxCommand::Report { reports, now_ms: now_ms() });
+        Box::pin(async move { group.propose(command).await.map(drop) })
+    }
+
+    fn send(&self, parcel: Parcel) -> impl Future<Output = Sent> + Send + use<S> {
+        let region = self.group.read(S::region);
+        let (cluster, secrets, sender) = (self.cluster.clone(), self.secrets.clone(), self.sender.clone());
+        async move {
+            let Parcel { key, endpoint_id, endpoint, message, payload } = parcel;
+            let message_id =
+                atoll_api::webhooks::MessageId { region, number: key.number, at_ms: message.at_ms };
+            let keys = signature::keys(&secrets.now(), endpoint_id, &endpoint, now_ms());
+            let (attempt, verdict) = sender.send(&endpoint.url, message_id, &payload.body, &keys).await;
+            if verdict == Verdict::Gone {
+                info!(%endpoint_id, "webhook endpoint disabled: its receiver wants no more");
+                let disable = WebhookCommand::Disable {
+                    webhook_id: endpoint_id,
+                    url: endpoint.url.clone(),
+                    because: GONE.to_owned(),
+                    now_ms: now_ms(),
+                };
+                if let Err(error) = cluster.propose(ClusterCommand::Webhook(disable)).await {
+                    warn!(%endpoint_id, %error, "webhook endpoint not disabled yet");
+                }
+            }
+            Sent { key, endpoint_id, attempt, verdict }
+        }
+    }
+}

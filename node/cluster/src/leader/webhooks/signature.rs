@@ -1,0 +1,106 @@
+//! Signs messages as <https://www.standardwebhooks.com> describes it, so that receivers can use any of its libraries.
+
+use std::fmt::Write as _;
+
+use atoll_certs::seal::ClusterSecret;
+use atoll_consensus::state::cluster::WebhookRecord;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use ring::hmac;
+use tracing::warn;
+use uuid::Uuid;
+
+const KEY_BYTES: usize = 32;
+
+/// What one endpoint's messages are signed with.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SigningKey(Vec<u8>);
+
+impl SigningKey {
+    pub fn generate() -> SigningKey {
+        SigningKey(rand::random::<[u8; KEY_BYTES]>().to_vec())
+    }
+
+    /// As receivers are given it.
+    pub fn reveal(&self) -> String {
+        format!("whsec_{}", BASE64_STANDARD.encode(&self.0))
+    }
+
+    pub fn seal(&self, secret: &ClusterSecret, webhook_id: Uuid) -> Vec<u8> {
+        secret.seal(&purpose(webhook_id), &self.0)
+    }
+
+    /// `None`: it was sealed with another secret of the cluster's.
+    pub fn open(secret: &ClusterSecret, webhook_id: Uuid, sealed: &[u8]) -> Option<SigningKey> {
+        secret.unseal(&purpose(webhook_id), sealed).ok().map(SigningKey)
+    }
+}
+
+/// What the signing secret of an endpoint is sealed for.
+pub fn purpose(webhook_id: Uuid) -> String {
+    format!("webhook {webhook_id}")
+}
+
+/// The present one, and the one before for as long as that signs, too.
+pub fn keys(
+    secret: &ClusterSecret,
+    webhook_id: Uuid,
+    webhook: &WebhookRecord,
+    now_ms: u64,
+) -> Vec<SigningKey> {
+    let replaced = webhook.replaced.iter().filter(|replaced| now_ms < replaced.signs_until_ms);
+    let sealed = [&webhook.sealed_secret].into_iter().chain(replaced.map(|replaced| &replaced.sealed));
+    let keys: Vec<SigningKey> =
+        sealed.filter_map(|sealed| SigningKey::open(secret, webhook_id, sealed)).collect();
+    if keys.is_empty() {
+        warn!(%webhook_id, "the signing secret of a webhook endpoint cannot be read: rotate it");
+    }
+    keys
+}
+
+/// The header `webhook-signature`.
+pub fn signature(keys: &[SigningKey], message_id: &str, at_s: u64, body: &str) -> String {
+    let mut signatures = String::new();
+    for SigningKey(key) in keys {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, key);
+        let tag = hmac::sign(&key, format!("{message_id}.{at_s}.{body}").as_bytes());
+        let space = if signatures.is_empty() { "" } else { " " };
+        let _ = write!(signatures, "{space}v1,{}", BASE64_STANDARD.encode(tag));
+    }
+    signatures
+}
+
+#[cfg(test)]
+mod tests {
+    use standardwebhooks::Webhook;
+
+    use super::*;
+
+    #[test]
+    fn any_library_of_the_standard_accepts_a_signature_by_either_secret() {
+        let (old, new, other) = (SigningKey::generate(), SigningKey::generate(), SigningKey::generate());
+        let at_s = atoll_common::clock::now_ms() / 1_000;
+        let body = r#"{"event":"sandbox.created"}"#;
+        let signature = signature(&[new.clone(), old.clone()], "msg_c_1_2", at_s, body);
+        let mut headers = http::HeaderMap::new();
+        headers.insert("webhook-id", "msg_c_1_2".parse().unwrap());
+        headers.insert("webhook-timestamp", at_s.to_string().parse().unwrap());
+        headers.insert("webhook-signature", signature.parse().unwrap());
+        let verify = |key: &SigningKey, body: &str| {
+            Webhook::new(&key.reveal()).unwrap().verify(body.as_bytes(), &headers).is_ok()
+        };
+
+        assert!(verify(&old, body) && verify(&new, body));
+        assert!(!verify(&other, body) && !verify(&new, "{}"));
+    }
+
+    #[test]
+    fn a_secret_is_sealed_for_its_endpoint() {
+        let (secret, key) = (ClusterSecret::generate(), SigningKey::generate());
+        let sealed = key.seal(&secret, Uuid::from_u128(1));
+
+        assert!(SigningKey::open(&secret, Uuid::from_u128(1), &sealed) == Some(key));
+        assert!(SigningKey::open(&secret, Uuid::from_u128(2), &sealed).is_none());
+        assert!(SigningKey::open(&ClusterSecret::generate(), Uuid::from_u128(1), &sealed).is_none());
+    }
+}

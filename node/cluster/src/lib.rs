@@ -1,0 +1,16 @@
+//! The controllers that keep a cluster running.
+//!
+//! - `membership`: bootstrap, joins, certificates and heartbeats.
+//! - `routing`: resolves an id or a token to a connection into a sandbox.
+//! - `leader`: the loops that run on the leader of a Raft group.
+//! - `owner`: the loops that manage this node's sandboxes.
+//! - `audit`, `mail`: the audit log and invitation emails.
+
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
+
+pub mod audit;
+pub mod leader;
+pub mod mail;
+pub mod membership;
+pub mod owner;
+pub mod routing;

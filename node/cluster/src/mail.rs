@@ -1,0 +1,143 @@
+//! E-mail to people who are invited.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail};
+use atoll_common::config::MailConfig;
+use atoll_ops::InvitationView;
+use lettre::message::Mailbox;
+use lettre::message::header::ContentType;
+use lettre::transport::smtp::authentication::Credentials;
+use lettre::{Address, AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor};
+use tracing::{info, warn};
+
+/// Whoever invites waits for it, and has the link in any case.
+const SENT_WITHIN: Duration = Duration::from_secs(10);
+/// By this node, whoever invites.
+const MAILS_PER_HOUR: usize = 200;
+const HOUR: Duration = Duration::from_secs(3_600);
+
+pub struct Mailer {
+    server: AsyncSmtpTransport<Tokio1Executor>,
+    from: Mailbox,
+    /// Not as whoever invites calls it: the mail is the cluster's.
+    dashboard: String,
+    sent: Mutex<VecDeque<Instant>>,
+}
+
+impl Mailer {
+    /// `own` is the node's own address.
+    pub fn new(config: &MailConfig, own: &str) -> Result<Mailer> {
+        let server = AsyncSmtpTransport::<Tokio1Executor>::from_url(&config.server)
+            .map_err(|_| anyhow!("expected smtps://HOST or smtp://HOST"))
+            .context("[mail] server")?
+            .timeout(Some(SENT_WITHIN));
+        let server = match (&config.username, &config.password_file) {
+            (None, None) => server,
+            (Some(user), Some(file)) => {
+                let password = std::fs::read_to_string(file);
+                let password =
+                    password.with_context(|| format!("[mail] password_file: read {}", file.display()))?;
+                server.credentials(Credentials::new(user.clone(), password.trim_end().to_owned()))
+            }
+            _ => bail!("[mail] give username and password_file, or neither"),
+        };
+        let server = server.build();
+        let from = config
+            .from
+            .parse()
+            .context("[mail] from: expected an address, such as Atoll <atoll@example.org>")?;
+        let base = config.link_base.as_deref().unwrap_or(own).trim_end_matches('/');
+        Ok(Mailer { server, from, dashboard: format!("{base}/dashboard/"), sent: Mutex::default() })
+    }
+
+    /// Returns whether the server has taken it.
+    pub async fn invite(&self, invitation: &InvitationView, token: &str) -> bool {
+        if !self.may_send() {
+            warn!(invitation_id = %invitation.invitation_id, "not sent by e-mail: too many in an hour");
+            return false;
+        }
+        let link = format!("{}#invitation={token}", self.dashboard);
+        let InvitationView { email, organization_name, invited_by, .. } = invitation;
+        let text = format!(
+            "{invited_by} invites you to {organization_name}.\n\n\
+             To accept, open this link. It works once, and for whoever has it:\n\n{link}\n"
+        );
+        let sending = async {
+            let message = Message::builder()
+                .from(self.from.clone())
+                .to(Mailbox::new(None, email.parse()?))
+                .subject(format!("Invitation to {organization_name}"))
+                .header(ContentType::TEXT_PLAIN)
+                .body(text)?;
+            self.server.send(message).await?;
+            anyhow::Ok(())
+        };
+        let sent = tokio::time::timeout(SENT_WITHIN, sending).await;
+        match sent.unwrap_or_else(|_| Err(anyhow!("no answer in time"))) {
+            Ok(()) => {
+                info!(invitation_id = %invitation.invitation_id, "invitation sent by e-mail");
+                true
+            }
+            Err(error) => {
+                warn!(invitation_id = %invitation.invitation_id, %error, "invitation not sent by e-mail");
+                false
+            }
+        }
+    }
+}
+
+impl Mailer {
+    fn may_send(&self) -> bool {
+        let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
+        while sent.front().is_some_and(|at| at.elapsed() > HOUR) {
+            sent.pop_front();
+        }
+        let may = sent.len() < MAILS_PER_HOUR;
+        if may {
+            sent.push_back(Instant::now());
+        }
+        may
+    }
+}
+
+/// In lower case, as it is compared.
+pub fn address(text: &str) -> Result<String, String> {
+    let text = text.trim().to_lowercase();
+    match text.parse::<Address>() {
+        Ok(_) if text.len() <= 254 => Ok(text),
+        _ => Err("email must be an address, such as ada@example.org".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_compared_in_lower_case_and_holds_no_second_line() {
+        assert_eq!(address(" Ada@Example.org ").as_deref(), Ok("ada@example.org"));
+        let long = format!("{}@example.org", "a".repeat(250));
+        for wrong in ["", "ada", "ada@", "ada@example.org\nBcc: all@example.org", "a b@example.org", &long] {
+            assert!(address(wrong).is_err(), "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn what_is_wrong_in_the_configuration_is_named() {
+        let error = |text: &str| {
+            let config: MailConfig = toml::from_str(text).unwrap();
+            Mailer::new(&config, "http://here").err().map(|error| format!("{error:#}"))
+        };
+        let from = "from = 'Atoll <a@example.org>'";
+
+        assert_eq!(error(&format!("server = 'smtp://127.0.0.1:2525'\n{from}")), None);
+        let wrong = error(&format!("server = 'http://user:secret@host'\n{from}")).unwrap();
+        assert!(wrong.contains("smtps://") && !wrong.contains("secret"), "{wrong}");
+        assert!(error("server = 'smtp://127.0.0.1'\nfrom = 'nobody'").unwrap().contains("from"));
+        let half = format!("server = 'smtp://127.0.0.1'\n{from}\nusername = 'u'");
+        assert!(error(&half).unwrap().contains("password_file"));
+    }
+}

@@ -1,0 +1,154 @@
+//! Admits nodes: checks join requests by their token, signs certificates, and decides who belongs to the mesh.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::SystemTime;
+
+use anyhow::{Context, Result};
+use async_trait::async_trait;
+use atoll_api::ids::NodeId;
+use atoll_certs::ca::node_id_of_request;
+use atoll_certs::seal::ClusterSecret;
+use atoll_common::clock::now_ms;
+use atoll_common::secrets::Secrets;
+use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::state::cluster::{
+    ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection, NodeAddresses, NodeCapacity, NodeCas,
+    NodeRecord,
+};
+use atoll_mesh::endpoint::Members;
+use atoll_mesh::join::{JoinHandler, JoinPeer, JoinRefusal, JoinRequest, JoinResponse};
+use tracing::info;
+
+use crate::membership::trust::cluster_ca;
+
+/// The members of the mesh and their addresses. Until the replica has an address, the join response's is used.
+pub struct Membership {
+    first_peers: BTreeMap<NodeId, String>,
+    /// Set once consensus is open, which itself needs the mesh.
+    cluster: OnceLock<ClusterGroup>,
+    /// For when the replica is busy: Raft's thread asks, and must not wait. `None` until there is a replica.
+    last_seen: Mutex<Option<BTreeMap<NodeId, String>>>,
+}
+
+impl Membership {
+    pub fn new(first_peers: BTreeMap<NodeId, String>) -> Membership {
+        Membership { first_peers, cluster: OnceLock::new(), last_seen: Mutex::default() }
+    }
+
+    /// The replica counts from now on. Returns the task that follows it.
+    pub fn follow(self: Arc<Self>, cluster: ClusterGroup) -> impl Future<Output = ()> {
+        let mut changes = cluster.changes();
+        self.note(&cluster);
+        let _ = self.cluster.set(cluster.clone());
+        async move {
+            while changes.changed().await.is_ok() {
+                self.note(&cluster);
+            }
+        }
+    }
+
+    fn note(&self, cluster: &ClusterGroup) {
+        let seen = cluster.read(|state| {
+            let addresses = state.nodes.iter().map(|(node_id, node)| (*node_id, node.addresses.mesh.clone()));
+            state.identity.is_some().then(|| addresses.collect())
+        });
+        *self.last_seen() = seen;
+    }
+
+    fn last_seen(&self) -> MutexGuard<'_, Option<BTreeMap<NodeId, String>>> {
+        self.last_seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Members for Membership {
+    fn address(&self, node_id: NodeId) -> Option<String> {
+        let known = self.cluster.get().and_then(|cluster| {
+            let now =
+                cluster.try_read(|state| state.nodes.get(&node_id).map(|node| node.addresses.mesh.clone()));
+            now.unwrap_or_else(|| self.last_seen().as_ref()?.get(&node_id).cloned())
+        });
+        known.or_else(|| self.first_peers.get(&node_id).cloned())
+    }
+
+    /// A certificate alone is not enough: a former member knows the CA's key and could sign itself another one. Until
+    /// the first replica arrives, there is nothing to check against, and the certificate is trusted. A replica that
+    /// lags behind a join refuses the new node for a moment, and that node retries.
+    fn admits(&self, node_id: NodeId) -> bool {
+        let Some(cluster) = self.cluster.get() else { return true };
+        let now = cluster.try_read(|state| state.identity.is_none() || state.nodes.contains_key(&node_id));
+        now.unwrap_or_else(|| self.last_seen().as_ref().is_none_or(|nodes| nodes.contains_key(&node_id)))
+    }
+}
+
+pub struct Admission {
+    pub cluster: ClusterGroup,
+    pub secrets: Arc<Secrets>,
+}
+
+#[async_trait]
+impl JoinHandler for Admission {
+    async fn join(&self, request: JoinRequest) -> Result<JoinResponse, JoinRefusal> {
+        let node_id = node_id_of_request(&request.csr_der)
+            .map_err(|error| JoinRefusal::Unacceptable(format!("certificate request: {error}")))?;
+        let node = NodeRecord {
+            name: request.name.clone(),
+            region: request.region.clone(),
+            zone: Some(request.zone.clone()).filter(|zone| !zone.is_empty()),
+            addresses: NodeAddresses {
+                mesh: request.addresses.mesh.clone(),
+                http: request.addresses.http.clone(),
+                https: request.addresses.https.clone(),
+                ssh: request.addresses.ssh.clone(),
+            },
+            capacity: NodeCapacity {
+                total: request.capacity.total,
+                sandboxes_max: request.capacity.sandboxes_max,
+            },
+            command_version: request.command_version,
+            joined_at_ms: now_ms(),
+            cordoned: false,
+            cas: NodeCas::default(),
+        };
+        let token_hash = Some(request.token_secret.hash());
+        let admit = ClusterCommand::AdmitNode { token_hash, node_id, node, now_ms: now_ms() };
+        match self.cluster.propose(admit).await {
+            Ok(ClusterOutcome::Applied) => {}
+            Ok(ClusterOutcome::Rejected(rejection)) => return Err(refusal(rejection)),
+            Err(error) => return Err(JoinRefusal::NotNow(error.to_string())),
+        }
+        let identity = self.cluster.read(|state| state.identity.clone());
+        let identity = identity.ok_or_else(|| JoinRefusal::NotNow("the cluster is being founded".into()))?;
+        let node_chain_pem = self
+            .sign(&identity, &request.csr_der, node_id)
+            .map_err(|error| JoinRefusal::NotNow(format!("this node cannot sign certificates: {error:#}")))?;
+        let peers = self.cluster.read(|state| {
+            let others = state.nodes.iter().filter(|(id, _)| **id != node_id);
+            others.map(|(id, node)| JoinPeer { node_id: *id, mesh: node.addresses.mesh.clone() }).collect()
+        });
+        info!(%node_id, name = %request.name, region = %request.region, "node admitted");
+        Ok(JoinResponse {
+            node_chain_pem,
+            ca_pem: identity.ca_certificate_pem,
+            cluster_secret: ClusterSecret::clone(&self.secrets.now()),
+            cluster_id: identity.cluster_id,
+            peers,
+        })
+    }
+}
+
+impl Admission {
+    fn sign(&self, identity: &ClusterIdentity, csr_der: &[u8], node_id: NodeId) -> Result<String> {
+        let ca = cluster_ca(identity, &self.secrets.now())?;
+        ca.sign_node(csr_der, node_id, SystemTime::now()).context("sign the certificate")
+    }
+}
+
+fn refusal(rejection: ClusterRejection) -> JoinRefusal {
+    match rejection {
+        ClusterRejection::JoinTokenUnknown => JoinRefusal::TokenUnknown,
+        ClusterRejection::JoinTokenExpired => JoinRefusal::TokenExpired,
+        ClusterRejection::JoinTokenUsedUp => JoinRefusal::TokenUsedUp,
+        rejection => JoinRefusal::Unacceptable(rejection.to_string()),
+    }
+}

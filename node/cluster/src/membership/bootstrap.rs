@@ -1,0 +1,170 @@
+//! Founds a cluster: creates its CA, its secrets, the first node's identity and the first API key. Nothing is proposed
+//! yet: the node does that at its first start, from the file that this leaves behind.
+
+use std::time::SystemTime;
+
+use anyhow::{Context, Result, bail};
+use atoll_api::ids::{NodeId, OrganizationId, UserId};
+use atoll_api::sandbox::Resources;
+use atoll_api::tokens::ApiKey;
+use atoll_certs::ca::ClusterCa;
+use atoll_certs::identity::{NodeIdentity, NodeKey};
+use atoll_certs::seal::ClusterSecret;
+use atoll_certs::ssh_host_key::SshHostKeySeed;
+use atoll_common::clock::now_ms;
+use atoll_common::config::{Config, DEFAULT_RESOURCES, FURTHER_SNAPSHOTS};
+use atoll_common::files::{private_dir, write_private};
+use atoll_consensus::feature::COMMAND_VERSION;
+use atoll_consensus::state::cluster::{
+    ApiKeyRecord, ClusterCommand, ClusterIdentity, NodeCas, NodeRecord, OrganizationRecord, SnapshotRecord,
+};
+
+use crate::membership::trust::SEALED_CA_KEY;
+
+/// A browser and a screen need more, and so do containers.
+const FURTHER_RESOURCES: Resources = Resources { cpu: 2, memory_gib: 4, disk_gib: 8 };
+const DEFAULT_USER: &str = "daytona";
+
+/// Shown once, to the person who founded the cluster.
+pub struct Founded {
+    pub node_id: NodeId,
+    pub api_key: ApiKey,
+    pub organization_id: OrganizationId,
+}
+
+/// Prepares the folder of a new node, and refuses one that already holds a node.
+pub fn refuse_second_node(config: &Config) -> Result<()> {
+    if NodeIdentity::load(&config.layout().identity_dir())?.is_some() {
+        bail!(
+            "{} holds a node already; start it with `atoll node start`, or choose another data_dir",
+            config.data_dir.display()
+        );
+    }
+    Ok(())
+}
+
+pub fn prepare_data_dir(config: &Config) -> Result<()> {
+    refuse_second_node(config)?;
+    let identity_dir = config.layout().identity_dir();
+    private_dir(&config.data_dir).context("make the data folder private")?;
+    std::fs::create_dir_all(identity_dir).context("make the identity folder")
+}
+
+pub fn found(config: &Config) -> Result<Founded> {
+    let layout = config.layout();
+    prepare_data_dir(config)?;
+    let cluster_id = uuid::Uuid::new_v4();
+    let now_ms = now_ms();
+    let now = SystemTime::now();
+    let ca = ClusterCa::generate(cluster_id, now);
+    let secret = ClusterSecret::generate();
+    let key = NodeKey::generate();
+    let node_id = key.node_id();
+    let chain = ca.sign_node(&key.csr(), node_id, now).context("sign the node's certificate")?;
+    let identity = key.certify(&chain, now).context("become the first node")?;
+    secret.save(&layout.cluster_secret()).context("save the cluster secret")?;
+    std::fs::write(layout.ca_certificate(), ca.certificate().to_pem()).context("write the CA certificate")?;
+
+    let api_key = ApiKey::from_random(rand::random());
+    let organization_id = OrganizationId(uuid::Uuid::new_v4());
+    let user_id = UserId(uuid::Uuid::new_v4());
+    let mut commands = vec![
+        ClusterCommand::Found {
+            identity: ClusterIdentity {
+                cluster_id,
+                ca_certificate_pem: ca.certificate().to_pem(),
+                sealed_ca_key: secret.seal(SEALED_CA_KEY, ca.private_key_pem().as_bytes()),
+                sealed_ssh_host_key: SshHostKeySeed::generate().seal(&secret),
+                created_at_ms: now_ms,
+            },
+        },
+        ClusterCommand::AdmitNode { token_hash: None, node_id, node: node_record(config, now_ms), now_ms },
+        ClusterCommand::PutOrganization {
+            organization_id,
+            organization: OrganizationRecord {
+                name: "Default".into(),
+                created_by: user_id,
+                created_at_ms: now_ms,
+                default_region: None,
+                suspension: None,
+                default_queue_minutes: None,
+                settings: Default::default(),
+            },
+        },
+        ClusterCommand::PutApiKey {
+            key_hash: api_key.hash(),
+            key: ApiKeyRecord {
+                name: "founder".into(),
+                organization_id,
+                user_id,
+                hint: hint(&api_key),
+                may_administer: true,
+                created_at_ms: now_ms,
+                expires_at_ms: None,
+                permissions: None,
+                last_used_at_ms: None,
+            },
+        },
+        ClusterCommand::PutSnapshot {
+            name: config.default_snapshot.clone(),
+            snapshot: SnapshotRecord {
+                default_user: DEFAULT_USER.into(),
+                ..SnapshotRecord::given(
+                    uuid::Uuid::new_v4(),
+                    config.runtime.image.clone(),
+                    DEFAULT_RESOURCES,
+                    now_ms,
+                )
+            },
+        },
+    ];
+    // Each exists only if its image was built before the cluster was founded.
+    for name in FURTHER_SNAPSHOTS {
+        if config.runtime.seeds.iter().any(|seed| seed.ends_with(format!("{name}.oci")) && seed.exists()) {
+            let made = SnapshotRecord::given(uuid::Uuid::new_v4(), name.into(), FURTHER_RESOURCES, now_ms);
+            let snapshot = SnapshotRecord { default_user: DEFAULT_USER.into(), ..made };
+            commands.push(ClusterCommand::PutSnapshot { name: name.into(), snapshot });
+        }
+    }
+    let bytes = atoll_api::wire::encode(&commands).context("encode the founding commands")?;
+    write_private(&layout.founding(), &bytes).context("write the founding commands")?;
+    // The identity is saved last: it makes the node complete, and without it the founding can be repeated.
+    identity.save(&layout.identity_dir()).context("save the identity")?;
+    Ok(Founded { node_id, api_key, organization_id })
+}
+
+/// The founding commands, if this node has yet to propose them.
+pub fn pending(config: &Config) -> Result<Option<Vec<ClusterCommand>>> {
+    let path = config.layout().founding();
+    match std::fs::read(&path) {
+        Ok(bytes) => {
+            Ok(Some(atoll_api::wire::decode(&bytes).with_context(|| format!("read {}", path.display()))?))
+        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
+    }
+}
+
+pub fn done(config: &Config) -> Result<()> {
+    std::fs::remove_file(config.layout().founding()).context("remove the founding commands")
+}
+
+pub fn node_record(config: &Config, now_ms: u64) -> NodeRecord {
+    NodeRecord {
+        name: config.name.clone(),
+        region: config.region.clone(),
+        zone: config.zone.clone(),
+        addresses: config.addresses(),
+        capacity: config.capacity(),
+        command_version: COMMAND_VERSION,
+        joined_at_ms: now_ms,
+        cordoned: false,
+        cas: NodeCas::default(),
+    }
+}
+
+/// A shortened key, enough for users to tell their keys apart.
+pub fn hint(key: &ApiKey) -> String {
+    let text = key.reveal();
+    format!("{}…{}", &text[..3], &text[text.len() - 3..])
+}

@@ -1,0 +1,54 @@
+//! Joins a cluster: creates a key, sends only its public half, and receives a certificate.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use anyhow::{Context, Result};
+use atoll_api::ids::NodeId;
+use atoll_certs::identity::NodeKey;
+use atoll_certs::join_token::JoinToken;
+use atoll_common::config::Config;
+use atoll_common::files::write_private;
+use atoll_consensus::feature::COMMAND_VERSION;
+use atoll_mesh::join::{JoinRequest, NodeAddresses, NodeCapacity, join};
+
+use crate::membership::bootstrap::prepare_data_dir;
+
+pub async fn join_cluster(config: &Config, peer: &str, token: &JoinToken) -> Result<NodeId> {
+    let layout = config.layout();
+    prepare_data_dir(config)?;
+    let key = NodeKey::load_or_generate(&layout.identity_dir()).context("make the node's key")?;
+    let (addresses, capacity) = (config.addresses(), config.capacity());
+    let request = JoinRequest {
+        token_secret: token.secret().clone(),
+        csr_der: key.csr(),
+        name: config.name.clone(),
+        region: config.region.clone(),
+        zone: config.zone.clone().unwrap_or_default(),
+        addresses: NodeAddresses {
+            mesh: addresses.mesh,
+            http: addresses.http,
+            https: addresses.https,
+            ssh: addresses.ssh,
+        },
+        capacity: NodeCapacity { total: capacity.total, sandboxes_max: capacity.sandboxes_max },
+        command_version: COMMAND_VERSION,
+        software_version: env!("CARGO_PKG_VERSION").to_owned(),
+    };
+    let response = join(peer, token, &request).await.with_context(|| format!("join through {peer}"))?;
+
+    let node_id = key.node_id();
+    response.cluster_secret.save(&layout.cluster_secret()).context("save the cluster secret")?;
+    std::fs::write(layout.ca_certificate(), &response.ca_pem).context("write the CA certificate")?;
+    let peers: BTreeMap<NodeId, String> =
+        response.peers.iter().map(|peer| (peer.node_id, peer.mesh.clone())).collect();
+    write_private(&layout.first_peers(), &serde_json::to_vec_pretty(&peers)?)
+        .context("write the first peers")?;
+    // The identity is saved last: it makes the node complete, and without it the join can be repeated.
+    response
+        .identity(key, SystemTime::now())
+        .context("read the node's certificate")?
+        .save(&layout.identity_dir())
+        .context("save the identity")?;
+    Ok(node_id)
+}

@@ -1,0 +1,222 @@
+//! This node as an owner: passes the region's decisions to the runner, and the runner's reports to the region.
+
+mod assignments;
+pub mod buckets;
+pub mod captures;
+pub mod causes;
+pub mod claims;
+mod confirming;
+mod idle;
+pub mod lease;
+pub mod moves;
+pub mod saving;
+pub mod secrets;
+mod specs;
+pub mod unbuilt;
+pub mod uploads;
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use atoll_api::ids::{NodeId, RegionName, SandboxId};
+use atoll_api::sandbox::{Desired, Phase, Placement};
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::state::region::{NodeHealth, RegionCommand, RegionOutcome, SandboxRecord};
+use atoll_reconciler::{Report, ReportKind, RunnerHandle};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+use crate::owner::buckets::SandboxBuckets;
+use crate::owner::captures::Captures;
+use crate::owner::idle::idle_wish;
+use crate::owner::secrets::SandboxSecrets;
+use crate::owner::specs::Specs;
+use crate::routing::activity::Activity;
+
+/// How often idle sandboxes are looked for. With the 5 s that programs get to end, a stop is done within 10 s of being due.
+const IDLE_TICK: Duration = Duration::from_secs(3);
+const FORGET_EVERY: Duration = Duration::from_secs(60);
+const WISHES_IN_FLIGHT_MAX: usize = 64;
+const COPIES_TICK: Duration = Duration::from_secs(30);
+/// Reports proposed at the same time. More wait in the runner's bounded channel.
+const REPORTS_IN_FLIGHT_MAX: usize = 256;
+
+pub struct Owner {
+    pub me: NodeId,
+    pub home: RegionName,
+    pub cluster: ClusterGroup,
+    pub region: RegionGroup,
+    pub runner: RunnerHandle,
+    pub activity: Arc<Activity>,
+    pub captures: Captures,
+    pub secrets: Arc<SandboxSecrets>,
+    pub buckets: SandboxBuckets,
+    pub specs: Mutex<Specs>,
+}
+
+impl Owner {
+    /// Keeps the last uses of deleted sandboxes from adding up.
+    pub async fn forget_gone(self: Arc<Self>, cancel: CancellationToken) {
+        while cancel.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
+            self.activity.forget(|mut known| {
+                self.region.read(|state| known.retain(|sandbox_id| state.is_gone(*sandbox_id)));
+                known
+            });
+        }
+    }
+
+    /// Pauses, stops, archives or deletes sandboxes that have been idle for the interval set for that.
+    pub async fn retire_idle(self: Arc<Self>, cancel: CancellationToken) {
+        let began_at_ms = now_ms();
+        let mut tick = tokio::time::interval(IDLE_TICK);
+        loop {
+            tokio::select! {
+                _ = cancel.cancelled() => return,
+                _ = tick.tick() => {}
+            }
+            // Earlier uses are unknown, so the intervals of what runs count from then.
+            let known_since_ms = self.activity.known_since_ms();
+            let archives_lost = self.cluster.supports(Feature::LostNodeArchives);
+            let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
+                let wish = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
+                    let unknown = (record.phase == Phase::Running).then_some(known_since_ms);
+                    let used_at_ms = self.activity.last_ms(sandbox_id).or(unknown);
+                    // It may have been used while no other node could hear of that.
+                    let alone = unknown.filter(|_| assignments::is_spared(record)).map(|_| began_at_ms);
+                    let used_at_ms = used_at_ms.max(alone);
+                    Some((sandbox_id, idle_wish(record, used_at_ms, now_ms())?))
+                };
+                let mut idle: Vec<_> = state.assignments(self.me).filter_map(wish).collect();
+                // Archived sandboxes have no owner, and that of a lost one is away, so the region's leader handles them.
+                if self.region.is_leader() {
+                    let is_nobodys =
+                        |record: &SandboxRecord| record.is_archived() || record.phase == Phase::Lost;
+                    let nobodys = state.sandboxes.iter().filter(|(_, record)| is_nobodys(record));
+                    idle.extend(
+                        nobodys.filter_map(|(id, record)| Some((*id, idle_wish(record, None, now_ms())?))),
+                    );
+                }
+                idle.retain(|(id, desired)| match (desired, state.sandboxes.get(id)) {
+                    // As for users, a sandbox with forks cannot be deleted.
+                    (Desired::Deleted, _) => state.forks(*id).next().is_none(),
+                    (Desired::Archived, Some(record)) if record.phase == Phase::Lost => {
+                        // Not from the bucket, whose copy may be older.
+                        let is_up = |holder| {
+                            state.nodes.get(holder).is_some_and(|node| node.health != NodeHealth::Down)
+                        };
+                        let is_held = record.checkpoint.iter().flat_map(|last| &last.holders).any(is_up);
+                        archives_lost && is_held && state.may_restart(record)
+                    }
+                    _ => true,
+                });
+                idle
+            });
+            let region = &self.region;
+            let propose = |(sandbox_id, desired): (SandboxId, Desired)| async move {
+                info!(%sandbox_id, ?desired, "it is time for that");
+                let is_lost = |record: &SandboxRecord| record.phase == Phase::Lost;
+                let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));
+                let wish = match desired {
+                    Desired::Archived if is_lost && archives_lost => {
+                        RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }
+                    }
+                    _ => RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None },
+                };
+                if let Err(error) = region.propose(wish).await {
+                    warn!(%sandbox_id, %error, "not proposed, it will be looked at again");
+                }
+            };
+            futures_util::stream::iter(idle).for_each_concurrent(WISHES_IN_FLIGHT_MAX, propose).await;
+        }
+    }
+
+    /// Lets no checkpoint stay on this node alone for long.
+    pub async fn restore_copies(self: Arc<Self>, cancel: CancellationToken) {
+        let mut tick = tokio::time::interval(COPIES_TICK);
+        while cancel.run_until_cancelled(tick.tick()).await.is_some() {
+            cancel.run_until_cancelled(self.captures.restore_copies()).await;
+        }
+    }
+
+    /// Proposes what the runner reports. What cannot be decided now is reported again on the runner's tick.
+    pub async fn propose_reports(
+        self: Arc<Self>,
+        mut reports: mpsc::Receiver<Report>,
+        cancel: CancellationToken,
+    ) {
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                _ = cancel.cancelled() => return,
+                Some(()) = in_flight.next() => {}
+                report = reports.recv(), if in_flight.len() < REPORTS_IN_FLIGHT_MAX => match report {
+                    Some(report) => in_flight.push(self.propose(report)),
+                    None => return,
+                },
+            }
+        }
+    }
+
+    async fn propose(&self, report: Report) {
+        let Report { sandbox_id, generation, desired_version, kind } = report;
+        let placement = Placement { node_id: self.me, generation };
+        let in_phase = |phase, reason| RegionCommand::ReportPhase {
+            sandbox_id,
+            placement,
+            desired_version,
+            phase,
+            now_ms: now_ms(),
+            reason,
+        };
+        // Replicas of earlier releases would not keep a reason, and differ from others.
+        let because = |phase, reason| {
+            let is_understood = self.cluster.supports(Feature::SuspendToDisk);
+            in_phase(phase, Some(reason).filter(|_| is_understood))
+        };
+        let command = match kind {
+            ReportKind::Phase(phase) => in_phase(phase, None),
+            ReportKind::BeganAnew { reason } => because(Phase::Running, reason),
+            ReportKind::OnlyFrozen { reason } => because(Phase::Paused, reason),
+            ReportKind::Deleted => {
+                RegionCommand::ReportDeleted { sandbox_id, placement, now_ms: Some(now_ms()) }
+            }
+            ReportKind::Resized { resources, result } => RegionCommand::ReportResized {
+                sandbox_id,
+                placement,
+                resources,
+                failure: result.err(),
+                now_ms: now_ms(),
+            },
+            ReportKind::Interrupted { reason } => {
+                let is_newest = |record: &SandboxRecord| {
+                    record.placement == placement && record.desired_version == desired_version
+                };
+                // A newer desired state comes from the user, and takes precedence.
+                if !self.region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_newest)) {
+                    return;
+                }
+                let (desired, now_ms) = (Desired::Stopped, now_ms());
+                RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: Some(reason) }
+            }
+            ReportKind::Captured { number, result } => {
+                return self.captures.settle(sandbox_id, generation, number, result).await;
+            }
+            ReportKind::Checkpointed(taken) => {
+                return self.captures.keep_checkpoint(sandbox_id, generation, taken).await;
+            }
+        };
+        match self.region.propose(command).await {
+            Ok(RegionOutcome::Applied) => {}
+            Ok(RegionOutcome::Rejected(rejection)) => {
+                debug!(%sandbox_id, %generation, %rejection, "report not taken")
+            }
+            Err(error) => {
+                warn!(%sandbox_id, %generation, %error, "report not delivered, it will be sent again")
+            }
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Tells the runner what this node should run, as the region's records say. After a change it looks at what has changed, so that a node with a
+//! thousand sandboxes makes the next one as quickly as the first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use atoll_api::durability::OnPartition;
+use atoll_api::ids::{Generation, SandboxId};
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_consensus::state::region::{Checkpoint, RegionState, SandboxRecord, Seen, Warm};
+use atoll_reconciler::{Assignment, CaptureWish, CheckpointTaken, CheckpointWish, Origin};
+use atoll_runtime::Kept;
+use atoll_store::names::image_name;
+use tokio_util::sync::CancellationToken;
+
+use super::Owner;
+use super::specs::Specs;
+
+/// All assignments are made and sent on this tick, in case a change was missed.
+const TICK: Duration = Duration::from_secs(2);
+
+/// The assignments as of some moment of the replica.
+#[derive(Default)]
+struct Followed {
+    seen: Seen,
+    assignments: BTreeMap<SandboxId, Arc<Assignment>>,
+    /// Those that follow from more than their own record: from volumes, buckets or secrets.
+    dependent: BTreeSet<SandboxId>,
+}
+
+impl Owner {
+    pub async fn follow_placements(self: Arc<Self>, cancel: CancellationToken) {
+        let mut changes = self.region.changes();
+        let mut news_of_secrets = self.secrets.changes();
+        let mut tick = tokio::time::interval(TICK);
+        let mut followed = Followed::default();
+        loop {
+            tokio::select! {
+                _ = cancel.cancelled() => return,
+                _ = tick.tick() => followed = Followed::default(),
+                changed = changes.changed() => if changed.is_err() { return },
+                changed = news_of_secrets.changed(), if self.secrets.is_awaited() => if changed.is_err() { return },
+            }
+            news_of_secrets.borrow_and_update();
+            changes.borrow_and_update();
+            if self.catch_up(&mut followed) == Some(true) {
+                self.runner.set_wanted(followed.assignments.values().cloned().collect());
+            }
+        }
+    }
+
+    /// `None` until the replica has its region's first entry: an empty list would make the runner remove everything.
+    pub(super) fn wanted(&self) -> Option<Vec<Arc<Assignment>>> {
+        let mut followed = Followed::default();
+        self.catch_up(&mut followed)?;
+        Some(followed.assignments.into_values().collect())
+    }
+
+    /// Returns whether there is news. `None`: see [`Owner::wanted`].
+    fn catch_up(&self, followed: &mut Followed) -> Option<bool> {
+        let mut specs = self.specs.lock().unwrap_or_else(PoisonError::into_inner);
+        let (looked_at, is_whole) = self.region.read(|state| {
+            state.ordinal?;
+            // A node that the region does not know yet owns nothing, but must not remove its sandboxes for that reason.
+            state.nodes.get(&self.me)?;
+            let mut ids = std::mem::take(&mut followed.dependent);
+            let is_whole = state.changed_since(&followed.seen).map(|changed| ids.extend(changed)).is_none();
+            if is_whole {
+                ids.extend(followed.assignments.keys());
+                ids.extend(state.assignments(self.me).map(|(sandbox_id, _)| sandbox_id));
+            }
+            followed.seen = state.seen();
+            let is_mine = |record: &&SandboxRecord| record.has_node() && record.placement.node_id == self.me;
+            let look_at = |sandbox_id: SandboxId| {
+                let record = state.sandboxes.get(&sandbox_id).filter(is_mine);
+                followed.dependent.extend(record.filter(|record| is_dependent(record)).map(|_| sandbox_id));
+                let record = record.filter(|record| is_ready(state, record));
+                (sandbox_id, record.map(|record| self.assignment(&mut specs, state, sandbox_id, record)))
+            };
+            Some((ids.into_iter().map(look_at).collect::<Vec<_>>(), is_whole))
+        })?;
+        if is_whole {
+            specs.forget_others();
+        }
+        // Not before, as that would ask for the cluster's state while the region's is held.
+        let (mut told, mut is_news) = (BTreeSet::new(), is_whole);
+        for (sandbox_id, assignment) in looked_at {
+            let assignment =
+                assignment.and_then(|assignment| self.with_keys(assignment, &mut told)).map(Arc::new);
+            is_news |= followed.assignments.get(&sandbox_id) != assignment.as_ref();
+            match assignment {
+                Some(assignment) => followed.assignments.insert(sandbox_id, assignment),
+                None => followed.assignments.remove(&sandbox_id),
+            };
+        }
+        self.secrets.forget_others(&told);
+        Some(is_news)
+    }
+
+    /// `None` while it waits for its secrets. `told`: those that have some.
+    fn with_keys(&self, mut assignment: Assignment, told: &mut BTreeSet<SandboxId>) -> Option<Assignment> {
+        let Assignment { sandbox_id, generation, phase, desired, spec, .. } = &mut assignment;
+        if !spec.buckets.is_empty() {
+            self.buckets.tell(&mut Arc::make_mut(spec).buckets);
+        }
+        if spec.secrets.is_empty() {
+            return Some(assignment);
+        }
+        told.insert(*sandbox_id);
+        let is_new =
+            *generation == Generation::FIRST && *phase == Phase::Pending && *desired != Desired::Deleted;
+        self.secrets.tell(*sandbox_id, is_new, Arc::make_mut(spec)).then_some(assignment)
+    }
+
+    fn assignment(
+        &self,
+        specs: &mut Specs,
+        state: &RegionState,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+    ) -> Assignment {
+        // What it has mounted is old: its volumes were started elsewhere. It goes there when somebody starts it.
+        let wants_memory = matches!(record.desired, Desired::Running | Desired::Paused);
+        let is_left_behind = wants_memory && state.is_left_behind(sandbox_id, record);
+        Assignment {
+            sandbox_id,
+            generation: record.placement.generation,
+            spec: specs.of(&self.home, sandbox_id, record),
+            desired: if is_left_behind { Desired::Stopped } else { record.desired },
+            desired_version: record.desired_version,
+            phase: record.phase.clone(),
+            made_by_version: record.restored_version.max(1),
+            capture: record.capture_wanted().map(|number| CaptureWish {
+                number,
+                name: image_name(record.organization_id, sandbox_id),
+                with_memory: record.is_memory_wanted(),
+            }),
+            checkpoint: self.checkpoint_wish(sandbox_id, record),
+            resizing: record.resized_from.is_some(),
+            memory: record.memory.clone(),
+            is_spared: is_spared(record),
+            origin: match record.warm {
+                Some(Warm { claim_id: Some(_), .. }) => Origin::Claimed,
+                Some(Warm { claim_id: None, .. }) | None => Origin::Asked,
+            },
+        }
+    }
+
+    /// `None` for sandboxes that no other node ever starts: members of warm pools, and those that end with another one or are archived.
+    pub(super) fn checkpoint_wish(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+    ) -> Option<CheckpointWish> {
+        let is_kept = record.member_of().is_none()
+            && record.spec.link.is_none()
+            && !matches!(record.desired, Desired::Deleted | Desired::Archived)
+            && self.captures.are_checkpoints_known();
+        let last = |checkpoint: &Checkpoint| CheckpointTaken {
+            kept: Kept { reference: checkpoint.image.clone(), bytes: checkpoint.bytes },
+            mark: checkpoint.mark,
+        };
+        let interval_s = record.durability().checkpoint_interval_s;
+        is_kept.then(|| CheckpointWish {
+            name: image_name(record.organization_id, sandbox_id),
+            every: (interval_s > 0).then(|| Duration::from_secs(interval_s.into())),
+            last: record.checkpoint.as_ref().filter(|checkpoint| checkpoint.mark != 0).map(last),
+        })
+    }
+}
+
+fn is_dependent(record: &SandboxRecord) -> bool {
+    let spec = &record.spec;
+    !(spec.volumes.is_none() && spec.buckets.is_empty() && spec.secrets.is_empty())
+}
+
+/// A sandbox that still waits for its disk (a fork, or one whose image is being built) can only be deleted. One that mounts a volume that is still
+/// being made here comes after it.
+fn is_ready(state: &RegionState, record: &SandboxRecord) -> bool {
+    let runs =
+        |volume: SandboxId| state.sandboxes.get(&volume).is_some_and(|volume| volume.phase == Phase::Running);
+    let may_mount = record.phase != Phase::Pending
+        || record.desired == Desired::Deleted
+        || record.spec.volumes.mounted().iter().all(|mounted| runs(mounted.volume));
+    may_mount && !record.is_disk_awaited()
+}
+
+/// Whether it runs on when this node has lost touch with the others. Not if it mounts a volume: that may go on elsewhere, and nobody must write to it
+/// here meanwhile.
+pub(super) fn is_spared(record: &SandboxRecord) -> bool {
+    record.durability().on_partition == OnPartition::KeepRunning && record.spec.volumes.mounted().is_empty()
+}

@@ -1,0 +1,41 @@
+//! What this node's runner needs to mount the buckets of its sandboxes.
+
+use std::sync::Arc;
+
+use atoll_api::buckets::{BucketAccess, BucketMount};
+use atoll_api::ids::SandboxId;
+use atoll_common::secrets::Secrets;
+use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::state::cluster::BucketRecord;
+use tracing::error;
+
+/// The purpose that a bucket's key is sealed for, so that it cannot be unsealed as another one's.
+pub fn key_of(bucket_id: SandboxId) -> String {
+    format!("key of bucket {bucket_id}")
+}
+
+pub struct SandboxBuckets {
+    pub cluster: ClusterGroup,
+    pub secrets: Arc<Secrets>,
+}
+
+impl SandboxBuckets {
+    /// Adds the keys. One that was deleted gets none, and one that this node has not heard of yet gets them later.
+    pub(super) fn tell(&self, mounts: &mut [BucketMount]) {
+        for BucketMount { mount, access } in mounts {
+            let record = self.cluster.read(|state| state.buckets.get(&mount.volume).cloned());
+            *access = record.and_then(|record| self.access(mount.volume, record));
+        }
+    }
+
+    fn access(&self, bucket_id: SandboxId, record: BucketRecord) -> Option<BucketAccess> {
+        let key = self.secrets.now().unseal(&key_of(bucket_id), &record.sealed_key).ok();
+        let key = key.and_then(|key| serde_json::from_slice(&key).ok());
+        let Some((access_key_id, secret_access_key)) = key else {
+            error!(%bucket_id, bucket = record.bucket, "cannot open a bucket's key: make the volume again");
+            return None;
+        };
+        let BucketRecord { endpoint, region, bucket, prefix, read_only, .. } = record;
+        Some(BucketAccess { endpoint, region, bucket, prefix, read_only, access_key_id, secret_access_key })
+    }
+}

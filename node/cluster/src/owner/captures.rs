@@ -1,0 +1,269 @@
+//! Completes the runner's captures of disks and memory: copies the image to another node, enters snapshots in the catalogue, then
+//! reports to the region. After a failure, all of this is retried when the runner repeats its report.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
+
+use atoll_api::ids::{Generation, NodeId, SandboxId};
+use atoll_api::sandbox::Placement;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
+use atoll_consensus::state::cluster::{
+    ClusterCommand, ClusterOutcome, ClusterState, SnapshotMemory, SnapshotRecord, SnapshotSource,
+};
+use atoll_consensus::state::region::{
+    CaptureOutcome, CapturePurpose, Checkpoint, MemoryOutcome, RegionCommand, RegionOutcome, SandboxRecord,
+};
+use atoll_images::store::{Origin, Reference, Store};
+use atoll_reconciler::{Captured, CheckpointTaken};
+use atoll_runtime::Kept;
+use atoll_store::copies::{Copies, forget, supersede};
+use tracing::{debug, info, warn};
+
+pub struct Captures {
+    me: NodeId,
+    cluster: ClusterGroup,
+    region: RegionGroup,
+    copies: Copies,
+    store: Store,
+    /// Captures being settled: the runner repeats its reports meanwhile.
+    under_way: Mutex<BTreeSet<(SandboxId, u64)>>,
+}
+
+impl Captures {
+    pub fn new(cluster: ClusterGroup, copies: Copies, store: Store) -> Captures {
+        let (me, region) = (copies.me, copies.region.clone());
+        Captures { me, cluster, region, copies, store, under_way: Mutex::default() }
+    }
+
+    pub async fn settle(
+        &self,
+        sandbox_id: SandboxId,
+        generation: Generation,
+        number: u64,
+        result: Result<Captured, String>,
+    ) {
+        let key = (sandbox_id, number);
+        if !self.under_way.lock().unwrap_or_else(PoisonError::into_inner).insert(key) {
+            return;
+        }
+        self.settle_alone(sandbox_id, generation, number, result).await;
+        self.under_way.lock().unwrap_or_else(PoisonError::into_inner).remove(&key);
+    }
+
+    /// Nodes of earlier releases do not know checkpoints.
+    pub fn are_checkpoints_known(&self) -> bool {
+        self.cluster.supports(Feature::Checkpoints)
+    }
+
+    /// Copies a checkpoint to another node and notes it. If that fails, the next one holds its changes as well.
+    pub async fn keep_checkpoint(
+        &self,
+        sandbox_id: SandboxId,
+        generation: Generation,
+        taken: CheckpointTaken,
+    ) {
+        let CheckpointTaken { kept: Kept { reference, bytes }, mark } = taken;
+        // Who has the last one lacks only what has changed since.
+        let known = self.region.read(|state| {
+            let record = state.sandboxes.get(&sandbox_id)?;
+            Some((record.checkpoint.clone(), record.durability().copies))
+        });
+        let Some((last, copies)) = known else { return };
+        // The clock of an earlier owner may be ahead of this one's.
+        let taken_at_ms = last.as_ref().map_or(0, |last| last.taken_at_ms + 1).max(now_ms());
+        let near = last.as_ref().map(|last| last.holders.clone()).unwrap_or_default();
+        let old = last.map(|last| last.image);
+        let mut holders = self.copies.copy_unnamed(&reference, &near, copies, old.as_deref()).await;
+        holders.insert(self.me);
+        supersede(&self.store, old.as_deref());
+        // The region remembers which one the bucket has.
+        let checkpoint = Checkpoint { image: reference, bytes, taken_at_ms, holders, mark, in_bucket: None };
+        self.report_checkpoint(sandbox_id, generation, checkpoint).await;
+    }
+
+    /// Makes copies again whose nodes are gone, or that somebody wants now.
+    pub async fn restore_copies(&self) {
+        let lacking: Vec<_> = self.region.read(|state| {
+            let lacking = state.lacking_copies(self.me).filter_map(|(sandbox_id, record)| {
+                let copies = record.durability().copies;
+                Some((sandbox_id, record.placement.generation, record.checkpoint.clone()?, copies))
+            });
+            lacking.collect()
+        });
+        for (sandbox_id, generation, checkpoint, copies) in lacking {
+            let near = &checkpoint.holders;
+            let mut holders = self.copies.copy_unnamed(&checkpoint.image, near, copies, None).await;
+            if holders.is_empty() {
+                // No node can take one now.
+                return;
+            }
+            if holders.is_subset(near) {
+                continue;
+            }
+            holders.insert(self.me);
+            self.report_checkpoint(sandbox_id, generation, Checkpoint { holders, ..checkpoint }).await;
+        }
+    }
+
+    pub(super) async fn report_checkpoint(
+        &self,
+        sandbox_id: SandboxId,
+        generation: Generation,
+        checkpoint: Checkpoint,
+    ) {
+        let placement = Placement { node_id: self.me, generation };
+        let report = RegionCommand::ReportCapture {
+            sandbox_id,
+            placement,
+            number: 0,
+            outcome: CaptureOutcome::Taken(checkpoint),
+            refused: BTreeMap::new(),
+            now_ms: now_ms(),
+            memory: None,
+        };
+        match self.region.propose(report).await {
+            Ok(RegionOutcome::Applied) => {}
+            Ok(RegionOutcome::Rejected(rejection)) => debug!(%sandbox_id, %rejection, "checkpoint not taken"),
+            Err(error) => debug!(%sandbox_id, %error, "checkpoint not delivered, the next one has it all"),
+        }
+    }
+
+    /// So that the image lasts until its snapshot is entered, even if the sandbox is deleted meanwhile.
+    fn name_here(&self, image: &str) {
+        let named = image.parse::<Reference>().and_then(|name| {
+            name.digest().map(|digest| self.store.set_name(&name, digest, Origin::Given)).transpose()
+        });
+        if let Err(error) = named {
+            warn!(image, %error, "cannot keep the name of a snapshot's memory");
+        }
+    }
+
+    async fn settle_alone(
+        &self,
+        sandbox_id: SandboxId,
+        generation: Generation,
+        number: u64,
+        result: Result<Captured, String>,
+    ) {
+        let Some(record) = self.region.read(|state| state.sandboxes.get(&sandbox_id).cloned()) else {
+            return;
+        };
+        let asked: Vec<&CapturePurpose> =
+            record.captures.range(..=number).map(|(_, purpose)| purpose).collect();
+        if asked.is_empty() {
+            return;
+        }
+        let (mut refused, mut memory, mut is_memory_kept) = (BTreeMap::new(), None, false);
+        let outcome = match result {
+            Err(reason) => CaptureOutcome::Failed { reason },
+            Ok(Captured { disk: Kept { reference, bytes }, memory: copied }) => {
+                let of_snapshot = copied.as_ref().and_then(|copied| {
+                    let Kept { reference, bytes } = copied.as_ref().ok()?.clone();
+                    Some(SnapshotMemory { image: reference, bytes })
+                });
+                memory = copied.map(|copied| match copied {
+                    Ok(kept) => MemoryOutcome::Taken { image: kept.reference },
+                    Err(reason) => MemoryOutcome::Failed { reason },
+                });
+                let is_in_snapshot = |purpose: &&CapturePurpose| matches!(purpose, CapturePurpose::Snapshot { memory, .. } if !memory.is_nothing());
+                is_memory_kept = asked.iter().any(is_in_snapshot);
+                if let Some(SnapshotMemory { image, .. }) = &of_snapshot
+                    && is_memory_kept
+                {
+                    self.name_here(image);
+                    self.copies.copy(image, record.durability().copies).await;
+                }
+                // What must outlive this node is copied first. A fork soon has a disk of its own.
+                let is_to_last = asked.iter().any(|purpose| !matches!(purpose, CapturePurpose::Fork { .. }));
+                let mut holders = BTreeSet::from([self.me]);
+                if is_to_last {
+                    holders.extend(self.copies.copy(&reference, record.durability().copies).await);
+                }
+                let taken_at_ms = now_ms();
+                let checkpoint =
+                    Checkpoint { image: reference, bytes, taken_at_ms, holders, mark: 0, in_bucket: None };
+                for purpose in asked {
+                    let CapturePurpose::Snapshot { id, name, memory } = purpose else { continue };
+                    let memory = of_snapshot.clone().filter(|_| !memory.is_nothing());
+                    let entered =
+                        enter_snapshot(&self.cluster, sandbox_id, &record, *id, name, &checkpoint, memory);
+                    match entered.await {
+                        Ok(Ok(())) => info!(%sandbox_id, name, "snapshot made"),
+                        Ok(Err(reason)) => {
+                            refused.insert(*id, reason);
+                        }
+                        Err(error) => {
+                            warn!(%sandbox_id, name, %error, "snapshot not entered yet");
+                            return;
+                        }
+                    }
+                }
+                CaptureOutcome::Taken(checkpoint)
+            }
+        };
+        let placement = Placement { node_id: self.me, generation };
+        let report = RegionCommand::ReportCapture {
+            sandbox_id,
+            placement,
+            number,
+            outcome,
+            refused,
+            now_ms: now_ms(),
+            memory: memory.clone(),
+        };
+        match self.region.propose(report).await {
+            Ok(RegionOutcome::Applied) => {
+                // It is as large as the memory, and here only for forks that have not begun yet.
+                if let Some(MemoryOutcome::Taken { image }) = memory.filter(|_| !is_memory_kept) {
+                    forget(&self.store, &image).await;
+                }
+            }
+            Ok(RegionOutcome::Rejected(rejection)) => {
+                debug!(%sandbox_id, number, %rejection, "capture not taken")
+            }
+            Err(error) => warn!(%sandbox_id, number, %error, "capture not delivered, it will be sent again"),
+        }
+    }
+}
+
+/// The snapshot that has this name for the sandbox's organization.
+pub fn snapshot_named(state: &ClusterState, record: &SandboxRecord, name: &str) -> Option<SnapshotRecord> {
+    state.snapshot_named(record.organization_id, name).cloned()
+}
+
+/// Enters a disk in the catalogue as a snapshot. Idempotent. The inner error is a message for the user.
+pub async fn enter_snapshot(
+    cluster: &ClusterGroup,
+    sandbox_id: SandboxId,
+    record: &SandboxRecord,
+    id: uuid::Uuid,
+    name: &str,
+    checkpoint: &Checkpoint,
+    memory: Option<SnapshotMemory>,
+) -> Result<Result<(), String>, GroupError> {
+    cluster.linearize().await?;
+    match cluster.read(|state| snapshot_named(state, record, name)) {
+        Some(snapshot) if snapshot.id == id => return Ok(Ok(())),
+        Some(_) => return Ok(Err(format!("a snapshot named {name} exists already"))),
+        None => {}
+    }
+    let made = SnapshotRecord::given(id, checkpoint.image.clone(), record.spec.resources, now_ms());
+    let snapshot = SnapshotRecord {
+        entrypoint: record.spec.entrypoint.clone(),
+        default_user: record.spec.user.clone(),
+        allow_sudo: record.spec.allow_sudo,
+        source: SnapshotSource::Sandbox { sandbox_id },
+        organization_id: Some(record.organization_id),
+        size_bytes: Some(checkpoint.bytes),
+        memory,
+        ..made
+    };
+    debug!(%sandbox_id, name, image = snapshot.image, "entering a snapshot");
+    let command = ClusterCommand::CreateSnapshot { name: name.to_owned(), snapshot: Box::new(snapshot) };
+    Ok(match cluster.propose(command).await? {
+        ClusterOutcome::Applied => Ok(()),
+        ClusterOutcome::Rejected(rejection) => Err(rejection.to_string()),
+    })
+}

@@ -1,0 +1,72 @@
+//! Tells the region when the last checkpoint of a stopped sandbox, taken before its stop, still has all of its disk. Only then may the region archive it
+//! without this node.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::state::region::{Checkpoint, SandboxRecord};
+use atoll_runtime::Incarnation;
+use futures_util::stream::{self, StreamExt};
+use tokio_util::sync::CancellationToken;
+
+use super::Owner;
+
+const TICK: Duration = Duration::from_secs(2);
+const ASKED_AT_ONCE: usize = 4;
+
+/// The time of a record's last change and the mark of its checkpoint.
+type Version = (u64, u64);
+
+impl Owner {
+    pub async fn confirm_checkpoints(self: Arc<Self>, cancel: CancellationToken) {
+        let mut tick = tokio::time::interval(TICK);
+        // Of these a new checkpoint is on its way.
+        let mut changed: HashMap<SandboxId, Version> = HashMap::new();
+        while cancel.run_until_cancelled(tick.tick()).await.is_some() {
+            if !self.cluster.supports(Feature::LostNodeArchives) {
+                continue;
+            }
+            let began_at_ms = now_ms();
+            let doubtful: Vec<_> = self.region.read(|state| {
+                let doubtful = state.assignments(self.me).filter_map(|(sandbox_id, record)| {
+                    let last = unconfirmed(record, began_at_ms)?.clone();
+                    let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
+                    Some((incarnation, (record.updated_at_ms, last.mark), last))
+                });
+                doubtful.collect()
+            });
+            let (owner, known) = (&self, &changed);
+            let confirm = |(incarnation, version, last): (Incarnation, Version, Checkpoint)| async move {
+                let Incarnation { sandbox_id, generation } = incarnation;
+                // A runner that cannot say is asked again.
+                if known.get(&sandbox_id) == Some(&version)
+                    || owner.runner.has_changed(incarnation, last.mark).await.ok()?
+                {
+                    return Some((sandbox_id, version));
+                }
+                // Whatever is written after the look is in a checkpoint of a later time.
+                let confirmed = Checkpoint { taken_at_ms: began_at_ms, ..last };
+                owner.captures.report_checkpoint(sandbox_id, generation, confirmed).await;
+                None
+            };
+            let asked =
+                stream::iter(doubtful).map(confirm).buffer_unordered(ASKED_AT_ONCE).collect::<Vec<_>>();
+            let Some(asked) = cancel.run_until_cancelled(asked).await else { return };
+            changed = asked.into_iter().flatten().collect();
+        }
+    }
+}
+
+fn unconfirmed(record: &SandboxRecord, now_ms: u64) -> Option<&Checkpoint> {
+    let will_be_archived = record.auto_archive_minutes > 0
+        && (&record.phase, record.desired) == (&Phase::Stopped, Desired::Stopped)
+        && !record.is_ephemeral();
+    let stopped_at_ms = record.changed_by_use_at_ms();
+    let is_older = |last: &&Checkpoint| last.mark != 0 && last.taken_at_ms < stopped_at_ms;
+    record.checkpoint.as_ref().filter(is_older).filter(|_| will_be_archived && stopped_at_ms <= now_ms)
+}

@@ -1,0 +1,197 @@
+//! Freezes this node's sandboxes when others may be about to start them elsewhere, and lets those go on that are still its own: see
+//! [`atoll_consensus::lease`].
+//!
+//! The runner has the same lease and acts alone if this process cannot. A region of fewer than three nodes has nobody to give sandboxes to
+//! while one is away, so nothing is ever frozen there.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::lease::{Grant, Grants, Tenant, renew};
+use atoll_consensus::state::region::{FencePromise, NodeHealth, RegionCommand, RegionNode, RegionOutcome};
+use atoll_runtime::{Incarnation, RuntimeError, uptime};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+
+use super::Owner;
+use super::assignments::is_spared;
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+const NODES_MIN: usize = 3;
+/// How long the region waits for a node that is being restarted, before its sandboxes start elsewhere.
+const AWAY_MAX: Duration = Duration::from_secs(30);
+/// For the region's leader to answer.
+const READ_DEADLINE: Duration = Duration::from_secs(1);
+
+pub struct Leasing {
+    owner: Arc<Owner>,
+    cluster: ClusterGroup,
+    grants: Arc<Grants>,
+    /// Without checkpoints, nobody could start this node's sandboxes.
+    makes_checkpoints: bool,
+    /// Whether the runner has a lease from this process.
+    has_told: AtomicBool,
+}
+
+impl Leasing {
+    pub fn new(
+        owner: Arc<Owner>,
+        cluster: ClusterGroup,
+        grants: Arc<Grants>,
+        makes_checkpoints: bool,
+    ) -> Leasing {
+        Leasing { owner, cluster, grants, makes_checkpoints, has_told: AtomicBool::new(false) }
+    }
+
+    /// Until `leaving`, which is before anything of this node ends.
+    pub async fn run(self, leaving: CancellationToken) {
+        let runner = &self.owner.runner;
+        let mut tick = tokio::time::interval(LOOK_EVERY);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // While no process of this node was there, its sandboxes may have been frozen and given to others.
+        let mut is_fenced = self.has_promised();
+        runner.set_fenced(is_fenced);
+        let mut may_have_lease = true;
+        // Or has, and the answer is still on its way.
+        let mut may_have_promised = is_fenced;
+        while leaving.run_until_cancelled(tick.tick()).await.is_some() {
+            if let Some(grant) = Grant::now(&self.owner.region) {
+                self.grants.take(grant, uptime());
+            }
+            let has_promised = self.has_promised();
+            may_have_promised |= has_promised;
+            match (self.is_to_promise(), may_have_promised) {
+                (true, true) => {
+                    may_have_lease = true;
+                    is_fenced = renew(&self, is_fenced).await;
+                    // Only now is it sure that the runner has no longer lease from before.
+                    let is_expected_back = self.has_told.load(Ordering::Relaxed) && self.is_away();
+                    if !is_fenced && (!has_promised || is_expected_back) {
+                        self.promise(true, Duration::ZERO).await;
+                    }
+                }
+                // An older runner cannot keep the promise.
+                (true, false) => {
+                    if let Some(left) = self.grants.left(uptime())
+                        && self.tell_runner(Some(left)).await.is_ok()
+                    {
+                        (may_have_lease, may_have_promised) = (true, true);
+                        self.promise(true, Duration::ZERO).await;
+                    }
+                }
+                (false, true) => may_have_promised = !self.promise(false, Duration::ZERO).await,
+                (false, false) => {
+                    if may_have_lease {
+                        may_have_lease = self.tell_runner(None).await.is_err();
+                    }
+                    if std::mem::take(&mut is_fenced) {
+                        runner.set_fenced(false);
+                    }
+                }
+            }
+        }
+        if !is_fenced {
+            self.say_farewell().await;
+        }
+    }
+
+    async fn tell_runner(&self, until_over: Option<Duration>) -> Result<bool, RuntimeError> {
+        let spared = self.owner.region.read(|state| {
+            let spared = state.assignments(self.owner.me).filter(|(_, record)| is_spared(record));
+            spared
+                .map(|(sandbox_id, record)| Incarnation {
+                    sandbox_id,
+                    generation: record.placement.generation,
+                })
+                .collect()
+        });
+        let told = self.owner.runner.lease(until_over, spared).await;
+        self.has_told.fetch_or(told.is_ok(), Ordering::Relaxed);
+        told
+    }
+
+    /// As far as the region knows.
+    fn is_away(&self) -> bool {
+        let me = self.owner.me;
+        self.owner.region.read(|state| state.nodes.get(&me).is_some_and(|node| node.away_ms > 0))
+    }
+
+    /// Whether anybody could run this node's sandboxes while it is away.
+    fn is_to_promise(&self) -> bool {
+        self.makes_checkpoints
+            && self.cluster.supports(Feature::Checkpoints)
+            && self.owner.region.read(|state| state.nodes.values().filter(|node| !node.is_given_up).count())
+                >= NODES_MIN
+    }
+
+    fn has_promised(&self) -> bool {
+        let me = self.owner.me;
+        self.owner.region.read(|state| state.nodes.get(&me).is_some_and(|node| node.fences))
+    }
+
+    async fn promise(&self, fences: bool, away: Duration) -> bool {
+        let (node_id, fence) = (self.owner.me, FencePromise { fences, away_ms: away.as_millis() as u64 });
+        let offered = self.owner.region.read(|state| state.nodes.get(&node_id).cloned());
+        let Some(RegionNode { total, sandboxes_max, .. }) = offered else { return false };
+        let offer = RegionCommand::OfferNode {
+            node_id,
+            total,
+            sandboxes_max,
+            now_ms: now_ms(),
+            fence: Some(fence),
+            isolation: None,
+        };
+        let agreed = tokio::time::timeout(READ_DEADLINE, self.owner.region.propose(offer)).await;
+        debug!(?fence, ?agreed, "said whether this node freezes its sandboxes");
+        matches!(agreed, Ok(Ok(RegionOutcome::Applied)))
+    }
+
+    /// So that sandboxes run on while this node is restarted.
+    async fn say_farewell(&self) {
+        let has_sandboxes = self.owner.region.read(|state| state.assignments(self.owner.me).next().is_some());
+        if has_sandboxes
+            && self.has_promised()
+            && self.grants.left(uptime()).is_some()
+            && self.promise(true, AWAY_MAX).await
+        {
+            let leased = self.tell_runner(Some(AWAY_MAX)).await;
+            info!(?leased, "sandboxes run on without this process for {AWAY_MAX:?}");
+        }
+    }
+}
+
+impl Tenant for Leasing {
+    fn left(&self) -> Option<Duration> {
+        self.grants.left(uptime())
+    }
+
+    async fn lease(&self, left: Duration) -> Result<bool, ()> {
+        self.tell_runner(Some(left))
+            .await
+            .map_err(|error| debug!(%error, "the runner was not told how long sandboxes may run"))
+    }
+
+    fn set_fenced(&self, fenced: bool) {
+        self.owner.runner.set_fenced(fenced);
+    }
+
+    async fn catch_up(&self) -> bool {
+        matches!(tokio::time::timeout(READ_DEADLINE, self.owner.region.linearize()).await, Ok(Ok(())))
+    }
+
+    fn is_down(&self) -> bool {
+        let me = self.owner.me;
+        self.owner
+            .region
+            .read(|state| state.nodes.get(&me).is_none_or(|node| node.health == NodeHealth::Down))
+    }
+
+    fn take_list(&self) -> bool {
+        let wanted = self.owner.wanted();
+        wanted.map(|wanted| self.owner.runner.set_wanted(wanted)).is_some()
+    }
+}

@@ -1,0 +1,226 @@
+//! Secrets of this node's sandboxes: what the runner is told of them, and the connections that the values are put into.
+//!
+//!   sandbox ─▶ runner ──Outgoing──▶ this node: whose, which secrets ─▶ `atoll_egress` ─▶ host
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::{Interception, SandboxSpec};
+use atoll_api::secrets::{HTTPS_PORT, SecretHost};
+use atoll_certs::sandbox_authority::SandboxAuthority;
+use atoll_certs::seal::ClusterSecret;
+use atoll_certs::world_roots::WorldRoots;
+use atoll_common::secrets::Secrets;
+use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::state::cluster::SecretRecord;
+use atoll_egress::{Guest, Proxy, Secret};
+use atoll_reconciler::RunnerHandle;
+use atoll_runtime::{Incarnation, Outgoing};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::{debug, error};
+use uuid::Uuid;
+
+/// How many connections the runner may hand over at once.
+const TAKEN_AT_ONCE: usize = 4;
+/// Each takes two of this process's descriptors. Further ones are closed.
+const CONNECTIONS_PER_SANDBOX_MAX: usize = 512;
+/// A runner that cannot intercept anything now, or is of an older version, is asked again.
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(5);
+
+/// How long a new sandbox waits for this node to hear of its secrets, which were made a moment ago. Later they are taken to be deleted.
+pub const HEARS_WITHIN: Duration = Duration::from_secs(5);
+
+/// The purpose that the seed of sandboxes' authorities is sealed for.
+pub const AUTHORITY_SEED: &str = "seed of sandboxes' authorities";
+
+/// The purpose that a secret's key and value are sealed for, so that they cannot be unsealed as another one's.
+pub fn key_of(secret_id: Uuid) -> String {
+    format!("secret {secret_id}")
+}
+
+/// The secret's value, unless it was sealed with another cluster's secret.
+pub fn opened(now: &ClusterSecret, secret_id: Uuid, secret: &SecretRecord) -> Option<String> {
+    let key = now.unseal(&key_of(secret_id), &secret.sealed_key).ok()?;
+    let key = ClusterSecret::from_bytes(key.try_into().ok()?);
+    String::from_utf8(key.unseal(&key_of(secret_id), &secret.sealed_value).ok()?).ok()
+}
+
+pub struct SandboxSecrets {
+    region: RegionGroup,
+    cluster: ClusterGroup,
+    secrets: Arc<Secrets>,
+    authorities: Mutex<HashMap<SandboxId, Arc<SandboxAuthority>>>,
+    connections: Mutex<HashMap<SandboxId, Weak<Semaphore>>>,
+    /// New sandboxes with secrets: since when they wait for this node to know them, or `None` once they may start.
+    new: Mutex<HashMap<SandboxId, Option<Instant>>>,
+}
+
+/// One incarnation of a sandbox, as [`Proxy`] knows it.
+struct Tenant {
+    incarnation: Incarnation,
+    authority: Arc<SandboxAuthority>,
+    secrets: Arc<SandboxSecrets>,
+}
+
+impl SandboxSecrets {
+    pub fn new(region: RegionGroup, cluster: ClusterGroup, secrets: Arc<Secrets>) -> SandboxSecrets {
+        let (authorities, connections, new) = Default::default();
+        SandboxSecrets { region, cluster, secrets, authorities, connections, new }
+    }
+
+    /// Gives the sandbox its placeholders, and lets the runner intercept where they may be sent to. Secrets that are gone leave nothing.
+    /// Returns whether it may start: not before this node has heard of all.
+    pub(super) fn tell(&self, sandbox_id: SandboxId, is_new: bool, spec: &mut SandboxSpec) -> bool {
+        let mut ports: BTreeSet<u16> = BTreeSet::new();
+        let mut is_complete = true;
+        self.cluster.read(|state| {
+            for (variable, secret_id) in &spec.secrets {
+                let Some(secret) = state.secrets.get(secret_id) else {
+                    is_complete = false;
+                    continue;
+                };
+                spec.env.insert(variable.clone(), secret.placeholder.clone());
+                let hosts = hosts_of(secret);
+                ports.extend(hosts.iter().map(|host| host.port));
+                ports.extend(hosts.is_empty().then_some(HTTPS_PORT));
+            }
+        });
+        if !ports.is_empty() {
+            match self.authority(sandbox_id) {
+                Some(authority) => {
+                    let (ports, authority_pem) = (ports.into_iter().collect(), authority.certificate_pem());
+                    spec.egress.interception = Some(Interception { ports, authority_pem });
+                }
+                None => is_complete = false,
+            }
+        }
+        if !is_new {
+            return true;
+        }
+        let mut new = self.new.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = new.entry(sandbox_id).or_insert_with(|| Some(Instant::now()));
+        // What has begun to start is not held up again.
+        if is_complete || since.is_some_and(|since| since.elapsed() > HEARS_WITHIN) {
+            *since = None;
+        }
+        since.is_none()
+    }
+
+    /// Whether a sandbox waits for what the cluster's next changes may tell.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.new.lock().unwrap_or_else(PoisonError::into_inner).values().any(Option::is_some)
+    }
+
+    pub(super) fn changes(&self) -> tokio::sync::watch::Receiver<u64> {
+        self.cluster.changes()
+    }
+
+    /// `None` if the cluster has no secrets yet.
+    fn authority(&self, sandbox_id: SandboxId) -> Option<Arc<SandboxAuthority>> {
+        let mut authorities = self.authorities.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(authority) = authorities.get(&sandbox_id) {
+            return Some(authority.clone());
+        }
+        let sealed = self.cluster.read(|state| state.authority_seed.clone())?;
+        let seed = self.secrets.now().unseal(AUTHORITY_SEED, &sealed).ok()?;
+        let seed = ClusterSecret::from_bytes(seed.try_into().ok()?);
+        let authority = Arc::new(SandboxAuthority::derive(&seed, sandbox_id));
+        authorities.insert(sandbox_id, authority.clone());
+        Some(authority)
+    }
+
+    /// What is kept of sandboxes that are no longer here is only a waste of memory.
+    pub(super) fn forget_others(&self, here: &BTreeSet<SandboxId>) {
+        self.authorities.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| here.contains(id));
+        self.new.lock().unwrap_or_else(PoisonError::into_inner).retain(|id, _| here.contains(id));
+    }
+
+    /// Carries the connections that sandboxes open to the hosts of their secrets.
+    pub async fn carry(self: Arc<Self>, runner: RunnerHandle, roots: WorldRoots, cancel: CancellationToken) {
+        let (proxy, connections) = (Arc::new(Proxy::new(roots.store)), TaskTracker::new());
+        let take = async || {
+            loop {
+                match runner.outgoing().await {
+                    Ok(outgoing) => {
+                        let carried = self.clone().carry_one(proxy.clone(), outgoing);
+                        let stop = cancel.clone();
+                        connections.spawn(async move { stop.run_until_cancelled(carried).await });
+                    }
+                    Err(error) => {
+                        debug!(%error, "no connection is intercepted now");
+                        tokio::time::sleep(ASK_AGAIN_AFTER).await;
+                    }
+                }
+            }
+        };
+        let taking = futures_util::future::join_all((0..TAKEN_AT_ONCE).map(|_| take()));
+        cancel.run_until_cancelled(taking).await;
+        connections.close();
+        connections.wait().await;
+    }
+
+    async fn carry_one(self: Arc<Self>, proxy: Arc<Proxy>, outgoing: Outgoing) {
+        let Outgoing { incarnation, to, stream } = outgoing;
+        let sandbox_id = incarnation.sandbox_id;
+        let Ok(_permit) = self.permits(sandbox_id).try_acquire_owned() else {
+            debug!(%sandbox_id, "too many connections to the hosts of its secrets");
+            return;
+        };
+        let Some(authority) = self.authority(sandbox_id) else { return };
+        let tenant = Arc::new(Tenant { incarnation, authority, secrets: self });
+        if let Err(error) = proxy.serve(tenant, to.into(), stream).await {
+            debug!(%sandbox_id, %to, %error, "a connection out of a sandbox has failed");
+        }
+    }
+
+    fn permits(&self, sandbox_id: SandboxId) -> Arc<Semaphore> {
+        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(permits) = connections.get(&sandbox_id).and_then(Weak::upgrade) {
+            return permits;
+        }
+        connections.retain(|_, permits| permits.strong_count() > 0);
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_PER_SANDBOX_MAX));
+        connections.insert(sandbox_id, Arc::downgrade(&permits));
+        permits
+    }
+}
+
+impl Guest for Tenant {
+    fn authority(&self) -> Arc<SandboxAuthority> {
+        self.authority.clone()
+    }
+
+    fn secrets(&self) -> Vec<Secret> {
+        let Incarnation { sandbox_id, generation } = self.incarnation;
+        let SandboxSecrets { region, cluster, secrets, .. } = &*self.secrets;
+        let wanted = region.read(|state| {
+            let record = state.sandboxes.get(&sandbox_id)?;
+            let wanted: BTreeSet<Uuid> = record.spec.secrets.values().copied().collect();
+            (record.placement.generation == generation).then_some((record.organization_id, wanted))
+        });
+        let Some((organization_id, wanted)) = wanted else { return Vec::new() };
+        let records: Vec<(Uuid, SecretRecord)> = cluster.read(|state| {
+            let found = wanted.iter().filter_map(|id| Some((*id, state.secrets.get(id)?.clone())));
+            found.filter(|(_, secret)| secret.organization_id == organization_id).collect()
+        });
+        let key = secrets.now();
+        let open = |(id, record): (Uuid, SecretRecord)| {
+            let Some(value) = opened(&key, id, &record) else {
+                error!(secret = record.name, "cannot open a secret: give its value again");
+                return None;
+            };
+            let hosts = hosts_of(&record);
+            Some(Secret { placeholder: record.placeholder, value, hosts, everywhere: record.everywhere })
+        };
+        records.into_iter().filter_map(open).collect()
+    }
+}
+
+/// They were read when the secret was made.
+fn hosts_of(secret: &SecretRecord) -> Vec<SecretHost> {
+    secret.hosts.iter().filter_map(|host| host.parse().ok()).collect()
+}

@@ -1,0 +1,180 @@
+//! Reports to the region how builds ended that sandboxes of this node wait for: only nodes see both the cluster's
+//! catalogue and the region's sandboxes. While a sandbox here waits for another region's build, this node follows its
+//! log, so that it is not given up there. A build that was given up too early is requested again.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use atoll_api::ids::{NodeId, RegionName, SandboxId};
+use atoll_common::clock::now_ms;
+use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::state::cluster::{
+    ClusterCommand, ClusterState, SnapshotKey, SnapshotRecord, SnapshotState,
+};
+use atoll_consensus::state::region::{BuildOutcome, RegionCommand, RegionOutcome, SandboxRecord};
+use atoll_store::build_logs::{BuildLogSource, BuildLogs, Reading};
+use atoll_store::catalogue::GIVEN_UP;
+use futures_util::StreamExt;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+/// The state is also checked on this tick, in case a change notification was missed.
+const TICK: Duration = Duration::from_secs(2);
+
+pub struct Unbuilt {
+    pub me: NodeId,
+    pub cluster: ClusterGroup,
+    pub region: RegionGroup,
+    pub home: RegionName,
+    pub logs: BuildLogs,
+}
+
+/// Builds of other regions, by snapshot id. Their logs are read only to show that somebody waits.
+#[derive(Default)]
+struct Followed {
+    builds: HashMap<uuid::Uuid, tokio::task::AbortHandle>,
+    readers: JoinSet<()>,
+}
+
+impl Unbuilt {
+    pub async fn run(self, cancel: CancellationToken) {
+        let (mut builds, mut sandboxes) = (self.cluster.changes(), self.region.changes());
+        let mut tick = tokio::time::interval(TICK);
+        let mut followed = Followed::default();
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            builds.borrow_and_update();
+            sandboxes.borrow_and_update();
+            self.report().await;
+            self.ask_again().await;
+            self.follow(&mut followed);
+            tokio::select! {
+                _ = cancel.cancelled() => return,
+                _ = tick.tick() => {}
+                changed = builds.changed() => if changed.is_err() { return },
+                changed = sandboxes.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    async fn report(&self) {
+        let mut decided = self.decided();
+        let is_gone = |(_, _, outcome): &(_, _, Option<BuildOutcome>)| outcome.is_none();
+        if decided.iter().any(is_gone) {
+            // Or this replica of the catalogue lags: the sandbox may have been created through another node.
+            if self.cluster.linearize().await.is_err() {
+                return;
+            }
+            decided = self.decided();
+        }
+        for (sandbox_id, snapshot_id, outcome) in decided {
+            let outcome = outcome.unwrap_or_else(|| BuildOutcome::Failed {
+                reason: "the build was removed before it was done".to_owned(),
+            });
+            info!(%sandbox_id, %snapshot_id, ?outcome, "a build that a sandbox waits for has ended");
+            let report = RegionCommand::ReportBuild { sandbox_id, snapshot_id, outcome, now_ms: now_ms() };
+            match self.region.propose(report).await {
+                Ok(RegionOutcome::Applied) => {}
+                Ok(RegionOutcome::Rejected(rejection)) => {
+                    debug!(%sandbox_id, %rejection, "a build's end was not taken");
+                }
+                Err(error) => {
+                    warn!(%sandbox_id, %error, "a build's end is not delivered, it will be said again");
+                }
+            }
+        }
+    }
+
+    async fn ask_again(&self) {
+        let given_up = self.awaited(|snapshot| is_given_up(&snapshot.state));
+        for (key, attempt) in given_up {
+            let again = ClusterCommand::RetrySnapshot { key, attempt, now_ms: now_ms() };
+            if let Err(error) = self.cluster.propose(again).await {
+                debug!(%error, "a build that was given up is not asked for again yet");
+            }
+        }
+    }
+
+    fn follow(&self, followed: &mut Followed) {
+        let elsewhere = self.awaited(|snapshot| {
+            snapshot.made_in.as_ref() != Some(&self.home)
+                && (snapshot.state == SnapshotState::Pending || snapshot.state.is_in_work())
+        });
+        while followed.readers.try_join_next().is_some() {}
+        followed.builds.retain(|snapshot_id, reader| {
+            let is_awaited = elsewhere.iter().any(|(key, _)| key.id == *snapshot_id);
+            if !is_awaited {
+                reader.abort();
+            }
+            is_awaited && !reader.is_finished()
+        });
+        for (key, _) in elsewhere {
+            let snapshot_id = key.id;
+            if !followed.builds.contains_key(&snapshot_id) {
+                let mut log = self.logs.read(key, Reading::Follow);
+                let reader = followed.readers.spawn(async move { while log.next().await.is_some() {} });
+                followed.builds.insert(snapshot_id, reader);
+            }
+        }
+    }
+
+    /// The snapshots that sandboxes of this node wait for, and their current attempts.
+    fn awaited(&self, wanted: impl Fn(&SnapshotRecord) -> bool) -> Vec<(SnapshotKey, u64)> {
+        let awaited: HashMap<uuid::Uuid, (SnapshotKey, u64)> = self.cluster.read(|cluster| {
+            self.region.read(|region| {
+                let found = region.unbuilt(self.me).filter_map(|(_, record, snapshot_id)| {
+                    let (name, snapshot) =
+                        cluster.snapshot(record.organization_id, &snapshot_id.to_string())?;
+                    wanted(snapshot).then(|| (snapshot_id, (snapshot.key(name), snapshot.attempt)))
+                });
+                found.collect()
+            })
+        });
+        awaited.into_values().collect()
+    }
+
+    /// Sandboxes whose build has ended. The outcome is `None` if the catalogue has no such build.
+    fn decided(&self) -> Vec<(SandboxId, uuid::Uuid, Option<BuildOutcome>)> {
+        self.cluster.read(|cluster| {
+            self.region.read(|region| {
+                let unbuilt = region.unbuilt(self.me);
+                let decided = unbuilt.filter_map(|(sandbox_id, record, snapshot_id)| {
+                    Some((sandbox_id, snapshot_id, outcome(cluster, record, snapshot_id)?))
+                });
+                decided.collect()
+            })
+        })
+    }
+}
+
+fn is_given_up(state: &SnapshotState) -> bool {
+    state.reason() == Some(GIVEN_UP)
+}
+
+/// `None` while the build has not ended; `Some(None)` if there is no such build.
+fn outcome(
+    cluster: &ClusterState,
+    record: &SandboxRecord,
+    snapshot_id: uuid::Uuid,
+) -> Option<Option<BuildOutcome>> {
+    let Some((_, snapshot)) = cluster.snapshot(record.organization_id, &snapshot_id.to_string()) else {
+        return Some(None);
+    };
+    match &snapshot.state {
+        // It is requested again.
+        state if is_given_up(state) => None,
+        SnapshotState::Active | SnapshotState::Inactive => Some(Some(BuildOutcome::Built {
+            image: snapshot.image.clone(),
+            user: snapshot.default_user.clone(),
+            entrypoint: snapshot.entrypoint.clone(),
+        })),
+        SnapshotState::Error { reason } | SnapshotState::BuildFailed { reason } => {
+            Some(Some(BuildOutcome::Failed { reason: reason.clone() }))
+        }
+        SnapshotState::Pending
+        | SnapshotState::Pulling
+        | SnapshotState::Building
+        | SnapshotState::Snapshotting => None,
+    }
+}

@@ -1,0 +1,171 @@
+//! Brings the last disks of this node's sandboxes into the region's bucket. Nothing waits for that: a checkpoint is reported before, and while the
+//! bucket is away, the region remembers which one it has.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::sandbox::{Desired, Placement};
+use atoll_consensus::Feature;
+use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::state::region::{BucketNews, Checkpoint, RegionCommand, RegionOutcome, RegionState};
+use atoll_images::store::Store;
+use atoll_store::bucket::{Bucket, BucketError};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+const LOOK_EVERY: Duration = Duration::from_secs(3);
+/// Images that are uploaded at the same time. More wait, and then only their newest.
+const UPLOADS_MAX: usize = 3;
+/// Enough for the largest layer at 13 Mbit/s.
+const UPLOAD_DEADLINE: Duration = Duration::from_secs(12 * 3600);
+/// After a failure: for all if the bucket is to blame, else for that sandbox.
+const PAUSE: Duration = Duration::from_secs(20);
+/// How often the bucket is asked whether it still has what the region's records say.
+const VERIFY_EVERY: Duration = Duration::from_secs(3600);
+
+pub struct Uploads {
+    pub me: NodeId,
+    pub cluster: ClusterGroup,
+    pub region: RegionGroup,
+    pub store: Store,
+    /// `None`: the configuration has none, any more perhaps.
+    pub bucket: Option<Bucket>,
+}
+
+#[derive(Debug, Clone)]
+struct Upload {
+    sandbox_id: SandboxId,
+    placement: Placement,
+    disk: Checkpoint,
+}
+
+impl Uploads {
+    pub async fn run(self, cancel: CancellationToken) {
+        tokio::join!(self.upload(&cancel), self.verify(&cancel));
+    }
+
+    async fn upload(&self, cancel: &CancellationToken) {
+        let Some(bucket) = &self.bucket else { return };
+        let mut tick = tokio::time::interval(LOOK_EVERY);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        // Those that are being uploaded, and until when others are left alone.
+        let (mut under_way, mut busy) = (FuturesUnordered::new(), BTreeMap::new());
+        let mut paused_until = Instant::now();
+        loop {
+            tokio::select! {
+                _ = cancel.cancelled() => return,
+                Some((sandbox_id, uploaded)) = under_way.next() => {
+                    busy.remove(&sandbox_id);
+                    let Err(error) = uploaded else { continue };
+                    warn!(%sandbox_id, %error, "no copy in the bucket yet, it will be tried again");
+                    let again_at = Instant::now() + PAUSE;
+                    match error {
+                        BucketError::NotNow(_) => drop(busy.insert(sandbox_id, Some(again_at))),
+                        _ => paused_until = again_at,
+                    }
+                }
+                _ = tick.tick() => {
+                    busy.retain(|_, until| until.is_none_or(|until| until > Instant::now()));
+                    if paused_until > Instant::now() || !self.is_known() {
+                        continue;
+                    }
+                    let free = UPLOADS_MAX - under_way.len();
+                    for upload in self.region.read(|state| due(state, self.me, &busy, free)) {
+                        busy.insert(upload.sandbox_id, None);
+                        let sandbox_id = upload.sandbox_id;
+                        under_way.push(async move { (sandbox_id, self.bring(bucket, upload).await) });
+                    }
+                }
+            }
+        }
+    }
+
+    async fn bring(&self, bucket: &Bucket, upload: Upload) -> Result<(), BucketError> {
+        let Upload { sandbox_id, placement, disk } = upload;
+        let (began, earlier) = (Instant::now(), disk.in_bucket.as_ref().map(|copy| copy.image.as_str()));
+        let kept = tokio::time::timeout(UPLOAD_DEADLINE, bucket.keep(&self.store, &disk.image, earlier));
+        kept.await.map_err(|_| BucketError::NotNow(format!("it took longer than {UPLOAD_DEADLINE:?}")))??;
+        self.note(sandbox_id, placement, BucketNews::Has(disk.to_bucket_copy())).await?;
+        debug!(%sandbox_id, image = disk.image, ms = began.elapsed().as_millis() as u64, "the bucket has it");
+        bucket.retract(&disk.image).await
+    }
+
+    /// Lets the region forget what the bucket has lost, or what is in a bucket that is no longer configured.
+    async fn verify(&self, cancel: &CancellationToken) {
+        let mut tick = tokio::time::interval(VERIFY_EVERY);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        while cancel.run_until_cancelled(tick.tick()).await.is_some() {
+            if let Some(Err(error)) = cancel.run_until_cancelled(self.verify_all()).await {
+                info!(%error, "the copies in the bucket are not looked over now");
+            }
+        }
+    }
+
+    async fn verify_all(&self) -> Result<(), BucketError> {
+        let noted: Vec<(SandboxId, Placement, String)> = self.region.read(|state| {
+            let noted = state.kept_by(self.me).filter_map(|(sandbox_id, record)| {
+                let copy = record.last_disk()?.in_bucket.as_ref()?;
+                Some((sandbox_id, record.placement, copy.image.clone()))
+            });
+            noted.collect()
+        });
+        for (sandbox_id, placement, image) in noted {
+            let is_there = match &self.bucket {
+                Some(bucket) => bucket.has_image(&image).await?,
+                None => false,
+            };
+            if !is_there {
+                warn!(%sandbox_id, image, "the bucket no longer has this");
+                self.note(sandbox_id, placement, BucketNews::Lost { image }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn note(
+        &self,
+        sandbox_id: SandboxId,
+        placement: Placement,
+        news: BucketNews,
+    ) -> Result<(), BucketError> {
+        match self.region.propose(RegionCommand::NoteBucketCopy { sandbox_id, placement, news }).await {
+            Ok(RegionOutcome::Applied) => Ok(()),
+            Ok(RegionOutcome::Rejected(rejection)) => {
+                debug!(%sandbox_id, %rejection, "nobody wants this copy any more");
+                Ok(())
+            }
+            Err(error) => Err(BucketError::NotNow(format!("the region does not know of it: {error}"))),
+        }
+    }
+
+    /// Nodes of earlier releases would decide otherwise.
+    fn is_known(&self) -> bool {
+        self.cluster.supports(Feature::CheckpointBucket)
+    }
+}
+
+/// What the bucket lacks, first the sandboxes of which it has nothing or the oldest.
+fn due(
+    state: &RegionState,
+    me: NodeId,
+    busy: &BTreeMap<SandboxId, Option<Instant>>,
+    count: usize,
+) -> Vec<Upload> {
+    let lacking = state.kept_by(me).filter(|(sandbox_id, _)| !busy.contains_key(sandbox_id));
+    let mut due: Vec<_> = lacking
+        .filter(|(_, record)| record.desired != Desired::Deleted)
+        .filter_map(|(sandbox_id, record)| Some((sandbox_id, record.placement, record.last_disk()?)))
+        .filter(|(.., disk)| !disk.is_in_bucket())
+        .collect();
+    due.sort_by_key(|(.., disk)| disk.in_bucket.as_ref().map(|copy| copy.taken_at_ms));
+    due.truncate(count);
+    let upload = |(sandbox_id, placement, disk): (SandboxId, Placement, &Checkpoint)| Upload {
+        sandbox_id,
+        placement,
+        disk: disk.clone(),
+    };
+    due.into_iter().map(upload).collect()
+}

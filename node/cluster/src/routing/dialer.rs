@@ -1,0 +1,200 @@
+//! Reaches a sandbox wherever it is: here through the runner, elsewhere through one tunnel to its owner.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use atoll_api::access::{AuthorizedSandbox, DAEMON_PORT, Target};
+use atoll_api::ids::RequestId;
+use atoll_api::sandbox::Placement;
+use atoll_api::trace::SPANS;
+use atoll_common::traces;
+use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, IdleTimer};
+use atoll_mesh::link::{Link, LinkError};
+use atoll_mesh::stream::{StreamHeader, read_message};
+use atoll_mesh::tunnel::{TUNNEL_ANSWER_BYTES_MAX, TunnelAnswer};
+use atoll_reconciler::RunnerDialError;
+use tokio::time::Instant;
+use tracing::{Instrument, debug, info_span};
+
+use crate::routing::directory::{Freshness, MeshDirectory};
+use crate::routing::local::LocalSandboxes;
+
+/// One attempt as the replica says, and one after a linearizable read if the owner answers that the sandbox has moved.
+const ATTEMPTS_MAX: usize = 2;
+
+pub struct Dialer {
+    pub directory: Arc<MeshDirectory>,
+    pub sandboxes: LocalSandboxes,
+    pub link: Arc<dyn Link>,
+}
+
+#[async_trait]
+impl Dial for Dialer {
+    async fn dial(
+        &self,
+        sandbox: &AuthorizedSandbox,
+        request_id: &RequestId,
+        idle_timer: IdleTimer,
+    ) -> Result<ByteStream, DialError> {
+        let deadline = Instant::now() + Duration::from_millis(DIAL_DEADLINE_MS);
+        let sandbox_id = sandbox.sandbox_id();
+        loop {
+            let before = self.directory.standing(sandbox_id);
+            let moved = async {
+                tokio::time::sleep(LOOK_FOR_MOVE_AFTER).await;
+                self.directory.until_moved(sandbox_id, &before).await;
+            };
+            let dialled = tokio::select! {
+                biased;
+                dialled = self.dial_owner(sandbox, request_id, idle_timer) => dialled,
+                // Its node is silent, and it runs on another one by now.
+                () = moved => continue,
+                () = tokio::time::sleep_until(deadline) => Err(DialError::TimedOut),
+            };
+            let is_away = |error: &DialError| {
+                matches!(
+                    error,
+                    DialError::Unreachable(_) | DialError::TimedOut | DialError::NotRunning { .. }
+                )
+            };
+            match dialled {
+                Err(error) if is_away(&error) && before.may_return => {
+                    if Instant::now() + TRY_AGAIN_AFTER >= deadline {
+                        return Err(DialError::Unreachable(
+                            "the sandbox is about to start on another node".into(),
+                        ));
+                    }
+                    debug!(%sandbox_id, %error, "waiting for the sandbox to come back");
+                    tokio::time::sleep(TRY_AGAIN_AFTER).await;
+                }
+                dialled => return dialled,
+            }
+        }
+    }
+}
+
+/// A dial usually takes a millisecond.
+const LOOK_FOR_MOVE_AFTER: Duration = Duration::from_millis(250);
+/// For a node that says nothing, where nobody else may have the sandbox.
+const ATTEMPT_DEADLINE: Duration = Duration::from_secs(10);
+const TRY_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// The result of one attempt at one owner.
+enum Attempt {
+    Connected(ByteStream),
+    Moved,
+}
+
+impl Dialer {
+    async fn dial_owner(
+        &self,
+        sandbox: &AuthorizedSandbox,
+        request_id: &RequestId,
+        idle_timer: IdleTimer,
+    ) -> Result<ByteStream, DialError> {
+        let mut freshness = Freshness::Replica;
+        for _ in 0..ATTEMPTS_MAX {
+            let placement = self.directory.running_placement(sandbox.sandbox_id(), freshness).await?;
+            let span = info_span!(
+                "dial",
+                sandbox_id = %sandbox.sandbox_id(),
+                node_id = %placement.node_id,
+                generation = %placement.generation,
+                %request_id
+            );
+            let traced = info_span!(
+                target: SPANS,
+                "dial",
+                "otel.kind" = "client",
+                "atoll.sandbox.id" = %sandbox.sandbox_id(),
+                "atoll.node.id" = %placement.node_id
+            );
+            let attempt = self.attempt(sandbox, placement, request_id, idle_timer);
+            match attempt.instrument(span).instrument(traced).await? {
+                Attempt::Connected(stream) => return Ok(stream),
+                Attempt::Moved => {
+                    debug!(sandbox_id = %sandbox.sandbox_id(), generation = %placement.generation, "owner says moved");
+                    freshness = Freshness::Linearizable;
+                }
+            }
+        }
+        Err(DialError::Unreachable("it is moving to another node".into()))
+    }
+
+    async fn attempt(
+        &self,
+        sandbox: &AuthorizedSandbox,
+        placement: Placement,
+        request_id: &RequestId,
+        idle_timer: IdleTimer,
+    ) -> Result<Attempt, DialError> {
+        if placement.node_id != self.link.local_node() {
+            return self.tunnel(sandbox, placement, request_id, idle_timer).await;
+        }
+        let dialled =
+            self.sandboxes.dial(sandbox.sandbox_id(), placement.generation, sandbox.target(), idle_timer);
+        match dialled.await {
+            Ok(stream) => Ok(Attempt::Connected(stream)),
+            Err(RunnerDialError::Stale { .. } | RunnerDialError::NotHere) => Ok(Attempt::Moved),
+            Err(error) => Err(dial_error(error, sandbox.target())),
+        }
+    }
+
+    async fn tunnel(
+        &self,
+        sandbox: &AuthorizedSandbox,
+        placement: Placement,
+        request_id: &RequestId,
+        idle_timer: IdleTimer,
+    ) -> Result<Attempt, DialError> {
+        let header = StreamHeader::Tunnel {
+            sandbox_id: sandbox.sandbox_id(),
+            generation: placement.generation,
+            target: sandbox.target(),
+            request_id: request_id.clone(),
+            idle_timer,
+            trace: traces::current(),
+        };
+        let mut tunnel =
+            self.link.open(placement.node_id, header, ATTEMPT_DEADLINE).await.map_err(unreachable)?;
+        match read_message(&mut tunnel, TUNNEL_ANSWER_BYTES_MAX).await {
+            Ok(TunnelAnswer::Connected) => Ok(Attempt::Connected(tunnel)),
+            Ok(TunnelAnswer::Moved { .. }) => Ok(Attempt::Moved),
+            Ok(TunnelAnswer::Refused(fault)) => Err(fault.into()),
+            Err(error) => {
+                Err(DialError::Unreachable(format!("tunnel to node {}: {error}", placement.node_id)))
+            }
+        }
+    }
+}
+
+fn unreachable(error: LinkError) -> DialError {
+    match error {
+        LinkError::TimedOut(_) => DialError::TimedOut,
+        error => DialError::Unreachable(error.to_string()),
+    }
+}
+
+pub fn dial_error(error: RunnerDialError, target: Target) -> DialError {
+    match error {
+        RunnerDialError::NotHere | RunnerDialError::Stale { .. } => {
+            DialError::Unreachable("it is moving".into())
+        }
+        error @ RunnerDialError::Returning => DialError::Unreachable(error.to_string()),
+        RunnerDialError::NotRunning => DialError::NotRunning { state: "not running".into() },
+        RunnerDialError::PortClosed => DialError::PortClosed {
+            port: match target {
+                Target::Daemon => DAEMON_PORT,
+                Target::Port(port) => port,
+            },
+        },
+        RunnerDialError::TimedOut => DialError::TimedOut,
+        RunnerDialError::Overloaded => DialError::Overloaded,
+        // The cause is for the operator. The error ends when the runner is back.
+        RunnerDialError::Host(cause) => {
+            tracing::warn!(cause, "cannot dial into a sandbox of this node");
+            DialError::Unreachable("what runs its sandboxes does not answer now".to_owned())
+        }
+    }
+}

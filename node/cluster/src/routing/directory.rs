@@ -1,0 +1,353 @@
+//! Looks up ids, keys and tokens: in the local replica, with a linearizable read if they are not there, or at a node of
+//! another region if they belong to it.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use atoll_api::access::{Caller, PreviewGrant, SandboxFacts, SshGrant};
+use atoll_api::ids::{OrganizationId, RegionName, RegionOrdinal, SandboxId, UserId};
+use atoll_api::permissions::common;
+use atoll_api::sandbox::{Phase, Placement};
+use atoll_api::tokens::{ApiKey, Login, SignedPreviewToken, SshToken, TokenHash};
+use atoll_common::clock::now_ms;
+use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
+use atoll_consensus::state::cluster::ClusterState;
+use atoll_consensus::state::region::RegionState;
+use atoll_mesh::dial::{ByteStream, DialError, Directory, DirectoryError, no_logins};
+use atoll_mesh::stream::{StreamHeader, answer, read_message};
+use serde::{Deserialize, Serialize};
+
+use crate::routing::forward::Forwarder;
+use crate::routing::key_uses::KeyUses;
+use crate::routing::logins::Logins;
+
+/// How long facts from another region are cached. The owner checks the generation anyway.
+const REMOTE_FACTS_FOR: Duration = Duration::from_secs(1);
+const REMOTE_FACTS_MAX: usize = 10_000;
+const LOCATE_DEADLINE: Duration = Duration::from_secs(5);
+const LOCATE_BYTES_MAX: usize = 64 * 1024;
+/// How often another region is asked whether an SSH token in use is still valid.
+const REMOTE_TOKEN_RECHECK: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Freshness {
+    /// The local replica or a cached answer. A linearizable read follows only if nothing is found.
+    Replica,
+    Linearizable,
+}
+
+/// A question to another region. Tokens are sent as hashes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum LocateQuestion {
+    Sandbox(SandboxId),
+    SignedPreview(TokenHash),
+    SshToken(TokenHash),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum LocateAnswer {
+    Sandbox(Box<SandboxFacts>),
+    SignedPreview(PreviewGrant),
+    SshToken(SshGrant),
+    NotFound,
+    Unavailable(String),
+}
+
+pub struct MeshDirectory {
+    pub home: RegionName,
+    pub cluster: ClusterGroup,
+    pub region: RegionGroup,
+    pub forwarder: Arc<Forwarder>,
+    pub remembered: Mutex<HashMap<SandboxId, (Instant, SandboxFacts)>>,
+    pub logins: Option<Logins>,
+    pub key_uses: Arc<KeyUses>,
+}
+
+#[async_trait]
+impl Directory for MeshDirectory {
+    async fn sandbox(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
+        self.facts(sandbox_id, Freshness::Replica).await
+    }
+
+    fn sandbox_at_hand(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
+        self.region.read(|state| state.facts(sandbox_id))
+    }
+
+    async fn sandbox_now(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError> {
+        self.facts(sandbox_id, Freshness::Linearizable).await
+    }
+
+    async fn signed_preview(&self, token: &SignedPreviewToken) -> Result<PreviewGrant, DirectoryError> {
+        let region = self.region_of(token.region())?;
+        let question = LocateQuestion::SignedPreview(token.hash());
+        match self.ask(&region, question, Freshness::Replica).await? {
+            LocateAnswer::SignedPreview(grant) => Ok(grant),
+            _ => Err(DirectoryError::NotFound),
+        }
+    }
+
+    async fn ssh_token(&self, token: &SshToken) -> Result<SshGrant, DirectoryError> {
+        let region = self.region_of(token.region())?;
+        let question = LocateQuestion::SshToken(token.hash());
+        match self.ask(&region, question, Freshness::Replica).await? {
+            LocateAnswer::SshToken(grant) => Ok(grant),
+            _ => Err(DirectoryError::NotFound),
+        }
+    }
+
+    async fn api_key(&self, key: &ApiKey) -> Result<Caller, DirectoryError> {
+        let look = || {
+            self.cluster.read(|state| {
+                let record = state.api_key(key.hash(), now_ms())?;
+                let of_member = state.member_permissions(record.organization_id, record.user_id)?;
+                Some(Caller {
+                    organization_id: record.organization_id,
+                    user_id: record.user_id,
+                    key_name: record.name.clone(),
+                    permissions: common(&record.permissions, &of_member),
+                })
+            })
+        };
+        let mut caller = look();
+        if caller.is_none() {
+            // The key may have just been created through another node. Concurrent callers share one round to the leader.
+            let unreachable = |error: GroupError| DirectoryError::Unreachable(error.to_string());
+            self.cluster.linearize().await.map_err(unreachable)?;
+            caller = look();
+        }
+        let caller = caller.ok_or(DirectoryError::NotFound)?;
+        self.key_uses.note(key.hash());
+        Ok(caller)
+    }
+
+    async fn login(&self, login: &Login) -> Result<Caller, DirectoryError> {
+        match &self.logins {
+            Some(logins) => logins.caller(login).await,
+            None => Err(no_logins()),
+        }
+    }
+
+    fn has_left(&self, organization_id: OrganizationId, user_id: UserId) -> bool {
+        self.cluster.read(|state| state.has_left(organization_id, user_id))
+    }
+
+    fn domain(&self, name: &str) -> Option<(SandboxId, u16)> {
+        self.cluster.read(|state| state.domains.get(name).map(|domain| (domain.sandbox_id, domain.port)))
+    }
+
+    fn is_ssh_authority(&self, organization_id: OrganizationId, key: &str) -> bool {
+        self.cluster.read(|state| {
+            state
+                .organizations
+                .get(&organization_id)
+                .is_some_and(|it| it.settings.ssh_authorities.contains(key))
+        })
+    }
+
+    async fn ssh_token_ended(&self, grant: &SshGrant) {
+        let left = Duration::from_millis(grant.expires_at_ms.saturating_sub(now_ms()));
+        // Whichever comes first: the token expires or is revoked.
+        let _ = tokio::time::timeout(left, self.ssh_token_revoked(grant)).await;
+    }
+}
+
+/// What this node's replica says of a sandbox.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Standing {
+    placement: Option<Placement>,
+    /// See [`RegionState::may_return`].
+    pub may_return: bool,
+}
+
+impl MeshDirectory {
+    /// Only sandboxes of this node's own region are known.
+    pub fn standing(&self, sandbox_id: SandboxId) -> Standing {
+        self.region.read(|state| {
+            let record = state.sandboxes.get(&sandbox_id);
+            Standing {
+                placement: record.map(|record| record.placement),
+                may_return: record.is_some_and(|record| state.may_return(record)),
+            }
+        })
+    }
+
+    /// Waits until the sandbox has another owner than `before`.
+    pub async fn until_moved(&self, sandbox_id: SandboxId, before: &Standing) {
+        let mut changes = self.region.changes();
+        while self.standing(sandbox_id).placement == before.placement {
+            if changes.changed().await.is_err() {
+                std::future::pending().await
+            }
+        }
+    }
+
+    /// Where a running sandbox is.
+    pub async fn running_placement(
+        &self,
+        sandbox_id: SandboxId,
+        freshness: Freshness,
+    ) -> Result<Placement, DialError> {
+        // No door finds a volume. Control asks it how full it is.
+        let volume = self.region.read(|state| {
+            let record = state.sandboxes.get(&sandbox_id).filter(|record| record.is_volume())?;
+            Some(record.facts_of(sandbox_id))
+        });
+        if let Some(volume) = volume.filter(|volume| volume.phase == Phase::Running) {
+            return Ok(volume.placement);
+        }
+        let mut facts = self.facts(sandbox_id, freshness).await.map_err(dial_error)?;
+        if facts.phase != Phase::Running && freshness == Freshness::Replica {
+            // A replica may lag behind the answer that a create or start gave elsewhere.
+            facts = self.facts(sandbox_id, Freshness::Linearizable).await.map_err(dial_error)?;
+        }
+        match facts.phase {
+            Phase::Running => Ok(facts.placement),
+            Phase::Lost => Err(DialError::Unreachable("it is down".into())),
+            Phase::Pending => not_running("being created"),
+            Phase::Starting => not_running("starting"),
+            Phase::Stopping => not_running("stopping"),
+            Phase::Pausing | Phase::Paused => not_running("paused"),
+            Phase::Resuming => not_running("resuming"),
+            Phase::Stopped => not_running("stopped"),
+            Phase::Archiving | Phase::Archived => not_running("archived"),
+            Phase::Failed { reason } => not_running(&format!("in error ({reason})")),
+        }
+    }
+
+    async fn facts(
+        &self,
+        sandbox_id: SandboxId,
+        freshness: Freshness,
+    ) -> Result<SandboxFacts, DirectoryError> {
+        let region = self.region_of(sandbox_id.region())?;
+        if region != self.home
+            && freshness == Freshness::Replica
+            && let Some(facts) = self.recall(sandbox_id)
+        {
+            return Ok(facts);
+        }
+        match self.ask(&region, LocateQuestion::Sandbox(sandbox_id), freshness).await? {
+            LocateAnswer::Sandbox(facts) => {
+                if region != self.home {
+                    self.remember(&facts);
+                }
+                Ok(*facts)
+            }
+            _ => Err(DirectoryError::NotFound),
+        }
+    }
+
+    async fn ask(
+        &self,
+        region: &RegionName,
+        question: LocateQuestion,
+        freshness: Freshness,
+    ) -> Result<LocateAnswer, DirectoryError> {
+        if *region == self.home {
+            return match self.answer(question, freshness).await {
+                LocateAnswer::Unavailable(cause) => Err(DirectoryError::Unreachable(cause)),
+                answer => Ok(answer),
+            };
+        }
+        let answer =
+            self.forwarder.ask_region(region, StreamHeader::Locate, &question, LOCATE_DEADLINE).await;
+        match answer {
+            Ok(Some(LocateAnswer::Unavailable(cause))) | Err(cause) => {
+                Err(DirectoryError::Unreachable(cause))
+            }
+            Ok(None) => Err(DirectoryError::Unreachable(format!("no node of region {region} answers"))),
+            Ok(Some(answer)) => Ok(answer),
+        }
+    }
+
+    /// Answers for this node's own region.
+    async fn answer(&self, question: LocateQuestion, freshness: Freshness) -> LocateAnswer {
+        if freshness == Freshness::Replica {
+            match self.region.read(|state| look_up(state, &question)) {
+                LocateAnswer::NotFound => {}
+                found => return found,
+            }
+        }
+        match self.region.linearize().await {
+            Ok(()) => self.region.read(|state| look_up(state, &question)),
+            Err(error) => LocateAnswer::Unavailable(error.to_string()),
+        }
+    }
+
+    /// The receiving side of a `Locate` stream. Reads linearizably: the asking region has no replica of this one.
+    pub async fn serve_locate(&self, mut stream: ByteStream) -> anyhow::Result<()> {
+        let question: LocateQuestion = read_message(&mut stream, LOCATE_BYTES_MAX).await?;
+        Ok(answer(&mut stream, &self.answer(question, Freshness::Linearizable).await).await?)
+    }
+
+    async fn ssh_token_revoked(&self, grant: &SshGrant) {
+        let Ok(region) = self.region_of(grant.sandbox_id.region()) else { return };
+        let question = LocateQuestion::SshToken(grant.token_hash);
+        if region == self.home {
+            let mut changes = self.region.changes();
+            loop {
+                changes.borrow_and_update();
+                let gone =
+                    self.region.read(|state| matches!(look_up(state, &question), LocateAnswer::NotFound));
+                if gone || changes.changed().await.is_err() {
+                    return;
+                }
+            }
+        }
+        loop {
+            tokio::time::sleep(REMOTE_TOKEN_RECHECK).await;
+            // A region that cannot be reached does not end sessions. Only the answer that the token is unknown does.
+            if let Ok(LocateAnswer::NotFound) =
+                self.ask(&region, question.clone(), Freshness::Linearizable).await
+            {
+                return;
+            }
+        }
+    }
+
+    fn region_of(&self, ordinal: RegionOrdinal) -> Result<RegionName, DirectoryError> {
+        let name = |state: &ClusterState| state.region_by_ordinal(ordinal).map(|(name, _)| name.clone());
+        self.cluster.read(name).ok_or(DirectoryError::NotFound)
+    }
+
+    fn recall(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
+        let remembered = self.remembered.lock().expect("no holder panics");
+        let (at, facts) = remembered.get(&sandbox_id)?;
+        (at.elapsed() < REMOTE_FACTS_FOR).then(|| facts.clone())
+    }
+
+    fn remember(&self, facts: &SandboxFacts) {
+        let mut remembered = self.remembered.lock().expect("no holder panics");
+        if remembered.len() >= REMOTE_FACTS_MAX {
+            remembered.retain(|_, (at, _)| at.elapsed() < REMOTE_FACTS_FOR);
+        }
+        if remembered.len() < REMOTE_FACTS_MAX {
+            remembered.insert(facts.sandbox_id, (Instant::now(), facts.clone()));
+        }
+    }
+}
+
+fn look_up(state: &RegionState, question: &LocateQuestion) -> LocateAnswer {
+    let found = match question {
+        LocateQuestion::Sandbox(id) => state.facts(*id).map(|facts| LocateAnswer::Sandbox(Box::new(facts))),
+        LocateQuestion::SignedPreview(hash) => {
+            state.preview_grant(*hash, now_ms()).map(LocateAnswer::SignedPreview)
+        }
+        LocateQuestion::SshToken(hash) => state.ssh_grant(*hash, now_ms()).map(LocateAnswer::SshToken),
+    };
+    found.unwrap_or(LocateAnswer::NotFound)
+}
+
+fn not_running<T>(state: &str) -> Result<T, DialError> {
+    Err(DialError::NotRunning { state: state.to_owned() })
+}
+
+fn dial_error(error: DirectoryError) -> DialError {
+    match error {
+        DirectoryError::NotFound => DialError::NotFound,
+        DirectoryError::Refused(cause) | DirectoryError::Forbidden(cause) => DialError::Internal(cause),
+        DirectoryError::Unreachable(cause) => DialError::Unreachable(cause),
+    }
+}

@@ -1,0 +1,139 @@
+//! When API keys were last used. Each node keeps what it has seen in a file, and whoever lists keys asks all nodes: no use of a key is in a Raft log.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use atoll_api::tokens::TokenHash;
+use atoll_common::clock::now_ms;
+use atoll_common::files::write_private;
+use atoll_consensus::Feature;
+use atoll_consensus::group::ClusterGroup;
+use atoll_mesh::dial::ByteStream;
+use atoll_mesh::link::Link;
+use atoll_mesh::stream::{StreamHeader, answer, call, read_message};
+use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+const SAVE_EVERY: Duration = Duration::from_secs(60);
+/// A list does not wait longer for a node that is away.
+const ANSWER_WITHIN: Duration = Duration::from_millis(500);
+const QUESTION_BYTES_MAX: usize = 4 << 20;
+
+type Uses = Vec<(TokenHash, u64)>;
+
+/// Only of keys that exist, so there are not many.
+pub struct KeyUses {
+    file: PathBuf,
+    used: Mutex<BTreeMap<TokenHash, u64>>,
+    is_unsaved: AtomicBool,
+}
+
+impl KeyUses {
+    /// A file that cannot be read counts as empty: the other nodes know most of it.
+    pub fn open(file: PathBuf) -> KeyUses {
+        let read = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice::<Uses>(&bytes)?));
+        let used = read.unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                warn!(file = %file.display(), %error, "earlier uses of API keys are forgotten");
+            }
+            Uses::new()
+        });
+        KeyUses { file, used: Mutex::new(used.into_iter().collect()), is_unsaved: AtomicBool::new(false) }
+    }
+
+    pub fn note(&self, key_hash: TokenHash) {
+        self.learn([(key_hash, now_ms())]);
+    }
+
+    /// What all nodes that answer know of these keys. This node keeps that, so it outlasts the one that saw it.
+    pub async fn of_all_nodes(
+        &self,
+        cluster: &ClusterGroup,
+        link: &dyn Link,
+        keys: &[TokenHash],
+    ) -> BTreeMap<TokenHash, u64> {
+        let others: Vec<_> = cluster.read(|state| {
+            let is_understood = state.supports(Feature::LastUses);
+            state
+                .nodes
+                .keys()
+                .copied()
+                .filter(|node_id| is_understood && *node_id != link.local_node())
+                .collect()
+        });
+        let ask = |node_id| call::<_, Uses>(link, node_id, StreamHeader::KeyUses, keys, ANSWER_WITHIN);
+        self.learn(join_all(others.into_iter().map(ask)).await.into_iter().flatten().flatten());
+        self.of(keys).into_iter().collect()
+    }
+
+    pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
+        let keys: Vec<TokenHash> = read_message(&mut stream, QUESTION_BYTES_MAX).await?;
+        Ok(answer(&mut stream, &self.of(&keys)).await?)
+    }
+
+    /// Once more when the node stops.
+    pub async fn keep_saved(&self, cluster: &ClusterGroup, cancel: CancellationToken) {
+        loop {
+            let goes_on = cancel.run_until_cancelled(tokio::time::sleep(SAVE_EVERY)).await.is_some();
+            if self.is_unsaved.swap(false, Ordering::Relaxed) {
+                cluster.read(|state| self.used().retain(|key_hash, _| state.api_keys.contains_key(key_hash)));
+                if let Err(error) = self.save().await {
+                    warn!(%error, "uses of API keys are not saved");
+                }
+            }
+            if !goes_on {
+                return;
+            }
+        }
+    }
+
+    async fn save(&self) -> io::Result<()> {
+        let bytes = serde_json::to_vec(&self.used().iter().collect::<Vec<_>>())?;
+        let file = self.file.clone();
+        tokio::task::spawn_blocking(move || write_private(&file, &bytes)).await?
+    }
+
+    fn learn(&self, uses: impl IntoIterator<Item = (TokenHash, u64)>) {
+        let mut used = self.used();
+        for (key_hash, at_ms) in uses {
+            let last_ms = used.entry(key_hash).or_default();
+            if *last_ms < at_ms {
+                *last_ms = at_ms;
+                self.is_unsaved.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+
+    fn of(&self, keys: &[TokenHash]) -> Uses {
+        let used = self.used();
+        keys.iter().filter_map(|key_hash| Some((*key_hash, *used.get(key_hash)?))).collect()
+    }
+
+    fn used(&self) -> MutexGuard<'_, BTreeMap<TokenHash, u64>> {
+        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_latest_use_outlasts_the_process_and_a_damaged_file_stops_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("key-uses.json");
+        let keys = [TokenHash::of("used"), TokenHash::of("never")];
+        let uses = KeyUses::open(file.clone());
+        uses.learn([(keys[0], 7), (keys[0], 5)]);
+        uses.save().await.unwrap();
+
+        assert_eq!(KeyUses::open(file.clone()).of(&keys), [(keys[0], 7)]);
+        std::fs::write(&file, "[[").unwrap();
+        assert_eq!(KeyUses::open(file).of(&keys), []);
+    }
+}

@@ -1,0 +1,667 @@
+//! A node's configuration: read once, checked once, passed on as values.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use atoll_api::ids::RegionName;
+use atoll_api::sandbox::Resources;
+use atoll_consensus::state::cluster::{NodeAddresses, NodeCapacity};
+use ipnet::{IpNet, Ipv4Net};
+use serde::{Deserialize, Serialize};
+
+use crate::files::write_public;
+use crate::traces::Collector;
+
+mod bucket;
+mod certificate;
+mod people;
+mod rate_limits;
+#[cfg(test)]
+mod reference;
+mod runtime;
+
+pub use bucket::BucketConfig;
+pub use certificate::{AcmeConfig, CertificateConfig, CertificateSource};
+pub use people::{LoginConfig, MailConfig};
+pub use rate_limits::RateLimits;
+pub use runtime::{
+    CACHE_DIR, FURTHER_SNAPSHOTS, RuntimeConfig, RuntimeKind, UID_BASE, base_layout, default_image, layouts,
+};
+
+/// The resources of a snapshot that specifies none. A create without numbers gets its snapshot's.
+pub const DEFAULT_RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 3 };
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Config {
+    /// The node's name: 1 to 63 letters, digits, `-` and `.`. Unique in the cluster; shown in lists and logs.
+    pub name: String,
+    /// The region this node belongs to. It is created when its first node joins.
+    pub region: RegionName,
+    /// A failure domain within the region, such as a rack or a data centre. Raft voters are spread over zones.
+    #[serde(default)]
+    pub zone: Option<String>,
+    /// Absolute path of the node's folder: keys, Raft log, image blobs. Only one node may use it.
+    pub data_dir: PathBuf,
+    pub listen: Listen,
+    #[serde(default)]
+    pub advertise: Advertise,
+    /// Previews are served at `{port}-{sandbox}.{preview_domain}`, so its wildcard must resolve to the nodes. `*.preview.localhost` needs no DNS.
+    #[serde(default = "default_preview_domain")]
+    pub preview_domain: String,
+    /// Proxies in front of this node, by address or network (`10.0.0.0/8`). Only their `X-Forwarded-For` and `-Proto` are believed: with one that ends TLS,
+    /// links are `https`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub trusted_proxies: Vec<String>,
+    /// Whether their `X-Forwarded-Host` is believed, too: programs, links and redirects then have that name. Only for proxies that always set it
+    /// themselves; many load balancers pass on what the client has sent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_forwarded_host: bool,
+    /// Whether people who open a preview in a browser first see a page that says whose words come next, once a day. Programs and their tools never do.
+    #[serde(default)]
+    pub preview_warning: bool,
+    /// Whether a signed link also opens its port to other protocols than HTTP, such as a database's, for clients that speak TLS.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preview_tcp: bool,
+    /// Whether a sandbox's name may be given once in each region. Creates then never wait for another region. The same on all nodes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub names_per_region: bool,
+    /// The snapshot used by a create request that names none.
+    #[serde(default = "default_snapshot")]
+    pub default_snapshot: String,
+    /// File that gets a line of JSON for each HTTP request, without queries and tokens. The node's user must be able to write it. When it was
+    /// renamed, another one is begun. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_log: Option<PathBuf>,
+    #[serde(default)]
+    pub runtime: RuntimeConfig,
+    #[serde(default)]
+    pub capacity: Capacity,
+    #[serde(default)]
+    pub timing: Timing,
+    // Left out when unset: an earlier release refuses what it does not know.
+    #[serde(default, skip_serializing_if = "TracesConfig::is_unset")]
+    pub traces: TracesConfig,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<CertificateConfig>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket: Option<BucketConfig>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub login: Option<LoginConfig>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mail: Option<MailConfig>,
+    #[serde(default, skip_serializing_if = "WebhooksConfig::is_unset")]
+    pub webhooks: WebhooksConfig,
+    #[serde(default, skip_serializing_if = "RateLimits::is_unset")]
+    pub rate_limits: RateLimits,
+}
+
+/// Addresses this node binds, as `ip:port`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Listen {
+    /// API, toolbox, registry and previews over HTTP.
+    pub http: SocketAddr,
+    /// The same over TLS, with a certificate of the cluster's own CA or that of `[certificate]`. Unset: no TLS.
+    #[serde(default)]
+    pub https: Option<SocketAddr>,
+    /// SSH into sandboxes.
+    pub ssh: SocketAddr,
+    /// QUIC between nodes: a UDP port that every other node must reach.
+    pub mesh: SocketAddr,
+}
+
+/// Addresses given to clients and other nodes. Default: the ones in `[listen]`, which is wrong for `0.0.0.0` and behind NAT.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Advertise {
+    /// Base URL, such as `http://10.0.0.5:9100`.
+    pub http: Option<String>,
+    /// Base URL, such as `https://n1.example.org:9101`.
+    pub https: Option<String>,
+    /// `host:port`.
+    pub ssh: Option<String>,
+    /// `host:port`.
+    pub mesh: Option<String>,
+}
+
+/// What this node offers to sandboxes in total. The defaults overcommit the machine, so that hundreds of idle sandboxes fit; set less
+/// where sandboxes work hard. A runner also refuses new sandboxes while the host's memory or disk is nearly used up.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Capacity {
+    /// Processors. Default: 256 × the machine's.
+    pub cpu: Option<u32>,
+    /// Memory in GiB. Default: 32 × the machine's.
+    pub memory_gib: Option<u32>,
+    /// Disk in GiB. Default: 16 × the free space where `data_dir` is, at least 100, as a disk takes only the space that is written.
+    pub disk_gib: Option<u32>,
+    /// Sandboxes that run at the same time. Default: 1000.
+    pub sandboxes_max: Option<u32>,
+}
+
+impl Capacity {
+    /// Room for so many sandboxes of the default snapshot as it is made with a cluster.
+    pub fn for_default_sandboxes(count: u32) -> Capacity {
+        let Resources { cpu, memory_gib, disk_gib } = DEFAULT_RESOURCES;
+        Capacity {
+            cpu: Some(cpu.saturating_mul(count)),
+            memory_gib: Some(memory_gib.saturating_mul(count)),
+            disk_gib: Some(disk_gib.saturating_mul(count)),
+            sandboxes_max: Some(count),
+        }
+    }
+}
+
+/// All in milliseconds. The same on every node of a cluster.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Timing {
+    /// Interval of a Raft leader's heartbeats. At most half of `election_min_ms`.
+    pub raft_heartbeat_ms: u64,
+    /// If nobody has won an election, there is another one after this time at the soonest. Raise it on slow links between voters.
+    pub election_min_ms: u64,
+    /// The same at the latest. Followers trust a silent leader for as long; a heartbeat later the first of them stands for election.
+    pub election_max_ms: u64,
+    /// A request that waits for a leader for this long is answered with 503. At least `2 × election_max_ms`, the time of an ordinary
+    /// election, so that clients see the failure of a leader as a pause and not as an error.
+    pub no_leader_ms: u64,
+    /// The longest round trip between nodes of different regions; 0 suits a cluster of one. See [Regions far apart](OPERATING.md#regions-far-apart).
+    pub region_round_trip_ms: u64,
+    /// Interval in which a node reports its load and health to its region's leader.
+    pub node_heartbeat_ms: u64,
+    /// A node that has lost touch with its region for this long freezes its sandboxes, because others may start them soon.
+    pub self_fence_after_ms: u64,
+    /// A node that was silent for this long is considered down. Must be above `self_fence_after_ms`.
+    pub node_down_after_ms: u64,
+}
+
+/// Where the webhooks of organizations may lead. The same on every node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct WebhooksConfig {
+    /// Networks such as `10.0.0.0/8` whose addresses endpoints may have besides public ones. Any owner of an organization can make nodes send
+    /// requests there.
+    pub allow: Vec<String>,
+}
+
+impl WebhooksConfig {
+    fn is_unset(&self) -> bool {
+        *self == WebhooksConfig::default()
+    }
+
+    pub fn networks(&self) -> Result<Vec<IpNet>> {
+        networks("webhooks.allow", &self.allow)
+    }
+}
+
+/// Addresses and networks as they are written.
+fn networks(setting: &str, texts: &[String]) -> Result<Vec<IpNet>> {
+    let parse = |text: &String| {
+        let network = text.parse().or_else(|_| text.parse().map(|address: IpAddr| address.into()));
+        network.map_err(|_| anyhow!("{setting}: \"{text}\" is neither an address nor a network"))
+    };
+    texts.iter().map(parse).collect()
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Timing {
+            raft_heartbeat_ms: 100,
+            election_min_ms: 300,
+            election_max_ms: 600,
+            no_leader_ms: 2_000,
+            region_round_trip_ms: 300,
+            node_heartbeat_ms: 500,
+            self_fence_after_ms: 4_000,
+            node_down_after_ms: 6_000,
+        }
+    }
+}
+
+pub fn default_preview_domain() -> String {
+    "preview.localhost".into()
+}
+
+pub fn default_snapshot() -> String {
+    "atoll-base".into()
+}
+
+/// Traces of requests, for an OpenTelemetry collector. Read by `atoll node`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct TracesConfig {
+    /// Where the collector takes OTLP over HTTP, such as `http://127.0.0.1:4318`. Default: the environment variable `OTEL_EXPORTER_OTLP_ENDPOINT`.
+    /// With neither, nothing is traced.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<Collector>,
+    /// The share of requests that are traced, from 0 to 1. A client that sends a `traceparent` decides for itself.
+    pub sample_ratio: f64,
+}
+
+impl Default for TracesConfig {
+    fn default() -> TracesConfig {
+        TracesConfig { endpoint: None, sample_ratio: 1.0 }
+    }
+}
+
+impl TracesConfig {
+    fn is_unset(&self) -> bool {
+        *self == TracesConfig::default()
+    }
+}
+
+impl Config {
+    pub fn load(path: &Path) -> Result<Config> {
+        let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        let config: Config = toml::from_str(&text).with_context(|| format!("parse {}", path.display()))?;
+        config.check().with_context(|| format!("check {}", path.display()))?;
+        Ok(config)
+    }
+
+    pub fn save(&self, path: &Path) -> Result<()> {
+        let text = toml::to_string_pretty(self).context("write configuration as TOML")?;
+        write_public(path, text.as_bytes()).with_context(|| format!("write {}", path.display()))
+    }
+
+    pub fn check(&self) -> Result<()> {
+        let name_ok = (1..=63).contains(&self.name.len())
+            && self.name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.'));
+        ensure!(name_ok, "name must be 1 to 63 of A-Z, a-z, 0-9, - and .");
+        ensure!(self.data_dir.is_absolute(), "data_dir must be an absolute path");
+        ensure!(
+            self.access_log.as_deref().is_none_or(Path::is_absolute),
+            "access_log must be an absolute path"
+        );
+        let state_dir = self.state_dir();
+        ensure!(state_dir.is_absolute(), "runtime.state_dir must be an absolute path");
+        ensure!(
+            !state_dir.starts_with(&self.data_dir) && !self.data_dir.starts_with(&state_dir),
+            "runtime.state_dir is the runner's and data_dir the node's: neither may lie in the other"
+        );
+        ensure!(self.socket().is_absolute(), "runtime.socket must be an absolute path");
+        ensure!(
+            self.runtime.seeds.iter().all(|seed| seed.is_absolute()),
+            "runtime.seeds must be absolute paths of folders with OCI layouts"
+        );
+        ensure!(self.layers_dir().is_absolute(), "runtime.layers_dir must be an absolute path");
+        ensure!(
+            !self.layers_dir().starts_with(&self.data_dir),
+            "runtime.layers_dir is root's and must not lie in data_dir"
+        );
+        self.sandbox_network()?;
+        for (host, registry) in &self.runtime.registries {
+            registry.mirrors().with_context(|| format!("runtime.registries.\"{host}\""))?;
+            ensure!(
+                registry.username.is_some() == registry.password_file.is_some(),
+                "runtime.registries.\"{host}\": give username and password_file, or neither"
+            );
+        }
+        ensure!(
+            u64::from(self.runtime.uid_base) + (u64::from(self.slots_max()) << 16) <= u64::from(u32::MAX),
+            "runtime.uid_base leaves no room for {} times 65536 user ids",
+            self.slots_max()
+        );
+        ensure!(self.runtime.pids_max >= 32, "runtime.pids_max must be at least 32");
+        ensure!(self.runtime.parked <= 256, "runtime.parked must be at most 256");
+        let domain_ok = !self.preview_domain.is_empty()
+            && self.preview_domain.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.'));
+        ensure!(domain_ok, "preview_domain must be a host name without a port");
+        self.trusted_proxies()?;
+        self.webhooks.networks()?;
+        self.runtime.bucket_networks()?;
+        let timing = &self.timing;
+        ensure!(
+            timing.self_fence_after_ms < timing.node_down_after_ms,
+            "timing.self_fence_after_ms must be below timing.node_down_after_ms, or two nodes could run one sandbox"
+        );
+        let elections_ok = timing.raft_heartbeat_ms * 2 <= timing.election_min_ms
+            && timing.election_min_ms < timing.election_max_ms
+            && timing.election_max_ms * 2 <= timing.no_leader_ms;
+        ensure!(
+            elections_ok,
+            "timing: 2 × raft_heartbeat_ms ≤ election_min_ms < election_max_ms ≤ ½ no_leader_ms must hold"
+        );
+        ensure!(timing.region_round_trip_ms <= 10_000, "timing.region_round_trip_ms must be at most 10000");
+        ensure!((0.0..=1.0).contains(&self.traces.sample_ratio), "traces.sample_ratio must be from 0 to 1");
+        self.bucket.as_ref().map_or(Ok(()), BucketConfig::check).context("bucket")?;
+        // One from an authority is for all nodes, and any may have to ask for it.
+        let is_for_this_node = matches!(self.certificate_source()?, Some(CertificateSource::Files { .. }));
+        ensure!(
+            !is_for_this_node || self.listen.https.is_some(),
+            "certificate: its files are for listen.https, which is not set"
+        );
+        Ok(())
+    }
+
+    pub fn certificate_source(&self) -> Result<Option<CertificateSource>> {
+        self.certificate.as_ref().map(CertificateConfig::source).transpose().context("certificate")
+    }
+
+    pub fn trusted_proxies(&self) -> Result<Vec<IpNet>> {
+        networks("trusted_proxies", &self.trusted_proxies)
+    }
+
+    pub fn addresses(&self) -> NodeAddresses {
+        let Advertise { http, https, ssh, mesh } = self.advertise.clone();
+        NodeAddresses {
+            mesh: mesh.unwrap_or_else(|| self.listen.mesh.to_string()),
+            http: http.unwrap_or_else(|| format!("http://{}", self.listen.http)),
+            https: https.or_else(|| self.listen.https.map(|address| format!("https://{address}"))),
+            ssh: ssh.unwrap_or_else(|| self.listen.ssh.to_string()),
+        }
+    }
+
+    pub fn capacity(&self) -> NodeCapacity {
+        let cores = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
+        NodeCapacity {
+            total: Resources {
+                cpu: self.capacity.cpu.unwrap_or(cores.saturating_mul(CPU_OVERCOMMIT)),
+                memory_gib: self
+                    .capacity
+                    .memory_gib
+                    .unwrap_or_else(|| memory_total_gib().max(1).saturating_mul(MEMORY_OVERCOMMIT)),
+                disk_gib: self.capacity.disk_gib.unwrap_or_else(|| {
+                    free_disk_gib(&self.data_dir).saturating_mul(DISK_OVERCOMMIT).max(100)
+                }),
+            },
+            sandboxes_max: self.capacity.sandboxes_max.unwrap_or(SANDBOXES_MAX),
+        }
+    }
+
+    /// What the store of image blobs may take.
+    pub fn store_budget_bytes(&self) -> u64 {
+        let quarter =
+            || disk(&self.data_dir).map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / 4);
+        self.runtime.store_budget_gib.map_or_else(quarter, |gib| u64::from(gib) << 30)
+    }
+
+    /// What unpacked layers may take.
+    pub fn layers_budget_bytes(&self) -> u64 {
+        const MOST: u64 = 20 << 30;
+        let fifth = || {
+            let total = disk(&self.layers_dir()).map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize));
+            total.map_or(MOST, |total| MOST.min(total / 5))
+        };
+        self.runtime.layers_budget_gib.map_or_else(fifth, |gib| u64::from(gib) << 30)
+    }
+
+    /// Where `data_dir` is, or will be.
+    pub fn free_disk_gib(&self) -> u32 {
+        free_disk_gib(&self.data_dir)
+    }
+
+    /// The runner's own folder.
+    pub fn state_dir(&self) -> PathBuf {
+        self.runtime.state_dir.clone().unwrap_or_else(|| {
+            let mut name = self.data_dir.clone().into_os_string();
+            name.push(".runner");
+            name.into()
+        })
+    }
+
+    /// Where the runner listens for its node.
+    pub fn socket(&self) -> PathBuf {
+        self.runtime.socket.clone().unwrap_or_else(|| self.state_dir().join("runner.sock"))
+    }
+
+    /// Unpacked image layers.
+    pub fn layers_dir(&self) -> PathBuf {
+        self.runtime.layers_dir.clone().unwrap_or_else(|| self.state_dir().join("layers"))
+    }
+
+    /// The addresses of this node's sandboxes.
+    pub fn sandbox_network(&self) -> Result<Ipv4Net> {
+        let text = &self.runtime.network;
+        text.parse().ok().filter(|network: &Ipv4Net| network.trunc() == *network).with_context(|| {
+            format!("runtime.network must be an IPv4 network like 10.88.0.0/16, and is {text:?}")
+        })
+    }
+
+    /// Sandboxes that run at once.
+    pub fn slots_max(&self) -> u16 {
+        u16::try_from(self.capacity.sandboxes_max.unwrap_or(SANDBOXES_MAX)).unwrap_or(u16::MAX)
+    }
+
+    pub fn layout(&self) -> Layout {
+        Layout { root: self.data_dir.clone() }
+    }
+}
+
+const SANDBOXES_MAX: u32 = 1000;
+const CPU_OVERCOMMIT: u32 = 256;
+const MEMORY_OVERCOMMIT: u32 = 32;
+const DISK_OVERCOMMIT: u32 = 16;
+
+/// Where things are inside `data_dir`.
+#[derive(Debug, Clone)]
+pub struct Layout {
+    root: PathBuf,
+}
+
+impl Layout {
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+    pub fn identity_dir(&self) -> PathBuf {
+        self.root.join("identity")
+    }
+    pub fn cluster_secret(&self) -> PathBuf {
+        self.root.join("identity/cluster.secret")
+    }
+    /// What the founding node proposes at its first start; gone afterwards.
+    pub fn founding(&self) -> PathBuf {
+        self.root.join("founding.bin")
+    }
+    /// Whom to talk to before the first replica of the cluster state has arrived.
+    pub fn first_peers(&self) -> PathBuf {
+        self.root.join("first-peers.json")
+    }
+    pub fn consensus_dir(&self) -> PathBuf {
+        self.root.join("consensus")
+    }
+    pub fn runner_dir(&self) -> PathBuf {
+        self.root.join("runner")
+    }
+    /// Images: see `atoll_images::store`.
+    pub fn store_dir(&self) -> PathBuf {
+        self.root.join("store")
+    }
+    /// Logs of builds.
+    pub fn builds_dir(&self) -> PathBuf {
+        self.root.join("builds")
+    }
+    /// What builds' sandboxes see of the node, and what their steps have made before.
+    pub fn build_steps_dir(&self) -> PathBuf {
+        self.root.join("build-steps")
+    }
+    pub fn audit_dir(&self) -> PathBuf {
+        self.root().join("audit")
+    }
+    pub fn key_uses_file(&self) -> PathBuf {
+        self.root.join("key-uses.json")
+    }
+    pub fn api_socket(&self) -> PathBuf {
+        self.root.join("api.sock")
+    }
+    pub fn ca_certificate(&self) -> PathBuf {
+        self.root.join("ca.pem")
+    }
+    pub fn pid_file(&self) -> PathBuf {
+        self.root.join("node.pid")
+    }
+    pub fn lock_file(&self) -> PathBuf {
+        self.root.join("node.lock")
+    }
+}
+
+fn memory_total_gib() -> u32 {
+    let kib = std::fs::read_to_string("/proc/meminfo").ok().and_then(|text| {
+        let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;
+        line.split_whitespace().nth(1)?.parse::<u64>().ok()
+    });
+    (kib.unwrap_or(0) / (1024 * 1024)) as u32
+}
+
+fn free_disk_gib(dir: &Path) -> u32 {
+    disk(dir).map_or(0, |disk| (disk.f_bavail * disk.f_frsize / (1 << 30)) as u32)
+}
+
+/// That of a folder which may not be there yet.
+fn disk(dir: &Path) -> Option<rustix::fs::StatVfs> {
+    let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
+    rustix::fs::statvfs(existing).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINIMAL: &str = r#"
+        name = "n1"
+        region = "eu"
+        data_dir = "/var/lib/atoll"
+        [listen]
+        http = "127.0.0.1:9100"
+        ssh = "127.0.0.1:9102"
+        mesh = "127.0.0.1:9103"
+    "#;
+
+    fn parsed(extra: &str) -> Result<Config> {
+        let config: Config = toml::from_str(&format!("{MINIMAL}\n{extra}"))?;
+        config.check()?;
+        Ok(config)
+    }
+
+    /// Defaults that were valid beside a setting stay so: a released file has only what its operator changed.
+    #[test]
+    fn a_released_file_that_sets_one_timing_is_still_accepted() {
+        for setting in ["election_min_ms = 599", "election_max_ms = 301", "no_leader_ms = 1200"] {
+            parsed(&format!("[timing]\n{setting}")).unwrap_or_else(|error| panic!("{setting}: {error}"));
+        }
+    }
+
+    #[test]
+    fn a_minimal_file_is_enough() {
+        let config = parsed("").unwrap();
+
+        assert_eq!(config.addresses().http, "http://127.0.0.1:9100");
+        assert_eq!(config.preview_domain, "preview.localhost");
+        assert!(config.capacity().total.cpu >= 16);
+    }
+
+    #[test]
+    fn the_example_for_systemd_is_right() {
+        let config: Config = toml::from_str(include_str!("../../../deploy/systemd/node.toml")).unwrap();
+
+        config.check().unwrap();
+        assert!(config.runtime.node_user.is_some());
+    }
+
+    #[test]
+    fn the_example_of_mirrors_is_right_and_survives_saving() {
+        let page = include_str!("../../../docs/IMAGES.md");
+        let example = page.split("```toml").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
+        let config = parsed(example).unwrap();
+
+        let again: Config = toml::from_str(&toml::to_string_pretty(&config).unwrap()).unwrap();
+
+        let hub = &again.runtime.registries["docker.io"];
+        assert_eq!((hub.mirrors().unwrap().places.len(), hub.mirrors_only), (2, true));
+        assert!(again.runtime.registries["mirror.lan:5000"].password_file.is_some());
+        for wrong in ["mirrors = ['mirror.lan']", "mirrors_only = true", "username = 'u'"] {
+            assert!(parsed(&format!("[runtime.registries.'docker.io']\n{wrong}")).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_examples_for_operators_are_right() {
+        let examples: Vec<&str> =
+            include_str!("../../../docs/OPERATING.md").split("```toml").skip(1).collect();
+
+        assert!(examples.len() >= 4);
+        for example in examples.into_iter().filter_map(|rest| rest.split("```").next()) {
+            let file = format!("{}{example}", include_str!("../../../deploy/systemd/node.toml"));
+            toml::from_str::<Config>(&file).expect(example).check().expect(example);
+        }
+    }
+
+    #[test]
+    fn a_misspelt_setting_is_an_error() {
+        assert!(parsed("[timing]\nnode_down_after = 3").is_err());
+    }
+
+    #[test]
+    fn fencing_must_come_before_judgement() {
+        let error = parsed("[timing]\nself_fence_after_ms = 6000").unwrap_err();
+
+        assert!(error.to_string().contains("self_fence_after_ms must be below"));
+    }
+
+    #[test]
+    fn a_bucket_needs_a_name_and_a_key_and_whatever_is_wrong_is_named() {
+        const BUCKET: &str =
+            "[bucket]\nname = 'copies'\naccess_key_id = 'k'\nsecret_key_file = '/etc/atoll/bucket.key'\n";
+        let config = parsed(&format!("{BUCKET}endpoint = 'http://minio.lan:9000'\nprefix = 'a/b'")).unwrap();
+        let again: Config = toml::from_str(&toml::to_string_pretty(&config).unwrap()).unwrap();
+        assert_eq!(again.bucket.unwrap().region, "us-east-1");
+
+        for (wrong, named) in [
+            ("endpoint = 'minio.lan:9000'", "endpoint"),
+            ("endpoint = 'http://minio.lan:9000/copies'", "endpoint"),
+            ("prefix = '/a'", "prefix"),
+            ("prefix = 'a/../b'", "prefix"),
+            ("region = ''", "region"),
+            ("secret_key = 'x'", "secret_key"),
+        ] {
+            let error = format!("{:#}", parsed(&format!("{BUCKET}{wrong}")).unwrap_err());
+            assert!(error.contains(named), "{wrong}: {error}");
+        }
+        for missing in ["name", "access_key_id", "secret_key_file"] {
+            let less: String = BUCKET
+                .lines()
+                .filter(|line| !line.starts_with(missing))
+                .map(|line| format!("{line}\n"))
+                .collect();
+            let error = format!("{:#}", parsed(&less).unwrap_err());
+            assert!(error.contains(missing), "{missing}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_runners_folder_is_beside_the_nodes_and_never_within() {
+        let config = parsed("").unwrap();
+
+        assert_eq!(config.socket(), PathBuf::from("/var/lib/atoll.runner/runner.sock"));
+        for state_dir in ["/var/lib/atoll/runner", "/var/lib"] {
+            assert!(parsed(&format!("[runtime]\nstate_dir = {state_dir:?}")).is_err(), "{state_dir}");
+        }
+    }
+
+    #[test]
+    fn traces_need_a_collectors_url_and_a_share() {
+        let config = parsed("[traces]\nendpoint = 'http://127.0.0.1:4318'\nsample_ratio = 0.1").unwrap();
+        assert_eq!(config.traces.endpoint.unwrap().to_string(), "http://127.0.0.1:4318");
+
+        for wrong in
+            ["endpoint = 'localhost:4318'", "endpoint = ''", "sample_ratio = 1.5", "sample_ratio = nan"]
+        {
+            assert!(parsed(&format!("[traces]\n{wrong}")).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn what_is_saved_without_traces_can_be_read_by_earlier_releases() {
+        assert!(!toml::to_string_pretty(&parsed("").unwrap()).unwrap().contains("traces"));
+    }
+
+    #[test]
+    fn a_configuration_survives_saving() {
+        let config = parsed("[runtime]\nnode_user = 61900").unwrap();
+
+        let text = toml::to_string_pretty(&config).unwrap();
+
+        assert_eq!(toml::from_str::<Config>(&text).unwrap().name, "n1");
+    }
+}

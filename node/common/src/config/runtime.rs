@@ -1,0 +1,193 @@
+//! What runs the sandboxes, and where their images come from.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use atoll_api::isolation::Isolation;
+use atoll_images::store::Mirrors;
+use atoll_reconciler::AfterRestart;
+use atoll_runtime::embedded::gvisor::{GvisorConfig, installed_runsc};
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use super::networks;
+use crate::account::Account;
+
+/// How sandboxes are run. Read by `atoll node` and by `atoll runner`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct RuntimeConfig {
+    /// `embedded`: namespaces, overlayfs and cgroups, without a container engine. `gvisor`: the same, and each sandbox has a kernel of its own.
+    /// `docker`: containers of this host's Docker Engine.
+    pub kind: RuntimeKind,
+    /// The image of the default snapshot, as `deploy/base/build.sh` made it. The embedded runtime finds it in the seeds, Docker
+    /// in its engine.
+    pub image: String,
+    /// Unix socket on which the runner serves its node. Default: `runner.sock` in the state folder.
+    pub socket: Option<PathBuf>,
+    /// The runner's folder. It belongs to root and must not lie below `data_dir`. Default: `<data_dir>.runner`.
+    pub state_dir: Option<PathBuf>,
+    /// Unpacked image layers; the runners of one host may share them. Default: `layers` in the state folder.
+    pub layers_dir: Option<PathBuf>,
+    /// Folders with OCI layouts from which images may be read beside the node's own store. The node's user must be able to read them.
+    pub seeds: Vec<PathBuf>,
+    /// Hosts, without ports, that may have private addresses: registries, and sources of `ADD` in a Dockerfile. `*` allows all. Any user who
+    /// can name an image can make this node send requests to them.
+    pub private_registries: BTreeSet<String>,
+    /// Networks such as `10.0.0.0/8` whose addresses the services may have whose buckets sandboxes mount, besides public ones. Any user who can
+    /// make a volume can have this node send requests there.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub private_buckets: Vec<String>,
+    /// Mirrors and credentials, by registry host.
+    pub registries: BTreeMap<String, RegistryConfig>,
+    /// Budget of the image blob store, in GiB. Above it, unused images that can be pulled again are deleted, least recently used first;
+    /// images in use are kept even above it. Default: a quarter of the disk that holds `data_dir`.
+    pub store_budget_gib: Option<u32>,
+    /// The user that `atoll node` runs as: a name, or a numeric id that needs no account. A node started by root switches to this user, and the
+    /// runner accepts only this user and root. Default: root, for evaluation only.
+    pub node_user: Option<Account>,
+    /// IPv4 network of the sandboxes. It must not be in use on this host, and every node on one host needs its own.
+    pub network: String,
+    /// Budget of unpacked layers, in GiB. Above it, layers that no sandbox uses and that were idle for 15 minutes are deleted, least recently
+    /// used first. Default: 20, or a fifth of the disk that holds `layers_dir` if that is less.
+    pub layers_budget_gib: Option<u32>,
+    /// Budget of the build cache, in GiB: results of steps, and folders of `RUN --mount=type=cache`. Above it, the least recently used entries
+    /// are deleted.
+    pub builds_budget_gib: u32,
+    /// gVisor's program. Nodes that have it also run the sandboxes that ask for a kernel of their own. Default: `runsc` in the PATH,
+    /// if it is there.
+    pub runsc: Option<PathBuf>,
+    /// First host user id given to sandboxes, each of which gets 65536. Every node on one host needs its own range of
+    /// `65536 × capacity.sandboxes_max` ids.
+    pub uid_base: u32,
+    /// Maximum number of processes and threads of one sandbox.
+    pub pids_max: u32,
+    /// Number of prepared slots of the embedded runtime (namespaces, cgroup, network, empty disk). A burst of up to this many creates is as
+    /// fast as a single one. Each takes about 1 MB of memory.
+    pub parked: usize,
+    /// What happens to running sandboxes when the machine reboots: `"stop"` leaves them stopped, `"start"` starts them again.
+    pub after_restart: AfterRestart,
+}
+
+/// One table for each registry, named by its host as it appears in image names: `docker.io`, `registry.example:5000`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct RegistryConfig {
+    /// Base URLs of mirrors, tried in this order before the registry itself. A path is put in front of repository names. Private addresses
+    /// are allowed.
+    pub mirrors: Vec<String>,
+    /// Use the mirrors only, never the registry itself.
+    pub mirrors_only: bool,
+    /// User name for this registry or mirror, used for organizations that have stored no credentials of their own for it.
+    pub username: Option<String>,
+    /// File with the password. The node's user must be able to read it; nobody else should.
+    pub password_file: Option<PathBuf>,
+}
+
+impl RegistryConfig {
+    pub fn mirrors(&self) -> Result<Mirrors> {
+        let places = self.mirrors.iter().map(|mirror| Ok(mirror.parse()?)).collect::<Result<Vec<_>>>()?;
+        ensure!(!self.mirrors_only || !places.is_empty(), "mirrors_only needs mirrors");
+        Ok(Mirrors { places, only: self.mirrors_only })
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum RuntimeKind {
+    /// Namespaces, overlayfs and cgroups, without a container engine. Needs Linux 5.19.
+    #[default]
+    Embedded,
+    /// The same, with a kernel of its own for each sandbox. Needs gVisor's `runsc`.
+    Gvisor,
+    /// Containers of a Docker Engine on this host.
+    Docker,
+}
+
+impl std::fmt::Display for RuntimeKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            RuntimeKind::Embedded => "embedded",
+            RuntimeKind::Gvisor => "gvisor",
+            RuntimeKind::Docker => "docker",
+        })
+    }
+}
+
+impl Default for RuntimeConfig {
+    fn default() -> Self {
+        RuntimeConfig {
+            kind: RuntimeKind::default(),
+            image: default_image(),
+            socket: None,
+            state_dir: None,
+            layers_dir: None,
+            seeds: layouts(Path::new(CACHE_DIR)),
+            private_registries: BTreeSet::new(),
+            private_buckets: Vec::new(),
+            registries: BTreeMap::new(),
+            store_budget_gib: None,
+            node_user: None,
+            network: "10.88.0.0/16".into(),
+            layers_budget_gib: None,
+            builds_budget_gib: 20,
+            runsc: None,
+            uid_base: UID_BASE,
+            pids_max: 2048,
+            parked: 16,
+            after_restart: AfterRestart::default(),
+        }
+    }
+}
+
+impl RuntimeConfig {
+    pub fn bucket_networks(&self) -> Result<Vec<IpNet>> {
+        networks("runtime.private_buckets", &self.private_buckets)
+    }
+
+    /// `None`: this node has no gVisor.
+    pub fn gvisor(&self) -> Option<GvisorConfig> {
+        let always = match self.kind {
+            RuntimeKind::Docker => return None,
+            RuntimeKind::Embedded => false,
+            RuntimeKind::Gvisor => true,
+        };
+        let runsc = self.runsc.clone().or_else(installed_runsc);
+        // Where it has to be, its absence is reported.
+        let runsc = runsc.or_else(|| always.then(|| "/usr/local/bin/runsc".into()))?;
+        Some(GvisorConfig { runsc, always })
+    }
+
+    /// The most that a sandbox can have here.
+    pub fn isolation(&self) -> Isolation {
+        match self.gvisor() {
+            Some(_) => Isolation::Gvisor,
+            None => Isolation::SharedKernel,
+        }
+    }
+}
+
+/// Above the users of people, directories and other container engines.
+pub const UID_BASE: u32 = 1 << 28;
+
+/// Where `deploy/base/build.sh` keeps what takes long to make, unless ATOLL_CACHE_DIR says otherwise.
+pub const CACHE_DIR: &str = "/var/cache/atoll";
+
+/// The OCI layout of the base snapshot within a cache folder.
+pub fn base_layout(cache_dir: &Path) -> PathBuf {
+    cache_dir.join("base/atoll-base.oci")
+}
+
+/// Where `deploy/base/build.sh` leaves its snapshots within a cache folder, those that were not made included.
+pub fn layouts(cache_dir: &Path) -> Vec<PathBuf> {
+    let further = FURTHER_SNAPSHOTS.map(|name| cache_dir.join("base").join(format!("{name}.oci")));
+    std::iter::once(base_layout(cache_dir)).chain(further).collect()
+}
+
+/// The snapshots for computer use and for Docker inside, and their images.
+pub const FURTHER_SNAPSHOTS: [&str; 2] = ["atoll-desktop", "atoll-docker"];
+
+pub fn default_image() -> String {
+    "atoll-base:latest".into()
+}

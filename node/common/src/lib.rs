@@ -1,0 +1,13 @@
+//! Building blocks that all of the node's crates use: configuration, the clock, private files, the cluster secret
+//! and trace export.
+
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
+
+pub mod account;
+pub mod body_limit;
+pub mod clock;
+pub mod config;
+pub mod files;
+pub mod percent;
+pub mod secrets;
+pub mod traces;

@@ -1,0 +1,343 @@
+//! Verbs on the catalogue: an organization's snapshots, and the registries that it pulls from. The pulls themselves are
+//! in `atoll_store::catalogue`.
+
+mod build;
+
+use std::sync::Arc;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::RegionName;
+use atoll_api::sandbox::Resources;
+use atoll_common::clock::now_ms;
+use atoll_common::config::DEFAULT_RESOURCES;
+use atoll_common::secrets::Secrets;
+use atoll_consensus::Feature;
+use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::state::cluster::{
+    Activation, ClusterCommand, ClusterOutcome, ClusterRejection, Listing, RegistryRecord, SnapshotRecord,
+    SnapshotSource, SnapshotState,
+};
+use atoll_images::store::Version;
+use atoll_ops::builds::is_build;
+use atoll_ops::callers::may_administer;
+use atoll_ops::catalogue::{self as ask, CatalogueVerb};
+use atoll_ops::*;
+use atoll_store::credentials::password_of;
+use atoll_store::names;
+use tracing::info;
+use uuid::Uuid;
+
+use crate::catalogue::build::again;
+use crate::region::unavailable;
+use crate::requirements::{known_region, not_suspended};
+
+pub struct CatalogueVerbs {
+    pub home: RegionName,
+    pub cluster: ClusterGroup,
+    pub secrets: Arc<Secrets>,
+}
+
+impl CatalogueVerbs {
+    pub async fn perform(&self, caller: &Caller, verb: CatalogueVerb) -> Result<VerbAnswer, VerbError> {
+        Ok(match verb {
+            CatalogueVerb::ListSnapshots(_) => ask::ListSnapshots::reply(self.snapshots(caller).await?),
+            CatalogueVerb::GetSnapshot(ask::GetSnapshot { id_or_name }) => {
+                self.linearize().await?;
+                ask::GetSnapshot::reply(self.snapshot(caller, &id_or_name)?)
+            }
+            CatalogueVerb::CreateSnapshot(ask::CreateSnapshot(new)) => {
+                ask::CreateSnapshot::reply(self.create_snapshot(caller, new).await?)
+            }
+            CatalogueVerb::ActivateSnapshot(ask::ActivateSnapshot { id_or_name, activation }) => {
+                ask::ActivateSnapshot::reply(self.activate_snapshot(caller, &id_or_name, activation).await?)
+            }
+            CatalogueVerb::RetrySnapshot(ask::RetrySnapshot { id_or_name }) => {
+                ask::RetrySnapshot::reply(self.retry_snapshot(caller, &id_or_name).await?)
+            }
+            CatalogueVerb::DeleteSnapshot(ask::DeleteSnapshot { id_or_name }) => {
+                ask::DeleteSnapshot::reply(self.delete_snapshot(caller, &id_or_name).await?)
+            }
+            CatalogueVerb::ListRegistries(_) => ask::ListRegistries::reply(self.registries(caller).await?),
+            CatalogueVerb::GetRegistry(ask::GetRegistry { registry_id }) => {
+                self.linearize().await?;
+                ask::GetRegistry::reply((registry_id, self.registry(caller, registry_id)?))
+            }
+            CatalogueVerb::CreateRegistry(ask::CreateRegistry(wish)) => {
+                ask::CreateRegistry::reply(self.create_registry(caller, wish).await?)
+            }
+            CatalogueVerb::UpdateRegistry(ask::UpdateRegistry { registry_id, registry }) => {
+                ask::UpdateRegistry::reply(self.update_registry(caller, registry_id, registry).await?)
+            }
+            CatalogueVerb::DeleteRegistry(ask::DeleteRegistry { registry_id }) => {
+                ask::DeleteRegistry::reply(self.delete_registry(caller, registry_id).await?)
+            }
+            CatalogueVerb::ListSecrets(_) => ask::ListSecrets::reply(self.list_secrets(caller).await?),
+            CatalogueVerb::GetSecret(ask::GetSecret { secret_id }) => {
+                ask::GetSecret::reply(self.secret(caller, secret_id).await?)
+            }
+            CatalogueVerb::CreateSecret(ask::CreateSecret { name, secret }) => {
+                ask::CreateSecret::reply(self.create_secret(caller, name, secret).await?)
+            }
+            CatalogueVerb::UpdateSecret(ask::UpdateSecret { secret_id, secret }) => {
+                ask::UpdateSecret::reply(self.update_secret(caller, secret_id, secret).await?)
+            }
+            CatalogueVerb::DeleteSecret(ask::DeleteSecret { secret_id }) => {
+                ask::DeleteSecret::reply(self.delete_secret(caller, secret_id).await?)
+            }
+        })
+    }
+
+    async fn snapshots(&self, caller: &Caller) -> Result<Vec<(String, SnapshotRecord)>, VerbError> {
+        self.linearize().await?;
+        Ok(self.cluster.read(|state| {
+            let all = state.snapshots_of(caller.organization_id);
+            let listed = all.filter(|(_, snapshot)| snapshot.listing == Listing::Listed);
+            listed.map(|(name, snapshot)| (name.clone(), snapshot.clone())).collect()
+        }))
+    }
+
+    async fn registries(&self, caller: &Caller) -> Result<Vec<(Uuid, RegistryRecord)>, VerbError> {
+        self.linearize().await?;
+        Ok(self.cluster.read(|state| {
+            let own = state.registries_of(caller.organization_id);
+            own.map(|(registry_id, registry)| (*registry_id, registry.clone())).collect()
+        }))
+    }
+
+    async fn delete_registry(&self, caller: &Caller, registry_id: Uuid) -> Result<(), VerbError> {
+        self.linearize().await?;
+        self.registry(caller, registry_id)?;
+        let organization_id = caller.organization_id;
+        self.propose(ClusterCommand::DeleteRegistry { registry_id, organization_id }).await
+    }
+
+    async fn create_snapshot(
+        &self,
+        caller: &Caller,
+        new: NewSnapshot,
+    ) -> Result<(String, SnapshotRecord), VerbError> {
+        let NewSnapshot { name, source, entrypoint, cpu, memory_gib, disk_gib, region, isolation } = new;
+        not_suspended(&self.cluster, caller)?;
+        if !isolation.is_default() {
+            self.cluster.require(Feature::SandboxClasses, "has one class of sandboxes")?;
+        }
+        if let Some(region) = &region {
+            known_region(&self.cluster, region)?;
+        }
+        let source = match source {
+            SnapshotSource::Image { name } => SnapshotSource::Image { name: self.image_name(caller, &name)? },
+            other => other,
+        };
+        let resources = Resources {
+            cpu: cpu.unwrap_or(DEFAULT_RESOURCES.cpu),
+            memory_gib: memory_gib.unwrap_or(DEFAULT_RESOURCES.memory_gib),
+            disk_gib: disk_gib.unwrap_or(DEFAULT_RESOURCES.disk_gib),
+        };
+        let made_in = region.clone().unwrap_or_else(|| self.home.clone());
+        // Nobody else can give such a name.
+        let listing = if is_build(&name) { Listing::Unlisted } else { Listing::Listed };
+        let snapshot = SnapshotRecord {
+            listing,
+            entrypoint,
+            isolation,
+            regions: region.into_iter().collect(),
+            made_in: Some(made_in),
+            ..SnapshotRecord::pending(Uuid::new_v4(), caller.organization_id, source, resources, now_ms())
+        };
+        let key = snapshot.key(&name);
+        self.propose(ClusterCommand::CreateSnapshot { name, snapshot: Box::new(snapshot) }).await?;
+        info!(snapshot = key.name, snapshot_id = %key.id, "snapshot to be made");
+        self.snapshot(caller, &key.name)
+    }
+
+    /// Resolves a name to an image of an external registry, or to one that the caller's organization has pushed.
+    fn image_name(&self, caller: &Caller, name: &str) -> Result<String, VerbError> {
+        let image = self.cluster.read(|state| names::of(state, caller.organization_id, name));
+        let image = image.map_err(|error| VerbError::BadRequest(format!("imageName: {error}")))?;
+        if !image.is_local() && is_floating(&image.version) {
+            return Err(VerbError::BadRequest(format!(
+                "imageName: give {name} a tag that stays, or a digest: not latest, lts or stable"
+            )));
+        }
+        Ok(image.to_string())
+    }
+
+    async fn activate_snapshot(
+        &self,
+        caller: &Caller,
+        id_or_name: &str,
+        activation: Activation,
+    ) -> Result<(String, SnapshotRecord), VerbError> {
+        self.linearize().await?;
+        let (name, snapshot) = self.snapshot_to_change(caller, id_or_name)?;
+        let wanted = match activation {
+            Activation::Active => SnapshotState::Active,
+            Activation::Inactive => SnapshotState::Inactive,
+        };
+        if activation == Activation::Active && snapshot.state == wanted {
+            return Err(VerbError::BadRequest(format!("Snapshot {name} is already active")));
+        }
+        let key = snapshot.key(&name);
+        self.propose(ClusterCommand::ActivateSnapshot { key, activation, now_ms: now_ms() }).await?;
+        self.snapshot(caller, &name)
+    }
+
+    /// One that has failed, or rests. Any other stays as it is.
+    async fn retry_snapshot(
+        &self,
+        caller: &Caller,
+        id_or_name: &str,
+    ) -> Result<(String, SnapshotRecord), VerbError> {
+        not_suspended(&self.cluster, caller)?;
+        self.linearize().await?;
+        let (name, snapshot) = self.snapshot_to_change(caller, id_or_name)?;
+        if let Some(command) = again(snapshot.key(&name), &snapshot) {
+            self.propose(command).await?;
+        }
+        self.snapshot(caller, &name)
+    }
+
+    async fn delete_snapshot(&self, caller: &Caller, id_or_name: &str) -> Result<(), VerbError> {
+        self.linearize().await?;
+        let (name, snapshot) = self.snapshot_to_change(caller, id_or_name)?;
+        let key = snapshot.key(&name);
+        self.propose(ClusterCommand::RemoveSnapshot { key, now_ms: Some(now_ms()) }).await?;
+        info!(snapshot = name, snapshot_id = %snapshot.id, "snapshot deleted");
+        Ok(())
+    }
+
+    async fn create_registry(
+        &self,
+        caller: &Caller,
+        wish: RegistryWish,
+    ) -> Result<(Uuid, RegistryRecord), VerbError> {
+        let RegistryWish { name, url, host, username, password, project } = wish;
+        let password = password.ok_or_else(|| VerbError::BadRequest("password is required".into()))?;
+        let (registry_id, now_ms) = (Uuid::new_v4(), now_ms());
+        let registry = RegistryRecord {
+            organization_id: caller.organization_id,
+            name,
+            url,
+            host,
+            username,
+            sealed_password: Vec::new(),
+            project: project.unwrap_or_default(),
+            created_at_ms: now_ms,
+            updated_at_ms: now_ms,
+        };
+        self.put_registry(registry_id, registry, Some(password.0.into_bytes())).await
+    }
+
+    async fn update_registry(
+        &self,
+        caller: &Caller,
+        registry_id: Uuid,
+        wish: RegistryWish,
+    ) -> Result<(Uuid, RegistryRecord), VerbError> {
+        self.linearize().await?;
+        let before = self.registry(caller, registry_id)?;
+        let RegistryWish { name, url, host, username, password, project } = wish;
+        let password = match password {
+            Some(password) => Some(password.0.into_bytes()),
+            // Otherwise anybody who may change a registry could have its password sent to a host of their own.
+            None if host != before.host => {
+                return Err(VerbError::BadRequest(
+                    "give the password again when the registry's url changes".into(),
+                ));
+            }
+            None => self.secrets.now().unseal(&password_of(registry_id), &before.sealed_password).ok(),
+        };
+        let registry = RegistryRecord {
+            name,
+            url,
+            host,
+            username,
+            project: project.unwrap_or(before.project),
+            updated_at_ms: now_ms(),
+            ..before
+        };
+        self.put_registry(registry_id, registry, password).await
+    }
+
+    /// `password` is `None` if it is to stay as it is and cannot be read.
+    async fn put_registry(
+        &self,
+        registry_id: Uuid,
+        mut registry: RegistryRecord,
+        password: Option<Vec<u8>>,
+    ) -> Result<(Uuid, RegistryRecord), VerbError> {
+        loop {
+            let secret = self.secrets.now();
+            if let Some(password) = &password {
+                registry.sealed_password = secret.seal(&password_of(registry_id), password);
+            }
+            self.propose(ClusterCommand::PutRegistry { registry_id, registry: registry.clone() }).await?;
+            // Else the cluster's secret was replaced meanwhile, and nobody could open this password.
+            if self.secrets.now() == secret {
+                return Ok((registry_id, registry));
+            }
+        }
+    }
+
+    fn registry(&self, caller: &Caller, registry_id: Uuid) -> Result<RegistryRecord, VerbError> {
+        let own = |registry: &&RegistryRecord| registry.organization_id == caller.organization_id;
+        let found = self.cluster.read(|state| state.registries.get(&registry_id).filter(own).cloned());
+        found.ok_or_else(|| VerbError::NotFound(format!("Registry {registry_id} not found")))
+    }
+
+    fn snapshot(&self, caller: &Caller, id_or_name: &str) -> Result<(String, SnapshotRecord), VerbError> {
+        let found = self.cluster.read(|state| {
+            let (name, snapshot) = state.snapshot(caller.organization_id, id_or_name)?;
+            Some((name.clone(), snapshot.clone()))
+        });
+        found.ok_or_else(|| VerbError::NotFound(format!("Snapshot {id_or_name} not found")))
+    }
+
+    /// Only administrators may change general snapshots.
+    fn snapshot_to_change(
+        &self,
+        caller: &Caller,
+        id_or_name: &str,
+    ) -> Result<(String, SnapshotRecord), VerbError> {
+        let (name, snapshot) = self.snapshot(caller, id_or_name)?;
+        if snapshot.organization_id.is_none() && !self.cluster.read(|state| may_administer(state, caller)) {
+            return Err(VerbError::Forbidden(format!(
+                "Snapshot {name} is general: only a key that may administer the cluster changes it"
+            )));
+        }
+        Ok((name, snapshot))
+    }
+
+    pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), VerbError> {
+        self.cluster.require(Feature::Catalogue, "does not know this")?;
+        match self.cluster.propose(command).await.map_err(unavailable)? {
+            ClusterOutcome::Applied => Ok(()),
+            ClusterOutcome::Rejected(rejection) => Err(rejected(rejection)),
+        }
+    }
+
+    pub(crate) async fn linearize(&self) -> Result<(), VerbError> {
+        self.cluster.linearize().await.map_err(unavailable)
+    }
+}
+
+/// Tags that are moved regularly, so that a snapshot would not be reproducible.
+fn is_floating(version: &Version) -> bool {
+    matches!(version, Version::Tag(tag) if matches!(tag.as_str(), "latest" | "lts" | "stable"))
+}
+
+pub(crate) fn rejected(rejection: ClusterRejection) -> VerbError {
+    let message = rejection.to_string();
+    match rejection {
+        ClusterRejection::NotFound => VerbError::NotFound(message),
+        ClusterRejection::SnapshotNameTaken(_)
+        | ClusterRejection::SecretNameTaken(_)
+        | ClusterRejection::BucketNameTaken(_) => VerbError::Conflict(message),
+        ClusterRejection::SnapshotIs(_)
+        | ClusterRejection::TooManySnapshots(_)
+        | ClusterRejection::TooManyRegistries(_)
+        | ClusterRejection::TooManySecrets(_)
+        | ClusterRejection::TooManyBuckets(_) => VerbError::BadRequest(message),
+        other => VerbError::Internal(other.to_string()),
+    }
+}

@@ -1,0 +1,98 @@
+//! Creates with a Dockerfile. It is built once, as a snapshot whose name is a hash of its content, and later creates
+//! with the same content use that snapshot.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::OrganizationId;
+use atoll_common::clock::now_ms;
+use atoll_common::config::DEFAULT_RESOURCES;
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::{
+    Activation, ClusterCommand, ClusterOutcome, Listing, SnapshotKey, SnapshotRecord, SnapshotSource,
+    SnapshotState,
+};
+use atoll_ops::builds::{build_of, is_build, name_of};
+use atoll_ops::{BuildWish, SandboxView, VerbError};
+use tracing::info;
+
+use super::rejected;
+use crate::region::{RegionVerbs, unavailable};
+
+/// Maximum attempts when other requests change the same build.
+const TRIES_MAX: usize = 4;
+
+impl RegionVerbs {
+    /// Finds the snapshot of this Dockerfile, or requests its build.
+    pub(crate) async fn build(
+        &self,
+        caller: &Caller,
+        wish: &BuildWish,
+    ) -> Result<(String, SnapshotRecord), VerbError> {
+        let organization_id = caller.organization_id;
+        let name = name_of(wish);
+        let look =
+            || self.cluster.read(|state| state.own_snapshots.get(&organization_id)?.get(&name).cloned());
+        if let Some(snapshot) = look().filter(|snapshot| snapshot.state == SnapshotState::Active) {
+            return Ok((name, snapshot));
+        }
+        self.cluster.linearize().await.map_err(unavailable)?;
+        self.cluster.require(Feature::Builds, "does not build images")?;
+        for _ in 0..TRIES_MAX {
+            let command = match look() {
+                None => self.first_build(organization_id, &name, wish),
+                Some(snapshot) => match again(snapshot.key(&name), &snapshot) {
+                    Some(command) => command,
+                    None => return Ok((name, snapshot)),
+                },
+            };
+            match self.cluster.propose(command).await.map_err(unavailable)? {
+                ClusterOutcome::Applied => {
+                    if let Some(snapshot) = look() {
+                        info!(snapshot_id = %snapshot.id, state = %snapshot.state, "an image is to be built");
+                    }
+                }
+                // Another request was faster, so look again.
+                ClusterOutcome::Rejected(rejection) if look().is_none() => return Err(rejected(rejection)),
+                ClusterOutcome::Rejected(_) => {}
+            }
+        }
+        Err(VerbError::Conflict("others change this build all the time; try again".into()))
+    }
+
+    fn first_build(&self, organization_id: OrganizationId, name: &str, wish: &BuildWish) -> ClusterCommand {
+        let source = SnapshotSource::Build {
+            dockerfile: wish.dockerfile.clone(),
+            context_hashes: wish.context_hashes.clone(),
+        };
+        let id = uuid::Uuid::new_v4();
+        let pending = SnapshotRecord::pending(id, organization_id, source, DEFAULT_RESOURCES, now_ms());
+        let snapshot =
+            SnapshotRecord { listing: Listing::Unlisted, made_in: Some(self.region.clone()), ..pending };
+        ClusterCommand::CreateSnapshot { name: name.to_owned(), snapshot: Box::new(snapshot) }
+    }
+
+    /// Adds the state of the sandbox's build from the catalogue.
+    pub(crate) fn with_build(&self, view: SandboxView) -> SandboxView {
+        match is_build(&view.record.spec.snapshot) {
+            true => SandboxView { build: self.cluster.read(|state| build_of(state, &view.record)), ..view },
+            false => view,
+        }
+    }
+}
+
+/// The command that makes an existing snapshot usable again; `None` if it is usable or in progress.
+pub(crate) fn again(key: SnapshotKey, snapshot: &SnapshotRecord) -> Option<ClusterCommand> {
+    match snapshot.state {
+        SnapshotState::Error { .. } | SnapshotState::BuildFailed { .. } => {
+            Some(ClusterCommand::RetrySnapshot { key, attempt: snapshot.attempt, now_ms: now_ms() })
+        }
+        SnapshotState::Inactive => {
+            let activation = Activation::Active;
+            Some(ClusterCommand::ActivateSnapshot { key, activation, now_ms: now_ms() })
+        }
+        SnapshotState::Pending
+        | SnapshotState::Pulling
+        | SnapshotState::Building
+        | SnapshotState::Snapshotting
+        | SnapshotState::Active => None,
+    }
+}

@@ -1,0 +1,51 @@
+//! Collects the state of every Raft group for a backup.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_cluster::routing::forward::FORWARD_BYTES_MAX;
+use atoll_common::clock::now_ms;
+use atoll_common::secrets::newest;
+use atoll_consensus::state::cluster::ClusterState;
+use atoll_consensus::state::region::RegionState;
+use atoll_mesh::dial::ByteStream;
+use atoll_mesh::stream::{StreamHeader, answer, read_message};
+use atoll_ops::{Backup, VerbError};
+
+use super::ClusterVerbs;
+use crate::region::unavailable;
+
+/// For the state of a region with 100,000 sandboxes over a slow line.
+const REGION_DEADLINE: Duration = Duration::from_secs(20);
+
+impl ClusterVerbs {
+    pub(crate) async fn back_up(&self) -> Result<Backup, VerbError> {
+        let secret = self.secrets.now();
+        self.cluster.linearize().await.map_err(unavailable)?;
+        self.region.linearize().await.map_err(unavailable)?;
+        let cluster = self.cluster.read(ClusterState::clone);
+        let mut regions = BTreeMap::from([(self.home.clone(), self.region.read(RegionState::clone))]);
+        for region in cluster.regions.keys().filter(|region| **region != self.home) {
+            let asked = self.forwarder.ask_region(region, StreamHeader::Backup, &(), REGION_DEADLINE).await;
+            let missing = |cause: String| VerbError::Unavailable {
+                message: format!("region {region} cannot be backed up now: {cause}"),
+                retry_after_s: 5,
+            };
+            let state =
+                asked.map_err(missing)?.ok_or_else(|| missing("none of its nodes answers".to_owned()))?;
+            regions.insert(region.clone(), state);
+        }
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        // The one that this state is sealed with, even if another one has come meanwhile.
+        let secret = newest(&secret, &cluster.new_secrets);
+        Ok(Backup { taken_at_ms: now_ms(), version, secret, cluster, regions })
+    }
+
+    /// Sends the state of this node's region.
+    pub async fn serve_backup(&self, mut stream: ByteStream) -> anyhow::Result<()> {
+        let () = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
+        self.region.linearize().await?;
+        let state = self.region.read(RegionState::clone);
+        Ok(answer(&mut stream, &state).await?)
+    }
+}

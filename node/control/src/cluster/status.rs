@@ -1,0 +1,124 @@
+//! How the nodes and Raft groups are, by the word of each region.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use atoll_api::ids::{NodeId, RegionName, WarmPoolId};
+use atoll_api::isolation::Isolation;
+use atoll_api_rest::{Allocation, NodeLoad};
+use atoll_consensus::state::region::{NodeHealth, RegionNode};
+use atoll_mesh::stream::StreamHeader;
+use atoll_ops::*;
+use serde::{Deserialize, Serialize};
+
+use super::ClusterVerbs;
+
+/// Nodes of a region that does not report its status within this are shown with unknown health.
+const STATUS_DEADLINE: Duration = Duration::from_secs(2);
+
+/// The status of a region, sent to nodes of other regions on a `Status` stream.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct RegionStatus {
+    pub health: BTreeMap<NodeId, NodeHealth>,
+    pub sandboxes: BTreeMap<NodeId, u32>,
+    pub groups: Vec<GroupStatusView>,
+    /// How many sandboxes of each warm pool wait to be claimed; pools without any have no entry.
+    #[serde(default)]
+    pub warm: BTreeMap<WarmPoolId, u32>,
+    /// The most that each node can give a sandbox.
+    #[serde(default)]
+    pub isolation: BTreeMap<NodeId, Isolation>,
+    #[serde(default)]
+    pub loads: BTreeMap<NodeId, NodeLoad>,
+}
+
+impl ClusterVerbs {
+    pub(crate) async fn status(&self) -> Result<ClusterView, VerbError> {
+        let (cluster_id, nodes, regions, command_version, is_held, ca_awaits) = self.cluster.read(|state| {
+            let id = state.identity.as_ref().map(|identity| identity.cluster_id);
+            let regions: Vec<RegionName> = state.regions.keys().cloned().collect();
+            let (version, is_held) = (state.command_version(), state.held_version.is_some());
+            (id, state.nodes.clone(), regions, version, is_held, state.ca_awaits())
+        });
+        let cluster_id = cluster_id.ok_or_else(|| VerbError::Unavailable {
+            message: "the cluster is being founded".into(),
+            retry_after_s: 1,
+        })?;
+        let mut all = self.own_status();
+        all.groups.insert(0, self.cluster.status().into());
+        let others =
+            regions.iter().filter(|region| **region != self.home).map(|region| self.status_of(region));
+        for status in futures_util::future::join_all(others).await.into_iter().flatten() {
+            let RegionStatus { health, sandboxes, groups, warm: _, isolation, loads } = status;
+            all.loads.extend(loads);
+            all.isolation.extend(isolation);
+            all.health.extend(health);
+            all.sandboxes.extend(sandboxes);
+            all.groups.extend(groups);
+        }
+        let nodes = nodes.into_iter().map(|(node_id, record)| NodeView {
+            node_id,
+            record,
+            health: all.health.get(&node_id).copied(),
+            sandboxes: all.sandboxes.get(&node_id).copied().unwrap_or(0),
+            isolation: all.isolation.get(&node_id).copied(),
+            load: all.loads.remove(&node_id),
+        });
+        let nodes = nodes.collect();
+        Ok(ClusterView { cluster_id, nodes, groups: all.groups, command_version, is_held, ca_awaits })
+    }
+
+    /// `None` if no node of the region answers in time.
+    pub(crate) async fn status_of(&self, region: &RegionName) -> Option<RegionStatus> {
+        let asked = self.forwarder.ask_region(region, StreamHeader::Status, &(), STATUS_DEADLINE);
+        tokio::time::timeout(STATUS_DEADLINE, asked).await.ok()?.ok()?
+    }
+
+    /// The status of this node's region, from the local replica.
+    pub fn own_status(&self) -> RegionStatus {
+        let (health, sandboxes, warm) = self.region.read(|state| {
+            let health = state.nodes.iter().map(|(node_id, node)| (*node_id, node.health)).collect();
+            let sandboxes = state
+                .nodes
+                .keys()
+                .map(|node_id| (*node_id, state.usage(*node_id).sandboxes as u32))
+                .collect();
+            let ready = |pool_id| (pool_id, state.ready_members(pool_id) as u32);
+            (health, sandboxes, state.pools_with_members().map(ready).collect())
+        });
+        let isolation = self
+            .region
+            .read(|state| state.nodes.iter().map(|(node_id, node)| (*node_id, node.isolation)).collect());
+        let groups = self.consensus.statuses().into_iter().filter(|group| group.name != "cluster");
+        RegionStatus {
+            health,
+            sandboxes,
+            groups: groups.map(GroupStatusView::from).collect(),
+            warm,
+            isolation,
+            loads: self.loads(),
+        }
+    }
+
+    fn loads(&self) -> BTreeMap<NodeId, NodeLoad> {
+        let heard = self.peers.loads();
+        self.region.read(|state| {
+            let of = |(node_id, node): (&NodeId, &RegionNode)| {
+                let (used, heard) = (state.usage(*node_id), heard.get(node_id).copied().unwrap_or_default());
+                let allocation = |allocated, total: u32| Allocation { allocated, total: total.into() };
+                let load = NodeLoad {
+                    cpu: allocation(used.cpu, node.total.cpu),
+                    memory_gib: allocation(used.memory_gib, node.total.memory_gib),
+                    disk_gib: allocation(used.disk_gib, node.total.disk_gib),
+                    busy_percent: heard.cpu_busy_permille / 10,
+                    fault: heard
+                        .fault()
+                        .filter(|_| node.health == NodeHealth::Ready)
+                        .map(|fault| fault.to_string()),
+                };
+                (*node_id, load)
+            };
+            state.nodes.iter().map(of).collect()
+        })
+    }
+}

@@ -1,0 +1,106 @@
+//! Replaces what the nodes of a cluster know each other by, while they run.
+
+use std::time::SystemTime;
+
+use atoll_certs::ca::ClusterCa;
+use atoll_certs::seal::ClusterSecret;
+use atoll_certs::ssh_host_key::SshHostKeySeed;
+use atoll_cluster::leader::webhooks::signature;
+use atoll_cluster::membership::public_certificate::{ACME_ACCOUNT, PUBLIC_KEY};
+use atoll_cluster::membership::trust::SEALED_CA_KEY;
+use atoll_cluster::owner::buckets;
+use atoll_cluster::owner::secrets::{AUTHORITY_SEED, key_of};
+use atoll_common::secrets::NEXT_SECRET;
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::{
+    ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection, Resealed, Sealed,
+};
+use atoll_ops::{Rotated, VerbError};
+use atoll_store::credentials::password_of;
+use tracing::{info, warn};
+
+use super::ClusterVerbs;
+use crate::region::unavailable;
+use crate::sandboxes::telemetry;
+
+/// Somebody else may change what is sealed at the same time.
+const TRIES_MAX: usize = 10;
+
+impl ClusterVerbs {
+    pub(crate) async fn rotate(&self, what: Rotated) -> Result<(), VerbError> {
+        self.cluster.require(Feature::KeyRotation, "cannot replace its keys while it runs")?;
+        for _ in 0..TRIES_MAX {
+            self.cluster.linearize().await.map_err(unavailable)?;
+            let identity = self.cluster.read(|state| state.identity.clone());
+            let identity =
+                identity.ok_or_else(|| VerbError::Internal("the cluster has no identity".into()))?;
+            let command = match what {
+                Rotated::Secret => self.new_secret(),
+                Rotated::Ca => self.new_ca(&identity),
+                Rotated::SshHostKey => ClusterCommand::ReplaceSshHostKey {
+                    after: SshHostKeySeed::generate().seal(&self.secrets.now()),
+                    before: identity.sealed_ssh_host_key,
+                },
+            };
+            match self.cluster.propose(command).await.map_err(unavailable)? {
+                ClusterOutcome::Applied => {
+                    info!(?what, "replaced");
+                    return Ok(());
+                }
+                ClusterOutcome::Rejected(ClusterRejection::SealedChanged) => {}
+                ClusterOutcome::Rejected(rejection) => {
+                    return Err(VerbError::Conflict(rejection.to_string()));
+                }
+            }
+        }
+        Err(VerbError::Conflict("others change the cluster's keys at the same time: try again".into()))
+    }
+
+    fn new_ca(&self, identity: &ClusterIdentity) -> ClusterCommand {
+        let ca = ClusterCa::generate(identity.cluster_id, SystemTime::now());
+        ClusterCommand::IntroduceCa {
+            certificate_pem: ca.certificate().to_pem(),
+            before: identity.sealed_ca_key.clone(),
+            sealed_key: self.secrets.now().seal(SEALED_CA_KEY, ca.private_key_pem().as_bytes()),
+        }
+    }
+
+    fn new_secret(&self) -> ClusterCommand {
+        // In this order: if the secret is replaced in between, the command is refused.
+        let sealed = self.cluster.read(|state| state.sealed());
+        let (old, new) = (self.secrets.now(), ClusterSecret::generate());
+        let reseal = |(what, before): (Sealed, Vec<u8>)| {
+            if matches!(what, Sealed::AcmeAccount | Sealed::PublicKey) {
+                // Whoever knew the old secret has these, and could go on as the cluster. As nobody can open them with the new one, the leader
+                // gets others from the authority.
+                return Resealed { what, after: before.clone(), before };
+            }
+            let purpose = purpose_of(&what);
+            let after = match old.unseal(&purpose, &before) {
+                Ok(text) => new.seal(&purpose, &text),
+                Err(error) => {
+                    warn!(purpose, %error, "this could not be read before, and cannot now");
+                    before.clone()
+                }
+            };
+            Resealed { what, before, after }
+        };
+        let resealed = sealed.into_iter().map(reseal).collect();
+        ClusterCommand::ReplaceSecret { secret: old.seal(NEXT_SECRET, new.reveal()), resealed }
+    }
+}
+
+fn purpose_of(what: &Sealed) -> String {
+    match what {
+        Sealed::CaKey | Sealed::NextCaKey => SEALED_CA_KEY.to_owned(),
+        Sealed::SshHostKey => atoll_certs::ssh_host_key::PURPOSE.to_owned(),
+        Sealed::RegistryPassword(registry_id) => password_of(*registry_id),
+        Sealed::Secret(secret_id) => key_of(*secret_id),
+        Sealed::AuthoritySeed => AUTHORITY_SEED.to_owned(),
+        Sealed::AcmeAccount => ACME_ACCOUNT.to_owned(),
+        Sealed::PublicKey => PUBLIC_KEY.to_owned(),
+        Sealed::Collector(organization_id) => telemetry::purpose(*organization_id),
+        Sealed::BucketKey(bucket_id) => buckets::key_of(*bucket_id),
+        Sealed::Webhook(webhook_id) | Sealed::ReplacedWebhook(webhook_id) => signature::purpose(*webhook_id),
+    }
+}

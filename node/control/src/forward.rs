@@ -1,0 +1,31 @@
+//! Serves the operations and status requests that nodes of other regions forward to this node.
+
+use atoll_api::trace::{SPANS, TraceParent};
+use atoll_cluster::routing::forward::{FORWARD_BYTES_MAX, ForwardAnswer, ForwardRequest};
+use atoll_common::traces;
+use atoll_mesh::dial::ByteStream;
+use atoll_mesh::stream::{answer, read_message};
+use tracing::{Instrument, info_span};
+
+use crate::plane::ControlPlane;
+
+/// Answers one forwarded verb.
+pub async fn serve_forward(
+    control: &ControlPlane,
+    trace: Option<TraceParent>,
+    mut stream: ByteStream,
+) -> anyhow::Result<()> {
+    let ForwardRequest { caller, verb } = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
+    let span = traces::continued(
+        trace,
+        || info_span!(target: SPANS, "verb", "otel.name" = verb.name(), "otel.kind" = "server"),
+    );
+    let outcome: ForwardAnswer = control.perform_forwarded(&caller, verb).instrument(span).await;
+    Ok(answer(&mut stream, &outcome).await?)
+}
+
+/// Sends the status of this node's region.
+pub async fn serve_status(control: &ControlPlane, mut stream: ByteStream) -> anyhow::Result<()> {
+    let () = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
+    Ok(answer(&mut stream, &control.cluster_verbs.own_status()).await?)
+}

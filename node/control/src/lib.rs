@@ -1,0 +1,23 @@
+//! The control plane: executes operations in this region, or forwards them to a node of the right region.
+//!
+//! The APIs change the replicated state only through this crate, which they call through `atoll_ops::Control`.
+//!
+//! ```text
+//! API ─▶ ControlPlane ─┬─ this region ──▶ propose, then wait for the owner's report
+//!                      ├─ other region ─▶ Forward stream ─▶ the control plane there
+//!                      └─ cluster-wide ─▶ propose to the cluster's Raft group
+//! ```
+
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
+
+pub mod catalogue;
+pub mod cluster;
+pub mod forward;
+pub mod listing;
+pub mod organizations;
+pub mod plane;
+pub mod region;
+mod requirements;
+pub mod sandboxes;
+pub mod volumes;
+pub mod webhooks;

@@ -1,0 +1,226 @@
+//! Lists the sandboxes of all regions in pages. Creation times never change, so the default order, newest first,
+//! continues where the last page ended. Any other order is computed once and kept by the node of the first page.
+//!
+//!   first page ─▶ Order (each region) ─▶ sorted, kept ─┬─▶ Listed (each region) ─▶ page, cursor
+//!   next page ──▶ kept here, or KeptOrder (its node) ──┘
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{RegionName, RequestId, SandboxId};
+use atoll_api::wire;
+use atoll_consensus::Feature;
+use atoll_ops::sandboxes::{self as ask, SandboxVerb};
+use atoll_ops::*;
+use futures_util::future::join_all;
+
+use super::orders::OrderCursor;
+use crate::listing::cursor::merge_pages;
+use crate::plane::ControlPlane;
+use crate::requirements::known_region;
+
+/// A region that takes longer to answer a list is reported as unreachable.
+const LIST_DEADLINE: Duration = Duration::from_secs(5);
+/// Maximum attempts to fill a page, as sandboxes may have been deleted since they were sorted.
+const REFILLS_MAX: usize = 3;
+
+impl ControlPlane {
+    pub(crate) async fn list(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        list: ListSandboxes,
+    ) -> Result<SandboxPage, VerbError> {
+        for region in &list.regions {
+            known_region(&self.cluster, region)?;
+        }
+        let has_order = list.cursor.as_deref().is_some_and(OrderCursor::looks_like);
+        let newest_first = list.sort == Sort::default() && list.page.is_none() && !list.bounds.with_warm;
+        let is_new =
+            !newest_first || list.bounds != Bounds { isolation: list.bounds.isolation, ..Bounds::default() };
+        if is_new {
+            self.cluster.require(Feature::SortedLists, "cannot sort or filter so")?;
+        }
+        // Earlier nodes list all sandboxes as containers.
+        if list.bounds.isolation.is_some_and(|isolation| !isolation.is_default()) {
+            self.cluster.require(Feature::ClassFilter, "cannot filter by class")?;
+        }
+        match newest_first && !has_order {
+            true => self.newest(caller, request_id, list).await,
+            false => self.in_order(caller, request_id, list).await,
+        }
+    }
+
+    async fn newest(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        list: ListSandboxes,
+    ) -> Result<SandboxPage, VerbError> {
+        let limit = list.limit as usize;
+        let regions = self.regions_of(&list);
+        let (pages, unreachable_regions) =
+            self.ask_regions(caller, request_id, regions, |_| ask::List(list.clone())).await?;
+        let (items, next_cursor) = merge_pages(pages, limit);
+        Ok(SandboxPage { items, next_cursor, unreachable_regions, total: None })
+    }
+
+    async fn in_order(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        list: ListSandboxes,
+    ) -> Result<SandboxPage, VerbError> {
+        let limit = list.limit as usize;
+        let (order, number, begin) = self.order(caller, request_id, &list).await?;
+        let (mut place, mut items) = (begin, Vec::new());
+        let refills = if list.page.is_some() { 1 } else { REFILLS_MAX };
+        for _ in 0..refills {
+            let end = (place + limit - items.len()).min(order.sandbox_ids.len());
+            if place >= end {
+                break;
+            }
+            items.extend(self.listed(caller, request_id, &list, &order.sandbox_ids[place..end]).await?);
+            place = end;
+        }
+        let next_cursor = (place < order.sandbox_ids.len() && place > 0).then(|| {
+            let after = order.sandbox_ids[place - 1];
+            OrderCursor { node_id: self.me(), number, place, after }.to_string()
+        });
+        Ok(SandboxPage {
+            items,
+            next_cursor,
+            unreachable_regions: order.unreachable_regions.clone(),
+            total: list.page.map(|_| order.sandbox_ids.len() as u64),
+        })
+    }
+
+    /// The order that the page is part of, its number on this node, and the index at which the page begins.
+    async fn order(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        list: &ListSandboxes,
+    ) -> Result<(Arc<Order>, u64, usize), VerbError> {
+        let (organization_id, now) = (caller.organization_id, Instant::now());
+        let query = ListSandboxes { cursor: None, page: None, limit: 0, ..list.clone() };
+        let query = wire::encode(&(organization_id, query))
+            .map_err(|error| VerbError::Internal(format!("encode a list: {error}")))?;
+        let mut cursor = None;
+        if let Some(text) = &list.cursor {
+            let asked = text.parse::<OrderCursor>();
+            let asked = asked.map_err(|error| VerbError::BadRequest(error.to_string()))?;
+            if let Some(order) = self.region_verbs.orders.find(organization_id, asked.number, now) {
+                return Ok((order, asked.number, asked.place));
+            }
+            let kept_by = asked.node_id;
+            let verb = ask::KeptOrder { number: asked.number };
+            if kept_by != self.me()
+                && let Some(Ok(answer)) =
+                    self.forwarder.ask_node(kept_by, caller, request_id, verb.into()).await
+                && let Ok(Some(order)) = ask::KeptOrder::read(answer)
+            {
+                let order = Arc::new(order);
+                self.region_verbs.orders.keep(asked.number, organization_id, query, order.clone(), now);
+                return Ok((order, asked.number, asked.place));
+            }
+            cursor = Some(asked);
+        }
+        let pages_before = list.page.map_or(0, |page| page.saturating_sub(1) as usize);
+        let begin = pages_before.saturating_mul(list.limit as usize);
+        let continued = if pages_before > 0 { self.region_verbs.orders.latest(&query, now) } else { None };
+        // The number is needed only for cursors, which clients of numbered pages never see.
+        if let Some(order) = continued {
+            return Ok((order, 0, begin));
+        }
+        let order = Arc::new(self.new_order(caller, request_id, list).await?);
+        let begin = cursor.map_or(begin, |cursor| cursor.place_in(&order));
+        let number = rand::random();
+        if order.sandbox_ids.len() > list.limit as usize {
+            self.region_verbs.orders.keep(number, organization_id, query, order.clone(), now);
+        }
+        Ok((order, number, begin))
+    }
+
+    async fn new_order(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        list: &ListSandboxes,
+    ) -> Result<Order, VerbError> {
+        let list = ListSandboxes { cursor: None, page: None, ..list.clone() };
+        let regions = self.regions_of(&list);
+        let (keys, unreachable_regions) =
+            self.ask_regions(caller, request_id, regions, |_| ask::Order(list.clone())).await?;
+        let mut keys = keys.concat();
+        // Keys contain the id, so no two are equal.
+        match list.sort.direction {
+            Direction::Ascending => keys.sort_unstable(),
+            Direction::Descending => keys.sort_unstable_by(|a, b| b.cmp(a)),
+        }
+        let sandbox_ids = keys.into_iter().map(|(_, sandbox_id)| sandbox_id).collect();
+        Ok(Order { sandbox_ids, unreachable_regions })
+    }
+
+    /// Those of the sandboxes that still match, in the given order.
+    async fn listed(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        list: &ListSandboxes,
+        sandbox_ids: &[SandboxId],
+    ) -> Result<Vec<SandboxView>, VerbError> {
+        let list = ListSandboxes { cursor: None, page: None, ..list.clone() };
+        let mut by_region: BTreeMap<RegionName, Vec<SandboxId>> = BTreeMap::new();
+        for sandbox_id in sandbox_ids {
+            if let Some(region) = self.region_by_ordinal(sandbox_id.region()) {
+                by_region.entry(region).or_default().push(*sandbox_id);
+            }
+        }
+        let regions = by_region.keys().cloned().collect();
+        let verb = |region: &RegionName| {
+            let sandbox_ids = by_region.get(region).cloned().unwrap_or_default();
+            ask::Listed { list: list.clone(), sandbox_ids }
+        };
+        let (answers, _) = self.ask_regions(caller, request_id, regions, verb).await?;
+        let mut views: BTreeMap<SandboxId, SandboxView> =
+            answers.into_iter().flatten().map(|view| (view.sandbox_id, view)).collect();
+        Ok(sandbox_ids.iter().filter_map(|sandbox_id| views.remove(sandbox_id)).collect())
+    }
+
+    /// Asks all the regions at once. Returns their answers, and the regions that did not answer.
+    async fn ask_regions<A: Ask + Into<SandboxVerb>>(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        regions: Vec<RegionName>,
+        verb: impl Fn(&RegionName) -> A,
+    ) -> Result<(Vec<A::Answer>, Vec<RegionName>), VerbError> {
+        let asked = regions.iter().map(|region| {
+            let answer = self.perform_in(region, caller, request_id, verb(region).into());
+            async move { (region.clone(), tokio::time::timeout(LIST_DEADLINE, answer).await) }
+        });
+        let (mut answers, mut unreachable_regions) = (Vec::new(), Vec::new());
+        for (region, answer) in join_all(asked).await {
+            match answer {
+                Ok(Ok(answer)) => answers.push(A::read(answer)?),
+                // An error of this region fails the request. Another region that is unavailable is only reported.
+                Ok(Err(error)) if region == self.home => return Err(error),
+                Ok(Err(VerbError::Unavailable { .. })) | Err(_) => unreachable_regions.push(region),
+                Ok(Err(error)) => return Err(error),
+            }
+        }
+        Ok((answers, unreachable_regions))
+    }
+
+    fn regions_of(&self, list: &ListSandboxes) -> Vec<RegionName> {
+        let wanted = |region: &RegionName| list.regions.is_empty() || list.regions.contains(region);
+        std::iter::once(self.home.clone()).chain(self.other_regions()).filter(wanted).collect()
+    }
+
+    fn me(&self) -> atoll_api::ids::NodeId {
+        self.region_verbs.peers.me()
+    }
+}

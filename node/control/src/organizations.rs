@@ -1,0 +1,143 @@
+//! Verbs on organizations. Administrators make them, and give each its first key.
+
+mod audit;
+mod domains;
+mod invitations;
+mod itemized;
+mod keys;
+pub mod members;
+mod quotas;
+pub(crate) mod secrets;
+mod settings;
+mod users;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, RegionName};
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::state::cluster::{ClusterCommand, OrganizationChange, OrganizationRecord, Suspension};
+use atoll_ops::VerbError;
+use atoll_ops::cluster::CreateOrganization;
+use tracing::info;
+use uuid::Uuid;
+
+use crate::cluster::ClusterVerbs;
+use crate::region::unavailable;
+use crate::requirements::known_region;
+
+/// For a create that names no region: the organization's, or else this node's.
+pub(crate) fn default_region(cluster: &ClusterGroup, home: &RegionName, caller: &Caller) -> RegionName {
+    let own = cluster.read(|state| {
+        let organization = state.organizations.get(&caller.organization_id)?;
+        // A cluster that was restored from a backup has not all of its regions.
+        organization.default_region.clone().filter(|region| state.regions.contains_key(region))
+    });
+    own.unwrap_or_else(|| home.clone())
+}
+
+impl ClusterVerbs {
+    pub(crate) async fn create_organization(
+        &self,
+        caller: &Caller,
+        create: CreateOrganization,
+    ) -> Result<(OrganizationId, OrganizationRecord), VerbError> {
+        let CreateOrganization { name, default_region } = create;
+        self.administrator(caller)?;
+        self.cluster.require(Feature::Organizations, "knows one organization only")?;
+        if let Some(region) = &default_region {
+            known_region(&self.cluster, region)?;
+        }
+        let organization_id = OrganizationId(Uuid::new_v4());
+        let organization = OrganizationRecord {
+            name,
+            created_by: caller.user_id,
+            created_at_ms: now_ms(),
+            default_region,
+            suspension: None,
+            default_queue_minutes: None,
+            settings: Default::default(),
+        };
+        let create =
+            ClusterCommand::CreateOrganization { organization_id, organization: organization.clone() };
+        self.propose(create).await?;
+        info!(%organization_id, name = organization.name, by = caller.key_name, "organization created");
+        Ok((organization_id, organization))
+    }
+
+    pub(crate) async fn delete_organization(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+    ) -> Result<(), VerbError> {
+        self.administrator(caller)?;
+        self.cluster.require(Feature::Organizations, "knows one organization only")?;
+        if organization_id == caller.organization_id {
+            let why = "your API key belongs to this organization: use a key of another one to delete it";
+            return Err(VerbError::BadRequest(why.into()));
+        }
+        self.must_be_there(organization_id).await?;
+        self.propose(ClusterCommand::DeleteOrganization { organization_id, now_ms: now_ms() }).await?;
+        info!(%organization_id, by = caller.key_name, "organization deleted");
+        Ok(())
+    }
+
+    pub(crate) async fn set_default_region(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+        region: RegionName,
+    ) -> Result<(), VerbError> {
+        self.owner(caller, organization_id)?;
+        known_region(&self.cluster, &region)?;
+        self.revise(organization_id, OrganizationChange::DefaultRegion(Some(region))).await
+    }
+
+    pub(crate) async fn set_default_queue(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+        minutes: Option<u32>,
+    ) -> Result<(), VerbError> {
+        self.owner(caller, organization_id)?;
+        self.cluster.require(Feature::CreateQueue, "knows no queue for creates")?;
+        self.revise(organization_id, OrganizationChange::DefaultQueueMinutes(minutes)).await
+    }
+
+    pub(crate) fn owner(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), VerbError> {
+        let is_owner = caller.organization_id == organization_id && caller.permissions.is_none();
+        if is_owner { Ok(()) } else { self.administrator(caller) }
+    }
+
+    pub(crate) async fn suspend(
+        &self,
+        organization_id: OrganizationId,
+        suspension: Option<Suspension>,
+    ) -> Result<(), VerbError> {
+        info!(%organization_id, ?suspension, "suspension");
+        self.revise(organization_id, OrganizationChange::Suspension(suspension)).await
+    }
+
+    pub(crate) async fn revise(
+        &self,
+        organization_id: OrganizationId,
+        change: OrganizationChange,
+    ) -> Result<(), VerbError> {
+        self.cluster.require(Feature::Members, "cannot change organizations")?;
+        self.must_be_there(organization_id).await?;
+        self.propose(ClusterCommand::ReviseOrganization { organization_id, change }).await
+    }
+
+    pub(crate) async fn must_be_there(&self, organization_id: OrganizationId) -> Result<(), VerbError> {
+        let is_there = || self.cluster.read(|state| state.organizations.contains_key(&organization_id));
+        if is_there() {
+            return Ok(());
+        }
+        // It may have been made through another node a moment ago.
+        self.cluster.linearize().await.map_err(unavailable)?;
+        match is_there() {
+            true => Ok(()),
+            false => Err(VerbError::NotFound(format!("Organization {organization_id} not found"))),
+        }
+    }
+}

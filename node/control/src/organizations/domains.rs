@@ -1,0 +1,64 @@
+//! Verbs on custom domains.
+
+use atoll_api::access::Caller;
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::{
+    ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, DomainCommand,
+};
+use atoll_ops::{VerbError, cluster as ask};
+use reqwest::Url;
+
+use crate::cluster::ClusterVerbs;
+use crate::region::unavailable;
+
+impl ClusterVerbs {
+    pub(crate) async fn point_domain(
+        &self,
+        caller: &Caller,
+        point: ask::PointDomain,
+    ) -> Result<(), VerbError> {
+        let ask::PointDomain { name, sandbox_id, port } = point;
+        if self.cluster.read(|state| is_the_clusters(state, &name)) {
+            return Err(VerbError::Conflict(format!("{name} is a name of the cluster itself")));
+        }
+        self.change_domain(DomainCommand::Point {
+            name,
+            organization_id: caller.organization_id,
+            sandbox_id,
+            port,
+        })
+        .await
+    }
+
+    pub(crate) async fn delete_domain(
+        &self,
+        caller: &Caller,
+        delete: ask::DeleteDomain,
+    ) -> Result<(), VerbError> {
+        self.change_domain(DomainCommand::Delete {
+            name: delete.name,
+            organization_id: caller.organization_id,
+        })
+        .await
+    }
+
+    async fn change_domain(&self, command: DomainCommand) -> Result<(), VerbError> {
+        self.cluster.require(Feature::CustomDomains, "knows no custom domains")?;
+        let outcome =
+            self.cluster.propose(ClusterCommand::Domain(Box::new(command))).await.map_err(unavailable)?;
+        let ClusterOutcome::Rejected(rejection) = outcome else { return Ok(()) };
+        Err(match rejection {
+            ClusterRejection::NotFound => VerbError::NotFound("Domain not found".into()),
+            ClusterRejection::DomainNotGiven(_) => VerbError::Forbidden(rejection.to_string()),
+            _ => VerbError::Conflict(rejection.to_string()),
+        })
+    }
+}
+
+fn is_the_clusters(state: &ClusterState, name: &str) -> bool {
+    let mut urls =
+        state.nodes.values().flat_map(|node| node.addresses.https.iter().chain([&node.addresses.http]));
+    let mut certified = state.public_certificate.iter().flat_map(|certificate| &certificate.names);
+    urls.any(|url| Url::parse(url).is_ok_and(|url| url.host_str() == Some(name)))
+        || certified.any(|own| own == name)
+}

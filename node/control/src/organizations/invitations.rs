@@ -1,0 +1,245 @@
+//! Verbs on invitations. Whoever has the link of one may take it; somebody who logs in also sees those for their address.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, UserId};
+use atoll_api::tokens::{ApiKey, TokenHash};
+use atoll_cluster::mail::address;
+use atoll_common::clock::now_ms;
+use atoll_consensus::state::cluster::{ClusterCommand, ClusterState, InvitationRecord, Joining, UserRecord};
+use atoll_ops::callers::is_login;
+use atoll_ops::members as ask;
+use atoll_ops::*;
+use tracing::info;
+use uuid::Uuid;
+
+use super::members::{MemberVerbs, roles_by};
+use super::users::first_key;
+
+const VALID_FOR_MS: u64 = 7 * 24 * 3_600 * 1_000;
+const VALID_FOR_MS_MAX: u64 = 90 * 24 * 3_600 * 1_000;
+
+impl MemberVerbs {
+    pub(crate) fn invitations_to(&self, organization_id: OrganizationId) -> Vec<InvitationView> {
+        self.open_invitations(|invitation| invitation.organization_id == organization_id)
+    }
+
+    pub(crate) fn invitations_for(&self, caller: &Caller) -> Vec<InvitationView> {
+        match self.cluster.read(|state| verified_email(state, caller)) {
+            Some(email) => self.open_invitations(|invitation| invitation.email == email),
+            None => Vec::new(),
+        }
+    }
+
+    fn open_invitations(&self, is_shown: impl Fn(&InvitationRecord) -> bool) -> Vec<InvitationView> {
+        let now_ms = now_ms();
+        self.cluster.read(|state| {
+            let open = state
+                .invitations
+                .iter()
+                .filter(|(_, invitation)| now_ms < invitation.expires_at_ms && is_shown(invitation));
+            let mut all: Vec<InvitationView> =
+                open.map(|(id, invitation)| view(state, *id, invitation)).collect();
+            all.sort_by_key(|invitation| invitation.created_at_ms);
+            all
+        })
+    }
+
+    pub(crate) async fn invite(&self, caller: &Caller, invite: ask::Invite) -> Result<Invited, VerbError> {
+        let ask::Invite { organization_id, email, role, role_ids, expires_at_ms, dashboard } = invite;
+        self.owns(caller, organization_id)?;
+        let email = address(&email).map_err(VerbError::BadRequest)?;
+        let now_ms = now_ms();
+        let expires_at_ms = ends(expires_at_ms, now_ms)?.unwrap_or(now_ms + VALID_FOR_MS);
+        let token = hex::encode(rand::random::<[u8; 32]>());
+        let invitation_id = Uuid::new_v4();
+        let invitation = InvitationRecord {
+            organization_id,
+            email,
+            role,
+            role_ids,
+            inviter: caller.user_id,
+            invited_by: self.cluster.read(|state| name_of(state, caller)),
+            token_hash: TokenHash::of(&token),
+            created_at_ms: now_ms,
+            updated_at_ms: now_ms,
+            expires_at_ms,
+        };
+        let command = ClusterCommand::PutInvitation {
+            invitation_id,
+            invitation: Box::new(invitation.clone()),
+            is_new: true,
+        };
+        self.propose(command).await?;
+        info!(%organization_id, %invitation_id, by = caller.key_name, "somebody invited");
+        let invitation = self.cluster.read(|state| view(state, invitation_id, &invitation));
+        let link = format!("{dashboard}#invitation={token}");
+        let is_mailed = match &self.mailer {
+            Some(mailer) => mailer.invite(&invitation, &token).await,
+            None => false,
+        };
+        Ok(Invited { invitation, link: Password(link), is_mailed })
+    }
+
+    pub(crate) async fn revise_invitation(
+        &self,
+        caller: &Caller,
+        revise: ask::ReviseInvitation,
+    ) -> Result<InvitationView, VerbError> {
+        let ask::ReviseInvitation { organization_id, invitation_id, role, role_ids, expires_at_ms } = revise;
+        self.owns(caller, organization_id)?;
+        let now_ms = now_ms();
+        let known = self.record(invitation_id, |known| known.organization_id == organization_id)?;
+        let expires_at_ms = ends(expires_at_ms, now_ms)?.unwrap_or(known.expires_at_ms);
+        let invitation = InvitationRecord { role, role_ids, expires_at_ms, updated_at_ms: now_ms, ..known };
+        let command = ClusterCommand::PutInvitation {
+            invitation_id,
+            invitation: Box::new(invitation.clone()),
+            is_new: false,
+        };
+        self.propose(command).await?;
+        Ok(self.cluster.read(|state| view(state, invitation_id, &invitation)))
+    }
+
+    pub(crate) async fn cancel_invitation(
+        &self,
+        caller: &Caller,
+        cancel: ask::CancelInvitation,
+    ) -> Result<(), VerbError> {
+        let ask::CancelInvitation { organization_id, invitation_id } = cancel;
+        self.owns(caller, organization_id)?;
+        self.record(invitation_id, |known| known.organization_id == organization_id)?;
+        self.propose(ClusterCommand::EndInvitation { invitation_id }).await
+    }
+
+    pub(crate) async fn accept_invitation(
+        &self,
+        caller: &Caller,
+        invitation_id: Uuid,
+    ) -> Result<InvitationView, VerbError> {
+        let invitation = self.own_record(caller, invitation_id)?;
+        let view = self.cluster.read(|state| view(state, invitation_id, &invitation));
+        let joining = Joining { user_id: caller.user_id, user: None, key: None };
+        self.join(invitation_id, joining).await?;
+        Ok(view)
+    }
+
+    pub(crate) async fn decline_invitation(
+        &self,
+        caller: &Caller,
+        invitation_id: Uuid,
+    ) -> Result<(), VerbError> {
+        self.own_record(caller, invitation_id)?;
+        self.propose(ClusterCommand::EndInvitation { invitation_id }).await
+    }
+
+    pub(crate) fn invitation_by(&self, token: &Password) -> Result<InvitationView, VerbError> {
+        let found = self.cluster.read(|state| {
+            let (id, invitation) = state.invitation_by_token(TokenHash::of(&token.0), now_ms())?;
+            Some(view(state, id, invitation))
+        });
+        found.ok_or_else(ended)
+    }
+
+    /// With a key for the new organization, unless they log in without any.
+    pub(crate) async fn redeem_invitation(
+        &self,
+        caller: &Caller,
+        redeem: ask::RedeemInvitation,
+    ) -> Result<Joined, VerbError> {
+        let ask::RedeemInvitation { token, name } = redeem;
+        let invitation = self.invitation_by(&token)?;
+        let organization_id = invitation.organization_id;
+        let now_ms = now_ms();
+        let (user_id, user) = if caller.is_nobody() {
+            let name = name.ok_or_else(|| VerbError::BadRequest("name is required".into()))?;
+            let user = UserRecord {
+                name,
+                // Whoever has the link may have got it from somebody else.
+                email: invitation.email,
+                email_verified: false,
+                created_at_ms: now_ms,
+                personal: None,
+            };
+            (UserId(Uuid::new_v4()), Some(user))
+        } else {
+            (caller.user_id, None)
+        };
+        let key = (!is_login(caller)).then(|| ApiKey::from_random(rand::random()));
+        let record = |key: &ApiKey| first_key(key, organization_id, user_id);
+        let joining = Joining { user_id, user, key: key.as_ref().map(|key| (key.hash(), record(key))) };
+        self.join(invitation.invitation_id, joining).await?;
+        Ok(Joined {
+            organization_id,
+            organization_name: invitation.organization_name,
+            key: key.map(|key| Password(key.reveal().to_owned())),
+        })
+    }
+
+    async fn join(&self, invitation_id: Uuid, joining: Joining) -> Result<(), VerbError> {
+        let user_id = joining.user_id;
+        let joining = Box::new(joining);
+        self.propose(ClusterCommand::AcceptInvitation { invitation_id, joining, now_ms: now_ms() }).await?;
+        info!(%invitation_id, %user_id, "invitation taken");
+        Ok(())
+    }
+
+    fn record(
+        &self,
+        invitation_id: Uuid,
+        is_seen: impl Fn(&InvitationRecord) -> bool,
+    ) -> Result<InvitationRecord, VerbError> {
+        let known = self
+            .cluster
+            .read(|state| state.invitations.get(&invitation_id).filter(|known| is_seen(known)).cloned());
+        known.ok_or_else(ended)
+    }
+
+    /// Nobody learns of invitations for others.
+    fn own_record(&self, caller: &Caller, invitation_id: Uuid) -> Result<InvitationRecord, VerbError> {
+        let email = self.cluster.read(|state| verified_email(state, caller)).ok_or_else(ended)?;
+        self.record(invitation_id, |known| known.email == email && now_ms() < known.expires_at_ms)
+    }
+}
+
+fn ended() -> VerbError {
+    VerbError::NotFound("there is no such invitation, or it has ended: ask for a new one".into())
+}
+
+fn ends(asked: Option<u64>, now_ms: u64) -> Result<Option<u64>, VerbError> {
+    match asked {
+        Some(at_ms) if at_ms <= now_ms || at_ms > now_ms + VALID_FOR_MS_MAX => {
+            Err(VerbError::BadRequest("expiresAt must be within the next 90 days".into()))
+        }
+        asked => Ok(asked),
+    }
+}
+
+fn verified_email(state: &ClusterState, caller: &Caller) -> Option<String> {
+    let user = state.users.get(&caller.user_id)?;
+    user.email_verified.then(|| user.email.clone()).filter(|email| !email.is_empty())
+}
+
+/// As the invited are told: by address, if it is known to be theirs.
+fn name_of(state: &ClusterState, caller: &Caller) -> String {
+    match state.users.get(&caller.user_id) {
+        Some(user) if user.email_verified && !user.email.is_empty() => user.email.clone(),
+        Some(user) => user.name.clone(),
+        None => caller.key_name.clone(),
+    }
+}
+
+fn view(state: &ClusterState, invitation_id: Uuid, invitation: &InvitationRecord) -> InvitationView {
+    let organization = state.organizations.get(&invitation.organization_id);
+    InvitationView {
+        invitation_id,
+        organization_id: invitation.organization_id,
+        organization_name: organization.map(|organization| organization.name.clone()).unwrap_or_default(),
+        email: invitation.email.clone(),
+        invited_by: invitation.invited_by.clone(),
+        role: invitation.role,
+        roles: roles_by(state, &invitation.role_ids),
+        created_at_ms: invitation.created_at_ms,
+        updated_at_ms: invitation.updated_at_ms,
+        expires_at_ms: invitation.expires_at_ms,
+    }
+}

@@ -1,0 +1,80 @@
+//! What each sandbox of an organization has used. Each region knows it of its own, also of those that were deleted lately.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, RequestId};
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::state::region::Span;
+use atoll_ops::sandboxes::{UseBySandbox, UseBySandboxInRegion, UseOfSandbox};
+use atoll_ops::*;
+use futures_util::future::join_all;
+
+use crate::plane::{ControlPlane, not_found};
+use crate::region::RegionVerbs;
+
+impl ControlPlane {
+    pub(crate) async fn use_of_sandbox(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        ask: UseOfSandbox,
+    ) -> Result<VerbAnswer, VerbError> {
+        self.can_itemize()?;
+        let region = self.region_by_ordinal(ask.sandbox_id.region());
+        let region = region.ok_or_else(|| not_found(&ask.sandbox_id))?;
+        self.perform_in(&region, caller, request_id, ask.into()).await
+    }
+
+    /// A region that does not answer is left out.
+    pub(crate) async fn use_by_sandbox(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        UseBySandbox { organization_id, from_ms, until_ms }: UseBySandbox,
+    ) -> Result<ItemizedUse, VerbError> {
+        self.can_itemize()?;
+        let mut all = self.region_verbs.use_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
+        let others = self.other_regions();
+        let ask = || UseBySandboxInRegion { organization_id, from_ms, until_ms }.into();
+        let asked = others.iter().map(|region| self.forwarder.forward(region, caller, request_id, ask()));
+        for answer in join_all(asked).await.into_iter().flatten() {
+            all.extend(UseBySandboxInRegion::read(answer)?);
+        }
+        Ok(all)
+    }
+
+    fn can_itemize(&self) -> Result<(), VerbError> {
+        Ok(self.cluster.require(Feature::ItemizedUsage, "does not know what each sandbox has used")?)
+    }
+}
+
+impl RegionVerbs {
+    pub(crate) async fn use_of_sandbox(
+        &self,
+        caller: &Caller,
+        UseOfSandbox { organization_id, sandbox_id, from_ms, until_ms }: UseOfSandbox,
+    ) -> Result<Vec<Span>, VerbError> {
+        self.may_see_use(caller, organization_id)?;
+        self.linearize().await?;
+        let item = self.group.read(|state| state.item(sandbox_id, now_ms()));
+        let item = item.filter(|item| item.organization_id == organization_id);
+        Ok(item.ok_or_else(|| not_found(&sandbox_id))?.spans(from_ms, until_ms).collect())
+    }
+
+    pub(crate) async fn use_by_sandbox(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+        from_ms: u64,
+        until_ms: u64,
+    ) -> Result<ItemizedUse, VerbError> {
+        self.may_see_use(caller, organization_id)?;
+        self.linearize().await?;
+        Ok(self.group.read(|state| {
+            let used = state.items(organization_id, now_ms()).filter_map(|(sandbox_id, item)| {
+                Some((sandbox_id, item.spans(from_ms, until_ms).reduce(Span::plus)?))
+            });
+            ItemizedUse::of(used.collect())
+        }))
+    }
+}

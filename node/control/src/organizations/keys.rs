@@ -1,0 +1,192 @@
+//! Verbs on API keys. Whoever may manage keys gives away no more than they have themselves.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, UserId};
+use atoll_api::permissions::{Permission, Permissions, allow};
+use atoll_api::tokens::{ApiKey, TokenHash};
+use atoll_cluster::membership::bootstrap::hint;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, ClusterState};
+use atoll_ops::callers::{LOGIN_NAME, PUSH_GRANT_NAME, is_login, may_administer};
+use atoll_ops::{NewApiKey, Password, VerbError, cluster as ask};
+use tracing::info;
+
+use crate::cluster::ClusterVerbs;
+
+impl ClusterVerbs {
+    pub(crate) async fn list_api_keys(&self, caller: &Caller) -> Vec<ApiKeyRecord> {
+        let keys = self.cluster.read(|state| shown_keys(state, caller.organization_id));
+        let hashes: Vec<TokenHash> = keys.iter().map(|(key_hash, _)| *key_hash).collect();
+        let used = self.key_uses.of_all_nodes(&self.cluster, self.link.as_ref(), &hashes).await;
+        let with_use = |(key_hash, key): (TokenHash, ApiKeyRecord)| ApiKeyRecord {
+            last_used_at_ms: key.last_used_at_ms.max(used.get(&key_hash).copied()),
+            ..key
+        };
+        keys.into_iter().map(with_use).collect()
+    }
+
+    pub(crate) async fn create_api_key(
+        &self,
+        caller: &Caller,
+        create: ask::CreateApiKey,
+    ) -> Result<NewApiKey, VerbError> {
+        let ask::CreateApiKey {
+            organization_id,
+            name,
+            permissions,
+            may_administer: administers,
+            expires_at_ms,
+        } = create;
+        self.cluster.require(Feature::ApiKeys, "knows no keys but the first")?;
+        let (organization_id, user_id, own) = match organization_id {
+            Some(other) if other != caller.organization_id => match self.may_there(caller, other) {
+                Some(own) if !allow(&own, Permission::ManageApiKeys) => {
+                    let why = format!("you need the permission {} there", Permission::ManageApiKeys);
+                    return Err(VerbError::Forbidden(why));
+                }
+                Some(own) => (other, caller.user_id, own),
+                None => {
+                    self.administrator(caller)?;
+                    self.must_be_there(other).await?;
+                    (other, UserId(uuid::Uuid::new_v4()), caller.permissions.clone())
+                }
+            },
+            _ => (caller.organization_id, caller.user_id, caller.permissions.clone()),
+        };
+        if let Some(reserved) =
+            [PUSH_GRANT_NAME, LOGIN_NAME].iter().find(|reserved| name.starts_with(**reserved))
+        {
+            return Err(VerbError::BadRequest(format!("a key's name must not begin with {reserved:?}")));
+        }
+        // Whoever asks for no permissions by name gets all that they have.
+        let permissions = permissions.or_else(|| own.clone().filter(|_| is_login(caller)));
+        if let Some(beyond) = beyond(&permissions, &own) {
+            return Err(VerbError::Forbidden(format!("you have no permission {beyond} to give away")));
+        }
+        if administers && !self.cluster.read(|state| may_administer(state, caller)) {
+            return Err(VerbError::Forbidden("your API key may not administer the cluster itself".into()));
+        }
+        let now_ms = now_ms();
+        if expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
+            return Err(VerbError::BadRequest("expiresAt must be in the future".into()));
+        }
+        let own_end = self.cluster.read(|state| {
+            if is_login(caller) {
+                return None;
+            }
+            let own = state.api_key_named(caller.organization_id, caller.user_id, &caller.key_name);
+            own.map_or(Some(now_ms), |(_, own)| own.expires_at_ms)
+        });
+        let expires_at_ms = end_of(expires_at_ms, own_end).ok_or_else(|| {
+            VerbError::Forbidden("your API key ends before that: choose an earlier expiresAt".into())
+        })?;
+        let key = ApiKey::from_random(rand::random());
+        let record = ApiKeyRecord {
+            name,
+            organization_id,
+            user_id,
+            hint: hint(&key),
+            may_administer: administers,
+            created_at_ms: now_ms,
+            expires_at_ms,
+            permissions,
+            last_used_at_ms: None,
+        };
+        self.propose(ClusterCommand::CreateApiKey { key_hash: key.hash(), key: record.clone() }).await?;
+        info!(name = record.name, by = caller.key_name, "API key created");
+        Ok(NewApiKey { secret: Password(key.reveal().to_owned()), record })
+    }
+
+    /// What somebody who has logged in may do in another organization. A key gives nothing but what it has in its own.
+    fn may_there(&self, caller: &Caller, other: OrganizationId) -> Option<Permissions> {
+        let there = || self.cluster.read(|state| state.member_permissions(other, caller.user_id));
+        is_login(caller).then(there).flatten()
+    }
+
+    pub(crate) async fn delete_api_key(
+        &self,
+        caller: &Caller,
+        user_id: Option<UserId>,
+        name: &str,
+    ) -> Result<(), VerbError> {
+        self.cluster.require(Feature::ApiKeys, "knows no keys but the first")?;
+        let user_id = user_id.unwrap_or(caller.user_id);
+        let is_limited_member = caller.permissions.is_some()
+            && self.cluster.read(|state| state.users.contains_key(&caller.user_id));
+        if user_id != caller.user_id && is_limited_member {
+            return Err(VerbError::Forbidden("only owners delete the keys of others".into()));
+        }
+        let found = self.cluster.read(|state| {
+            let (key_hash, key) = state.api_key_named(caller.organization_id, user_id, name)?;
+            Some((key_hash, key.may_administer, may_administer(state, caller)))
+        });
+        let (key_hash, administers, may_administer) =
+            found.ok_or_else(|| VerbError::NotFound(format!("API key {name} not found")))?;
+        if administers && !may_administer {
+            let why = "only a key that may administer the cluster deletes another such key";
+            return Err(VerbError::Forbidden(why.into()));
+        }
+        self.propose(ClusterCommand::RemoveApiKey { key_hash }).await?;
+        info!(name, by = caller.key_name, "API key deleted");
+        Ok(())
+    }
+}
+
+/// The valid ones of an organization, the oldest first, without those made for pushes.
+pub fn shown_keys(state: &ClusterState, organization_id: OrganizationId) -> Vec<(TokenHash, ApiKeyRecord)> {
+    let now_ms = now_ms();
+    let is_shown = |(_, key): &(&TokenHash, &ApiKeyRecord)| {
+        key.organization_id == organization_id
+            && key.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms)
+            && !key.name.starts_with(PUSH_GRANT_NAME)
+    };
+    let shown = state.api_keys.iter().filter(is_shown);
+    let mut keys: Vec<_> = shown.map(|(key_hash, key)| (*key_hash, key.clone())).collect();
+    keys.sort_by(|(_, a), (_, b)| (a.created_at_ms, &a.name).cmp(&(b.created_at_ms, &b.name)));
+    keys
+}
+
+/// One of the permissions that the giver lacks.
+fn beyond(given: &Permissions, own: &Permissions) -> Option<Permission> {
+    let own = own.as_ref()?;
+    let mut given = match given {
+        Some(given) => given.iter(),
+        None => return Permission::ALL.iter().copied().find(|permission| !own.contains(permission)),
+    };
+    given.find(|permission| !own.contains(permission)).copied()
+}
+
+/// When a new key ends: not after the one that makes it. `None` inside: never. `None`: that is too late.
+fn end_of(asked: Option<u64>, own: Option<u64>) -> Option<Option<u64>> {
+    match (asked, own) {
+        (Some(asked), Some(own)) if asked > own => None,
+        (asked, own) => Some(asked.or(own)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_key_outlives_the_one_that_made_it() {
+        assert_eq!(end_of(None, None), Some(None));
+        assert_eq!(end_of(Some(5), None), Some(Some(5)));
+        assert_eq!(end_of(None, Some(7)), Some(Some(7)));
+        assert_eq!(end_of(Some(5), Some(7)), Some(Some(5)));
+        assert_eq!(end_of(Some(8), Some(7)), None);
+    }
+
+    #[test]
+    fn nobody_gives_away_what_they_lack() {
+        let some = |permissions: &[Permission]| Some(permissions.iter().copied().collect());
+        let (write, delete) = (Permission::WriteSandboxes, Permission::DeleteSandboxes);
+
+        assert_eq!(beyond(&None, &None), None);
+        assert_eq!(beyond(&some(&[write, delete]), &None), None);
+        assert_eq!(beyond(&some(&[write]), &some(&[write])), None);
+        assert_eq!(beyond(&some(&[write, delete]), &some(&[write])), Some(delete));
+        assert!(beyond(&None, &some(&[write])).is_some());
+    }
+}

@@ -1,0 +1,309 @@
+//! Verbs on members and roles. Owners decide about others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, UserId};
+use atoll_api::permissions::{MemberRole, Permission};
+use atoll_cluster::mail::Mailer;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::state::cluster::{
+    BUILT_IN_ROLES, BuiltInRole, ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState,
+    MemberRecord, RoleRecord, built_in_role,
+};
+use atoll_ops::callers::{is_login, may_administer};
+use atoll_ops::members::{self as ask, MemberVerb};
+use atoll_ops::*;
+use tracing::info;
+use uuid::Uuid;
+
+use super::keys::shown_keys;
+use crate::region::unavailable;
+
+pub struct MemberVerbs {
+    pub cluster: ClusterGroup,
+    pub mailer: Option<Arc<Mailer>>,
+}
+
+impl MemberVerbs {
+    pub async fn perform(&self, caller: &Caller, verb: MemberVerb) -> Result<VerbAnswer, VerbError> {
+        // Whoever has just changed something through another node is to see it.
+        self.cluster.linearize().await.map_err(unavailable)?;
+        Ok(match verb {
+            MemberVerb::ListMembers(ask::ListMembers { organization_id }) => {
+                self.belongs(caller, organization_id)?;
+                ask::ListMembers::reply(self.cluster.read(|state| members_of(state, organization_id)))
+            }
+            MemberVerb::SetAccess(set) => ask::SetAccess::reply(self.set_access(caller, set).await?),
+            MemberVerb::RemoveMember(remove) => {
+                ask::RemoveMember::reply(self.remove_member(caller, remove).await?)
+            }
+            MemberVerb::ListRoles(ask::ListRoles { organization_id }) => {
+                self.belongs(caller, organization_id)?;
+                ask::ListRoles::reply(self.cluster.read(|state| roles_of(state, organization_id)))
+            }
+            MemberVerb::PutRole(put) => ask::PutRole::reply(self.put_role(caller, put).await?),
+            MemberVerb::DeleteRole(ask::DeleteRole { organization_id, role_id }) => {
+                self.owns(caller, organization_id)?;
+                if built_in_role(role_id).is_some() {
+                    return Err(VerbError::BadRequest("built-in roles stay as they are".into()));
+                }
+                self.propose(ClusterCommand::DeleteRole { role_id, organization_id }).await?;
+                info!(%organization_id, %role_id, by = caller.key_name, "role deleted");
+                ask::DeleteRole::reply(())
+            }
+            MemberVerb::ListInvitations(ask::ListInvitations { organization_id }) => {
+                self.belongs(caller, organization_id)?;
+                ask::ListInvitations::reply(self.invitations_to(organization_id))
+            }
+            MemberVerb::Invite(invite) => ask::Invite::reply(self.invite(caller, invite).await?),
+            MemberVerb::ReviseInvitation(revise) => {
+                ask::ReviseInvitation::reply(self.revise_invitation(caller, revise).await?)
+            }
+            MemberVerb::CancelInvitation(cancel) => {
+                ask::CancelInvitation::reply(self.cancel_invitation(caller, cancel).await?)
+            }
+            MemberVerb::ListOwnInvitations(_) => ask::ListOwnInvitations::reply(self.invitations_for(caller)),
+            MemberVerb::AcceptInvitation(ask::AcceptInvitation { invitation_id }) => {
+                ask::AcceptInvitation::reply(self.accept_invitation(caller, invitation_id).await?)
+            }
+            MemberVerb::DeclineInvitation(ask::DeclineInvitation { invitation_id }) => {
+                ask::DeclineInvitation::reply(self.decline_invitation(caller, invitation_id).await?)
+            }
+            MemberVerb::ReadInvitation(ask::ReadInvitation { token }) => {
+                ask::ReadInvitation::reply(self.invitation_by(&token)?)
+            }
+            MemberVerb::RedeemInvitation(redeem) => {
+                ask::RedeemInvitation::reply(self.redeem_invitation(caller, redeem).await?)
+            }
+        })
+    }
+
+    pub(crate) fn belongs(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), VerbError> {
+        belongs(&self.cluster, caller, organization_id)
+    }
+
+    pub(crate) fn owns(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), VerbError> {
+        owns(&self.cluster, caller, organization_id)
+    }
+
+    /// Owners decide about everybody but the cluster's administrators.
+    fn may_decide(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+        user_id: UserId,
+    ) -> Result<(), VerbError> {
+        self.owns(caller, organization_id)?;
+        let is_above = self.cluster.read(|state| {
+            let administers = state.api_keys.values().any(|key| {
+                key.may_administer && key.user_id == user_id && key.organization_id == organization_id
+            });
+            administers && !may_administer(state, caller)
+        });
+        match is_above {
+            false => Ok(()),
+            true => Err(VerbError::Forbidden(
+                "they administer the cluster, so only administrators may do that".into(),
+            )),
+        }
+    }
+
+    async fn set_access(&self, caller: &Caller, set: ask::SetAccess) -> Result<MemberView, VerbError> {
+        let ask::SetAccess { organization_id, user_id, role, role_ids } = set;
+        self.may_decide(caller, organization_id, user_id)?;
+        let now_ms = now_ms();
+        let command = ClusterCommand::SetMemberAccess { organization_id, user_id, role, role_ids, now_ms };
+        self.propose(command).await?;
+        info!(%organization_id, %user_id, ?role, by = caller.key_name, "member's access changed");
+        self.cluster.linearize().await.map_err(unavailable)?;
+        let mut members = self.cluster.read(|state| members_of(state, organization_id)).into_iter();
+        members.find(|member| member.user_id == user_id).ok_or_else(no_member)
+    }
+
+    async fn remove_member(&self, caller: &Caller, remove: ask::RemoveMember) -> Result<(), VerbError> {
+        let ask::RemoveMember { organization_id, user_id } = remove;
+        let user_id = match user_id {
+            Some(user_id) if user_id != caller.user_id => {
+                self.may_decide(caller, organization_id, user_id)?;
+                user_id
+            }
+            // A program's key must not end what its user has.
+            _ if !is_login(caller) && !caller.may(Permission::ManageApiKeys) => {
+                let why = format!("the API key needs the permission {}", Permission::ManageApiKeys);
+                return Err(VerbError::Forbidden(why));
+            }
+            _ => {
+                self.belongs(caller, organization_id)?;
+                caller.user_id
+            }
+        };
+        let command = ClusterCommand::RemoveMember { organization_id, user_id, now_ms: now_ms() };
+        self.propose(command).await?;
+        info!(%organization_id, %user_id, by = caller.key_name, "member removed");
+        Ok(())
+    }
+
+    async fn put_role(&self, caller: &Caller, put: ask::PutRole) -> Result<RoleView, VerbError> {
+        let ask::PutRole { organization_id, role_id, name, description, permissions } = put;
+        self.owns(caller, organization_id)?;
+        let now_ms = now_ms();
+        let created_at_ms = match role_id {
+            None => now_ms,
+            Some(role_id) if built_in_role(role_id).is_some() => {
+                return Err(VerbError::BadRequest("built-in roles stay as they are".into()));
+            }
+            Some(role_id) => {
+                let known = |role: &&RoleRecord| role.organization_id == organization_id;
+                let known = self
+                    .cluster
+                    .read(|state| state.roles.get(&role_id).filter(known).map(|role| role.created_at_ms));
+                known.ok_or_else(|| VerbError::NotFound(format!("Role {role_id} not found")))?
+            }
+        };
+        let role_id = role_id.unwrap_or_else(Uuid::new_v4);
+        let role = RoleRecord {
+            organization_id,
+            name,
+            description,
+            permissions,
+            created_at_ms,
+            updated_at_ms: now_ms,
+        };
+        self.propose(ClusterCommand::PutRole { role_id, role: Box::new(role.clone()) }).await?;
+        info!(%organization_id, name = role.name, by = caller.key_name, "role set");
+        Ok(own_role(role_id, &role))
+    }
+
+    pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), VerbError> {
+        self.cluster.require(Feature::Members, "knows no members")?;
+        match self.cluster.propose(command).await.map_err(unavailable)? {
+            ClusterOutcome::Applied => Ok(()),
+            ClusterOutcome::Rejected(ClusterRejection::NotFound) => Err(no_member()),
+            ClusterOutcome::Rejected(rejection @ ClusterRejection::RoleUnknown(_)) => {
+                Err(VerbError::BadRequest(rejection.to_string()))
+            }
+            ClusterOutcome::Rejected(rejection) => Err(VerbError::Conflict(rejection.to_string())),
+        }
+    }
+}
+
+/// Administrators belong to every organization.
+pub(crate) fn belongs(
+    cluster: &ClusterGroup,
+    caller: &Caller,
+    organization_id: OrganizationId,
+) -> Result<(), VerbError> {
+    let may_see = caller.organization_id == organization_id
+        || cluster.read(|state| {
+            may_administer(state, caller) && state.organizations.contains_key(&organization_id)
+        });
+    match may_see {
+        true => Ok(()),
+        false => Err(VerbError::Forbidden(format!(
+            "Invalid authentication context: you act for another organization than {organization_id}"
+        ))),
+    }
+}
+
+/// A key that may not do everything is no owner's, whoever's it is.
+pub(crate) fn owns(
+    cluster: &ClusterGroup,
+    caller: &Caller,
+    organization_id: OrganizationId,
+) -> Result<(), VerbError> {
+    belongs(cluster, caller, organization_id)?;
+    match caller.permissions.is_none() {
+        true => Ok(()),
+        false => Err(VerbError::Forbidden("only owners of the organization may do that".into())),
+    }
+}
+
+fn no_member() -> VerbError {
+    VerbError::NotFound("the organization has no such member, role or invitation".into())
+}
+
+/// Also those who have only keys, by the name of their first one.
+fn members_of(state: &ClusterState, organization_id: OrganizationId) -> Vec<MemberView> {
+    let members = state.members.get(&organization_id);
+    let view = |(user_id, member): (&UserId, &MemberRecord)| {
+        let user = state.users.get(user_id)?;
+        Some(MemberView {
+            user_id: *user_id,
+            organization_id,
+            name: user.name.clone(),
+            email: user.email.clone(),
+            role: member.role,
+            roles: roles_by(state, &member.role_ids),
+            created_at_ms: member.created_at_ms,
+            updated_at_ms: member.updated_at_ms,
+        })
+    };
+    let mut all: BTreeMap<UserId, MemberView> =
+        members.into_iter().flatten().filter_map(view).map(|member| (member.user_id, member)).collect();
+    for (_, key) in shown_keys(state, organization_id) {
+        if state.users.contains_key(&key.user_id) {
+            continue;
+        }
+        let role = if key.permissions.is_none() { MemberRole::Owner } else { MemberRole::Member };
+        let member = all.entry(key.user_id).or_insert_with(|| MemberView {
+            user_id: key.user_id,
+            organization_id,
+            name: key.name,
+            email: String::new(),
+            role,
+            roles: Vec::new(),
+            created_at_ms: key.created_at_ms,
+            updated_at_ms: key.created_at_ms,
+        });
+        if role == MemberRole::Owner {
+            member.role = role;
+        }
+        member.updated_at_ms = key.created_at_ms;
+    }
+    let mut all: Vec<MemberView> = all.into_values().collect();
+    all.sort_by_key(|member| (member.created_at_ms, member.user_id));
+    all
+}
+
+fn roles_of(state: &ClusterState, organization_id: OrganizationId) -> Vec<RoleView> {
+    let own = state.roles.iter().filter(|(_, role)| role.organization_id == organization_id);
+    let mut own: Vec<RoleView> = own.map(|(role_id, role)| own_role(*role_id, role)).collect();
+    own.sort_by(|a, b| a.name.cmp(&b.name));
+    BUILT_IN_ROLES.iter().map(shared_role).chain(own).collect()
+}
+
+pub(crate) fn roles_by(state: &ClusterState, role_ids: &BTreeSet<Uuid>) -> Vec<RoleView> {
+    let role = |role_id: &Uuid| {
+        let built_in = built_in_role(*role_id).map(shared_role);
+        built_in.or_else(|| state.roles.get(role_id).map(|role| own_role(*role_id, role)))
+    };
+    role_ids.iter().filter_map(role).collect()
+}
+
+fn own_role(role_id: Uuid, role: &RoleRecord) -> RoleView {
+    RoleView {
+        role_id,
+        name: role.name.clone(),
+        description: role.description.clone(),
+        permissions: role.permissions.clone(),
+        is_built_in: false,
+        created_at_ms: role.created_at_ms,
+        updated_at_ms: role.updated_at_ms,
+    }
+}
+
+fn shared_role(role: &BuiltInRole) -> RoleView {
+    RoleView {
+        role_id: role.id,
+        name: role.name.to_owned(),
+        description: role.description.to_owned(),
+        permissions: role.permissions.iter().copied().collect(),
+        is_built_in: true,
+        created_at_ms: 0,
+        updated_at_ms: 0,
+    }
+}

@@ -1,0 +1,127 @@
+//! What organizations use, and the limits that administrators set. Each region keeps its own.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, RegionName, RequestId};
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::ClusterCommand;
+use atoll_consensus::state::region::{Quota, RegionCommand};
+use atoll_ops::callers::may_administer;
+use atoll_ops::sandboxes::{SetQuota, UsageOfRegion};
+use atoll_ops::*;
+use futures_util::future::join_all;
+
+use crate::cluster::ClusterVerbs;
+use crate::plane::ControlPlane;
+use crate::region::{RegionVerbs, unavailable};
+use crate::requirements::known_region;
+
+const LACKING: &str = "knows no quotas";
+
+impl ControlPlane {
+    /// A region that does not answer is left out.
+    pub(crate) async fn usage(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        organization_id: OrganizationId,
+    ) -> Result<Vec<RegionUsage>, VerbError> {
+        self.cluster.require(Feature::Members, LACKING)?;
+        let mut all = self.region_verbs.usage(caller, organization_id).await?;
+        let others = self.other_regions();
+        let ask = UsageOfRegion { organization_id };
+        let asked = others
+            .iter()
+            .map(|region| self.forwarder.forward(region, caller, request_id, ask.clone().into()));
+        for answer in join_all(asked).await.into_iter().flatten() {
+            all.extend(UsageOfRegion::read(answer)?);
+        }
+        all.sort_by(|a, b| a.region.cmp(&b.region));
+        Ok(all)
+    }
+
+    pub(crate) async fn set_quota(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        set: SetQuota,
+    ) -> Result<Vec<RegionUsage>, VerbError> {
+        self.cluster.require(Feature::Members, LACKING)?;
+        self.cluster_verbs.administrator(caller)?;
+        self.cluster_verbs.must_be_there(set.organization_id).await?;
+        let regions = match &set.region {
+            Some(region) => {
+                known_region(&self.cluster, region)?;
+                vec![region.clone()]
+            }
+            None => self.cluster.read(|state| state.regions.keys().cloned().collect()),
+        };
+        let mut all = Vec::new();
+        for region in regions {
+            let set = SetQuota { region: Some(region.clone()), ..set.clone() };
+            let answer = self.perform_in(&region, caller, request_id, set.into()).await?;
+            all.extend(SetQuota::read(answer)?);
+        }
+        Ok(all)
+    }
+}
+
+impl ClusterVerbs {
+    pub(crate) async fn default_quota(&self, change: QuotaChange) -> Result<Quota, VerbError> {
+        if change != QuotaChange::default() {
+            self.cluster.require(Feature::DefaultQuota, "knows no default quota")?;
+            self.propose(ClusterCommand::ChangeDefaultQuota { change }).await?;
+        }
+        self.cluster.linearize().await.map_err(unavailable)?;
+        Ok(self.cluster.read(|state| state.default_quota.quota))
+    }
+}
+
+impl RegionVerbs {
+    pub(crate) async fn usage(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+    ) -> Result<Vec<RegionUsage>, VerbError> {
+        self.may_see_use(caller, organization_id)?;
+        self.linearize().await?;
+        Ok(vec![self.usage_now(&self.region, organization_id)])
+    }
+
+    pub(crate) fn may_see_use(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+    ) -> Result<(), VerbError> {
+        let is_theirs = caller.organization_id == organization_id;
+        if is_theirs || self.cluster.read(|state| may_administer(state, caller)) {
+            return Ok(());
+        }
+        Err(VerbError::Forbidden("your API key belongs to another organization".into()))
+    }
+
+    fn usage_now(&self, region: &RegionName, organization_id: OrganizationId) -> RegionUsage {
+        self.group.read(|state| RegionUsage {
+            region: region.clone(),
+            quota: state.quota(organization_id),
+            used: state.used_by(organization_id),
+            volumes: state.volumes(organization_id).count() as u32,
+            days: state.use_by_day(organization_id, now_ms()),
+        })
+    }
+
+    pub(crate) async fn set_quota(
+        &self,
+        caller: &Caller,
+        set: SetQuota,
+    ) -> Result<Vec<RegionUsage>, VerbError> {
+        if !self.cluster.read(|state| may_administer(state, caller)) {
+            return Err(VerbError::Forbidden("only administrators of the cluster set quotas".into()));
+        }
+        let SetQuota { organization_id, region: _, change } = set;
+        let stays = self.cluster.supports(Feature::DefaultQuota);
+        self.propose(RegionCommand::ChangeQuota { organization_id, change, stays }).await?;
+        self.linearize().await?;
+        Ok(vec![self.usage_now(&self.region, organization_id)])
+    }
+}

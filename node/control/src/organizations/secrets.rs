@@ -1,0 +1,231 @@
+//! Verbs on secrets, and the ids of those that a sandbox is to use.
+
+use std::collections::BTreeMap;
+
+use atoll_api::access::Caller;
+use atoll_api::sandbox::Egress;
+use atoll_api::secrets::PLACEHOLDER_PREFIX;
+use atoll_certs::seal::ClusterSecret;
+use atoll_cluster::owner::secrets::{AUTHORITY_SEED, HEARS_WITHIN, key_of, opened};
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, SecretRecord};
+use atoll_consensus::state::region::RegionCommand;
+use atoll_ops::sandboxes::SetSecrets;
+use atoll_ops::{Password, SandboxView, SecretWish, VerbError};
+use uuid::Uuid;
+
+use crate::catalogue::{CatalogueVerbs, rejected};
+use crate::region::{RegionVerbs, unavailable};
+
+/// Somebody else may change the same at the same time.
+const TRIES_MAX: usize = 10;
+const LINES: &str = "value has a line break or another control character, which no header can hold; for one that is only \
+     sent in bodies, set everywhere to true";
+
+impl CatalogueVerbs {
+    pub(crate) async fn list_secrets(&self, caller: &Caller) -> Result<Vec<(Uuid, SecretRecord)>, VerbError> {
+        self.linearize().await?;
+        Ok(self.cluster.read(|state| {
+            state.secrets_of(caller.organization_id).map(|(id, secret)| (*id, secret.clone())).collect()
+        }))
+    }
+
+    pub(crate) async fn secret(
+        &self,
+        caller: &Caller,
+        secret_id: Uuid,
+    ) -> Result<(Uuid, SecretRecord), VerbError> {
+        self.linearize().await?;
+        let own = |secret: &&SecretRecord| secret.organization_id == caller.organization_id;
+        let found = self.cluster.read(|state| state.secrets.get(&secret_id).filter(own).cloned());
+        let secret = found.ok_or_else(|| VerbError::NotFound(format!("Secret {secret_id} not found")))?;
+        Ok((secret_id, secret))
+    }
+
+    pub(crate) async fn create_secret(
+        &self,
+        caller: &Caller,
+        name: String,
+        wish: SecretWish,
+    ) -> Result<(Uuid, SecretRecord), VerbError> {
+        let SecretWish { value, description, hosts, everywhere } = wish;
+        let value = value.ok_or_else(|| VerbError::BadRequest("value is required".into()))?;
+        let (secret_id, now_ms) = (Uuid::new_v4(), now_ms());
+        let secret = SecretRecord {
+            organization_id: caller.organization_id,
+            name,
+            description,
+            placeholder: format!("{PLACEHOLDER_PREFIX}{}", hex::encode(rand::random::<[u8; 16]>())),
+            hosts: hosts.unwrap_or_default(),
+            everywhere: everywhere.unwrap_or_default(),
+            sealed_key: Vec::new(),
+            sealed_value: Vec::new(),
+            created_at_ms: now_ms,
+            updated_at_ms: now_ms,
+        };
+        let made = self.put_secret(secret_id, None, secret, Some(value)).await?;
+        made.ok_or_else(|| VerbError::Internal("a new secret's id is taken".into()))
+    }
+
+    pub(crate) async fn update_secret(
+        &self,
+        caller: &Caller,
+        secret_id: Uuid,
+        wish: SecretWish,
+    ) -> Result<(Uuid, SecretRecord), VerbError> {
+        for _ in 0..TRIES_MAX {
+            let (_, before) = self.secret(caller, secret_id).await?;
+            let SecretWish { value, description, hosts, everywhere } = wish.clone();
+            let value = value.or_else(|| opened(&self.secrets.now(), secret_id, &before).map(Password));
+            let key = Some(before.sealed_key.clone());
+            let secret = SecretRecord {
+                description: description.or_else(|| before.description.clone()),
+                hosts: hosts.unwrap_or_else(|| before.hosts.clone()),
+                everywhere: everywhere.unwrap_or(before.everywhere),
+                updated_at_ms: now_ms(),
+                ..before
+            };
+            if let Some(updated) = self.put_secret(secret_id, key, secret, value).await? {
+                return Ok(updated);
+            }
+        }
+        Err(VerbError::Conflict("the secret is being changed by others, too: try again".into()))
+    }
+
+    /// `value` is `None` if it is to stay as it is and cannot be read. Returns `None` if somebody else has changed the secret since it had the
+    /// sealed key `before`.
+    async fn put_secret(
+        &self,
+        secret_id: Uuid,
+        mut before: Option<Vec<u8>>,
+        mut secret: SecretRecord,
+        value: Option<Password>,
+    ) -> Result<Option<(Uuid, SecretRecord)>, VerbError> {
+        self.cluster.require(Feature::Secrets, "knows no secrets")?;
+        let has_lines = value.as_ref().is_some_and(|Password(value)| value.chars().any(char::is_control));
+        if has_lines && !secret.everywhere {
+            return Err(VerbError::BadRequest(LINES.into()));
+        }
+        self.ensure_authority_seed().await?;
+        loop {
+            let now = self.secrets.now();
+            if let Some(Password(value)) = &value {
+                let key = ClusterSecret::generate();
+                secret.sealed_key = now.seal(&key_of(secret_id), key.reveal());
+                secret.sealed_value = key.seal(&key_of(secret_id), value.as_bytes());
+            }
+            let put = ClusterCommand::PutSecret { secret_id, before, secret: Box::new(secret.clone()) };
+            match self.cluster.propose(put).await.map_err(unavailable)? {
+                ClusterOutcome::Applied => {}
+                ClusterOutcome::Rejected(ClusterRejection::SealedChanged) => return Ok(None),
+                ClusterOutcome::Rejected(rejection) => return Err(rejected(rejection)),
+            }
+            self.linearize().await?;
+            let there = self.cluster.read(|state| state.secrets.get(&secret_id).cloned());
+            let Some(there) = there else { return Ok(None) };
+            // Else the cluster's secret was replaced meanwhile, and nobody can open this value.
+            if value.is_none() || opened(&self.secrets.now(), secret_id, &there).is_some() {
+                return Ok(Some((secret_id, there)));
+            }
+            before = Some(there.sealed_key);
+        }
+    }
+
+    async fn ensure_authority_seed(&self) -> Result<(), VerbError> {
+        for _ in 0..TRIES_MAX {
+            // In this order: a seed that was sealed anew in between is then not taken for one that nobody can open.
+            let before = self.cluster.read(|state| state.authority_seed.clone());
+            let now = self.secrets.now();
+            if before.as_ref().is_some_and(|sealed| now.unseal(AUTHORITY_SEED, sealed).is_ok()) {
+                return Ok(());
+            }
+            let after = now.seal(AUTHORITY_SEED, ClusterSecret::generate().reveal());
+            // Another node may be quicker: then this one is rejected.
+            let put = self.cluster.propose(ClusterCommand::PutAuthoritySeed { before, after }).await;
+            put.map_err(unavailable)?;
+            self.linearize().await?;
+        }
+        Err(VerbError::Unavailable {
+            message: "the cluster's secret is being replaced".into(),
+            retry_after_s: 1,
+        })
+    }
+
+    pub(crate) async fn delete_secret(&self, caller: &Caller, secret_id: Uuid) -> Result<(), VerbError> {
+        self.secret(caller, secret_id).await?;
+        let organization_id = caller.organization_id;
+        self.propose(ClusterCommand::DeleteSecret { secret_id, organization_id }).await
+    }
+}
+
+impl RegionVerbs {
+    /// The ids of secrets that are given by name, by the variables that stand for them.
+    pub(crate) async fn secrets_named(
+        &self,
+        caller: &Caller,
+        names: &BTreeMap<String, String>,
+    ) -> Result<BTreeMap<String, Uuid>, VerbError> {
+        if names.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        self.cluster.require(Feature::Secrets, "knows no secrets")?;
+        let look = || {
+            self.cluster.read(|state| {
+                let by_name: BTreeMap<&str, Uuid> = state
+                    .secrets_of(caller.organization_id)
+                    .map(|(id, secret)| (&*secret.name, *id))
+                    .collect();
+                let id_of = |(variable, name): (&String, &String)| {
+                    Ok((variable.clone(), *by_name.get(name.as_str()).ok_or_else(|| name.clone())?))
+                };
+                names.iter().map(id_of).collect::<Result<BTreeMap<_, _>, String>>()
+            })
+        };
+        if let Ok(found) = look() {
+            return Ok(found);
+        }
+        // It may have been made on another node a moment ago.
+        self.cluster.linearize().await.map_err(unavailable)?;
+        look().map_err(|name| VerbError::BadRequest(format!("secrets: there is no secret named {name:?}")))
+    }
+
+    /// Whether these were made so long ago that every node has heard of them.
+    pub(crate) fn is_known_everywhere(&self, secrets: &BTreeMap<String, Uuid>) -> bool {
+        let since_ms = now_ms().saturating_sub(HEARS_WITHIN.as_millis() as u64);
+        let is_old = |secret: &SecretRecord| secret.created_at_ms < since_ms;
+        self.cluster.read(|state| secrets.values().all(|id| state.secrets.get(id).is_some_and(is_old)))
+    }
+
+    /// What goes through somebody else's proxy never passes the node's own, which puts in the values.
+    pub(crate) fn can_have_proxy(&self, egress: &Egress, has_secrets: bool) -> Result<(), VerbError> {
+        match &egress.proxy {
+            None => Ok(()),
+            Some(_) if has_secrets => Err(VerbError::BadRequest(
+                "outboundProxyUrl cannot be used with secrets: their values are put into requests that leave directly".into(),
+            )),
+            Some(_) => Ok(self.cluster.require(Feature::OutboundProxies, "knows no outbound proxies")?),
+        }
+    }
+
+    pub(crate) async fn set_secrets(
+        &self,
+        caller: &Caller,
+        set: SetSecrets,
+    ) -> Result<SandboxView, VerbError> {
+        let SetSecrets { sandbox, secrets } = set;
+        let secrets = self.secrets_named(caller, &secrets).await?;
+        if !secrets.is_empty() {
+            let view = self.found(caller, &sandbox).await?;
+            let node_id = view.record.placement.node_id;
+            self.can_have_proxy(&view.record.spec.egress, true)?;
+            if view.record.has_node() && self.peers.cannot_link(node_id) {
+                return Err(VerbError::BadRequest(format!("this sandbox can have no secrets: {NO_PROXY}")));
+            }
+        }
+        let command = |sandbox_id, _: &_| RegionCommand::SetSecrets { sandbox_id, secrets, now_ms: now_ms() };
+        self.change(caller, sandbox, command).await
+    }
+}
+
+pub(crate) const NO_PROXY: &str = "its node runs sandboxes by Docker, whose connections it cannot open: use nodes with the embedded runtime";

@@ -1,0 +1,86 @@
+//! Users whom an administrator makes, where no provider of logins does.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, UserId};
+use atoll_api::tokens::ApiKey;
+use atoll_cluster::mail::address;
+use atoll_cluster::membership::bootstrap::hint;
+use atoll_cluster::routing::logins::derived;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, OrganizationRecord, UserRecord};
+use atoll_ops::cluster::CreateUser;
+use atoll_ops::{NewApiKey, Password, VerbError};
+use tracing::info;
+use uuid::Uuid;
+
+use crate::cluster::ClusterVerbs;
+use crate::region::unavailable;
+
+impl ClusterVerbs {
+    /// Ids follow from the address, so two such requests make one user, and one that broke off can be repeated.
+    pub(crate) async fn create_user(
+        &self,
+        caller: &Caller,
+        create: CreateUser,
+    ) -> Result<NewApiKey, VerbError> {
+        self.administrator(caller)?;
+        self.cluster.require(Feature::Members, "knows no users")?;
+        let email = address(&create.email).map_err(VerbError::BadRequest)?;
+        self.cluster.linearize().await.map_err(unavailable)?;
+        let (user_id, organization_id) = self.ids_for(&email);
+        let has_key = |key: &ApiKeyRecord| key.user_id == user_id && key.organization_id == organization_id;
+        if self.cluster.read(|state| state.api_keys.values().any(has_key)) {
+            return Err(VerbError::Conflict(format!(
+                "{email} is a user already: `atoll key create NAME --organization {organization_id}` makes another key"
+            )));
+        }
+        let (name, created_at_ms) = (create.name, now_ms());
+        let organization = Box::new(OrganizationRecord {
+            name: name.clone(),
+            created_by: user_id,
+            created_at_ms,
+            default_region: None,
+            suspension: None,
+            default_queue_minutes: None,
+            settings: Default::default(),
+        });
+        // The administrator vouches for the address.
+        let user =
+            UserRecord { name, email, email_verified: true, created_at_ms, personal: Some(organization_id) };
+        self.propose(ClusterCommand::LogIn { user_id, user: Box::new(user), organization }).await?;
+        let key = ApiKey::from_random(rand::random());
+        let record = first_key(&key, organization_id, user_id);
+        self.propose(ClusterCommand::CreateApiKey { key_hash: key.hash(), key: record.clone() }).await?;
+        info!(%user_id, by = caller.key_name, "user created");
+        Ok(NewApiKey { secret: Password(key.reveal().to_owned()), record })
+    }
+
+    /// Once somebody's organization is deleted, their address is for a new user.
+    fn ids_for(&self, email: &str) -> (UserId, OrganizationId) {
+        let mut before = Uuid::nil();
+        loop {
+            let user_id = UserId(derived(&["user", email, &before.to_string()]));
+            let organization_id = OrganizationId(derived(&["personal", &user_id.to_string()]));
+            if !self.cluster.read(|state| state.deleted_organizations.contains_key(&organization_id)) {
+                return (user_id, organization_id);
+            }
+            before = user_id.0;
+        }
+    }
+}
+
+/// It may do all that its user may.
+pub(crate) fn first_key(key: &ApiKey, organization_id: OrganizationId, user_id: UserId) -> ApiKeyRecord {
+    ApiKeyRecord {
+        name: "first".to_owned(),
+        organization_id,
+        user_id,
+        hint: hint(key),
+        may_administer: false,
+        created_at_ms: now_ms(),
+        expires_at_ms: None,
+        permissions: None,
+        last_used_at_ms: None,
+    }
+}

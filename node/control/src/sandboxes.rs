@@ -1,0 +1,13 @@
+//! Operations on a single sandbox: creation, lifecycle, disk, resources and access.
+
+mod access;
+pub mod claim;
+pub(crate) mod create;
+mod disk;
+mod lifecycle;
+mod links;
+mod lookup;
+mod names;
+mod queue;
+mod resources;
+pub mod telemetry;

@@ -1,0 +1,189 @@
+//! Verbs on the credentials for a sandbox: preview tokens, signing keys, SSH tokens.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox_token::{Claims, SandboxToken};
+use atoll_api::tokens::{PreviewToken, SignedPreviewToken, SshToken};
+use atoll_cluster::membership::trust::signing_secret;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::state::region::{Issuer, RegionCommand};
+use atoll_ops::sandboxes as ask;
+use atoll_ops::*;
+
+use crate::region::{RegionVerbs, bad_request};
+
+const SSH_EXPIRY_MINUTES_MAX: u64 = 60 * 24 * 30;
+
+impl RegionVerbs {
+    pub(crate) async fn preview_token(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+        port: u16,
+    ) -> Result<PreviewAccess, VerbError> {
+        let sandbox_id = self.found(caller, sandbox).await?.sandbox_id;
+        let token = PreviewToken::derive(self.secrets.now().reveal(), sandbox_id);
+        Ok(PreviewAccess { sandbox_id, port, token: token.reveal().to_owned() })
+    }
+
+    pub(crate) async fn expire_preview(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+        port: u16,
+        token: &str,
+    ) -> Result<(), VerbError> {
+        let sandbox_id = self.found(caller, sandbox).await?.sandbox_id;
+        let token: SignedPreviewToken = token.parse().map_err(bad_request)?;
+        self.propose(RegionCommand::RevokePreviewToken { sandbox_id, port, token_hash: token.hash() }).await
+    }
+
+    pub(crate) async fn expire_previews(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<(), VerbError> {
+        self.cluster.require(Feature::SandboxTokens, "ends signed previews one by one only")?;
+        let sandbox_id = self.found(caller, sandbox).await?.sandbox_id;
+        self.propose(RegionCommand::RevokePreviewTokens { sandbox_id, now_ms: now_ms() }).await
+    }
+
+    pub(crate) async fn revoke_ssh(
+        &self,
+        caller: &Caller,
+        sandbox: SandboxReference,
+        token: Option<&str>,
+    ) -> Result<SandboxView, VerbError> {
+        let token = token.map(str::parse::<SshToken>).transpose().map_err(bad_request)?;
+        let token_hash = token.map(|token| token.hash());
+        let command = |sandbox_id, _: &_| RegionCommand::RevokeSshTokens { sandbox_id, token_hash };
+        self.change(caller, sandbox, command).await
+    }
+
+    pub(crate) async fn sign_preview(
+        &self,
+        caller: &Caller,
+        sandbox: SandboxReference,
+        port: u16,
+        expires_in_s: u64,
+    ) -> Result<SignedPreview, VerbError> {
+        let view = self.found_to_change(caller, &sandbox).await?;
+        let token = SignedPreviewToken::from_random(view.sandbox_id.region(), rand::random());
+        self.propose(RegionCommand::IssuePreviewToken {
+            token_hash: token.hash(),
+            sandbox_id: view.sandbox_id,
+            port,
+            expires_at_ms: now_ms() + expires_in_s * 1000,
+            issuer: self.issuer(caller),
+        })
+        .await?;
+        Ok(SignedPreview { sandbox_id: view.sandbox_id, port, token: token.reveal().to_owned() })
+    }
+
+    /// With whose membership a token ends.
+    fn issuer(&self, caller: &Caller) -> Option<Issuer> {
+        self.cluster.require(Feature::TokenIssuers, "forgets who made a token").ok()?;
+        Some(Issuer { organization_id: caller.organization_id, user_id: caller.user_id })
+    }
+
+    fn all_know_signing_keys(&self) -> Result<(), VerbError> {
+        Ok(self.cluster.require(Feature::SigningKeys, "knows no signed links to files")?)
+    }
+
+    pub(crate) async fn rotate_signing_key(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<Password, VerbError> {
+        self.all_know_signing_keys()?;
+        let view = self.found(caller, sandbox).await?;
+        let version = view.record.signing_key_version.saturating_add(1);
+        self.propose(RegionCommand::RotateSigningKey {
+            sandbox_id: view.sandbox_id,
+            version,
+            now_ms: now_ms(),
+        })
+        .await?;
+        Ok(self.key_of(view.sandbox_id, version))
+    }
+
+    pub(crate) async fn signing_key(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<Password, VerbError> {
+        self.all_know_signing_keys()?;
+        let view = self.found(caller, sandbox).await?;
+        Ok(self.key_of(view.sandbox_id, view.record.signing_key_version))
+    }
+
+    pub(crate) async fn grant_access(
+        &self,
+        caller: &Caller,
+        grant: ask::GrantAccess,
+    ) -> Result<Password, VerbError> {
+        self.cluster.require(Feature::SandboxTokens, "knows no sandbox tokens")?;
+        let ask::GrantAccess { sandbox, operations, ports, expires_at_ms } = grant;
+        let view = self.found(caller, &sandbox).await?;
+        let claims = Claims {
+            sandbox_id: view.sandbox_id,
+            operations: operations.into_iter().collect(),
+            ports: ports.map(|ports| ports.into_iter().collect()),
+            expires_at_ms,
+            issuer: Some(caller.user_id),
+        };
+        let secret = signing_secret(&self.secrets.now());
+        let token = SandboxToken::sign(&secret, view.record.signing_key_version, &claims);
+        Ok(Password(token.map_err(|error| VerbError::Internal(error.to_string()))?.reveal().to_owned()))
+    }
+
+    fn key_of(&self, sandbox_id: SandboxId, version: u32) -> Password {
+        Password(signing_secret(&self.secrets.now()).key_of(sandbox_id, version).reveal().to_owned())
+    }
+
+    pub(crate) async fn issue_ssh(
+        &self,
+        caller: &Caller,
+        sandbox: SandboxReference,
+        expires_in_minutes: u64,
+    ) -> Result<SshAccess, VerbError> {
+        if !(1..=SSH_EXPIRY_MINUTES_MAX).contains(&expires_in_minutes) {
+            return Err(VerbError::BadRequest(format!(
+                "expiresInMinutes must be 1 to {SSH_EXPIRY_MINUTES_MAX}"
+            )));
+        }
+        let view = self.found_to_change(caller, &sandbox).await?;
+        let token = SshToken::from_random(view.sandbox_id.region(), rand::random());
+        let created_at_ms = now_ms();
+        let expires_at_ms = created_at_ms + expires_in_minutes * 60_000;
+        self.propose(RegionCommand::IssueSshToken {
+            token_hash: token.hash(),
+            sandbox_id: view.sandbox_id,
+            expires_at_ms,
+            now_ms: created_at_ms,
+            issuer: self.issuer(caller),
+        })
+        .await?;
+        Ok(SshAccess {
+            id: uuid::Uuid::new_v4(),
+            sandbox_id: view.sandbox_id,
+            token: token.reveal().to_owned(),
+            created_at_ms,
+            expires_at_ms,
+        })
+    }
+
+    pub(crate) async fn validate_ssh(&self, caller: &Caller, token: &str) -> Result<SshValidity, VerbError> {
+        let Ok(token) = token.parse::<SshToken>() else {
+            return Ok(SshValidity { sandbox_id: None });
+        };
+        self.linearize().await?;
+        let sandbox_id = self.group.read(|state| {
+            let grant = state.ssh_grant(token.hash(), now_ms())?;
+            let record = state.sandboxes.get(&grant.sandbox_id)?;
+            (record.organization_id == caller.organization_id).then_some(grant.sandbox_id)
+        });
+        Ok(SshValidity { sandbox_id })
+    }
+}

@@ -1,0 +1,173 @@
+//! Uses warm pools for creates: claims a member if one fits, and deletes members if no node has room otherwise.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
+
+use atoll_api::ids::{ClaimId, NodeId, OrganizationId, SandboxId};
+use atoll_api::sandbox::{Desired, SandboxSpec};
+use atoll_cluster::owner::claims::{ClaimAnswer, ClaimQuestion};
+use atoll_common::clock::now_ms;
+use atoll_common::traces;
+use atoll_consensus::place::Needs;
+use atoll_consensus::state::region::{NewSandbox, NodeUsage, RegionCommand, RegionOutcome, RegionRejection};
+use atoll_consensus::warm::{PickRequest, make_room, make_room_on, pick_member};
+use atoll_ops::*;
+use futures_util::future::join_all;
+use tracing::{info, warn};
+use uuid::Uuid;
+
+use crate::region::{RegionVerbs, rejected, unavailable};
+
+/// Maximum members tried when other creates claim them first.
+const CLAIM_ATTEMPTS_MAX: usize = 4;
+
+/// Members that creates on this node are claiming now, so that no two choose the same one.
+#[derive(Default)]
+pub struct Claiming(Mutex<BTreeSet<SandboxId>>);
+
+struct Picked<'a> {
+    sandbox_id: SandboxId,
+    node_id: NodeId,
+    claiming: &'a Claiming,
+}
+
+impl Claiming {
+    fn pick(
+        &self,
+        pick: impl FnOnce(&BTreeSet<SandboxId>) -> Option<(SandboxId, NodeId)>,
+    ) -> Option<Picked<'_>> {
+        let mut taken = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (sandbox_id, node_id) = pick(&taken)?;
+        taken.insert(sandbox_id);
+        Some(Picked { sandbox_id, node_id, claiming: self })
+    }
+}
+
+impl Drop for Picked<'_> {
+    fn drop(&mut self) {
+        self.claiming.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.sandbox_id);
+    }
+}
+
+impl RegionVerbs {
+    /// Claims a member for a create. `None` if none fits or the claim failed, so that a new sandbox must be created.
+    pub(crate) async fn claim(
+        &self,
+        organization_id: OrganizationId,
+        asked: &SandboxSpec,
+        sandbox: &(dyn Fn(SandboxId) -> NewSandbox + Sync),
+    ) -> Result<Option<SandboxView>, VerbError> {
+        let pool = |state: &atoll_consensus::state::cluster::ClusterState| {
+            state.warm_pool_for(organization_id, &asked.snapshot, &self.region)
+        };
+        let Some(pool_id) = self.cluster.read(pool) else { return Ok(None) };
+        for _ in 0..CLAIM_ATTEMPTS_MAX {
+            let began = Instant::now();
+            let loads = self.peers.loads();
+            let picked = self.claiming.pick(|taken| {
+                let asking_node_id = self.peers.me();
+                let request = PickRequest { pool_id, asked, asking_node_id, taken, random: rand::random() };
+                self.group.read(|region| pick_member(region, &loads, &request))
+            });
+            let Some(picked) = picked else { return Ok(None) };
+            let (sandbox_id, node_id) = (picked.sandbox_id, picked.node_id);
+            let claim_id = ClaimId(Uuid::new_v4());
+            let command = RegionCommand::ClaimWarm {
+                sandbox_id,
+                claim_id,
+                sandbox: Box::new(NewSandbox { node_id, ..sandbox(sandbox_id) }),
+                now_ms: now_ms(),
+            };
+            // Ask the owner while the claim is being committed, as it learns of the commit as soon as this node does.
+            let question = ClaimQuestion { sandbox_id, claim_id, trace: traces::current() };
+            let mut granted = Box::pin(self.claims.until_granted(node_id, question));
+            let mut answered = None;
+            let decided = {
+                let mut decided = Box::pin(self.group.propose(command));
+                loop {
+                    tokio::select! {
+                        decided = &mut decided => break decided,
+                        answer = &mut granted, if answered.is_none() => answered = Some(answer),
+                    }
+                }
+            };
+            let commit_us = began.elapsed().as_micros() as u64;
+            match decided.map_err(unavailable)? {
+                RegionOutcome::Applied => {}
+                RegionOutcome::Rejected(
+                    rejection @ (RegionRejection::NameTaken(_)
+                    | RegionRejection::OverQuota { .. }
+                    | RegionRejection::TooLarge { .. }
+                    | RegionRejection::WrongRegion),
+                ) => return Err(rejected(rejection)),
+                RegionOutcome::Rejected(rejection) => {
+                    info!(%sandbox_id, %node_id, %rejection, "warm sandbox not claimed, trying another");
+                    continue;
+                }
+            }
+            let answer = match answered {
+                Some(answer) => answer,
+                None => granted.await,
+            };
+            let took_us = began.elapsed().as_micros() as u64;
+            return match answer {
+                ClaimAnswer::Granted => {
+                    info!(%sandbox_id, %node_id, commit_us, took_us, "claimed");
+                    let record = |state: &atoll_consensus::state::region::RegionState| {
+                        state.sandboxes.get(&sandbox_id).map(|record| self.view(sandbox_id, record))
+                    };
+                    Ok(self.group.read(record))
+                }
+                ClaimAnswer::Failed(reason) => {
+                    warn!(%sandbox_id, %node_id, reason, took_us, "claimed sandbox is not what was asked for, making one");
+                    self.wish(sandbox_id, Desired::Deleted).await?;
+                    Ok(None)
+                }
+            };
+        }
+        Ok(None)
+    }
+
+    /// Deletes members to make room for a new sandbox, and returns the node. `None` if that would not help.
+    pub(crate) async fn room_of_members(
+        &self,
+        needs: Needs,
+        refused_by: &BTreeSet<NodeId>,
+    ) -> Option<NodeId> {
+        let loads = self.peers.loads();
+        let room = self.group.read(|region| make_room(region, &loads, needs, refused_by));
+        let (node_id, members) = room?;
+        self.retire(node_id, members).await;
+        Some(node_id)
+    }
+
+    /// Makes room for an existing sandbox to run on its node. False if that would not help.
+    pub(crate) async fn room_of_members_for(&self, view: &SandboxView) -> bool {
+        let record = &view.record;
+        let has = NodeUsage::of(record.spec.resources, record.desired);
+        let more = NodeUsage::of(record.spec.resources, Desired::Running).less(has);
+        self.room_of_members_on(record.placement.node_id, more).await
+    }
+
+    /// Makes room for more CPU and memory on one node. False if that would not help.
+    pub(crate) async fn room_of_members_on(&self, node_id: NodeId, more: NodeUsage) -> bool {
+        let members = self.group.read(|region| make_room_on(region, node_id, more.cpu, more.memory_gib));
+        let Some(members) = members else { return false };
+        self.retire(node_id, members).await;
+        true
+    }
+
+    /// Members that were claimed meanwhile stay. If room is still missing then, `apply` rejects the next proposal.
+    async fn retire(&self, node_id: NodeId, members: Vec<SandboxId>) {
+        info!(%node_id, members = members.len(), "warm sandboxes make room for one that was asked for");
+        let retired = members
+            .into_iter()
+            .map(|sandbox_id| self.group.propose(RegionCommand::RetireWarm { sandbox_id, now_ms: now_ms() }));
+        for outcome in join_all(retired).await {
+            if let Err(error) = outcome {
+                warn!(%node_id, %error, "warm sandbox not retired");
+            }
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! Verbs on a sandbox's disk: snapshot, fork, archive and restore. The owner captures the disk; the verbs request that
+//! and wait for the result in the local replica.
+
+use std::time::Duration;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{Generation, NodeId, SandboxId};
+use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
+use atoll_api::tokens::PreviewToken;
+use atoll_cluster::owner::captures::{enter_snapshot, snapshot_named};
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::place::Needs;
+use atoll_consensus::state::region::{Disk, Intervals, MemoryWish, NewSandbox, RegionCommand, SandboxRecord};
+use atoll_ops::{SandboxReference, SandboxView, VerbError, sandboxes as ask};
+use tracing::info;
+
+use crate::plane::not_found;
+use crate::region::{RegionVerbs, unavailable};
+
+/// Requests return after this even if the disk is not captured yet, which the sandbox's state then shows.
+const TAKEN_DEADLINE: Duration = Duration::from_secs(30);
+/// For a checkpoint and its copy.
+const SAVED_WITHIN: Duration = Duration::from_secs(20);
+const FORK_WITHOUT_MEMORY: &str =
+    "leave memory out to fork its files alone; sandboxes with the label atoll/isolation: gvisor have both";
+/// Maximum forks named in an error message.
+const NAMED_MAX: usize = 3;
+/// Maximum ancestors returned for one sandbox.
+const ANCESTORS_MAX: usize = 1_000;
+
+impl RegionVerbs {
+    pub(crate) async fn snapshot_of(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+        name: String,
+        memory: Option<bool>,
+    ) -> Result<SandboxView, VerbError> {
+        let view = self.reachable(caller, sandbox).await?;
+        // Whatever is mounted in it stays behind, and its programs would miss that.
+        let mounts = !view.record.spec.volumes.mounted().is_empty() || !view.record.spec.buckets.is_empty();
+        let memory = match memory {
+            Some(true) if !mounts => self.memory_wish(&view.record, None)?,
+            _ => MemoryWish::Nothing,
+        };
+        self.cluster.linearize().await.map_err(unavailable)?;
+        if self.cluster.read(|state| snapshot_named(state, &view.record, &name)).is_some() {
+            return Err(VerbError::Conflict(format!("a snapshot named {name} exists already")));
+        }
+        let (sandbox_id, id) = (view.sandbox_id, uuid::Uuid::new_v4());
+        if let (Phase::Archived, Disk::Checkpoint(checkpoint)) = (&view.record.phase, &view.record.disk) {
+            enter_snapshot(&self.cluster, sandbox_id, &view.record, id, &name, checkpoint, None)
+                .await
+                .map_err(unavailable)?
+                .map_err(VerbError::Conflict)?;
+            return Ok(view);
+        }
+        self.propose(RegionCommand::SnapshotSandbox { sandbox_id, id, name, now_ms: now_ms(), memory })
+            .await?;
+        let is_ours =
+            |record: &SandboxRecord| record.snapshot_taken.as_ref().filter(|taken| taken.id == id).cloned();
+        let settled = self.settled(sandbox_id, TAKEN_DEADLINE, |record| is_ours(record).is_some()).await?;
+        let view = settled.ok_or_else(|| not_found(sandbox))?;
+        match is_ours(&view.record).and_then(|taken| taken.failure) {
+            None => Ok(view),
+            Some(reason) => Err(VerbError::Unavailable {
+                message: format!("the snapshot was not made: {reason}"),
+                retry_after_s: 1,
+            }),
+        }
+    }
+
+    pub(crate) async fn fork(&self, caller: &Caller, fork: ask::Fork) -> Result<SandboxView, VerbError> {
+        let ask::Fork { sandbox, name, request, memory } = fork;
+        if let Some(request) = request {
+            self.cluster.require(Feature::SandboxTokens, "does not recognize a repeated fork")?;
+            if let Some(sandbox_id) = self.created_by(caller, request) {
+                return self.made(sandbox_id).await;
+            }
+        }
+        let view = self.reachable(caller, &sandbox).await?;
+        if view.record.spec.isolation
+            < self.cluster.read(|state| state.required_isolation(caller.organization_id))
+        {
+            let why = "your organization's new sandboxes run on gVisor, unlike this one: make a snapshot of it, and a sandbox of that";
+            return Err(VerbError::Forbidden(why.into()));
+        }
+        let memory = self.memory_wish(&view.record, memory)?;
+        let near = self.beside_volumes(&view, view.record.placement.node_id);
+        let (parent, record) = (view.sandbox_id, view.record);
+        let sandbox_id = SandboxId::new(parent.region(), rand::random());
+        let new = NewSandbox {
+            organization_id: record.organization_id,
+            name: name.unwrap_or_else(|| sandbox_id.to_string()),
+            spec: SandboxSpec { link: None, ..record.spec },
+            labels: record.labels,
+            public: record.public,
+            intervals: Intervals {
+                auto_stop_minutes: record.auto_stop_minutes,
+                auto_pause_minutes: record.auto_pause_minutes,
+                auto_archive_minutes: record.auto_archive_minutes,
+                auto_delete_minutes: record.auto_delete_minutes,
+            },
+            preview_token_hash: PreviewToken::derive(self.secrets.now().reveal(), sandbox_id).hash(),
+            node_id: record.placement.node_id,
+            destroy_at_ms: None,
+            request,
+            // Its parent's node has yet to copy it.
+            memory: None,
+        };
+        // The parent's own node has the disk already.
+        let near = near?;
+        let placed = self.place(Needs::from(&new.spec), near, |node_id| RegionCommand::ForkSandbox {
+            parent,
+            sandbox_id,
+            sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),
+            now_ms: now_ms(),
+            memory,
+        });
+        let _told = placed.await?;
+        info!(%parent, %sandbox_id, ?memory, "forked");
+        let view = self.made(sandbox_id).await?;
+        match &view.record.phase {
+            // Nobody could do anything with it but delete it.
+            Phase::Failed { reason } if memory == MemoryWish::Everything && view.record.is_disk_awaited() => {
+                let message = format!("the sandbox was not forked: {reason}; {FORK_WITHOUT_MEMORY}");
+                self.wish(sandbox_id, Desired::Deleted).await?;
+                Err(VerbError::Conflict(message))
+            }
+            _ => Ok(view),
+        }
+    }
+
+    /// What a fork or a snapshot is to get of a sandbox's memory. Only gVisor can copy that, and only the sandbox's node knows for sure whether it has that.
+    fn memory_wish(&self, parent: &SandboxRecord, asked: Option<bool>) -> Result<MemoryWish, VerbError> {
+        let has_memory = matches!(parent.phase, Phase::Running | Phase::Paused);
+        if asked == Some(false) || !has_memory {
+            return Ok(MemoryWish::Nothing);
+        }
+        if parent.spec.docker {
+            let refusal = "the memory of a sandbox with Docker cannot be copied: leave memory out".to_owned();
+            return asked.map_or(Ok(MemoryWish::Nothing), |_| Err(VerbError::Conflict(refusal)));
+        }
+        let is_known = self.cluster.require(Feature::MemoryForks, "copies no memory");
+        let node = |node_id: &NodeId| self.group.read(|state| state.nodes.get(node_id).cloned());
+        let has_gvisor = node(&parent.placement.node_id).is_some_and(|node| !node.isolation.is_default());
+        match asked {
+            Some(true) if has_gvisor => Ok(is_known.map(|()| MemoryWish::Everything)?),
+            Some(true) => Err(VerbError::Conflict(format!(
+                "the sandbox shares the kernel of its node, which cannot copy memory: {FORK_WITHOUT_MEMORY}"
+            ))),
+            _ if has_gvisor && is_known.is_ok() => Ok(MemoryWish::WhatCanBeHad),
+            _ => Ok(MemoryWish::Nothing),
+        }
+    }
+
+    pub(crate) async fn forks(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<Vec<SandboxView>, VerbError> {
+        let parent = self.found(caller, sandbox).await?.sandbox_id;
+        let forks = self.group.read(|state| {
+            let forks =
+                state.forks(parent).filter(|(_, fork)| fork.organization_id == caller.organization_id);
+            forks.map(|(sandbox_id, record)| self.view(sandbox_id, record)).collect()
+        });
+        Ok(forks)
+    }
+
+    pub(crate) async fn ancestors(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<Vec<SandboxView>, VerbError> {
+        let mut parent = self.found(caller, sandbox).await?.record.parent;
+        let mut ancestors = Vec::new();
+        while let Some(sandbox_id) = parent.take()
+            && ancestors.len() < ANCESTORS_MAX
+            && let Ok(view) = self.find(caller, &sandbox_id.into())
+        {
+            parent = view.record.parent;
+            ancestors.push(view);
+        }
+        Ok(ancestors)
+    }
+
+    pub(crate) async fn archive(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<SandboxView, VerbError> {
+        let view = self.reachable(caller, sandbox).await?;
+        if view.record.desired == Desired::Archived {
+            return Err(VerbError::BadRequest("the sandbox is archived already".to_owned()));
+        }
+        self.wish(view.sandbox_id, Desired::Archived).await?;
+        let settled = self
+            .settled(view.sandbox_id, TAKEN_DEADLINE, |record| {
+                record.is_archived() || record.desired != Desired::Archived
+            })
+            .await?;
+        let view = settled.ok_or_else(|| not_found(sandbox))?;
+        match &view.record.archive_failure {
+            Some(reason) if view.record.desired == Desired::Stopped => Err(VerbError::Unavailable {
+                message: format!("the sandbox was not archived and is stopped as before: {reason}"),
+                retry_after_s: 5,
+            }),
+            _ => Ok(view),
+        }
+    }
+
+    /// Restores an archived sandbox on any node with room, preferably one that holds its disk.
+    pub(crate) async fn restore(&self, view: &SandboxView) -> Result<(), VerbError> {
+        let SandboxView { sandbox_id, record, .. } = view;
+        let (sandbox_id, Disk::Checkpoint(checkpoint)) = (*sandbox_id, &record.disk) else {
+            return Err(VerbError::Conflict("the sandbox is being archived".to_owned()));
+        };
+        if !record.is_archived() {
+            return Err(VerbError::Conflict("the sandbox is being archived".to_owned()));
+        }
+        let generation = Generation(record.placement.generation.0.saturating_add(1));
+        let loads = self.peers.loads();
+        let is_heard = |node_id: &&NodeId| loads.contains_key(*node_id) || **node_id == self.peers.me();
+        let near = checkpoint.holders.iter().find(is_heard).copied().unwrap_or(self.peers.me());
+        let at = self.beside_volumes(view, near)?;
+        let placed = self.place(Needs::from(&record.spec), at, |node_id| RegionCommand::RestoreSandbox {
+            sandbox_id,
+            placement: Placement { node_id, generation },
+            now_ms: now_ms(),
+        });
+        drop(placed.await?);
+        Ok(())
+    }
+
+    pub(crate) async fn save(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<SandboxView, VerbError> {
+        let view = self.found(caller, sandbox).await?;
+        let (sandbox_id, record) = (view.sandbox_id, &view.record);
+        self.cluster.require(Feature::Checkpoints, "take no checkpoints")?;
+        if !matches!(record.phase, Phase::Running | Phase::Stopped) {
+            return Ok(view);
+        }
+        let saved = tokio::time::timeout(SAVED_WITHIN, self.until_saved(sandbox_id, record.clone())).await;
+        let saved = saved.unwrap_or_else(|_| Err("its disk is still being saved".to_owned()));
+        saved.map_err(|message| VerbError::Unavailable { message, retry_after_s: 5 })?;
+        self.find(caller, sandbox)
+    }
+
+    async fn until_saved(&self, sandbox_id: SandboxId, mut record: SandboxRecord) -> Result<(), String> {
+        let taken_at =
+            |record: &SandboxRecord| record.checkpoint.as_ref().map(|checkpoint| checkpoint.taken_at_ms);
+        let mut changes = self.group.changes();
+        // The first one to arrive may have been begun before somebody asked.
+        for _ in 0..2 {
+            if !self.saving.begin(sandbox_id, &record).await? {
+                return Ok(());
+            }
+            let before = taken_at(&record);
+            loop {
+                changes.borrow_and_update();
+                let now = self.group.read(|state| state.sandboxes.get(&sandbox_id).cloned());
+                record = now.ok_or("it was deleted meanwhile")?;
+                if taken_at(&record) != before {
+                    break;
+                }
+                changes.changed().await.map_err(|_| "the node is stopping")?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds a sandbox to delete, and fails if it has forks.
+    pub(crate) async fn found_without_forks(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<SandboxView, VerbError> {
+        let view = self.found(caller, sandbox).await?;
+        let forks: Vec<String> = self.group.read(|state| {
+            state.forks(view.sandbox_id).map(|(_, fork)| fork.name.clone()).take(NAMED_MAX + 1).collect()
+        });
+        if forks.is_empty() {
+            return Ok(view);
+        }
+        let more = if forks.len() > NAMED_MAX { " and others" } else { "" };
+        let named = forks[..forks.len().min(NAMED_MAX)].join(", ");
+        Err(VerbError::BadRequest(format!("the sandbox has forks: delete {named}{more} first")))
+    }
+
+    /// Finds the sandbox, and fails if its node is lost, as only that has the disk.
+    async fn reachable(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<SandboxView, VerbError> {
+        let view = self.found(caller, sandbox).await?;
+        match view.record.phase {
+            Phase::Lost => Err(VerbError::Unavailable {
+                message: "the sandbox's node cannot be reached; its disk is there when the node is back"
+                    .into(),
+                retry_after_s: 5,
+            }),
+            _ => Ok(view),
+        }
+    }
+}

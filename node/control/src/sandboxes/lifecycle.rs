@@ -1,0 +1,118 @@
+//! Starts, stops, pauses and deletes: proposes the desired state, then waits for the owner's report.
+
+use std::time::Duration;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_common::clock::now_ms;
+use atoll_consensus::state::region::RegionCommand;
+use atoll_ops::*;
+use tracing::info;
+
+use crate::plane::not_found;
+use crate::region::{RegionVerbs, SETTLE_DEADLINE};
+
+/// Includes the grace period that the sandbox's processes get.
+const STOP_DEADLINE: Duration = Duration::from_secs(30);
+
+impl RegionVerbs {
+    pub(crate) async fn start(
+        &self,
+        caller: &Caller,
+        sandbox: SandboxReference,
+    ) -> Result<SandboxView, VerbError> {
+        let mut view = self.found(caller, &sandbox).await?;
+        loop {
+            view = self.started(&sandbox, self.brought_to_volumes(caller, view).await?).await?;
+            // Its node may come back before another one has taken it.
+            if view.record.phase != Phase::Stopped || !self.is_left_behind(&view) {
+                return Ok(view);
+            }
+        }
+    }
+
+    async fn started(&self, sandbox: &SandboxReference, view: SandboxView) -> Result<SandboxView, VerbError> {
+        let was_lost = view.record.phase == Phase::Lost;
+        if was_lost && !self.group.read(|state| state.may_restart(&view.record)) {
+            return Err(VerbError::Unavailable {
+                message: "the sandbox's node cannot be reached; it can be started when the node is back"
+                    .into(),
+                retry_after_s: 5,
+            });
+        }
+        if view.record.desired == Desired::Archived {
+            self.restore(&view).await?;
+        } else if !(view.record.phase == Phase::Running && view.record.desired == Desired::Running) {
+            match self.wish(view.sandbox_id, Desired::Running).await {
+                Err(VerbError::NoRoom(_)) if self.room_of_members_for(&view).await => {
+                    self.wish(view.sandbox_id, Desired::Running).await?;
+                }
+                wished => wished?,
+            }
+        }
+        let settled = self
+            .settled(view.sandbox_id, SETTLE_DEADLINE, |record| {
+                // Stopped: again, by its owner or by somebody else.
+                matches!(record.phase, Phase::Running | Phase::Stopped | Phase::Failed { .. })
+                    || record.phase == Phase::Lost && !was_lost
+            })
+            .await?;
+        settled.ok_or_else(|| not_found(sandbox))
+    }
+
+    pub(crate) async fn stop(
+        &self,
+        caller: &Caller,
+        sandbox: SandboxReference,
+    ) -> Result<SandboxView, VerbError> {
+        let view = self.found_to_change(caller, &sandbox).await?;
+        self.wish(view.sandbox_id, Desired::Stopped).await?;
+        let settled = self
+            .settled(view.sandbox_id, STOP_DEADLINE, |record| {
+                // It may have been started again already.
+                record.desired == Desired::Running
+                    || matches!(record.phase, Phase::Stopped | Phase::Failed { .. } | Phase::Lost)
+            })
+            .await?;
+        // An ephemeral sandbox is deleted when it stops. Return its last record, marked as deleted.
+        Ok(settled.unwrap_or_else(|| deleted(view)))
+    }
+
+    pub(crate) async fn pause(
+        &self,
+        caller: &Caller,
+        sandbox: SandboxReference,
+    ) -> Result<SandboxView, VerbError> {
+        let view = self.found_to_change(caller, &sandbox).await?;
+        self.wish(view.sandbox_id, Desired::Paused).await?;
+        let settled = self
+            .settled(view.sandbox_id, STOP_DEADLINE, |record| {
+                // It may have been resumed already.
+                record.desired != Desired::Paused
+                    || matches!(record.phase, Phase::Paused | Phase::Failed { .. } | Phase::Lost)
+            })
+            .await?;
+        settled.ok_or_else(|| not_found(&sandbox))
+    }
+
+    pub(crate) async fn delete(
+        &self,
+        caller: &Caller,
+        sandbox: SandboxReference,
+    ) -> Result<SandboxView, VerbError> {
+        let view = self.found_without_forks(caller, &sandbox).await?;
+        self.wish(view.sandbox_id, Desired::Deleted).await?;
+        info!(sandbox_id = %view.sandbox_id, "deleted");
+        Ok(deleted(view))
+    }
+
+    pub(crate) async fn wish(&self, sandbox_id: SandboxId, desired: Desired) -> Result<(), VerbError> {
+        self.propose(RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }).await
+    }
+}
+
+fn deleted(mut view: SandboxView) -> SandboxView {
+    view.record.desired = Desired::Deleted;
+    view
+}

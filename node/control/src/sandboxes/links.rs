@@ -1,0 +1,73 @@
+//! Linked sandboxes: in which region they are created, and which sandboxes they may be linked to.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{RegionName, RequestId};
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_consensus::Feature;
+use atoll_ops::sandboxes::Get;
+use atoll_ops::*;
+
+use crate::organizations::default_region;
+use crate::plane::{ControlPlane, not_found};
+use crate::region::RegionVerbs;
+use crate::requirements::known_region;
+
+impl ControlPlane {
+    /// The region to create a sandbox in: that of its volumes, or of the sandbox that it is linked to, or else `target`, or else this one.
+    pub(crate) async fn region_of(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        create: &CreateSandbox,
+    ) -> Result<RegionName, VerbError> {
+        if let Some(region) = &create.target {
+            known_region(&self.cluster, region)?;
+        }
+        if let Some(region) = self.region_of_volumes(caller, request_id, create).await? {
+            return Ok(region);
+        }
+        let Some(sandbox) = &create.linked_to else {
+            return Ok(create
+                .target
+                .clone()
+                .unwrap_or_else(|| default_region(&self.cluster, &self.home, caller)));
+        };
+        self.cluster.require(Feature::LinkedSandboxes, "knows no linked sandboxes")?;
+        let region = match sandbox {
+            SandboxReference::Id(id) => self.region_by_ordinal(id.region()).ok_or_else(|| not_found(id))?,
+            SandboxReference::Name(_) => {
+                let get = Get { sandbox: sandbox.clone() };
+                Get::read(self.perform_by_name(caller, request_id, get.into()).await?)?.region
+            }
+        };
+        match &create.target {
+            Some(target) if *target != region => Err(VerbError::BadRequest(format!(
+                "sandbox {sandbox} is in region {region}, and what is linked to it must be there, too: target cannot be {target}"
+            ))),
+            _ => Ok(region),
+        }
+    }
+}
+
+impl RegionVerbs {
+    /// Finds the sandbox to link to, and fails if nothing can be linked to it.
+    pub(crate) async fn linkable(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<SandboxView, VerbError> {
+        let view = self.found(caller, sandbox).await?;
+        let record = &view.record;
+        let why_not = if let Some(link) = &record.spec.link {
+            format!("it is itself linked to {}: link to that one", link.to_name)
+        } else if (record.desired, &record.phase) != (Desired::Running, &Phase::Running) {
+            "it is not running: start it first".to_owned()
+        } else if self.peers.cannot_link(record.placement.node_id) {
+            "its node runs sandboxes by Docker, which has no networks for that: use nodes with the embedded runtime"
+                .to_owned()
+        } else {
+            return Ok(view);
+        };
+        Err(VerbError::BadRequest(format!("nothing can be linked to sandbox {sandbox}: {why_not}")))
+    }
+}

@@ -1,0 +1,175 @@
+//! Finds sandboxes in the local replica, one or many, and waits there for them to change.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use atoll_api::access::Caller;
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::Desired;
+use atoll_consensus::state::region::{Cursor, SandboxRecord};
+use atoll_ops::*;
+
+use crate::listing::matching::{Wanted, order};
+use crate::plane::not_found;
+use crate::region::{RegionVerbs, bad_request};
+
+impl RegionVerbs {
+    pub(crate) async fn found(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<SandboxView, VerbError> {
+        self.linearize().await?;
+        self.find(caller, sandbox)
+    }
+
+    /// For changes that `apply` validates, so that the record may be stale. Reads linearizably only for an id that the
+    /// local replica lacks, as it may be new, and for a name, as it may belong to another sandbox by now.
+    pub(crate) async fn found_to_change(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<SandboxView, VerbError> {
+        if let SandboxReference::Id(_) = sandbox
+            && let Ok(view) = self.find(caller, sandbox)
+        {
+            return Ok(view);
+        }
+        self.found(caller, sandbox).await
+    }
+
+    pub(crate) fn find(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<SandboxView, VerbError> {
+        self.group
+            .read(|state| {
+                let sandbox_id = match sandbox {
+                    SandboxReference::Id(id) => *id,
+                    SandboxReference::Name(name) => *state.names.get(&caller.organization_id)?.get(name)?,
+                };
+                let record = state.sandboxes.get(&sandbox_id)?;
+                let theirs = record.organization_id == caller.organization_id
+                    && record.desired != Desired::Deleted
+                    && record.member_of().is_none()
+                    && !record.is_volume();
+                theirs.then(|| self.view(sandbox_id, record))
+            })
+            .map(|view| self.with_build(view))
+            .ok_or_else(|| not_found(sandbox))
+    }
+
+    /// Waits until `settled` holds in the local replica, which includes what this node has proposed. On the deadline,
+    /// or when the node stops, returns the sandbox as it is by then. `None` if it was deleted.
+    pub(crate) async fn settled(
+        &self,
+        sandbox_id: SandboxId,
+        deadline: Duration,
+        settled: impl Fn(&SandboxRecord) -> bool,
+    ) -> Result<Option<SandboxView>, VerbError> {
+        let until = Instant::now() + deadline;
+        let mut changes = self.group.changes();
+        loop {
+            changes.borrow_and_update();
+            let seen = self.group.read(|state| {
+                let record = state.sandboxes.get(&sandbox_id)?;
+                (record.desired != Desired::Deleted).then(|| (settled(record), self.view(sandbox_id, record)))
+            });
+            match seen.map(|(is_settled, view)| (is_settled, self.with_build(view))) {
+                None => return Ok(None),
+                Some((true, view)) => return Ok(Some(view)),
+                Some((false, view)) => {
+                    let left = until.saturating_duration_since(Instant::now());
+                    let changed = tokio::select! {
+                        changed = tokio::time::timeout(left, changes.changed()) => changed,
+                        _ = self.draining.cancelled() => return Ok(Some(view)),
+                    };
+                    match changed {
+                        Ok(Ok(())) => {}
+                        Ok(Err(_)) => {
+                            return Err(VerbError::Unavailable {
+                                message: "node is stopping".into(),
+                                retry_after_s: 1,
+                            });
+                        }
+                        Err(_) => return Ok(Some(view)),
+                    }
+                }
+            }
+        }
+    }
+
+    pub(crate) fn view(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> SandboxView {
+        SandboxView {
+            sandbox_id,
+            region: self.region.clone(),
+            record: record.clone(),
+            last_activity_at_ms: self.last_use()(sandbox_id, record),
+            build: None,
+        }
+    }
+
+    pub(crate) fn kept_order(&self, caller: &Caller, number: u64) -> Option<Order> {
+        self.orders.find(caller.organization_id, number, Instant::now()).map(Arc::unwrap_or_clone)
+    }
+
+    pub(crate) fn last_use(&self) -> impl Fn(SandboxId, &SandboxRecord) -> u64 {
+        move |sandbox_id, record| {
+            record.changed_by_use_at_ms().max(self.activity.last_ms(sandbox_id).unwrap_or(0))
+        }
+    }
+
+    pub(crate) async fn list(&self, caller: &Caller, list: ListSandboxes) -> Result<SandboxPage, VerbError> {
+        self.linearize().await?;
+        let after = list.cursor.as_deref().map(str::parse::<Cursor>).transpose().map_err(bad_request)?;
+        let last_use = self.last_use();
+        let wanted = Wanted::new(&list, &last_use);
+        // Lock order: the cluster's state, then the region's.
+        let (items, next_cursor) = self.cluster.read(|cluster| {
+            self.group.read(|state| {
+                let is_wanted =
+                    |sandbox_id, record: &SandboxRecord| wanted.matches(cluster, sandbox_id, record);
+                let page = state.list(caller.organization_id, is_wanted, after, list.limit as usize);
+                let items = page
+                    .items
+                    .into_iter()
+                    .map(|(sandbox_id, record)| self.view(sandbox_id, record))
+                    .collect();
+                (items, page.next.map(|next| next.to_string()))
+            })
+        });
+        Ok(SandboxPage { items, next_cursor, unreachable_regions: Vec::new(), total: None })
+    }
+
+    pub(crate) async fn order(
+        &self,
+        caller: &Caller,
+        list: &ListSandboxes,
+    ) -> Result<Vec<(SortKey, SandboxId)>, VerbError> {
+        self.linearize().await?;
+        let last_use = self.last_use();
+        Ok(self.cluster.read(|cluster| {
+            self.group
+                .read(|state| order(cluster, state, &self.region, caller.organization_id, list, &last_use))
+        }))
+    }
+
+    pub(crate) async fn listed(
+        &self,
+        caller: &Caller,
+        list: &ListSandboxes,
+        sandbox_ids: &[SandboxId],
+    ) -> Result<Vec<SandboxView>, VerbError> {
+        self.linearize().await?;
+        let last_use = self.last_use();
+        let wanted = Wanted::new(list, &last_use);
+        Ok(self.cluster.read(|cluster| {
+            self.group.read(|state| {
+                let records = sandbox_ids.iter().filter_map(|id| Some((*id, state.sandboxes.get(id)?)));
+                records
+                    .filter(|(_, record)| record.organization_id == caller.organization_id)
+                    .filter(|(_, record)| list.bounds.with_warm || record.member_of().is_none())
+                    .filter(|(sandbox_id, record)| wanted.matches(cluster, *sandbox_id, record))
+                    .map(|(sandbox_id, record)| self.view(sandbox_id, record))
+                    .collect()
+            })
+        }))
+    }
+}

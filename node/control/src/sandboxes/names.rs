@@ -1,0 +1,150 @@
+//! Keeps names of sandboxes unique over all regions: reserve the name in the group `cluster`, ask the other regions, create, release.
+//!
+//! A region that is lost must not stop the others. So whoever does not answer in time is passed over, and then a name can come twice.
+
+use std::time::Duration;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{RegionName, RequestId};
+use atoll_api::sandbox::Desired;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, NameReservation};
+use atoll_consensus::state::region::CreateRequest;
+use atoll_ops::sandboxes::{self as ask, SandboxVerb};
+use atoll_ops::*;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, warn};
+use uuid::Uuid;
+
+use crate::plane::ControlPlane;
+
+/// For the group `cluster`, and again for the regions: several round trips around the Earth.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(2);
+/// For the reservation of a create that has just ended.
+const RELEASED_WITHIN: Duration = Duration::from_secs(2);
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
+
+impl ControlPlane {
+    /// Carries out a verb in a region, unless it would give a sandbox a name that another region has.
+    pub(crate) async fn perform_naming(
+        &self,
+        region: &RegionName,
+        caller: &Caller,
+        request_id: &RequestId,
+        verb: SandboxVerb,
+    ) -> Result<VerbAnswer, VerbError> {
+        let others: Vec<RegionName> = self.cluster.read(|state| {
+            let has_nodes = |other: &&RegionName| state.nodes.values().any(|node| node.region == **other);
+            state.regions.keys().filter(|other| *other != region).filter(has_nodes).cloned().collect()
+        });
+        let Some((name, request)) = new_name(&verb).filter(|_| !others.is_empty() && !self.names_per_region)
+        else {
+            return Box::pin(self.perform_in(region, caller, request_id, verb)).await;
+        };
+        let reservation = self.reserve(region, caller, &name).await?;
+        let is_repeated = |view: &SandboxView| {
+            request.zip(view.record.request).is_some_and(|(now, before)| now.key == before.key)
+        };
+        let region = match self.bearer(&others, caller, request_id, &name).await {
+            None => Ok(region.clone()),
+            Some(view) if is_repeated(&view) => Ok(view.region),
+            Some(view) => Err(VerbError::Conflict(format!(
+                "a sandbox named {name} exists already in region {}",
+                view.region
+            ))),
+        };
+        let answer = match region {
+            Ok(region) => Box::pin(self.perform_in(&region, caller, request_id, verb)).await,
+            Err(taken) => Err(taken),
+        };
+        let may_yet_happen = matches!(answer, Err(VerbError::Unavailable { .. } | VerbError::TimedOut(_)));
+        if let Some(id) = reservation.filter(|_| !may_yet_happen) {
+            self.release(id);
+        }
+        answer
+    }
+
+    /// `None`: the cluster takes no reservations yet.
+    async fn reserve(
+        &self,
+        region: &RegionName,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<Option<Uuid>, VerbError> {
+        if !self.cluster.supports(Feature::GlobalNames) {
+            return Ok(None);
+        }
+        let (id, began) = (Uuid::new_v4(), Instant::now());
+        let reservation = NameReservation {
+            organization_id: caller.organization_id,
+            name: name.to_owned(),
+            region: region.clone(),
+            until_ms: now_ms() + VERB_DEADLINE_MS,
+        };
+        loop {
+            let reserve =
+                ClusterCommand::ReserveName { id, reservation: reservation.clone(), now_ms: now_ms() };
+            match timeout(ANSWERED_WITHIN, self.cluster.propose(reserve)).await {
+                Ok(Ok(ClusterOutcome::Applied)) => return Ok(Some(id)),
+                Ok(Ok(ClusterOutcome::Rejected(_))) if began.elapsed() < RELEASED_WITHIN => {
+                    sleep(ASK_AGAIN_AFTER).await
+                }
+                Ok(Ok(ClusterOutcome::Rejected(rejection))) => {
+                    return Err(VerbError::Unavailable { message: rejection.to_string(), retry_after_s: 1 });
+                }
+                Ok(Err(_)) | Err(_) => {
+                    warn!(name, "the cluster does not answer, so the name may not be reserved");
+                    return Ok(Some(id));
+                }
+            }
+        }
+    }
+
+    /// The client need not wait for it.
+    fn release(&self, id: Uuid) {
+        let (cluster, draining) = (self.cluster.clone(), self.region_verbs.draining.clone());
+        self.tasks.spawn(async move {
+            let releasing = cluster.propose(ClusterCommand::ReleaseName { id });
+            if let Some(Err(error)) = draining.run_until_cancelled(releasing).await {
+                debug!(%error, "a name stays reserved until its time is over");
+            }
+        });
+    }
+
+    /// The sandbox that has the name in one of these regions.
+    async fn bearer(
+        &self,
+        regions: &[RegionName],
+        caller: &Caller,
+        request_id: &RequestId,
+        name: &str,
+    ) -> Option<SandboxView> {
+        let asked = regions.iter().map(|region| async move {
+            let get = ask::Get { sandbox: SandboxReference::Name(name.to_owned()) };
+            match timeout(ANSWERED_WITHIN, Box::pin(self.perform_in(region, caller, request_id, get.into())))
+                .await
+            {
+                // One that has waited for room in vain is still shown, but has given its name up.
+                Ok(Ok(answer)) => {
+                    ask::Get::read(answer).ok().filter(|view| view.record.desired != Desired::Deleted)
+                }
+                Ok(Err(VerbError::NotFound(_))) => None,
+                Ok(Err(_)) | Err(_) => {
+                    warn!(%region, name, "the region does not say whether it has this name");
+                    None
+                }
+            }
+        });
+        join_all(asked).await.into_iter().flatten().next()
+    }
+}
+
+fn new_name(verb: &SandboxVerb) -> Option<(String, Option<CreateRequest>)> {
+    match verb {
+        SandboxVerb::Create(ask::Create(create)) => Some((create.name.clone()?, create.request)),
+        SandboxVerb::Fork(fork) => Some((fork.name.clone()?, fork.request)),
+        _ => None,
+    }
+}

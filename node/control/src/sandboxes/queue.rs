@@ -1,0 +1,113 @@
+//! Creates that wait until a node has room, if their user or their organization has said for how long.
+
+use std::time::{Duration, Instant};
+
+use atoll_api::access::Caller;
+use atoll_api::ids::SandboxId;
+use atoll_cluster::leader::queue::barred;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::place::Needs;
+use atoll_consensus::queue::{may_get_room, turns};
+use atoll_consensus::state::region::{NewSandbox, RegionCommand};
+use atoll_ops::*;
+use tokio::time::sleep;
+use tracing::info;
+
+use super::create::LOOKS_AGAIN_AFTER;
+use crate::plane::not_found;
+use crate::region::RegionVerbs;
+
+/// The region's leader gives away free room every half second.
+const GIVES_WAY_FOR: Duration = Duration::from_millis(1_500);
+
+/// Why a sandbox was not placed.
+pub(crate) enum NotPlaced {
+    /// There may be room later.
+    Full(VerbError),
+    Refused(VerbError),
+}
+
+impl From<VerbError> for NotPlaced {
+    fn from(error: VerbError) -> NotPlaced {
+        NotPlaced::Refused(error)
+    }
+}
+
+impl From<NotPlaced> for VerbError {
+    fn from(not_placed: NotPlaced) -> VerbError {
+        let (NotPlaced::Full(error) | NotPlaced::Refused(error)) = not_placed;
+        error
+    }
+}
+
+impl RegionVerbs {
+    /// How many minutes a create waits for room; `None`: not at all. While a node of an earlier release is there, none waits.
+    pub(crate) fn patience(&self, caller: &Caller, create: &CreateSandbox) -> Option<u32> {
+        self.cluster.require(Feature::CreateQueue, "knows no queue").ok()?;
+        let of_organization = || {
+            self.cluster.read(|state| state.organizations.get(&caller.organization_id)?.default_queue_minutes)
+        };
+        // A linked sandbox must be beside one that runs now.
+        create.queue_minutes.or_else(of_organization).filter(|_| create.linked_to.is_none())
+    }
+
+    /// Waits while the leader is about to give free room to sandboxes that were asked for earlier.
+    pub(crate) async fn let_others_first(&self) {
+        let until = Instant::now() + GIVES_WAY_FOR;
+        while self.others_are_next() && Instant::now() < until {
+            sleep(LOOKS_AGAIN_AFTER).await;
+        }
+    }
+
+    fn others_are_next(&self) -> bool {
+        if self.group.read(|region| region.queue().next().is_none()) {
+            return false;
+        }
+        let (loads, barred) = (self.peers.loads(), barred(&self.cluster, &self.group, &self.peers));
+        self.group.read(|region| !turns(region, &loads, &barred).is_empty())
+    }
+
+    /// The answer to a create that found no room: a sandbox that waits, or else why there is none.
+    pub(crate) async fn queue(
+        &self,
+        sandbox_id: SandboxId,
+        snapshot_id: Option<uuid::Uuid>,
+        sandbox: NewSandbox,
+        patience: Option<u32>,
+        not_placed: NotPlaced,
+    ) -> Result<SandboxView, VerbError> {
+        let (minutes, full) = match (patience, not_placed) {
+            (Some(minutes), NotPlaced::Full(full)) => (minutes, full),
+            (_, not_placed) => return Err(not_placed.into()),
+        };
+        let needs = Needs::from(&sandbox.spec);
+        if !self.group.read(|region| may_get_room(region, needs)) {
+            return Err(full);
+        }
+        let sandbox = Box::new(sandbox);
+        let queue =
+            RegionCommand::QueueSandbox { sandbox_id, snapshot_id, minutes, sandbox, now_ms: now_ms() };
+        self.propose(queue).await?;
+        info!(%sandbox_id, minutes, "created, to wait for room");
+        let view = self.settled(sandbox_id, Duration::ZERO, |_| true).await?;
+        view.ok_or_else(|| not_found(&sandbox_id))
+    }
+
+    /// Also finds what has waited in vain, so that clients learn why it is gone.
+    pub(crate) async fn seen(
+        &self,
+        caller: &Caller,
+        sandbox: &SandboxReference,
+    ) -> Result<SandboxView, VerbError> {
+        let found = self.found(caller, sandbox).await;
+        let (Err(VerbError::NotFound(_)), SandboxReference::Id(sandbox_id)) = (&found, sandbox) else {
+            return found;
+        };
+        let timed_out = self.group.read(|region| {
+            let record = region.timed_out(caller.organization_id, *sandbox_id)?;
+            Some(self.view(*sandbox_id, record))
+        });
+        timed_out.map_or(found, Ok)
+    }
+}

@@ -1,0 +1,316 @@
+//! Volumes: folders that several sandboxes mount. Each is a sandbox of its own, which nobody connects to and which is named apart from the others;
+//! whoever mounts it is on its node.
+
+pub mod buckets;
+
+use std::time::Duration;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{NodeId, RegionName, RequestId, SandboxId};
+use atoll_api::sandbox::{Desired, Egress, Phase, Resources, SandboxSpec, VolumeMount, Volumes};
+use atoll_api::tokens::PreviewToken;
+use atoll_cluster::owner::moves::move_volume;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::place::{Needs, can_take};
+use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, Tie};
+use atoll_ops::sandboxes::{CreateVolume, Volume, VolumesOfRegion};
+use atoll_ops::spec::spec_of_default;
+use atoll_ops::volume_names::{PREFIX, volume_name};
+use atoll_ops::*;
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
+use serde::Deserialize;
+
+use crate::plane::ControlPlane;
+use crate::region::RegionVerbs;
+use crate::sandboxes::create::Where;
+
+/// Its process only waits, so nothing else is reserved for it.
+const RESOURCES: Resources = Resources { cpu: 0, memory_gib: 0, disk_gib: 10 };
+/// One whose node does not answer is shown without what it holds.
+const USAGE_WITHIN: Duration = Duration::from_secs(1);
+const ASKED_AT_ONCE: usize = 32;
+const DOCKER: &str =
+    "its node runs sandboxes by Docker, which cannot share their files: use nodes with the embedded runtime";
+
+/// SDKs up to 0.120 look for these words before they create a volume.
+fn not_found(volume: &SandboxReference) -> VerbError {
+    VerbError::NotFound(match volume {
+        SandboxReference::Id(id) => format!("Volume {id} not found"),
+        SandboxReference::Name(name) => format!("Volume with name {name} not found"),
+    })
+}
+
+impl ControlPlane {
+    /// Of all regions. One that does not answer is left out.
+    pub(crate) async fn list_volumes(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+    ) -> Result<Vec<VolumeView>, VerbError> {
+        let mut volumes = self.region_verbs.volumes(caller).await?;
+        let others = self.other_regions();
+        let asked = others
+            .iter()
+            .map(|region| self.forwarder.forward(region, caller, request_id, VolumesOfRegion {}.into()));
+        for answer in join_all(asked).await.into_iter().flatten() {
+            volumes.extend(VolumesOfRegion::read(answer)?);
+        }
+        volumes.sort_by_key(|VolumeView { disk, .. }| (disk.record.created_at_ms, disk.sandbox_id));
+        Ok(volumes)
+    }
+
+    /// The region that has the volumes which a new sandbox mounts.
+    pub(crate) async fn region_of_volumes(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        create: &CreateSandbox,
+    ) -> Result<Option<RegionName>, VerbError> {
+        let Some(first) = create.volumes.first() else { return Ok(None) };
+        self.cluster.require(Feature::Volumes, "knows no volumes")?;
+        let region = match &first.volume {
+            SandboxReference::Id(id) => {
+                self.region_by_ordinal(id.region()).ok_or_else(|| not_found(&first.volume))?
+            }
+            SandboxReference::Name(_) => {
+                let ask = Volume { volume: first.volume.clone() };
+                let found = Box::pin(self.route(caller, request_id, ask.into())).await?;
+                Volume::read(found)?.disk.region
+            }
+        };
+        match &create.target {
+            Some(target) if *target != region => Err(VerbError::BadRequest(format!(
+                "volume {} is in region {region}, and who mounts it must be there, too: target cannot be {target}",
+                first.volume
+            ))),
+            _ => Ok(Some(region)),
+        }
+    }
+}
+
+impl RegionVerbs {
+    pub(crate) async fn volumes(&self, caller: &Caller) -> Result<Vec<VolumeView>, VerbError> {
+        self.linearize().await?;
+        let disks: Vec<SandboxView> = self.group.read(|state| {
+            let volumes = state.volumes(caller.organization_id);
+            let kept = volumes.filter(|(_, record)| record.desired != Desired::Deleted);
+            kept.map(|(sandbox_id, record)| self.view(sandbox_id, record)).collect()
+        });
+        let views = disks.into_iter().map(|disk| self.with_usage(caller, disk));
+        Ok(stream::iter(views).buffered(ASKED_AT_ONCE).collect().await)
+    }
+
+    pub(crate) async fn volume(
+        &self,
+        caller: &Caller,
+        volume: &SandboxReference,
+    ) -> Result<VolumeView, VerbError> {
+        let disk = self.disk_of(caller, volume).await?;
+        Ok(self.with_usage(caller, disk).await)
+    }
+
+    /// Asks the volume's own daemon, to which no door leads.
+    async fn with_usage(&self, caller: &Caller, disk: SandboxView) -> VolumeView {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct Usage {
+            disk_used: u64,
+        }
+        // Who may see a volume may not reach into sandboxes for that.
+        let caller = Caller { permissions: None, ..caller.clone() };
+        let facts = disk.record.facts_of(disk.sandbox_id);
+        let asked = tokio::time::timeout(USAGE_WITHIN, self.metrics_of(&caller, &facts)).await;
+        let said = asked.ok().and_then(Result::ok).and_then(|Metrics(said)| said);
+        let usage = said.and_then(|said| serde_json::from_str::<Usage>(&said).ok());
+        VolumeView { disk, used_bytes: usage.map(|usage| usage.disk_used) }
+    }
+
+    async fn disk_of(&self, caller: &Caller, volume: &SandboxReference) -> Result<SandboxView, VerbError> {
+        self.linearize().await?;
+        let found = self.group.read(|state| {
+            let (sandbox_id, record) = match volume {
+                SandboxReference::Id(id) => (*id, state.sandboxes.get(id)?),
+                SandboxReference::Name(name) => {
+                    state.by_name(caller.organization_id, &format!("{PREFIX}{name}"))?
+                }
+            };
+            let is_theirs = record.is_volume()
+                && record.organization_id == caller.organization_id
+                && record.desired != Desired::Deleted;
+            is_theirs.then(|| self.view(sandbox_id, record))
+        });
+        found.ok_or_else(|| not_found(volume))
+    }
+
+    pub(crate) async fn create_volume(
+        &self,
+        caller: &Caller,
+        create: CreateVolume,
+    ) -> Result<VolumeView, VerbError> {
+        let CreateVolume { name, disk_gib, labels } = create;
+        self.cluster.require(Feature::Volumes, "knows no volumes")?;
+        if self.peers.cannot_link(self.peers.me()) {
+            return Err(VerbError::BadRequest(format!("no volume can be made here: {DOCKER}")));
+        }
+        let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| VerbError::Unavailable {
+            message: format!("region {} is being founded", self.region),
+            retry_after_s: 1,
+        })?;
+        let (snapshot_name, snapshot) = self.snapshot(caller, None).await?;
+        let resources = Resources { disk_gib: disk_gib.unwrap_or(RESOURCES.disk_gib), ..RESOURCES };
+        let sandbox_id = SandboxId::new(ordinal, rand::random());
+        let new = NewSandbox {
+            organization_id: caller.organization_id,
+            name: format!("{PREFIX}{name}"),
+            spec: SandboxSpec {
+                resources,
+                entrypoint: Vec::new(),
+                egress: Egress { block_all: true, ..Egress::default() },
+                volumes: Volumes::Itself,
+                ..spec_of_default(snapshot_name, snapshot)
+            },
+            labels,
+            public: false,
+            intervals: Intervals {
+                auto_stop_minutes: 0,
+                auto_pause_minutes: 0,
+                auto_archive_minutes: 0,
+                auto_delete_minutes: -1,
+            },
+            preview_token_hash: PreviewToken::derive(self.secrets.now().reveal(), sandbox_id).hash(),
+            node_id: self.peers.me(),
+            destroy_at_ms: None,
+            request: None,
+            memory: None,
+        };
+        // Whoever mounts it has to run on the same node.
+        let isolation = self.cluster.read(|state| state.required_isolation(caller.organization_id));
+        let placed = self.place(Needs { resources, isolation }, Where::Near(self.peers.me()), |node_id| {
+            RegionCommand::CreateSandbox {
+                sandbox_id,
+                sandbox: Box::new(NewSandbox { node_id, ..new.clone() }),
+                now_ms: now_ms(),
+            }
+        });
+        let _told = placed.await?;
+        Ok(self.with_usage(caller, self.made(sandbox_id).await?).await)
+    }
+
+    pub(crate) async fn delete_volume(
+        &self,
+        caller: &Caller,
+        volume: &SandboxReference,
+    ) -> Result<(), VerbError> {
+        let view = self.disk_of(caller, volume).await?;
+        self.wish(view.sandbox_id, Desired::Deleted).await
+    }
+
+    /// What a new sandbox mounts.
+    pub(crate) async fn mounts(
+        &self,
+        caller: &Caller,
+        wanted: &[VolumeWish],
+    ) -> Result<Vec<VolumeMount>, VerbError> {
+        let mut mounts = Vec::new();
+        for VolumeWish { volume, path, sub_path, read_only } in wanted {
+            let view = self.disk_of(caller, volume).await?;
+            let name = volume_name(&view.record).to_owned();
+            let (volume, path, sub_path) = (view.sandbox_id, path.clone(), sub_path.clone());
+            mounts.push(VolumeMount { volume, name, path, sub_path, read_only: *read_only });
+        }
+        Ok(mounts)
+    }
+
+    /// Brings volumes to one node: that of one in use, which cannot move, or else one that can take the sandbox. If creates that ask at once choose differently, one is told to try again.
+    pub(crate) async fn gathered(
+        &self,
+        mounts: &[VolumeMount],
+        needs: Needs,
+    ) -> Result<Option<NodeId>, VerbError> {
+        let look = |volume: SandboxId| {
+            self.group.read(|state| {
+                let is_free = state.users_of(volume).next().is_none();
+                Some((is_free, volume, state.sandboxes.get(&volume)?.placement.node_id))
+            })
+        };
+        let loads = self.peers.loads();
+        let rank = |(is_free, volume, node_id)| {
+            let can_take = self.group.read(|state| can_take(state, &loads, node_id, needs));
+            (is_free, !can_take, volume, node_id)
+        };
+        let Some((.., home)) = mounts.iter().filter_map(|mount| look(mount.volume)).map(rank).min() else {
+            return Ok(None);
+        };
+        let can_move = self.cluster.supports(Feature::VolumeMoves);
+        for VolumeMount { volume, name, .. } in mounts {
+            let Some((is_free, _, from)) = look(*volume).filter(|(.., node_id)| *node_id != home) else {
+                continue;
+            };
+            if !is_free || !can_move {
+                return Err(VerbError::Conflict(format!(
+                    "volume {name} is on another node than the others, and a sandbox is on one: it follows them once no other sandbox mounts it"
+                )));
+            }
+            let moved = move_volume(&self.moves, self.claims.link.as_ref(), *volume, from, home).await;
+            self.linearize().await?;
+            if look(*volume).is_some_and(|(.., node_id)| node_id != home) {
+                let why = moved.err().unwrap_or_else(|| "it is busy".to_owned());
+                let message = format!("volume {name} is not on the node of the others yet: {why}");
+                return Err(VerbError::Unavailable { message, retry_after_s: 5 });
+            }
+        }
+        Ok(Some(home))
+    }
+
+    /// Where a sandbox that exists may go: beside its volumes, or preferably to `near`.
+    pub(crate) fn beside_volumes(&self, view: &SandboxView, near: NodeId) -> Result<Where, VerbError> {
+        match self.group.read(|state| state.tie(view.sandbox_id, &view.record)) {
+            Tie::Free if !view.record.spec.buckets.is_empty() => Ok(Where::WithBuckets(near)),
+            Tie::Free if !view.record.spec.secrets.is_empty() => Ok(Where::WithSecrets(near)),
+            Tie::Free => Ok(Where::Near(near)),
+            Tie::To(home) => Ok(Where::Beside(home, BESIDE_VOLUMES)),
+            Tie::Waits => Err(VerbError::Unavailable {
+                message: "a volume of the sandbox has no node now".into(),
+                retry_after_s: 5,
+            }),
+        }
+    }
+
+    pub(crate) fn is_left_behind(&self, view: &SandboxView) -> bool {
+        self.group.read(|state| state.is_left_behind(view.sandbox_id, &view.record))
+    }
+
+    /// A sandbox that was stopped while its volumes got another node moves there before it starts.
+    pub(crate) async fn brought_to_volumes(
+        &self,
+        caller: &Caller,
+        view: SandboxView,
+    ) -> Result<SandboxView, VerbError> {
+        if !self.is_left_behind(&view) {
+            return Ok(view);
+        }
+        let sandbox = SandboxReference::from(view.sandbox_id);
+        match view.record.phase {
+            Phase::Stopped => {
+                self.stop(caller, sandbox.clone()).await?;
+                let view = self.archive(caller, &sandbox).await?;
+                if view.record.is_archived() { Ok(view) } else { Err(moving()) }
+            }
+            Phase::Archiving => Err(moving()),
+            Phase::Lost => Err(VerbError::Unavailable {
+                message: "the sandbox's node is just coming back: try again".into(),
+                retry_after_s: 1,
+            }),
+            _ => Ok(view),
+        }
+    }
+}
+
+fn moving() -> VerbError {
+    let message = "the sandbox is on its way to the node of its volumes: try again".into();
+    VerbError::Unavailable { message, retry_after_s: 5 }
+}
+
+pub(crate) const BESIDE_VOLUMES: &str = "its volumes";

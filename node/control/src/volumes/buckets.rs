@@ -1,0 +1,297 @@
+//! Buckets that sandboxes mount like volumes. They belong to the cluster and not to a region: any node mounts them.
+
+mod service;
+
+use std::sync::Arc;
+
+use atoll_api::access::Caller;
+use atoll_api::buckets::{BucketAccess, BucketMount, Endpoint};
+use atoll_api::ids::{RegionName, RequestId, SandboxId};
+use atoll_api::sandbox::VolumeMount;
+use atoll_api::secrets::SecretHost;
+use atoll_cluster::leader::webhooks::reach::Reach;
+use atoll_cluster::owner::buckets::key_of;
+use atoll_cluster::owner::secrets::opened;
+use atoll_common::clock::now_ms;
+use atoll_common::secrets::Secrets;
+use atoll_consensus::Feature;
+use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::state::cluster::{BucketRecord, ClusterCommand, ClusterOutcome};
+use atoll_consensus::state::region::{RegionRejection, some_of};
+use atoll_ops::sandboxes::{DeleteVolume, UsersOfBucket, Volume};
+use atoll_ops::*;
+use futures_util::future::join_all;
+use tracing::info;
+
+use crate::catalogue::rejected;
+use crate::plane::ControlPlane;
+use crate::region::{RegionVerbs, unavailable};
+use crate::requirements::not_suspended;
+
+pub use service::reach;
+
+const UNKNOWN: &str = "mounts no buckets";
+/// That of Amazon's service, which needs to be named in requests to any other one, too.
+const REGION: &str = "us-east-1";
+/// More than a refusal names.
+const USERS_MAX: usize = 10;
+pub(crate) const NO_CLIENT: &str = "no node here can mount a bucket: it takes one with the embedded runtime, /dev/fuse and rclone (`apt install rclone`)";
+
+pub struct BucketVerbs {
+    pub home: RegionName,
+    pub cluster: ClusterGroup,
+    pub secrets: Arc<Secrets>,
+    pub reach: Arc<Reach>,
+}
+
+impl BucketVerbs {
+    /// What this node has heard of.
+    fn find(&self, caller: &Caller, volume: &SandboxReference) -> Option<BucketView> {
+        self.cluster.read(|state| {
+            let mut own = state.buckets_of(caller.organization_id);
+            let found = own.find(|(id, record)| match volume {
+                SandboxReference::Id(wanted) => wanted == *id,
+                SandboxReference::Name(wanted) => *wanted == record.name,
+            });
+            found.map(|(bucket_id, record)| BucketView { bucket_id: *bucket_id, record: record.clone() })
+        })
+    }
+
+    /// Volumes and buckets are called by name alike.
+    pub(crate) fn not_taken(&self, caller: &Caller, name: &str) -> Result<(), VerbError> {
+        match self.find(caller, &SandboxReference::Name(name.to_owned())) {
+            None => Ok(()),
+            Some(_) => Err(VerbError::Conflict(format!("a volume named {name} exists already"))),
+        }
+    }
+
+    async fn linearize(&self) -> Result<(), VerbError> {
+        self.cluster.linearize().await.map_err(unavailable)
+    }
+
+    async fn create(&self, caller: &Caller, wish: BucketWish) -> Result<BucketView, VerbError> {
+        let BucketWish { name, endpoint, region, bucket, prefix, read_only, keys } = wish;
+        let region = region.unwrap_or_else(|| REGION.to_owned());
+        let endpoint = match endpoint {
+            Some(endpoint) => endpoint,
+            None => amazons(&region)?,
+        };
+        let (access_key_id, secret_access_key) = self.keys(caller, keys, &endpoint)?;
+        let access =
+            BucketAccess { endpoint, region, bucket, prefix, read_only, access_key_id, secret_access_key };
+        service::check(&self.reach, &access).await.map_err(VerbError::BadRequest)?;
+        let ordinal = self.cluster.read(|state| state.regions.get(&self.home).map(|region| region.ordinal));
+        let ordinal = ordinal.ok_or_else(|| VerbError::Unavailable {
+            message: format!("region {} is being founded", self.home),
+            retry_after_s: 1,
+        })?;
+        let bucket_id = SandboxId::new(ordinal, rand::random());
+        let BucketAccess { endpoint, region, bucket, prefix, access_key_id, secret_access_key, .. } = access;
+        let mut record = BucketRecord {
+            organization_id: caller.organization_id,
+            name,
+            endpoint,
+            region,
+            bucket,
+            prefix,
+            read_only,
+            sealed_key: Vec::new(),
+            created_at_ms: now_ms(),
+        };
+        let key = serde_json::json!([access_key_id, secret_access_key]).to_string();
+        loop {
+            let secret = self.secrets.now();
+            record.sealed_key = secret.seal(&key_of(bucket_id), key.as_bytes());
+            let put = ClusterCommand::PutBucket { bucket_id, bucket: Box::new(record.clone()) };
+            match self.cluster.propose(put).await.map_err(unavailable)? {
+                ClusterOutcome::Applied => {}
+                ClusterOutcome::Rejected(rejection) => return Err(rejected(rejection)),
+            }
+            // Else the cluster's secret was replaced meanwhile, and nobody could open this key.
+            if self.secrets.now() == secret {
+                info!(%bucket_id, bucket = record.bucket, "a bucket can be mounted");
+                return Ok(BucketView { bucket_id, record });
+            }
+        }
+    }
+
+    /// A secret only goes to hosts that it is for.
+    fn keys(
+        &self,
+        caller: &Caller,
+        keys: BucketKeys,
+        endpoint: &Endpoint,
+    ) -> Result<(String, String), VerbError> {
+        let (id_secret, key_secret) = match keys {
+            BucketKeys::Given { access_key_id, secret_access_key: Password(key) } => {
+                return Ok((access_key_id, key));
+            }
+            BucketKeys::OfSecrets { access_key_id, secret_access_key } => (access_key_id, secret_access_key),
+        };
+        let value = |name: &str| {
+            let found = self.cluster.read(|state| {
+                let mut own = state.secrets_of(caller.organization_id);
+                own.find(|(_, secret)| secret.name == name).map(|(id, secret)| (*id, secret.clone()))
+            });
+            let unknown = || VerbError::BadRequest(format!("there is no secret named {name:?}"));
+            let (id, secret) = found.ok_or_else(unknown)?;
+            let is_for = |host: &String| {
+                host.parse::<SecretHost>().is_ok_and(|host| host.matches(&endpoint.host, endpoint.port))
+            };
+            if !secret.hosts.is_empty() && !secret.hosts.iter().any(is_for) {
+                let message = format!("the secret {name} is not for {endpoint}: add that to its hosts");
+                return Err(VerbError::BadRequest(message));
+            }
+            opened(&self.secrets.now(), id, &secret).ok_or_else(unknown)
+        };
+        Ok((value(&id_secret)?, value(&key_secret)?))
+    }
+}
+
+fn amazons(region: &str) -> Result<Endpoint, VerbError> {
+    let endpoint = format!("https://s3.{region}.amazonaws.com").parse();
+    endpoint.map_err(|_| VerbError::BadRequest(format!("there is no region {region:?}: give the endpoint")))
+}
+
+impl ControlPlane {
+    /// Volumes of all regions, and buckets. A region that does not answer is left out.
+    pub(crate) async fn list_any_volumes(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+    ) -> Result<Vec<AnyVolume>, VerbError> {
+        let disks = self.list_volumes(caller, request_id).await?;
+        let buckets = self.cluster.read(|state| {
+            let own = state.buckets_of(caller.organization_id);
+            let view = |(id, record): (&SandboxId, &BucketRecord)| BucketView {
+                bucket_id: *id,
+                record: record.clone(),
+            };
+            own.map(view).collect::<Vec<_>>()
+        });
+        Ok(disks.into_iter().map(AnyVolume::Disk).chain(buckets.into_iter().map(AnyVolume::Bucket)).collect())
+    }
+
+    pub(crate) async fn find_volume(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        volume: &SandboxReference,
+    ) -> Result<AnyVolume, VerbError> {
+        if let Some(bucket) = self.bucket_verbs.find(caller, volume) {
+            return Ok(AnyVolume::Bucket(bucket));
+        }
+        let ask = Volume { volume: volume.clone() }.into();
+        let region = match volume {
+            SandboxReference::Id(id) => self.region_by_ordinal(id.region()),
+            SandboxReference::Name(_) => None,
+        };
+        // Boxed, as these are what all other verbs are carried out by, and large.
+        let found = match &region {
+            Some(region) => Box::pin(self.perform_in(region, caller, request_id, ask)).await,
+            None => Box::pin(self.perform_by_name(caller, request_id, ask)).await,
+        };
+        match found {
+            Ok(found) => Ok(AnyVolume::Disk(Volume::read(found)?)),
+            Err(error @ VerbError::NotFound(_)) => {
+                // It may be a bucket that was entered through another node a moment ago.
+                self.bucket_verbs.linearize().await?;
+                self.bucket_verbs.find(caller, volume).map(AnyVolume::Bucket).ok_or(error)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) async fn create_bucket(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        wish: BucketWish,
+    ) -> Result<AnyVolume, VerbError> {
+        self.cluster.require(Feature::BucketMounts, UNKNOWN)?;
+        not_suspended(&self.cluster, caller)?;
+        let name = SandboxReference::Name(wish.name.clone());
+        match Box::pin(self.find_volume(caller, request_id, &name)).await {
+            Ok(_) => return Err(VerbError::Conflict(format!("a volume named {name} exists already"))),
+            Err(VerbError::NotFound(_)) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(AnyVolume::Bucket(self.bucket_verbs.create(caller, wish).await?))
+    }
+
+    /// A bucket itself stays as it is: only nobody can mount it any more.
+    pub(crate) async fn delete_any_volume(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        volume: &SandboxReference,
+    ) -> Result<(), VerbError> {
+        let BucketView { bucket_id, .. } = match self.find_volume(caller, request_id, volume).await? {
+            AnyVolume::Bucket(bucket) => bucket,
+            AnyVolume::Disk(view) => {
+                let delete = DeleteVolume { volume: view.disk.sandbox_id.into() };
+                let region = &view.disk.region;
+                let deleted = self.perform_in(region, caller, request_id, delete.into());
+                return DeleteVolume::read(Box::pin(deleted).await?);
+            }
+        };
+        let ask = || UsersOfBucket { bucket_id }.into();
+        let mut users = UsersOfBucket::read(Box::pin(self.region_verbs.perform(caller, ask())).await?)?;
+        let others = self.other_regions();
+        let asked = others.iter().map(|region| self.forwarder.forward(region, caller, request_id, ask()));
+        for answer in join_all(asked).await {
+            users.extend(UsersOfBucket::read(answer?)?);
+        }
+        if let Some(users) = some_of(users.iter().map(String::as_str)) {
+            return Err(VerbError::Conflict(RegionRejection::VolumeInUse(users).to_string()));
+        }
+        let organization_id = caller.organization_id;
+        let delete = ClusterCommand::DeleteBucket { bucket_id, organization_id, now_ms: Some(now_ms()) };
+        match self.cluster.propose(delete).await.map_err(unavailable)? {
+            ClusterOutcome::Applied => Ok(()),
+            ClusterOutcome::Rejected(rejection) => Err(rejected(rejection)),
+        }
+    }
+
+    /// Sorts out which of the volumes that a new sandbox mounts are buckets.
+    pub(crate) async fn with_buckets(
+        &self,
+        caller: &Caller,
+        mut create: CreateSandbox,
+    ) -> Result<CreateSandbox, VerbError> {
+        let known = |wish: &VolumeWish| self.bucket_verbs.find(caller, &wish.volume).is_some();
+        if !create.volumes.is_empty() && !create.volumes.iter().all(known) {
+            // Volumes can be mounted also while the cluster's group has no leader.
+            let _ = self.bucket_verbs.linearize().await;
+        }
+        let volumes = std::mem::take(&mut create.volumes);
+        for wish in volumes {
+            let Some(BucketView { bucket_id, record }) = self.bucket_verbs.find(caller, &wish.volume) else {
+                create.volumes.push(wish);
+                continue;
+            };
+            let VolumeWish { volume: _, path, sub_path, read_only } = wish;
+            let read_only = read_only || record.read_only;
+            let mount = VolumeMount { volume: bucket_id, name: record.name, path, sub_path, read_only };
+            create.buckets.push(BucketMount { mount, access: None });
+        }
+        if !create.buckets.is_empty() {
+            self.cluster.require(Feature::BucketMounts, UNKNOWN)?;
+        }
+        Ok(create)
+    }
+}
+
+impl RegionVerbs {
+    pub(crate) async fn users_of_bucket(
+        &self,
+        caller: &Caller,
+        bucket_id: SandboxId,
+    ) -> Result<Vec<String>, VerbError> {
+        self.linearize().await?;
+        Ok(self.group.read(|state| {
+            let users = state.users_of_bucket(caller.organization_id, bucket_id);
+            users.take(USERS_MAX).map(str::to_owned).collect()
+        }))
+    }
+}

@@ -1,0 +1,214 @@
+//! Verbs on webhooks. Endpoints are the cluster's; messages are in the region where something has happened, those about snapshots and tests
+//! with the cluster.
+
+pub mod endpoints;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, RegionName, RequestId};
+use atoll_api::webhooks::MessageId;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::replicated::HasOutbox;
+use atoll_consensus::state::cluster::{ClusterCommand, WebhookCommand};
+use atoll_consensus::state::outbox::{Message, Next, OutboxCommand};
+use atoll_consensus::state::region::RegionCommand;
+use atoll_ops::sandboxes::{MessagesOfRegion, ResendInRegion, WatchInRegion};
+use atoll_ops::webhooks::{self as ask, WebhookVerb};
+use atoll_ops::*;
+use futures_util::future::join_all;
+use tracing::debug;
+use uuid::Uuid;
+
+use crate::organizations::members::{belongs, owns};
+use crate::plane::ControlPlane;
+use crate::region::{RegionVerbs, unavailable};
+
+const LACKING: &str = "knows no webhooks";
+
+impl ControlPlane {
+    pub(crate) async fn webhooks(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        verb: WebhookVerb,
+    ) -> Result<VerbAnswer, VerbError> {
+        self.cluster.require(Feature::Webhooks, LACKING)?;
+        // Whoever has just changed something through another node is to see it.
+        self.cluster.linearize().await.map_err(unavailable)?;
+        Ok(match verb {
+            WebhookVerb::CreateWebhook(create) => {
+                let organization_id = create.organization_id;
+                let made = self.webhook_verbs.create(caller, create).await?;
+                self.watch_everywhere(caller, request_id, organization_id).await;
+                ask::CreateWebhook::reply(made)
+            }
+            WebhookVerb::RefreshWebhooks(ask::RefreshWebhooks { organization_id }) => {
+                belongs(&self.cluster, caller, organization_id)?;
+                self.watch_everywhere(caller, request_id, organization_id).await;
+                ask::RefreshWebhooks::reply(())
+            }
+            WebhookVerb::ListMessages(list) => {
+                ask::ListMessages::reply(self.list_messages(caller, request_id, list).await?)
+            }
+            WebhookVerb::ResendMessage(resend) => {
+                ask::ResendMessage::reply(self.resend_message(caller, request_id, resend).await?)
+            }
+            of_endpoints => self.webhook_verbs.perform(caller, of_endpoints).await?,
+        })
+    }
+
+    /// So that what happens from now on is heard of. The leader of a region that is not reached looks for itself.
+    async fn watch_everywhere(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        organization_id: OrganizationId,
+    ) {
+        let regions: Vec<RegionName> = self.cluster.read(|state| state.regions.keys().cloned().collect());
+        let watch = WatchInRegion { organization_id };
+        let asked =
+            regions.iter().map(|region| self.perform_in(region, caller, request_id, watch.clone().into()));
+        for (region, answer) in regions.iter().zip(join_all(asked).await) {
+            if let Err(error) = answer {
+                debug!(%region, %error, "region does not note events for a webhook yet");
+            }
+        }
+    }
+
+    async fn list_messages(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        list: ask::ListMessages,
+    ) -> Result<MessagePage, VerbError> {
+        let ask::ListMessages { organization_id, filter, limit } = list;
+        owns(&self.cluster, caller, organization_id)?;
+        let mut all = self.cluster.read(|state| page(state, organization_id, filter, limit));
+        let regions: Vec<RegionName> = self.cluster.read(|state| state.regions.keys().cloned().collect());
+        let of_region = MessagesOfRegion { organization_id, filter, limit };
+        let asked = regions
+            .iter()
+            .map(|region| self.perform_in(region, caller, request_id, of_region.clone().into()));
+        for (region, answer) in regions.iter().zip(join_all(asked).await) {
+            match answer.and_then(MessagesOfRegion::read) {
+                Ok(page) => {
+                    all.messages.extend(page.messages);
+                    all.dropped += page.dropped;
+                }
+                Err(_) => all.unreachable_regions.push(region.clone()),
+            }
+        }
+        newest_first(&mut all.messages, limit);
+        Ok(all)
+    }
+
+    async fn resend_message(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        resend: ask::ResendMessage,
+    ) -> Result<(), VerbError> {
+        let ask::ResendMessage { organization_id, message_id, webhook_id } = resend;
+        owns(&self.cluster, caller, organization_id)?;
+        let Some(ordinal) = message_id.region else {
+            let command =
+                self.cluster.read(|state| resend_command(state, organization_id, message_id, webhook_id))?;
+            return self.webhook_verbs.propose(WebhookCommand::Outbox(command)).await;
+        };
+        let region = self.region_by_ordinal(ordinal).ok_or_else(|| unknown(message_id))?;
+        let ask = ResendInRegion { organization_id, message_id, webhook_id };
+        ResendInRegion::read(self.perform_in(&region, caller, request_id, ask.into()).await?)
+    }
+}
+
+impl RegionVerbs {
+    pub(crate) async fn watch(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+    ) -> Result<(), VerbError> {
+        belongs(&self.cluster, caller, organization_id)?;
+        // This node may not have heard of it yet.
+        self.cluster.linearize().await.map_err(unavailable)?;
+        let has_endpoints = self.cluster.read(|state| state.webhooks_of(organization_id).next().is_some());
+        if !has_endpoints {
+            return Ok(());
+        }
+        // Also if it does already: the region's leader may be about to end that, as the last endpoint before this one was deleted.
+        self.propose(RegionCommand::Outbox(OutboxCommand::Watch { organization_id })).await
+    }
+
+    pub(crate) async fn messages(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+        filter: MessageFilter,
+        limit: u32,
+    ) -> Result<MessagePage, VerbError> {
+        owns(&self.cluster, caller, organization_id)?;
+        self.linearize().await?;
+        Ok(self.group.read(|state| page(state, organization_id, filter, limit)))
+    }
+
+    pub(crate) async fn resend(&self, caller: &Caller, resend: ResendInRegion) -> Result<(), VerbError> {
+        let ResendInRegion { organization_id, message_id, webhook_id } = resend;
+        owns(&self.cluster, caller, organization_id)?;
+        self.linearize().await?;
+        let command =
+            self.group.read(|state| resend_command(state, organization_id, message_id, webhook_id))?;
+        self.propose(RegionCommand::Outbox(command)).await
+    }
+}
+
+fn page(
+    state: &impl HasOutbox,
+    organization_id: OrganizationId,
+    filter: MessageFilter,
+    limit: u32,
+) -> MessagePage {
+    let Some(mailbox) = state.outbox().mailboxes.get(&organization_id) else { return MessagePage::default() };
+    let id = |number, message: &Message| MessageId { region: state.region(), number, at_ms: message.at_ms };
+    let wanted = |number: &u64| filter == MessageFilter::All || mailbox.given_up.contains_key(number);
+    let found = mailbox.messages().filter(|(number, _)| wanted(number));
+    let mut messages: Vec<(MessageId, Message)> =
+        found.map(|(number, message)| (id(number, message), message.clone())).collect();
+    newest_first(&mut messages, limit);
+    MessagePage { messages, dropped: mailbox.dropped, unreachable_regions: Vec::new() }
+}
+
+fn newest_first(messages: &mut Vec<(MessageId, Message)>, limit: u32) {
+    messages.sort_by_key(|(id, _)| std::cmp::Reverse((id.at_ms, id.number, id.region)));
+    messages.truncate(limit as usize);
+}
+
+fn resend_command(
+    state: &impl HasOutbox,
+    organization_id: OrganizationId,
+    message_id: MessageId,
+    endpoint_id: Option<Uuid>,
+) -> Result<OutboxCommand, VerbError> {
+    let mailbox = state.outbox().mailboxes.get(&organization_id);
+    let message = mailbox.and_then(|mailbox| mailbox.message(message_id.number));
+    let message = message.filter(|message| message.at_ms == message_id.at_ms);
+    let message = message.ok_or_else(|| unknown(message_id))?;
+    if let Some(endpoint_id) = endpoint_id.filter(|id| !message.deliveries.contains_key(id)) {
+        let why = format!("message {message_id} was never for endpoint {endpoint_id}");
+        return Err(VerbError::BadRequest(why));
+    }
+    let mut deliveries = message.deliveries.values().peekable();
+    let has_arrived = deliveries.peek().is_some() && deliveries.all(|it| it.next == Next::Delivered);
+    if has_arrived && endpoint_id.is_none() {
+        let why = "every endpoint has got this message: name the one to send it to again as endpointId";
+        return Err(VerbError::BadRequest(why.into()));
+    }
+    Ok(OutboxCommand::Resend { organization_id, number: message_id.number, endpoint_id, now_ms: now_ms() })
+}
+
+fn unknown(message_id: MessageId) -> VerbError {
+    VerbError::NotFound(format!("Message {message_id} not found: old ones are forgotten"))
+}
+
+/// What the verbs on endpoints propose.
+fn command(command: WebhookCommand) -> ClusterCommand {
+    ClusterCommand::Webhook(command)
+}

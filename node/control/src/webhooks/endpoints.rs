@@ -1,0 +1,215 @@
+//! Endpoints of webhooks, and what their messages are signed with.
+
+use std::sync::Arc;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::OrganizationId;
+use atoll_api::webhooks::MessageId;
+use atoll_cluster::leader::webhooks::reach::Reach;
+use atoll_cluster::leader::webhooks::signature::SigningKey;
+use atoll_common::clock::now_ms;
+use atoll_common::secrets::Secrets;
+use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::state::cluster::{
+    ClusterOutcome, ClusterRejection, WebhookChange, WebhookCommand, WebhookRecord,
+};
+use atoll_consensus::state::outbox::{Event, OutboxCommand};
+use atoll_ops::webhooks::{self as ask, WebhookVerb};
+use atoll_ops::*;
+use tracing::info;
+use uuid::Uuid;
+
+use super::command;
+use crate::organizations::members::owns;
+use crate::region::unavailable;
+
+/// For as long, a secret that was replaced also signs.
+const REPLACED_SIGNS_MS: u64 = 24 * 3_600 * 1_000;
+/// Somebody else may replace the same, or the cluster's secret, at the same time.
+const TRIES_MAX: usize = 10;
+
+pub struct WebhookVerbs {
+    pub cluster: ClusterGroup,
+    pub secrets: Arc<Secrets>,
+    /// As this node would judge endpoints.
+    pub reach: Arc<Reach>,
+}
+
+impl WebhookVerbs {
+    pub(super) async fn perform(&self, caller: &Caller, verb: WebhookVerb) -> Result<VerbAnswer, VerbError> {
+        Ok(match verb {
+            WebhookVerb::ListWebhooks(ask::ListWebhooks { organization_id }) => {
+                owns(&self.cluster, caller, organization_id)?;
+                let mut all: Vec<(Uuid, WebhookRecord)> = self.cluster.read(|state| {
+                    state.webhooks_of(organization_id).map(|(id, webhook)| (*id, webhook.clone())).collect()
+                });
+                all.sort_by_key(|(id, webhook)| (webhook.created_at_ms, *id));
+                ask::ListWebhooks::reply(all)
+            }
+            WebhookVerb::GetWebhook(ask::GetWebhook { organization_id, webhook_id }) => {
+                ask::GetWebhook::reply((webhook_id, self.found(caller, organization_id, webhook_id)?))
+            }
+            WebhookVerb::ReviseWebhook(ask::ReviseWebhook { organization_id, webhook_id, change }) => {
+                self.found(caller, organization_id, webhook_id)?;
+                let change =
+                    WebhookChange { url: change.url.map(|url| self.url(&url)).transpose()?, ..change };
+                let now_ms = now_ms();
+                self.propose(WebhookCommand::Revise { webhook_id, organization_id, change, now_ms }).await?;
+                ask::ReviseWebhook::reply((webhook_id, self.found(caller, organization_id, webhook_id)?))
+            }
+            WebhookVerb::DeleteWebhook(ask::DeleteWebhook { organization_id, webhook_id }) => {
+                self.found(caller, organization_id, webhook_id)?;
+                self.propose(WebhookCommand::Delete { webhook_id, organization_id }).await?;
+                info!(%organization_id, %webhook_id, by = caller.key_name, "webhook endpoint deleted");
+                ask::DeleteWebhook::reply(())
+            }
+            WebhookVerb::RevealSecret(ask::RevealSecret { organization_id, webhook_id }) => {
+                let webhook = self.found(caller, organization_id, webhook_id)?;
+                ask::RevealSecret::reply(self.reveal(webhook_id, &webhook)?)
+            }
+            WebhookVerb::RotateSecret(ask::RotateSecret { organization_id, webhook_id }) => {
+                let webhook = self.found(caller, organization_id, webhook_id)?;
+                let rotated = self.replace_secret(webhook_id, webhook, Before::Signs).await?;
+                info!(%organization_id, %webhook_id, by = caller.key_name, "webhook secret rotated");
+                ask::RotateSecret::reply(self.reveal(webhook_id, &rotated)?)
+            }
+            WebhookVerb::TestWebhook(ask::TestWebhook { organization_id, webhook_id }) => {
+                self.found(caller, organization_id, webhook_id)?;
+                ask::TestWebhook::reply(self.test(organization_id, webhook_id).await?)
+            }
+            other => {
+                return Err(VerbError::Internal(format!("{} is about more than endpoints", other.name())));
+            }
+        })
+    }
+
+    pub(super) async fn create(
+        &self,
+        caller: &Caller,
+        create: ask::CreateWebhook,
+    ) -> Result<NewWebhook, VerbError> {
+        let ask::CreateWebhook { organization_id, url, description, events, enabled } = create;
+        owns(&self.cluster, caller, organization_id)?;
+        let (webhook_id, now_ms) = (Uuid::new_v4(), now_ms());
+        let webhook = WebhookRecord {
+            organization_id,
+            url: self.url(&url)?,
+            description,
+            events,
+            enabled,
+            disabled_because: None,
+            sealed_secret: SigningKey::generate().seal(&self.secrets.now(), webhook_id),
+            replaced: None,
+            created_at_ms: now_ms,
+            updated_at_ms: now_ms,
+        };
+        self.propose(WebhookCommand::Create { webhook_id, webhook: Box::new(webhook) }).await?;
+        info!(%organization_id, %webhook_id, by = caller.key_name, "webhook endpoint created");
+        let mut record = self.found(caller, organization_id, webhook_id)?;
+        if SigningKey::open(&self.secrets.now(), webhook_id, &record.sealed_secret).is_none() {
+            // The cluster's secret was replaced meanwhile.
+            record = self.replace_secret(webhook_id, record, Before::IsUnreadable).await?;
+        }
+        let EndpointSecret { secret, .. } = self.reveal(webhook_id, &record)?;
+        Ok(NewWebhook { webhook_id, record, secret })
+    }
+
+    fn url(&self, text: &str) -> Result<String, VerbError> {
+        self.reach.url(text).map(String::from).map_err(VerbError::BadRequest)
+    }
+
+    fn found(
+        &self,
+        caller: &Caller,
+        organization_id: OrganizationId,
+        webhook_id: Uuid,
+    ) -> Result<WebhookRecord, VerbError> {
+        owns(&self.cluster, caller, organization_id)?;
+        let is_theirs = |webhook: &&WebhookRecord| webhook.organization_id == organization_id;
+        let found = self.cluster.read(|state| state.webhooks.get(&webhook_id).filter(is_theirs).cloned());
+        found.ok_or_else(|| no_endpoint(webhook_id))
+    }
+
+    fn reveal(&self, webhook_id: Uuid, webhook: &WebhookRecord) -> Result<EndpointSecret, VerbError> {
+        let key = SigningKey::open(&self.secrets.now(), webhook_id, &webhook.sealed_secret);
+        let key = key.ok_or_else(|| {
+            VerbError::Conflict(
+                "the secret cannot be read: rotate it, and give the receiver the new one".into(),
+            )
+        })?;
+        let until = webhook.replaced.as_ref().map(|replaced| replaced.signs_until_ms);
+        let previous_until_ms = until.filter(|until_ms| now_ms() < *until_ms);
+        Ok(EndpointSecret { secret: Password(key.reveal()), previous_until_ms })
+    }
+
+    async fn replace_secret(
+        &self,
+        webhook_id: Uuid,
+        mut webhook: WebhookRecord,
+        mut before: Before,
+    ) -> Result<WebhookRecord, VerbError> {
+        for _ in 0..TRIES_MAX {
+            let now_ms = now_ms();
+            let replace = WebhookCommand::ReplaceSecret {
+                webhook_id,
+                before: webhook.sealed_secret,
+                after: SigningKey::generate().seal(&self.secrets.now(), webhook_id),
+                signs_until_ms: matches!(before, Before::Signs).then(|| now_ms + REPLACED_SIGNS_MS),
+                now_ms,
+            };
+            let replaced = match self.cluster.propose(command(replace)).await.map_err(unavailable)? {
+                ClusterOutcome::Applied => true,
+                ClusterOutcome::Rejected(ClusterRejection::SealedChanged) => false,
+                ClusterOutcome::Rejected(rejection) => return Err(rejected(rejection)),
+            };
+            let now = self.cluster.read(|state| state.webhooks.get(&webhook_id).cloned());
+            webhook = now.ok_or_else(|| no_endpoint(webhook_id))?;
+            if replaced {
+                if SigningKey::open(&self.secrets.now(), webhook_id, &webhook.sealed_secret).is_some() {
+                    return Ok(webhook);
+                }
+                before = Before::IsUnreadable;
+            }
+        }
+        Err(VerbError::Conflict("others replace the secret, too: try again".into()))
+    }
+
+    async fn test(&self, organization_id: OrganizationId, webhook_id: Uuid) -> Result<MessageId, VerbError> {
+        let (test_id, now_ms) = (Uuid::new_v4(), now_ms());
+        let test = OutboxCommand::Test { organization_id, endpoint_id: webhook_id, test_id, now_ms };
+        self.propose(WebhookCommand::Outbox(test)).await?;
+        let event = Event::Test { test_id, endpoint_id: webhook_id };
+        let noted = self.cluster.read(|state| {
+            let mailbox = state.outbox.mailboxes.get(&organization_id)?;
+            let (number, message) = mailbox.messages().find(|(_, message)| message.event == event)?;
+            Some(MessageId { region: None, number, at_ms: message.at_ms })
+        });
+        noted.ok_or_else(|| no_endpoint(webhook_id))
+    }
+
+    pub(super) async fn propose(&self, webhook: WebhookCommand) -> Result<(), VerbError> {
+        match self.cluster.propose(command(webhook)).await.map_err(unavailable)? {
+            ClusterOutcome::Applied => Ok(()),
+            ClusterOutcome::Rejected(rejection) => Err(rejected(rejection)),
+        }
+    }
+}
+
+/// What becomes of the secret that is replaced.
+#[derive(Clone, Copy)]
+enum Before {
+    /// Also, for a while.
+    Signs,
+    IsUnreadable,
+}
+
+fn no_endpoint(webhook_id: Uuid) -> VerbError {
+    VerbError::NotFound(format!("Webhook endpoint {webhook_id} not found"))
+}
+
+fn rejected(rejection: ClusterRejection) -> VerbError {
+    match rejection {
+        ClusterRejection::NotFound => VerbError::NotFound("it was deleted meanwhile".into()),
+        rejection => VerbError::Conflict(rejection.to_string()),
+    }
+}

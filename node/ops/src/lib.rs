@@ -1,0 +1,344 @@
+//! The operations of the control plane, as values that one node can forward to another.
+//!
+//! Each module with an operation table lists its operations and their response types. An API handler parses a request
+//! into an operation and passes it to [`Control`]. This crate holds only types and pure functions, so the APIs do not
+//! depend on the control plane's implementation.
+
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
+
+use async_trait::async_trait;
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
+use atoll_api::webhooks::MessageId;
+use atoll_consensus::feature::Unsupported;
+use atoll_consensus::state::cluster::{
+    ApiKeyRecord, OrganizationRecord, RegistryRecord, SecretRecord, SnapshotRecord, WebhookRecord,
+};
+use atoll_consensus::state::region::{Quota, Span};
+use serde::{Deserialize, Serialize};
+
+use crate::audit::AuditPage;
+
+mod listing;
+mod model;
+pub mod public_state;
+pub mod webhook_payload;
+
+pub use backup::Backup;
+pub use listing::*;
+pub use model::*;
+
+#[async_trait]
+pub trait Control: Send + Sync + 'static {
+    /// Bounded: answers within [`VERB_DEADLINE_MS`], whatever happens to other nodes.
+    async fn perform(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        verb: Verb,
+    ) -> Result<VerbAnswer, VerbError>;
+}
+
+/// Longer than a cold create may take (30 s, as the public API has it), shorter than SDK time-outs (60 s).
+pub const VERB_DEADLINE_MS: u64 = 40_000;
+
+/// One verb, with the type of its answer.
+pub trait Ask: Into<Verb> + Send {
+    type Answer: Reply;
+
+    /// Wraps the answer. Code that carries out verbs calls this so that the compiler checks the answer's type.
+    fn reply(answer: Self::Answer) -> VerbAnswer {
+        answer.wrap()
+    }
+
+    /// Unwraps the answer. Its type is checked at run time, as it may come from another node.
+    fn read(answer: VerbAnswer) -> Result<Self::Answer, VerbError> {
+        Self::Answer::unwrap(answer).ok_or_else(|| {
+            VerbError::Internal(format!("{} was answered with something else", std::any::type_name::<Self>()))
+        })
+    }
+}
+
+/// Declares a group of verbs: a type for each, and an enum of them that can be sent between nodes.
+macro_rules! verbs {
+    ($(#[$about:meta])* $group:ident in $verb:ident { $($(#[$doc:meta])* $name:ident $fields:tt -> $answer:ty,)* }) => {
+        $(#[$about])*
+        #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+        pub enum $group {
+            $($name($name),)*
+        }
+
+        impl $group {
+            pub fn name(&self) -> &'static str {
+                match self {
+                    $($group::$name(_) => stringify!($name),)*
+                }
+            }
+        }
+        $(
+            verbs!(@declare $(#[$doc])* $name $fields);
+            impl $crate::Ask for $name {
+                type Answer = $answer;
+            }
+            impl From<$name> for $group {
+                fn from(verb: $name) -> $group {
+                    $group::$name(verb)
+                }
+            }
+            impl From<$name> for $crate::Verb {
+                fn from(verb: $name) -> Self {
+                    $crate::Verb::$verb(verb.into())
+                }
+            }
+        )*
+    };
+    (@declare $(#[$doc:meta])* $name:ident { $($field:ident: $type:ty),* $(,)? }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+        pub struct $name {
+            $(pub $field: $type,)*
+        }
+    };
+    (@declare $(#[$doc:meta])* $name:ident ($type:ty)) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+        pub struct $name(pub $type);
+    };
+}
+
+pub mod audit;
+mod backup;
+pub mod builds;
+pub mod callers;
+pub mod catalogue;
+pub mod cluster;
+pub mod members;
+pub mod sandboxes;
+pub mod spec;
+pub mod volume_names;
+pub mod webhooks;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "one is moved a few times per request")]
+pub enum Verb {
+    Sandbox(sandboxes::SandboxVerb),
+    Catalogue(catalogue::CatalogueVerb),
+    Cluster(cluster::ClusterVerb),
+    Member(members::MemberVerb),
+    Webhook(webhooks::WebhookVerb),
+}
+
+impl Verb {
+    pub fn name(&self) -> &'static str {
+        match self {
+            Verb::Sandbox(verb) => verb.name(),
+            Verb::Catalogue(verb) => verb.name(),
+            Verb::Cluster(verb) => verb.name(),
+            Verb::Member(verb) => verb.name(),
+            Verb::Webhook(verb) => verb.name(),
+        }
+    }
+}
+
+/// The answer to any verb, in the form that is sent between nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VerbAnswer {
+    Sandbox(Box<SandboxView>),
+    Sandboxes(Vec<SandboxView>),
+    Volume(Box<VolumeView>),
+    Volumes(Vec<VolumeView>),
+    AnyVolume(Box<AnyVolume>),
+    AnyVolumes(Vec<AnyVolume>),
+    Names(Vec<String>),
+    Page(SandboxPage),
+    PreviewToken(PreviewAccess),
+    SignedPreview(SignedPreview),
+    SigningKey(Password),
+    SshAccess(SshAccess),
+    SshValidity(SshValidity),
+    Snapshot(Box<(String, SnapshotRecord)>),
+    Snapshots(Vec<(String, SnapshotRecord)>),
+    Registry(Box<(uuid::Uuid, RegistryRecord)>),
+    Registries(Vec<(uuid::Uuid, RegistryRecord)>),
+    Secret(Box<(uuid::Uuid, SecretRecord)>),
+    Secrets(Vec<(uuid::Uuid, SecretRecord)>),
+    Cluster(ClusterView),
+    JoinToken(Invitation),
+    PushGrant(PushGrant),
+    ApiKeys(Vec<ApiKeyRecord>),
+    ApiKey(Box<NewApiKey>),
+    WarmPools(WarmPools),
+    WarmPool(Box<WarmPoolView>),
+    Done,
+    Order(Vec<(SortKey, SandboxId)>),
+    KeptOrder(Option<Order>),
+    Metrics(Metrics),
+    Drain(DrainStep),
+    Backup(Box<Backup>),
+    Organization(Box<(OrganizationId, OrganizationRecord)>),
+    Member(Box<MemberView>),
+    Members(Vec<MemberView>),
+    Role(Box<RoleView>),
+    Roles(Vec<RoleView>),
+    Invitation(Box<InvitationView>),
+    Invitations(Vec<InvitationView>),
+    Invited(Box<Invited>),
+    Joined(Joined),
+    Usage(Vec<RegionUsage>),
+    Spans(Vec<Span>),
+    ItemizedUse(Box<ItemizedUse>),
+    Quota(Quota),
+    Audit(AuditPage),
+    Webhooks(Vec<(uuid::Uuid, WebhookRecord)>),
+    Webhook(Box<(uuid::Uuid, WebhookRecord)>),
+    NewWebhook(Box<NewWebhook>),
+    EndpointSecret(EndpointSecret),
+    MessageId(MessageId),
+    Messages(MessagePage),
+}
+
+/// Converts the type of an answer to and from [`VerbAnswer`].
+pub trait Reply: Sized {
+    fn wrap(self) -> VerbAnswer;
+    fn unwrap(answer: VerbAnswer) -> Option<Self>;
+}
+
+macro_rules! replies {
+    ($($type:ty = $variant:ident $(($boxed:ident))?,)*) => {$(
+        impl Reply for $type {
+            fn wrap(self) -> VerbAnswer {
+                VerbAnswer::$variant($($boxed::new)?(self))
+            }
+
+            fn unwrap(answer: VerbAnswer) -> Option<Self> {
+                match answer {
+                    VerbAnswer::$variant(answer) => Some(replies!(@unboxed $($boxed)? answer)),
+                    _ => None,
+                }
+            }
+        }
+    )*};
+    (@unboxed Box $answer:ident) => { *$answer };
+    (@unboxed $answer:ident) => { $answer };
+}
+
+replies! {
+    SandboxView = Sandbox(Box),
+    Vec<SandboxView> = Sandboxes,
+    VolumeView = Volume(Box),
+    Vec<VolumeView> = Volumes,
+    AnyVolume = AnyVolume(Box),
+    Vec<AnyVolume> = AnyVolumes,
+    Vec<String> = Names,
+    SandboxPage = Page,
+    PreviewAccess = PreviewToken,
+    SignedPreview = SignedPreview,
+    Password = SigningKey,
+    SshAccess = SshAccess,
+    SshValidity = SshValidity,
+    (String, SnapshotRecord) = Snapshot(Box),
+    Vec<(String, SnapshotRecord)> = Snapshots,
+    (uuid::Uuid, RegistryRecord) = Registry(Box),
+    Vec<(uuid::Uuid, RegistryRecord)> = Registries,
+    (uuid::Uuid, SecretRecord) = Secret(Box),
+    Vec<(uuid::Uuid, SecretRecord)> = Secrets,
+    ClusterView = Cluster,
+    Invitation = JoinToken,
+    PushGrant = PushGrant,
+    Vec<ApiKeyRecord> = ApiKeys,
+    NewApiKey = ApiKey(Box),
+    WarmPools = WarmPools,
+    WarmPoolView = WarmPool(Box),
+    Vec<(SortKey, SandboxId)> = Order,
+    Option<Order> = KeptOrder,
+    Metrics = Metrics,
+    DrainStep = Drain,
+    Backup = Backup(Box),
+    (OrganizationId, OrganizationRecord) = Organization(Box),
+    MemberView = Member(Box),
+    Vec<MemberView> = Members,
+    RoleView = Role(Box),
+    Vec<RoleView> = Roles,
+    InvitationView = Invitation(Box),
+    Vec<InvitationView> = Invitations,
+    Invited = Invited(Box),
+    Joined = Joined,
+    Vec<RegionUsage> = Usage,
+    Vec<Span> = Spans,
+    ItemizedUse = ItemizedUse(Box),
+    Quota = Quota,
+    AuditPage = Audit,
+    Vec<(uuid::Uuid, WebhookRecord)> = Webhooks,
+    (uuid::Uuid, WebhookRecord) = Webhook(Box),
+    NewWebhook = NewWebhook(Box),
+    EndpointSecret = EndpointSecret,
+    MessageId = MessageId,
+    MessagePage = Messages,
+}
+
+impl Reply for () {
+    fn wrap(self) -> VerbAnswer {
+        VerbAnswer::Done
+    }
+
+    fn unwrap(answer: VerbAnswer) -> Option<()> {
+        matches!(answer, VerbAnswer::Done).then_some(())
+    }
+}
+
+/// How a request names a sandbox. Text that parses as a sandbox id is an id; anything else is a name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SandboxReference {
+    Id(SandboxId),
+    Name(String),
+}
+
+impl SandboxReference {
+    pub fn parse(text: &str) -> SandboxReference {
+        text.parse().map(SandboxReference::Id).unwrap_or_else(|_| SandboxReference::Name(text.to_owned()))
+    }
+}
+
+impl std::fmt::Display for SandboxReference {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            SandboxReference::Id(id) => id.fmt(f),
+            SandboxReference::Name(name) => name.fmt(f),
+        }
+    }
+}
+
+impl From<SandboxId> for SandboxReference {
+    fn from(id: SandboxId) -> Self {
+        SandboxReference::Id(id)
+    }
+}
+
+/// The variants say who must act. Each door maps them to status codes in one file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum VerbError {
+    #[error("{0}")]
+    BadRequest(String),
+    #[error("{0}")]
+    Forbidden(String),
+    #[error("{0}")]
+    NotFound(String),
+    #[error("{0}")]
+    Conflict(String),
+    /// No node has room now. The message gives the reason for each.
+    #[error("{0}")]
+    NoRoom(String),
+    /// The client should retry: no leader, region unreachable, too many proposals.
+    #[error("{message}")]
+    Unavailable { message: String, retry_after_s: u32 },
+    #[error("{0}")]
+    TimedOut(String),
+    #[error("internal error: {0}")]
+    Internal(String),
+}
+
+impl From<Unsupported> for VerbError {
+    fn from(unsupported: Unsupported) -> Self {
+        VerbError::Unavailable { message: unsupported.to_string(), retry_after_s: 60 }
+    }
+}

@@ -1,0 +1,542 @@
+//! Parameters and results of verbs.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use atoll_api::buckets::{BucketMount, Endpoint};
+use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, WarmPoolId};
+use atoll_api::isolation::Isolation;
+use atoll_api::permissions::{MemberRole, Permission};
+use atoll_api::sandbox::{Egress, Resources};
+use atoll_api::webhooks::MessageId;
+use atoll_api_rest::BuildProgress;
+use atoll_consensus::group::GroupStatus;
+use atoll_consensus::state::cluster::{
+    ApiKeyRecord, BucketRecord, NodeRecord, SnapshotSource, WarmPoolRecord, WebhookRecord,
+};
+use atoll_consensus::state::outbox::Message;
+pub use atoll_consensus::state::region::QuotaChange;
+use atoll_consensus::state::region::{
+    CreateRequest, NodeHealth, NodeUsage, Quota, SandboxRecord, Span, Used,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::SandboxReference;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateSandbox {
+    pub name: Option<String>,
+    /// `None`: the default snapshot.
+    pub snapshot: Option<String>,
+    /// An alternative to `snapshot`.
+    #[serde(default)]
+    pub build: Option<BuildWish>,
+    pub user: Option<String>,
+    pub env: BTreeMap<String, String>,
+    pub labels: BTreeMap<String, String>,
+    pub public: bool,
+    #[serde(default)]
+    pub egress: Egress,
+    /// `None`: the region of the node that receives the request.
+    pub target: Option<RegionName>,
+    pub cpu: Option<u32>,
+    pub memory_gib: Option<u32>,
+    pub disk_gib: Option<u32>,
+    pub auto_stop_minutes: Option<u32>,
+    #[serde(default)]
+    pub auto_pause_minutes: Option<u32>,
+    pub auto_archive_minutes: Option<u32>,
+    pub auto_delete_minutes: Option<i32>,
+    /// Delete it this long after its creation, even if it is in use.
+    #[serde(default)]
+    pub ttl_minutes: Option<u32>,
+    /// Wait this long for a node with room; `None`: as long as its organization says.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue_minutes: Option<u32>,
+    /// Place it on the same node as this sandbox. Requires `auto_delete_minutes` to be 0.
+    #[serde(default)]
+    pub linked_to: Option<SandboxReference>,
+    /// Place it on the node that has these.
+    #[serde(default)]
+    pub volumes: Vec<VolumeWish>,
+    /// Those of its volumes that turned out to be buckets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub buckets: Vec<BucketMount>,
+    /// Names of secrets, by the variables that stand for them.
+    #[serde(default)]
+    pub secrets: BTreeMap<String, String>,
+    /// If a sandbox was created by a request with this key before, that one is returned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<CreateRequest>,
+    /// Go on from the memory that the snapshot has, if it has any and a node here can.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub goes_on: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeWish {
+    pub volume: SandboxReference,
+    /// See [`atoll_api::sandbox::VolumeMount`].
+    pub path: String,
+    pub sub_path: String,
+    #[serde(default)]
+    pub read_only: bool,
+}
+
+/// A bucket of an S3-compatible service, to be mounted like a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketWish {
+    /// As sandboxes are to know it.
+    pub name: String,
+    /// `None`: Amazon's.
+    pub endpoint: Option<Endpoint>,
+    pub region: Option<String>,
+    pub bucket: String,
+    /// Without a slash at either end.
+    pub prefix: String,
+    pub read_only: bool,
+    pub keys: BucketKeys,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BucketKeys {
+    Given {
+        access_key_id: String,
+        secret_access_key: Password,
+    },
+    /// The values that the organization's secrets with these names have now.
+    OfSecrets {
+        access_key_id: String,
+        secret_access_key: String,
+    },
+}
+
+/// An image to build from a Dockerfile.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BuildWish {
+    pub dockerfile: String,
+    /// Hashes by which the SDK names the uploaded build contexts.
+    pub context_hashes: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewSnapshot {
+    pub name: String,
+    pub source: SnapshotSource,
+    /// Empty: the image's own.
+    pub entrypoint: Vec<String>,
+    pub cpu: Option<u32>,
+    pub memory_gib: Option<u32>,
+    pub disk_gib: Option<u32>,
+    /// `None`: everywhere.
+    pub region: Option<RegionName>,
+    #[serde(default)]
+    pub isolation: Isolation,
+}
+
+impl NewSnapshot {
+    /// Without a name yet, and as the image itself has the rest.
+    pub fn of(source: SnapshotSource) -> NewSnapshot {
+        NewSnapshot {
+            name: String::new(),
+            source,
+            entrypoint: Vec::new(),
+            cpu: None,
+            memory_gib: None,
+            disk_gib: None,
+            region: None,
+            isolation: Isolation::default(),
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegistryWish {
+    pub name: String,
+    pub url: String,
+    /// The registry's host as it appears in image names.
+    pub host: String,
+    pub username: String,
+    /// `None`: unchanged.
+    pub password: Option<Password>,
+    /// `None`: unchanged.
+    pub project: Option<String>,
+}
+
+/// What is `None` stays as it is, or is as good as nothing in a new secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretWish {
+    pub value: Option<Password>,
+    pub description: Option<String>,
+    pub hosts: Option<Vec<String>>,
+    pub everywhere: Option<bool>,
+}
+
+/// Redacted in debug output.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Password(pub String);
+
+impl std::fmt::Debug for Password {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Password(…)")
+    }
+}
+
+/// A new interval in minutes: idle time before a stop or pause, stopped time before an archive or delete.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IntervalChange {
+    Stop(u32),
+    Pause(u32),
+    Archive(u32),
+    Delete(i32),
+}
+
+/// A token that opens a port of a sandbox.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreviewAccess {
+    pub sandbox_id: SandboxId,
+    pub port: u16,
+    pub token: String,
+}
+
+/// A token that expires and is part of the preview's host name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SignedPreview {
+    pub sandbox_id: SandboxId,
+    pub port: u16,
+    pub token: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SshAccess {
+    pub id: uuid::Uuid,
+    pub sandbox_id: SandboxId,
+    pub token: String,
+    pub created_at_ms: u64,
+    pub expires_at_ms: u64,
+}
+
+/// Which sandbox an SSH token opens, if any.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SshValidity {
+    pub sandbox_id: Option<SandboxId>,
+}
+
+/// What the sandbox's daemon reports, as it does: JSON mostly. `None`: the sandbox does not run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Metrics(pub Option<String>);
+
+impl Metrics {
+    /// The names of metrics in the API, and the daemon's names for them.
+    pub const NAMES: [(&str, &str); 7] = [
+        ("daytona.sandbox.cpu.utilization", "cpuUsedPct"),
+        ("daytona.sandbox.cpu.limit", "cpuCount"),
+        ("daytona.sandbox.memory.usage", "memUsed"),
+        ("daytona.sandbox.memory.limit", "memTotal"),
+        ("daytona.sandbox.memory.cache", "memCache"),
+        ("daytona.sandbox.filesystem.usage", "diskUsed"),
+        ("daytona.sandbox.filesystem.total", "diskTotal"),
+    ];
+}
+
+/// A join token for new nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invitation {
+    pub token: String,
+    pub expires_at_ms: u64,
+}
+
+/// A short-lived API key to push images with.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PushGrant {
+    pub secret: String,
+    pub expires_at_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WarmPools {
+    pub pools: Vec<WarmPoolView>,
+    pub unreachable_regions: Vec<RegionName>,
+}
+
+/// A warm pool, with the resources and user of its members and how many of them are ready.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WarmPoolView {
+    pub pool_id: WarmPoolId,
+    pub record: WarmPoolRecord,
+    /// All 0, and `user` empty, if the snapshot no longer exists.
+    pub resources: Resources,
+    pub user: String,
+    pub current_size: u32,
+}
+
+/// A sandbox as its region knows it. After a delete, `record.desired` is `Deleted`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxView {
+    pub sandbox_id: SandboxId,
+    pub region: RegionName,
+    pub record: SandboxRecord,
+    pub last_activity_at_ms: u64,
+    /// Set if the sandbox was created from a Dockerfile.
+    #[serde(default)]
+    pub build: Option<BuildView>,
+}
+
+/// A volume: the sandbox that has its disk, and how much is on it if its node says so.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeView {
+    pub disk: SandboxView,
+    pub used_bytes: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketView {
+    pub bucket_id: SandboxId,
+    pub record: BucketRecord,
+}
+
+/// Whatever sandboxes can mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "there are few")]
+pub enum AnyVolume {
+    Disk(VolumeView),
+    Bucket(BucketView),
+}
+
+/// A build, as recorded in the catalogue.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BuildView {
+    pub snapshot_id: uuid::Uuid,
+    pub dockerfile: String,
+    pub context_hashes: Vec<String>,
+    pub created_at_ms: u64,
+    pub updated_at_ms: u64,
+    /// Empty until it is built.
+    pub image: String,
+    pub progress: BuildProgress,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SandboxPage {
+    pub items: Vec<SandboxView>,
+    pub next_cursor: Option<String>,
+    /// Regions that did not answer. The REST API lists them in a header.
+    pub unreachable_regions: Vec<RegionName>,
+    /// Sandboxes on all pages together. Only set for numbered pages.
+    #[serde(default)]
+    pub total: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterView {
+    pub cluster_id: uuid::Uuid,
+    pub nodes: Vec<NodeView>,
+    pub groups: Vec<GroupStatusView>,
+    /// See [`atoll_consensus::state::cluster::ClusterState::command_version`].
+    pub command_version: u32,
+    pub is_held: bool,
+    /// The nodes that a change of the CA waits for; none if the CA is not being replaced.
+    #[serde(default)]
+    pub ca_awaits: Vec<NodeId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewApiKey {
+    /// Shown once.
+    pub secret: Password,
+    pub record: ApiKeyRecord,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberView {
+    pub user_id: UserId,
+    pub organization_id: OrganizationId,
+    pub name: String,
+    /// Empty: none is known.
+    pub email: String,
+    pub role: MemberRole,
+    pub roles: Vec<RoleView>,
+    pub created_at_ms: u64,
+    pub updated_at_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoleView {
+    pub role_id: uuid::Uuid,
+    pub name: String,
+    pub description: String,
+    pub permissions: BTreeSet<Permission>,
+    /// Every organization has it, and nobody changes it.
+    pub is_built_in: bool,
+    pub created_at_ms: u64,
+    pub updated_at_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InvitationView {
+    pub invitation_id: uuid::Uuid,
+    pub organization_id: OrganizationId,
+    pub organization_name: String,
+    pub email: String,
+    pub invited_by: String,
+    pub role: MemberRole,
+    pub roles: Vec<RoleView>,
+    pub created_at_ms: u64,
+    pub updated_at_ms: u64,
+    pub expires_at_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Invited {
+    pub invitation: InvitationView,
+    /// Opens it. Shown once.
+    pub link: Password,
+    /// Whether the link was also sent by e-mail.
+    pub is_mailed: bool,
+}
+
+/// Somebody has taken an invitation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Joined {
+    pub organization_id: OrganizationId,
+    pub organization_name: String,
+    /// Their first key there, unless they log in without one. Shown once.
+    pub key: Option<Password>,
+}
+
+/// What an organization uses in a region, and may use.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegionUsage {
+    pub region: RegionName,
+    pub quota: Quota,
+    pub used: NodeUsage,
+    pub volumes: u32,
+    /// By the number of days since 1970.
+    pub days: BTreeMap<u64, Used>,
+}
+
+/// What sandboxes and volumes have used between two times.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ItemizedUse {
+    /// How many have used something.
+    pub count: u64,
+    pub total: Option<Span>,
+    /// Those that have used most, beginning with the greatest.
+    pub most: Vec<(SandboxId, Span)>,
+}
+
+/// Sandboxes that one answer names. It counts the others, too.
+const NAMED_MAX: usize = 10_000;
+
+impl ItemizedUse {
+    pub fn of(sandboxes: Vec<(SandboxId, Span)>) -> ItemizedUse {
+        let count = sandboxes.len() as u64;
+        let total = sandboxes.iter().map(|(_, span)| *span).reduce(Span::plus);
+        let mut all = ItemizedUse { count, total, most: sandboxes };
+        all.cut();
+        all
+    }
+
+    pub fn extend(&mut self, other: ItemizedUse) {
+        self.count += other.count;
+        self.total = self.total.into_iter().chain(other.total).reduce(Span::plus);
+        self.most.extend(other.most);
+        self.cut();
+    }
+
+    fn cut(&mut self) {
+        self.most.sort_by_key(|(sandbox_id, span)| (std::cmp::Reverse(span.used), *sandbox_id));
+        self.most.truncate(NAMED_MAX);
+    }
+}
+
+/// What the nodes of a cluster know each other by.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Rotated {
+    Secret,
+    Ca,
+    SshHostKey,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeView {
+    pub node_id: NodeId,
+    pub record: NodeRecord,
+    /// As judged by the node's region; `None` if that region did not answer.
+    pub health: Option<NodeHealth>,
+    pub sandboxes: u32,
+    /// The most that it can give a sandbox; `None` if its region did not say.
+    #[serde(default)]
+    pub isolation: Option<Isolation>,
+    /// `None` if its region did not say.
+    #[serde(default)]
+    pub load: Option<atoll_api_rest::NodeLoad>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupStatusView {
+    pub name: String,
+    pub leader: Option<NodeId>,
+    pub term: u64,
+    pub voters: Vec<NodeId>,
+    pub learners: Vec<NodeId>,
+    pub last_applied: Option<u64>,
+}
+
+impl From<GroupStatus> for GroupStatusView {
+    fn from(status: GroupStatus) -> Self {
+        let GroupStatus { name, leader, term, voters, learners, last_applied } = status;
+        GroupStatusView { name, leader, term, voters, learners, last_applied }
+    }
+}
+
+/// An endpoint of webhooks, and what its messages are signed with.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewWebhook {
+    pub webhook_id: uuid::Uuid,
+    pub record: WebhookRecord,
+    pub secret: Password,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndpointSecret {
+    pub secret: Password,
+    /// Until when the one before also signs.
+    pub previous_until_ms: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MessageFilter {
+    All,
+    /// Those that some endpoint has not got, and that nobody tries any more.
+    GivenUp,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MessagePage {
+    /// The newest first.
+    pub messages: Vec<(MessageId, Message)>,
+    pub dropped: u64,
+    pub unreachable_regions: Vec<RegionName>,
+}
+
+/// One step of draining a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DrainStep {
+    /// `None`: nothing is left to move.
+    pub moved: Option<MovedSandbox>,
+    /// Running sandboxes that can still be moved.
+    pub left: u32,
+    /// Running sandboxes that cannot: linked ones, members of warm pools, and those with volumes.
+    pub staying: u32,
+    /// Sandboxes, running or not, of whose disk no other node has a copy, or none yet with the last changes.
+    #[serde(default)]
+    pub only_here: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovedSandbox {
+    pub sandbox_id: SandboxId,
+    pub name: String,
+    pub to: NodeId,
+    pub interruption_ms: u64,
+}

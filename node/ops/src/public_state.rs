@@ -1,0 +1,59 @@
+//! The state of a sandbox as the public API names it, for responses, filters and events.
+
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_api_rest::{BuildProgress, SandboxState, Start, VolumeState};
+use atoll_consensus::state::region::{Beginning, Disk, SandboxRecord, Stage, Work};
+use atoll_reconciler::DISK_GONE;
+
+use crate::SandboxView;
+
+/// The public state of a sandbox, which is also what a list filters by.
+/// `progress` matters only while the sandbox waits for a build.
+pub fn public_state(record: &SandboxRecord, progress: BuildProgress) -> SandboxState {
+    state_at(&record.stage(), progress)
+}
+
+pub fn state_at(stage: &Stage, progress: BuildProgress) -> SandboxState {
+    let start = match stage.beginning {
+        Beginning::Create => Start::First,
+        Beginning::Start => Start::Again,
+        Beginning::Fork => Start::OfFork,
+        Beginning::Build => Start::OfBuild(progress),
+        Beginning::Restore => Start::FromArchive,
+    };
+    match (SandboxState::of(stage.desired, &stage.phase, start), stage.work) {
+        (SandboxState::Started | SandboxState::Stopped | SandboxState::Paused, Some(work)) => match work {
+            Work::Snapshot => SandboxState::Snapshotting,
+            Work::Resize => SandboxState::Resizing,
+        },
+        (state, _) => state,
+    }
+}
+
+pub fn volume_state(desired: Desired, phase: &Phase) -> VolumeState {
+    match (phase, desired) {
+        (_, Desired::Deleted) => VolumeState::Deleting,
+        (Phase::Pending | Phase::Starting, _) => VolumeState::Creating,
+        (Phase::Failed { .. } | Phase::Lost, _) => VolumeState::Error,
+        _ => VolumeState::Ready,
+    }
+}
+
+/// Whether a failed sandbox, or one whose node is lost, can come back with its disk.
+pub fn is_recoverable(record: &SandboxRecord) -> bool {
+    match &record.phase {
+        Phase::Lost => true,
+        Phase::Failed { reason } => match &record.disk {
+            Disk::Awaited => false,
+            Disk::Checkpoint(_) => true,
+            Disk::Image => reason != DISK_GONE,
+        },
+        _ => false,
+    }
+}
+
+/// The public state of a sandbox that a verb has returned.
+pub fn state_of(view: &SandboxView) -> SandboxState {
+    let progress = view.build.as_ref().map_or(BuildProgress::Waiting, |build| build.progress);
+    public_state(&view.record, progress)
+}

@@ -1,0 +1,194 @@
+//! Events as the receivers of webhooks read them, in the public API's words.
+
+use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::webhooks::WebhookEvent;
+use atoll_api_rest::{
+    BuildProgress, SandboxCreatedWebhook, SandboxState, SandboxStateUpdatedWebhook, SnapshotCreatedWebhook,
+    SnapshotRemovedWebhook, SnapshotState, SnapshotStateUpdatedWebhook, Timestamp, VolumeCreatedWebhook,
+    VolumeState, VolumeStateUpdatedWebhook,
+};
+use atoll_consensus::state::outbox::{Event, Message, SandboxChange, SnapshotChange};
+use atoll_consensus::state::region::Stage;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::public_state::{state_at, volume_state};
+use crate::volume_names::name_given;
+
+/// The event of a message that somebody tries an endpoint with.
+pub const TEST: &str = "webhook.test";
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct Payload {
+    /// `None`: a test.
+    pub event: Option<WebhookEvent>,
+    pub body: Value,
+}
+
+impl Payload {
+    /// `None`: nothing has changed that the public API has a word for.
+    pub fn of(organization_id: OrganizationId, message: &Message) -> Option<Payload> {
+        let (at, organization) = (Timestamp(message.at_ms), organization_id);
+        match &message.event {
+            Event::Sandbox(change) => match &change.volume {
+                None => sandbox(organization, at, change),
+                Some(name) => {
+                    let state = |stage: &Stage| volume_state(stage.desired, &stage.phase);
+                    let volume = Volume {
+                        id: change.sandbox_id,
+                        name: name_given(name).to_owned(),
+                        created_at: Timestamp(change.created_at_ms),
+                        before: change.before.as_ref().map(state),
+                        after: change.after.as_ref().map_or(VolumeState::Deleted, state),
+                    };
+                    volume.payload(organization, at)
+                }
+            },
+            Event::Snapshot(change) => snapshot(organization, at, change),
+            Event::Bucket(change) => {
+                let (before, after) = match change.is_there {
+                    true => (None, VolumeState::Ready),
+                    false => (Some(VolumeState::Ready), VolumeState::Deleted),
+                };
+                let (id, name) = (change.bucket_id, change.name.clone());
+                let created_at = Timestamp(change.created_at_ms);
+                Volume { id, name, created_at, before, after }.payload(organization, at)
+            }
+            Event::Test { endpoint_id, .. } => {
+                let body = json!({
+                    "event": TEST, "timestamp": at, "organizationId": organization, "endpointId": endpoint_id,
+                });
+                Some(Payload { event: None, body })
+            }
+        }
+    }
+
+    pub fn event_name(&self) -> &'static str {
+        self.event.map_or(TEST, WebhookEvent::name)
+    }
+}
+
+fn made(event: WebhookEvent, body: impl Serialize) -> Option<Payload> {
+    let body = serde_json::to_value(body).expect("it has names that are texts");
+    Some(Payload { event: Some(event), body })
+}
+
+fn sandbox(organization_id: OrganizationId, at: Timestamp, change: &SandboxChange) -> Option<Payload> {
+    // The catalogue knows how far a build is, and this group does not.
+    let state = |stage: &Stage| state_at(stage, BuildProgress::Waiting);
+    let new_state = change.after.as_ref().map_or(SandboxState::Destroyed, state);
+    let Some(old_state) = change.before.as_ref().map(state) else {
+        let event = WebhookEvent::SandboxCreated;
+        return made(
+            event,
+            SandboxCreatedWebhook {
+                event,
+                timestamp: at,
+                id: change.sandbox_id,
+                organization_id,
+                state: new_state,
+                sandbox_class: change.isolation.class().to_owned(),
+                created_at: Timestamp(change.created_at_ms),
+            },
+        );
+    };
+    if old_state == new_state {
+        return None;
+    }
+    let event = WebhookEvent::SandboxStateUpdated;
+    made(
+        event,
+        SandboxStateUpdatedWebhook {
+            event,
+            timestamp: at,
+            id: change.sandbox_id,
+            organization_id,
+            old_state,
+            new_state,
+            updated_at: at,
+        },
+    )
+}
+
+/// One of the cluster's disks, or a bucket.
+struct Volume {
+    id: SandboxId,
+    name: String,
+    created_at: Timestamp,
+    /// `None`: it is new.
+    before: Option<VolumeState>,
+    after: VolumeState,
+}
+
+impl Volume {
+    fn payload(self, organization_id: OrganizationId, at: Timestamp) -> Option<Payload> {
+        let Volume { id, name, created_at, before, after } = self;
+        match before {
+            None => {
+                let event = WebhookEvent::VolumeCreated;
+                let (timestamp, state) = (at, after);
+                made(
+                    event,
+                    VolumeCreatedWebhook { event, timestamp, id, name, organization_id, state, created_at },
+                )
+            }
+            Some(old_state) if old_state == after => None,
+            Some(old_state) => {
+                let event = WebhookEvent::VolumeStateUpdated;
+                made(
+                    event,
+                    VolumeStateUpdatedWebhook {
+                        event,
+                        timestamp: at,
+                        id,
+                        name,
+                        organization_id,
+                        old_state,
+                        new_state: after,
+                        updated_at: at,
+                    },
+                )
+            }
+        }
+    }
+}
+
+fn snapshot(organization_id: OrganizationId, at: Timestamp, change: &SnapshotChange) -> Option<Payload> {
+    let state = |name: &String| serde_json::from_value::<SnapshotState>(json!(name)).ok();
+    let (id, name) = (change.snapshot_id, change.name.clone());
+    match (&change.before, &change.after) {
+        (None, None) => None,
+        (_, None) => {
+            let event = WebhookEvent::SnapshotRemoved;
+            made(
+                event,
+                SnapshotRemovedWebhook { event, timestamp: at, id, name, organization_id, removed_at: at },
+            )
+        }
+        (None, Some(after)) => {
+            let event = WebhookEvent::SnapshotCreated;
+            let (state, created_at) = (state(after)?, Timestamp(change.created_at_ms));
+            made(
+                event,
+                SnapshotCreatedWebhook { event, timestamp: at, id, name, organization_id, state, created_at },
+            )
+        }
+        (Some(before), Some(after)) => {
+            let event = WebhookEvent::SnapshotStateUpdated;
+            let (old_state, new_state) = (state(before)?, state(after)?);
+            made(
+                event,
+                SnapshotStateUpdatedWebhook {
+                    event,
+                    timestamp: at,
+                    id,
+                    name,
+                    organization_id,
+                    old_state,
+                    new_state,
+                    updated_at: at,
+                },
+            )
+        }
+    }
+}

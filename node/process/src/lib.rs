@@ -1,0 +1,12 @@
+//! A node's two processes: their users, their parent, signals and systemd notifications.
+//!
+//! `runner` is the process that runs as root.
+
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
+
+pub mod parent;
+pub mod privileges;
+pub mod runner;
+pub mod runtimes;
+pub mod service_manager;
+pub mod signals;

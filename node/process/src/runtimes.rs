@@ -1,0 +1,80 @@
+//! Opens the runtime that runs sandboxes. `atoll node` itself never opens one.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use atoll_api::ids::NodeId;
+use atoll_common::config::{Config, RuntimeKind};
+use atoll_runtime::Runtime;
+use atoll_runtime::docker::{DockerConfig, DockerRuntime};
+use atoll_runtime::embedded::network::NetworkConfig;
+use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
+use bytes::Bytes;
+
+/// The subcommand that makes this program the embedded runtime's zygote.
+pub const ZYGOTE: &str = "zygote";
+/// The same for what mounts buckets.
+pub const BUCKET_CLIENT: &str = "bucket-client";
+
+/// Returns the sandbox daemon. The binary crate supplies this function, so that no library depends on the assets.
+pub type LoadDaemon = fn() -> Result<&'static [u8]>;
+
+/// Blocks for some milliseconds. Creates nothing outside the runtime's own folder and control groups.
+pub fn open(
+    config: &Config,
+    node_id: NodeId,
+    cgroup_parent: Option<PathBuf>,
+    daemon: LoadDaemon,
+) -> Result<Arc<dyn Runtime>> {
+    let state_dir = config.state_dir().join("embedded");
+    open_in(state_dir, config.layers_dir(), config, node_id, cgroup_parent, daemon)
+}
+
+/// Like [`open`], with folders chosen by the caller.
+pub fn open_in(
+    state_dir: PathBuf,
+    layers_dir: PathBuf,
+    config: &Config,
+    node_id: NodeId,
+    cgroup_parent: Option<PathBuf>,
+    daemon: LoadDaemon,
+) -> Result<Arc<dyn Runtime>> {
+    let runtime = &config.runtime;
+    match runtime.kind {
+        RuntimeKind::Docker => {
+            let config = DockerConfig {
+                images: vec![runtime.image.clone()],
+                pids_max: runtime.pids_max,
+                ..DockerConfig::for_node(node_id)
+            };
+            Ok(Arc::new(DockerRuntime::new(config).context("set up the docker runtime")?))
+        }
+        RuntimeKind::Embedded | RuntimeKind::Gvisor => {
+            let program = std::env::current_exe().context("find this program")?;
+            let range = config.sandbox_network()?;
+            let embedded = EmbeddedConfig {
+                node_id,
+                state_dir,
+                layers_dir,
+                bucket_client: vec![program.clone().into_os_string(), OsString::from(BUCKET_CLIENT)],
+                bucket_networks: runtime.bucket_networks()?,
+                zygote: vec![program.into_os_string(), OsString::from(ZYGOTE)],
+                daemon_binary: Bytes::from_static(daemon()?),
+                cgroup_parent,
+                uid_base: runtime.uid_base,
+                network: NetworkConfig { range, ..NetworkConfig::new(node_id) },
+                slots_max: config.slots_max(),
+                pids_max: runtime.pids_max,
+                attach_layers: false,
+                parked: runtime.parked,
+                gvisor: runtime.gvisor(),
+                layers_budget_bytes: config.layers_budget_bytes(),
+                idle_after: Duration::from_secs(60),
+            };
+            Ok(Arc::new(EmbeddedRuntime::open(embedded)?))
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! What both API versions share: middleware, authentication, request parsing, errors and presentation.
+
+pub(crate) mod auth;
+pub(crate) mod base_url;
+pub(crate) mod errors;
+pub(crate) mod facts;
+pub(crate) mod idempotency;
+pub(crate) mod input;
+pub(crate) mod middleware;
+mod permissions;
+pub(crate) mod present;
+mod sandbox_token;
+pub(crate) mod throttle;
+mod unsupported;
+pub(crate) mod vocabulary;

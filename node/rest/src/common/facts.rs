@@ -1,0 +1,99 @@
+//! The parts of the cluster's state that the API reads without a verb: organizations, API keys, regions and nodes.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, RegionName, UserId};
+use atoll_api::tokens::TokenHash;
+use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::state::cluster::{
+    ApiKeyRecord, ClusterState, DomainRecord, NodeRecord, OrganizationRecord, RegionRecord, UserRecord,
+};
+use atoll_ops::callers::{is_login, may_administer};
+
+/// Reads of this node's replica, which may be a moment behind. Never blocks.
+pub trait ClusterFacts: Send + Sync + 'static {
+    /// The one that the caller's key belongs to, and for an administrator's key all. For who has logged in, those of which they are a member.
+    fn organizations(&self, caller: &Caller) -> Vec<(OrganizationId, OrganizationRecord)>;
+    fn user(&self, user_id: UserId) -> Option<UserRecord>;
+    /// Of the organization's own, how many there are.
+    fn snapshots_of(&self, organization_id: OrganizationId) -> usize;
+    fn api_key(&self, key_hash: TokenHash) -> Option<ApiKeyRecord>;
+    fn regions(&self) -> Vec<(RegionName, RegionRecord)>;
+    fn nodes(&self) -> Vec<NodeRecord>;
+    fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)>;
+    fn may_administer(&self, caller: &Caller) -> bool;
+}
+
+impl ClusterFacts for ClusterGroup {
+    fn organizations(&self, caller: &Caller) -> Vec<(OrganizationId, OrganizationRecord)> {
+        self.read(|state| ClusterFacts::organizations(state, caller))
+    }
+
+    fn user(&self, user_id: UserId) -> Option<UserRecord> {
+        self.read(|state| ClusterFacts::user(state, user_id))
+    }
+
+    fn snapshots_of(&self, organization_id: OrganizationId) -> usize {
+        self.read(|state| ClusterFacts::snapshots_of(state, organization_id))
+    }
+
+    fn api_key(&self, key_hash: TokenHash) -> Option<ApiKeyRecord> {
+        self.read(|state| ClusterFacts::api_key(state, key_hash))
+    }
+
+    fn regions(&self) -> Vec<(RegionName, RegionRecord)> {
+        self.read(ClusterFacts::regions)
+    }
+
+    fn nodes(&self) -> Vec<NodeRecord> {
+        self.read(ClusterFacts::nodes)
+    }
+
+    fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)> {
+        self.read(|state| ClusterFacts::domains(state, organization_id))
+    }
+
+    fn may_administer(&self, caller: &Caller) -> bool {
+        self.read(|state| may_administer(state, caller))
+    }
+}
+
+impl ClusterFacts for ClusterState {
+    fn organizations(&self, caller: &Caller) -> Vec<(OrganizationId, OrganizationRecord)> {
+        let sees_all = may_administer(self, caller);
+        let is_seen = |id: &OrganizationId| match is_login(caller) {
+            true => self.member_permissions(*id, caller.user_id).is_some(),
+            false => *id == caller.organization_id,
+        };
+        let shown = self.organizations.iter().filter(|(id, _)| sees_all || is_seen(id));
+        shown.map(|(id, organization)| (*id, organization.clone())).collect()
+    }
+
+    fn user(&self, user_id: UserId) -> Option<UserRecord> {
+        self.users.get(&user_id).cloned()
+    }
+
+    fn snapshots_of(&self, organization_id: OrganizationId) -> usize {
+        self.own_snapshots.get(&organization_id).map_or(0, |own| own.len())
+    }
+
+    fn api_key(&self, key_hash: TokenHash) -> Option<ApiKeyRecord> {
+        self.api_keys.get(&key_hash).cloned()
+    }
+
+    fn regions(&self) -> Vec<(RegionName, RegionRecord)> {
+        self.regions.iter().map(|(name, region)| (name.clone(), region.clone())).collect()
+    }
+
+    fn nodes(&self) -> Vec<NodeRecord> {
+        self.nodes.values().cloned().collect()
+    }
+
+    fn domains(&self, organization_id: OrganizationId) -> Vec<(String, DomainRecord)> {
+        let own = self.domains.iter().filter(|(_, domain)| domain.organization_id == organization_id);
+        own.map(|(name, domain)| (name.clone(), domain.clone())).collect()
+    }
+
+    fn may_administer(&self, caller: &Caller) -> bool {
+        may_administer(self, caller)
+    }
+}

@@ -1,0 +1,82 @@
+//! The header `Idempotency-Key`: a create that comes again gets the sandbox of the first one.
+
+use std::collections::BTreeMap;
+
+use atoll_api::tokens::TokenHash;
+use atoll_consensus::state::region::CreateRequest;
+use atoll_ops::SandboxView;
+use http::{HeaderMap, StatusCode};
+use serde_json::Value;
+
+use super::errors::ApiError;
+
+const IDEMPOTENCY_KEY: &str = "idempotency-key";
+const KEY_BYTES_MAX: usize = 512;
+/// They say how long a client waits and not what it gets.
+const WAITING: [&str; 2] = ["wait_seconds", "create_timeout_seconds"];
+
+/// By which the same create is recognized when it comes again; `None` if the client sends no key.
+pub(crate) fn request(headers: &HeaderMap, body: &Value) -> Result<Option<CreateRequest>, ApiError> {
+    let Some(key) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
+    let key = key.to_str().ok().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
+    let key = key.ok_or_else(|| {
+        ApiError::Invalid(format!("Idempotency-Key must be 1 to {KEY_BYTES_MAX} visible ASCII characters"))
+    })?;
+    let mut body = body.clone();
+    if let Some(fields) = body.as_object_mut() {
+        fields.retain(|name, value| !WAITING.contains(&name.as_str()) && !value.is_null());
+    }
+    Ok(Some(CreateRequest { key: TokenHash::of(key), content: TokenHash::of(&sorted(&body).to_string()) }))
+}
+
+/// Clients write the fields of an object in any order.
+fn sorted(value: &Value) -> Value {
+    match value {
+        Value::Object(fields) => {
+            let fields: BTreeMap<&String, Value> =
+                fields.iter().map(|(name, value)| (name, sorted(value))).collect();
+            Value::Array(
+                fields
+                    .into_iter()
+                    .map(|(name, value)| Value::Array(vec![name.clone().into(), value]))
+                    .collect(),
+            )
+        }
+        Value::Array(items) => Value::Array(items.iter().map(sorted).collect()),
+        other => other.clone(),
+    }
+}
+
+/// A key may come again with the same wish only.
+pub(crate) fn is_answer_to(view: &SandboxView, request: Option<CreateRequest>) -> Result<(), ApiError> {
+    let content = |request: Option<CreateRequest>| request.map(|request| request.content);
+    if request.is_none() || content(view.record.request) == content(request) {
+        return Ok(());
+    }
+    Err(ApiError::Coded {
+        status: StatusCode::CONFLICT,
+        code: "IDEMPOTENCY_KEY_REUSED",
+        message: format!("sandbox {} was created with this key and other options", view.sandbox_id),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_same_wish_is_recognized_however_it_is_written() {
+        let headers = HeaderMap::from_iter([(IDEMPOTENCY_KEY.parse().unwrap(), "name:a".parse().unwrap())]);
+        let of = |text: &str| request(&headers, &serde_json::from_str(text).unwrap()).unwrap().unwrap();
+
+        let first = of(r#"{"image": "a", "labels": {"x": "1", "y": "2"}, "wait_seconds": 60}"#);
+        assert_eq!(
+            first,
+            of(r#"{"labels": {"y": "2", "x": "1"}, "image": "a", "wait_seconds": 5, "user": null}"#)
+        );
+        assert_ne!(first, of(r#"{"image": "a", "labels": {"x": "1"}}"#));
+        assert_eq!(request(&HeaderMap::new(), &json!({})).unwrap(), None);
+    }
+}

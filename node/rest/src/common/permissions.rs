@@ -1,0 +1,71 @@
+//! Which permission of the caller's key a request needs. What administrators may do is judged by the verbs themselves.
+
+use atoll_api::access::Caller;
+use atoll_api::permissions::Permission;
+use http::Method;
+
+use super::errors::ApiError;
+
+/// One of these; none if any key may do it. `path` is the route, as in `/api/sandbox/{sandboxIdOrName}`.
+fn needed(method: &Method, path: &str) -> &'static [Permission] {
+    use Permission::*;
+    let path = path.strip_prefix("/api/").unwrap_or(path);
+    let (path, is_v2) = path.strip_prefix("v2/").map_or((path, false), |path| (path, true));
+    let (resource, rest) = path.split_once('/').unwrap_or((path, ""));
+    let resource = if is_v2 { first_name(resource) } else { resource };
+    let is_read = matches!(*method, Method::GET | Method::HEAD);
+    match resource {
+        // They give out what opens a sandbox, or what is pushed with.
+        "sandbox" if is_read && (rest.ends_with("signing-key") || rest.ends_with("preview-url")) => {
+            &[WriteSandboxes]
+        }
+        // They say what an organization works with, and what its programs print.
+        "sandbox" if is_v2 && is_read && (rest.ends_with("/secrets") || rest.ends_with("/logs")) => {
+            &[WriteSandboxes]
+        }
+        "docker-registry" | "object-storage" if rest.ends_with("push-access") => {
+            &[WriteSnapshots, WriteSandboxes]
+        }
+        "audit" if rest != "scenarios" => &[ReadAuditLogs],
+        "api-keys" if rest == "current" => &[],
+        "api-keys" => &[ManageApiKeys],
+        // Users are known by the names of their keys.
+        "organizations" if rest.ends_with("/users") => &[ManageApiKeys],
+        "organizations" if *method == Method::DELETE && !rest.contains('/') => &[DeleteSandboxes],
+        "volumes" if is_read => &[ReadVolumes],
+        "volumes" if *method == Method::DELETE => &[DeleteVolumes],
+        "volumes" => &[WriteVolumes],
+        "secret" => &[ManageSecrets],
+        "runners" if is_read => &[ReadRunners],
+        "runners" if *method == Method::DELETE => &[DeleteRunners],
+        "runners" => &[WriteRunners],
+        _ if is_read => &[],
+        "sandbox" if *method == Method::DELETE && !rest.contains('/') => &[DeleteSandboxes],
+        "sandbox" | "warm-pools" | "domains" => &[WriteSandboxes],
+        "snapshots" if *method == Method::DELETE => &[DeleteSnapshots],
+        "snapshots" => &[WriteSnapshots],
+        "docker-registry" if *method == Method::DELETE => &[DeleteRegistries],
+        "docker-registry" => &[WriteRegistries],
+        _ => &[],
+    }
+}
+
+/// What the first interface calls a resource of the second.
+fn first_name(resource: &str) -> &str {
+    match resource {
+        "sandboxes" => "sandbox",
+        "images" | "build-contexts" => "snapshots",
+        "secrets" => "secret",
+        "registries" => "docker-registry",
+        other => other,
+    }
+}
+
+pub(crate) fn check(caller: &Caller, method: &Method, path: &str) -> Result<(), ApiError> {
+    let needed = needed(method, path);
+    if needed.is_empty() || needed.iter().any(|permission| caller.may(*permission)) {
+        return Ok(());
+    }
+    let names: Vec<&str> = needed.iter().map(|permission| permission.name()).collect();
+    Err(ApiError::Lacking(names.join(" or ")))
+}

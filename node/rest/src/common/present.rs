@@ -1,0 +1,294 @@
+//! Converts the answers of verbs to the types of the public API.
+
+use atoll_api::ids::RegionName;
+use atoll_api::sandbox::{Desired, Phase, VolumeMount};
+use atoll_api_rest::{
+    BucketOfVolume, BuildInfo, Sandbox, SandboxState, SandboxVolume, SnapshotDto, SnapshotState, Timestamp,
+    VolumeDto, VolumeState, WarmPool,
+};
+use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource, SnapshotState as State};
+use atoll_consensus::state::region::{Checkpoint, Disk, SandboxRecord};
+use atoll_ops::builds::is_build;
+use atoll_ops::public_state::{is_recoverable, state_of, volume_state};
+use atoll_ops::volume_names::volume_name;
+use atoll_ops::{AnyVolume, BucketView, BuildView, SandboxView, VolumeView, WarmPoolView};
+use axum::response::Response;
+use http::HeaderValue;
+
+use super::base_url::Door;
+use super::vocabulary::Vocabulary;
+
+/// Lists the regions whose sandboxes are missing from a response.
+pub(crate) const UNREACHABLE_REGIONS_HEADER: &str = "x-atoll-unreachable-regions";
+/// Headers that browsers let web pages read.
+pub(crate) const EXPOSED_HEADERS: &str = "X-Request-Id, X-Atoll-Unreachable-Regions, Retry-After, \
+    X-RateLimit-Limit-authenticated, X-RateLimit-Remaining-authenticated, X-RateLimit-Reset-authenticated";
+
+fn build_info(build: BuildView) -> BuildInfo {
+    BuildInfo {
+        dockerfile_content: build.dockerfile,
+        context_hashes: build.context_hashes,
+        created_at: Timestamp(build.created_at_ms),
+        updated_at: Timestamp(build.updated_at_ms),
+        snapshot_ref: build.image,
+    }
+}
+
+/// The state of a sandbox's archive or last checkpoint, its time, and how many nodes hold it.
+fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
+    match (record.desired, &record.disk) {
+        (Desired::Archived, Disk::Checkpoint(last)) if !record.is_archive_awaited() => {
+            ("Completed", Some(last))
+        }
+        (Desired::Archived, _) => ("InProgress", None),
+        _ => match &record.checkpoint {
+            Some(last) => ("Completed", Some(last)),
+            None => ("None", None),
+        },
+    }
+}
+
+pub(crate) fn sandbox(view: SandboxView, door: &Door, vocabulary: Vocabulary) -> Sandbox {
+    let (state, desired_state) = vocabulary.sandbox(state_of(&view), view.record.desired.into());
+    let SandboxView { sandbox_id, region, record, last_activity_at_ms, build } = view;
+    let (backup_state, last_backup) = backup(&record);
+    let backup_created_at = last_backup.map(|last| Timestamp(last.taken_at_ms));
+    let backup_copies = last_backup.map(|last| u32::try_from(last.holders.len()).unwrap_or(u32::MAX));
+    let backup_bytes = last_backup.map(|last| last.bytes);
+    let (error_reason, recoverable) = match &record.phase {
+        Phase::Stopped | Phase::Running | Phase::Paused => (record.stop_reason.clone(), None),
+        _ if !matches!(state, SandboxState::Error | SandboxState::BuildFailed) => (None, None),
+        Phase::Lost => (
+            Some(
+                "the node that runs this sandbox cannot be reached; it goes on when the node returns, or on another node if \
+                 there is a checkpoint"
+                    .to_owned(),
+            ),
+            Some(true),
+        ),
+        Phase::Failed { reason } => (Some(reason.clone()), Some(is_recoverable(&record))),
+        _ => (None, None),
+    };
+    Sandbox {
+        id: sandbox_id,
+        organization_id: record.organization_id,
+        name: record.name,
+        snapshot: Some(record.spec.snapshot).filter(|name| !is_build(name)),
+        user: record.spec.user,
+        env: record.spec.env,
+        labels: record.labels,
+        public: record.public,
+        network_block_all: record.spec.egress.block_all,
+        network_allow_list: record.spec.egress.cidrs_as_given.or(listed(&record.spec.egress.cidrs)),
+        domain_allow_list: record.spec.egress.domains_as_given.or(listed(&record.spec.egress.domains)),
+        outbound_proxy_url: record.spec.egress.proxy,
+        kvm: false,
+        target: region.as_str().to_owned(),
+        cpu: record.spec.resources.cpu,
+        gpu: 0,
+        memory: record.spec.resources.memory_gib,
+        disk: record.spec.resources.disk_gib,
+        state,
+        desired_state,
+        error_reason,
+        recoverable,
+        warm_pool_id: record.warm.map(|warm| warm.pool_id.0),
+        backup_state: backup_state.to_owned(),
+        backup_created_at,
+        backup_copies,
+        backup_bytes,
+        parent_id: record.parent,
+        linked_sandbox_id: record.spec.link.map(|link| link.to),
+        volumes: {
+            let buckets = record.spec.buckets.iter().map(|bucket| &bucket.mount);
+            record.spec.volumes.mounted().iter().chain(buckets).map(mounted).collect()
+        },
+        build_info: build.map(build_info),
+        auto_stop_interval: record.auto_stop_minutes,
+        auto_pause_interval: record.auto_pause_minutes,
+        auto_archive_interval: record.auto_archive_minutes,
+        auto_delete_interval: record.auto_delete_minutes,
+        auto_destroy_at: record.destroy_at_ms.map(Timestamp),
+        created_at: Timestamp(record.created_at_ms),
+        updated_at: Timestamp(record.updated_at_ms),
+        last_activity_at: Timestamp(last_activity_at_ms.max(record.created_at_ms)),
+        sandbox_class: record.spec.isolation.class().to_owned(),
+        runner_id: record.waiting.is_none().then(|| record.placement.node_id.to_string()),
+        queue_timeout: record.waiting.map(|waiting| waiting.minutes),
+        queue_timed_out_at: record.waiting.and_then(|waiting| waiting.timed_out_at_ms).map(Timestamp),
+        toolbox_proxy_url: door.toolbox(),
+    }
+}
+
+fn mounted(mount: &VolumeMount) -> SandboxVolume {
+    SandboxVolume {
+        volume_id: mount.volume.to_string(),
+        mount_path: mount.path.clone(),
+        subpath: Some(mount.sub_path.clone()).filter(|path| !path.is_empty()),
+        read_only: mount.read_only.then_some(true),
+    }
+}
+
+pub(crate) fn any_volume(view: AnyVolume) -> VolumeDto {
+    match view {
+        AnyVolume::Disk(view) => volume(view),
+        AnyVolume::Bucket(view) => bucket(view),
+    }
+}
+
+fn bucket(BucketView { bucket_id, record }: BucketView) -> VolumeDto {
+    let created_at = Timestamp(record.created_at_ms);
+    VolumeDto {
+        id: bucket_id,
+        name: record.name,
+        organization_id: record.organization_id,
+        state: VolumeState::Ready,
+        created_at,
+        updated_at: created_at,
+        last_used_at: None,
+        error_reason: None,
+        size: 0,
+        used_bytes: None,
+        target: String::new(),
+        runner_id: String::new(),
+        backup_created_at: None,
+        bucket: Some(BucketOfVolume {
+            endpoint: record.endpoint.to_string(),
+            region: record.region,
+            bucket: record.bucket,
+            prefix: record.prefix,
+            read_only: record.read_only,
+        }),
+    }
+}
+
+pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
+    let SandboxView { sandbox_id, region, record, .. } = disk;
+    let state = volume_state(record.desired, &record.phase);
+    let error_reason = match &record.phase {
+        _ if state != VolumeState::Error => None,
+        Phase::Failed { reason } => Some(reason.clone()),
+        _ => Some("its node cannot be reached, and no other one has its files".to_owned()),
+    };
+    VolumeDto {
+        id: sandbox_id,
+        name: volume_name(&record).to_owned(),
+        organization_id: record.organization_id,
+        state,
+        created_at: Timestamp(record.created_at_ms),
+        updated_at: Timestamp(record.updated_at_ms),
+        last_used_at: None,
+        error_reason,
+        size: record.spec.resources.disk_gib,
+        used_bytes,
+        target: region.to_string(),
+        runner_id: record.placement.node_id.to_string(),
+        backup_created_at: record.checkpoint.as_ref().map(|checkpoint| Timestamp(checkpoint.taken_at_ms)),
+        bucket: None,
+    }
+}
+
+fn listed(entries: &[String]) -> Option<String> {
+    (!entries.is_empty()).then(|| entries.join(","))
+}
+
+pub fn snapshot_state(state: &State) -> SnapshotState {
+    match state {
+        State::Pending => SnapshotState::Pending,
+        State::Pulling => SnapshotState::Pulling,
+        State::Building => SnapshotState::Building,
+        State::Snapshotting => SnapshotState::Snapshotting,
+        State::Active => SnapshotState::Active,
+        State::Inactive => SnapshotState::Inactive,
+        State::Error { .. } => SnapshotState::Error,
+        State::BuildFailed { .. } => SnapshotState::BuildFailed,
+    }
+}
+
+pub(crate) fn snapshot(name: String, record: SnapshotRecord, vocabulary: Vocabulary) -> SnapshotDto {
+    let created_at = Timestamp(record.created_at_ms);
+    let updated_at = Timestamp(record.updated_at_ms.max(record.created_at_ms));
+    let reference = Some(record.image).filter(|image| !image.is_empty());
+    let (image_name, build_info, source_sandbox_id) = match record.source {
+        SnapshotSource::Given => (reference.clone(), None, None),
+        SnapshotSource::Image { name } => (Some(name), None, None),
+        SnapshotSource::Build { dockerfile, context_hashes } => {
+            let build_info = BuildInfo {
+                dockerfile_content: dockerfile,
+                context_hashes,
+                created_at,
+                updated_at,
+                snapshot_ref: reference.clone().unwrap_or_default(),
+            };
+            (None, Some(build_info), None)
+        }
+        SnapshotSource::Sandbox { sandbox_id } => (None, None, Some(sandbox_id.to_string())),
+    };
+    SnapshotDto {
+        id: record.id,
+        organization_id: record.organization_id,
+        general: record.organization_id.is_none(),
+        name,
+        image_name,
+        state: vocabulary.snapshot(snapshot_state(&record.state)),
+        size: record.size_bytes.map(gib),
+        entrypoint: Some(record.entrypoint).filter(|words| !words.is_empty()),
+        cpu: record.default_resources.cpu,
+        gpu: 0,
+        mem: record.default_resources.memory_gib,
+        disk: record.default_resources.disk_gib,
+        error_reason: record.state.reason().map(str::to_owned),
+        created_at,
+        updated_at,
+        last_used_at: record.last_used_at_ms.map(Timestamp),
+        build_info,
+        region_ids: Some(record.regions)
+            .filter(|regions| !regions.is_empty())
+            .map(|regions| regions.iter().map(RegionName::to_string).collect()),
+        initial_runner_id: record.worker.map(|node_id| node_id.to_string()),
+        reference,
+        source_sandbox_id,
+        sandbox_class: record.isolation.class().to_owned(),
+    }
+}
+
+pub(crate) fn warm_pool(view: WarmPoolView) -> WarmPool {
+    let WarmPoolView { pool_id, record, resources, user, current_size } = view;
+    WarmPool {
+        id: pool_id.0,
+        organization_id: record.organization_id,
+        snapshot: record.snapshot,
+        target: record.region.to_string(),
+        pool: record.size,
+        current_size,
+        cpu: resources.cpu,
+        mem: resources.memory_gib,
+        disk: resources.disk_gib,
+        os_user: user,
+        // Each claim sets its own.
+        env: Default::default(),
+        error_reason: record.error_reason,
+        created_at: Timestamp(record.created_at_ms),
+        updated_at: Timestamp(record.updated_at_ms),
+    }
+}
+
+/// Rounds up to a millionth of a GiB, about one KiB.
+fn gib(bytes: u64) -> f64 {
+    (bytes as f64 / f64::from(1u32 << 30) * 1e6).ceil() / 1e6
+}
+
+pub(crate) fn with_unreachable_regions(mut response: Response, regions: &[RegionName]) -> Response {
+    if let Some(regions) = unreachable_regions(regions) {
+        response.headers_mut().insert(UNREACHABLE_REGIONS_HEADER, regions);
+    }
+    response
+}
+
+/// `None` when every region answered.
+pub(crate) fn unreachable_regions(regions: &[RegionName]) -> Option<HeaderValue> {
+    let names: Vec<&str> = regions.iter().map(RegionName::as_str).collect();
+    (!names.is_empty()).then(|| {
+        HeaderValue::from_str(&names.join(",")).expect("a region's name is letters, digits and hyphens")
+    })
+}

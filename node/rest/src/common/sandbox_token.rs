@@ -1,0 +1,60 @@
+//! Requests with a sandbox's own token in place of an API key. They may stop, pause or delete that sandbox, if the token says so.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{SandboxId, UserId};
+use atoll_api::permissions::Permission;
+use atoll_api::sandbox_token::{Operation, SandboxToken};
+use atoll_common::clock::now_ms;
+use atoll_mesh::dial::{DirectoryError, signed};
+use http::Method;
+use uuid::Uuid;
+
+use super::errors::ApiError;
+use crate::RestState;
+
+/// In place of a key's name, for the log.
+const HOLDER: &str = "a sandbox's token";
+
+fn operation_of(method: &Method, route: &str) -> Option<Operation> {
+    match (method, route) {
+        (&Method::POST, "/api/v2/sandboxes/{id}/stop") => Some(Operation::Stop),
+        (&Method::POST, "/api/v2/sandboxes/{id}/pause") => Some(Operation::Pause),
+        (&Method::DELETE, "/api/v2/sandboxes/{id}") => Some(Operation::Delete),
+        _ => None,
+    }
+}
+
+/// `sandbox` is what the path names.
+pub(crate) async fn caller(
+    state: &RestState,
+    token: &SandboxToken,
+    method: &Method,
+    route: &str,
+    sandbox: &str,
+) -> Result<Caller, ApiError> {
+    const NOT_FOR_THIS: ApiError = ApiError::Forbidden("the token was not made for this: use an API key");
+    let operation = operation_of(method, route).ok_or(NOT_FOR_THIS)?;
+    let sandbox_id: SandboxId = sandbox.parse().map_err(|_| NOT_FOR_THIS)?;
+    let could_be_right = token.claims_to_open(sandbox_id, now_ms());
+    let secret = (state.signing_secret)();
+    let verify = |version| token.verify(&secret, version, sandbox_id);
+    let gone = |error| match error {
+        DirectoryError::NotFound => ApiError::NotFound(format!("Sandbox {sandbox_id} not found")),
+        error => error.into(),
+    };
+    let facts = state.directory.sandbox(sandbox_id).await.map_err(gone)?;
+    let grant = signed(state.directory.as_ref(), &facts, could_be_right, verify).await.map_err(gone)?;
+    let has_left = |issuer| state.directory.has_left(facts.organization_id, issuer);
+    let grant = grant
+        .filter(|grant| now_ms() < grant.expires_at_ms() && !grant.issuer().is_some_and(has_left))
+        .ok_or(ApiError::Unauthorized("the token has expired or was revoked, or is another sandbox's"))?;
+    if !grant.has(operation) {
+        return Err(NOT_FOR_THIS);
+    }
+    Ok(Caller {
+        organization_id: facts.organization_id,
+        user_id: UserId(Uuid::nil()),
+        key_name: HOLDER.to_owned(),
+        permissions: Some([Permission::WriteSandboxes, Permission::DeleteSandboxes].into()),
+    })
+}

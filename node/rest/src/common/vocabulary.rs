@@ -1,0 +1,110 @@
+//! Which states a client can read. Python SDKs before 0.170 raise an error for a whole answer that has one state which is newer than they are,
+//! so one paused sandbox would break every list. They get the nearest state that they know.
+
+use atoll_api_rest::{SandboxDesiredState, SandboxState, SnapshotState};
+use http::HeaderMap;
+
+const SOURCE_HEADER: &str = "x-daytona-source";
+const VERSION_HEADER: &str = "x-daytona-sdk-version";
+
+// Minor versions of 0.x, from the wheels of `daytona-api-client`.
+const KNOWS_RESIZING: u32 = 138;
+const KNOWS_FORKING_AND_SNAPSHOTTING: u32 = 165;
+const TAKES_ANY: u32 = 170;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Vocabulary {
+    minor: u32,
+}
+
+impl Vocabulary {
+    pub(crate) const WHOLE: Vocabulary = Vocabulary { minor: TAKES_ANY };
+
+    pub(crate) fn of(headers: &HeaderMap) -> Vocabulary {
+        let text = |name: &str| headers.get(name)?.to_str().ok();
+        let version =
+            text(SOURCE_HEADER).filter(|source| source.contains("python")).and(text(VERSION_HEADER));
+        let minor = version.and_then(|version| version.strip_prefix("0.")?.split('.').next()?.parse().ok());
+        // What is built from source calls itself 0.0.0-dev.
+        minor.filter(|minor| (1..TAKES_ANY).contains(minor)).map_or(Self::WHOLE, |minor| Vocabulary { minor })
+    }
+
+    pub(crate) fn sandbox(
+        self,
+        state: SandboxState,
+        desired: SandboxDesiredState,
+    ) -> (SandboxState, SandboxDesiredState) {
+        use SandboxState::*;
+        if self == Self::WHOLE {
+            return (state, desired);
+        }
+        let at_rest = if desired == SandboxDesiredState::Started { Started } else { Stopped };
+        // Without a catch-all: whoever adds a state has to say what these SDKs see of it.
+        let state = match state {
+            Resizing if self.minor < KNOWS_RESIZING => at_rest,
+            Snapshotting if self.minor < KNOWS_FORKING_AND_SNAPSHOTTING => at_rest,
+            Forking if self.minor < KNOWS_FORKING_AND_SNAPSHOTTING => Creating,
+            Pausing => Stopping,
+            Paused => Stopped,
+            Resuming => Starting,
+            Resizing | Snapshotting | Forking | Creating | Starting | Started | Stopping | Stopped
+            | Error | Destroying | Destroyed | Archiving | Archived | Restoring | PendingBuild
+            | BuildingSnapshot | BuildFailed => state,
+        };
+        (state, if desired == SandboxDesiredState::Paused { SandboxDesiredState::Stopped } else { desired })
+    }
+
+    pub(crate) fn snapshot(self, state: SnapshotState) -> SnapshotState {
+        match state {
+            SnapshotState::Snapshotting if self != Self::WHOLE => SnapshotState::Building,
+            state => state,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(source: &str, version: &str) -> Vocabulary {
+        let pairs = [(SOURCE_HEADER, source), (VERSION_HEADER, version)];
+        Vocabulary::of(
+            &pairs.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).into_iter().collect(),
+        )
+    }
+
+    #[test]
+    fn an_older_python_sdk_gets_the_nearest_state_that_it_knows() {
+        use SandboxDesiredState as Desired;
+        use SandboxState::*;
+        for (version, real, shown) in [
+            ("0.110.2", (Snapshotting, Desired::Started), (Started, Desired::Started)),
+            ("0.164.0", (Snapshotting, Desired::Paused), (Stopped, Desired::Stopped)),
+            ("0.165.0", (Snapshotting, Desired::Paused), (Snapshotting, Desired::Stopped)),
+            ("0.164.0", (Forking, Desired::Started), (Creating, Desired::Started)),
+            ("0.165.0", (Forking, Desired::Started), (Forking, Desired::Started)),
+            ("0.136.0", (Resizing, Desired::Stopped), (Stopped, Desired::Stopped)),
+            ("0.138.0", (Resizing, Desired::Stopped), (Resizing, Desired::Stopped)),
+            ("0.169.0", (Pausing, Desired::Paused), (Stopping, Desired::Stopped)),
+            ("0.169.0", (Paused, Desired::Paused), (Stopped, Desired::Stopped)),
+            ("0.169.0", (Resuming, Desired::Started), (Starting, Desired::Started)),
+            ("0.170.0", (Paused, Desired::Paused), (Paused, Desired::Paused)),
+        ] {
+            assert_eq!(of("python-sdk", version).sandbox(real.0, real.1), shown, "{version} {real:?}");
+        }
+        assert_eq!(
+            of("python-sdk", "0.169.0").snapshot(SnapshotState::Snapshotting),
+            SnapshotState::Building
+        );
+        assert_eq!(Vocabulary::WHOLE.snapshot(SnapshotState::Snapshotting), SnapshotState::Snapshotting);
+    }
+
+    #[test]
+    fn every_other_client_gets_the_real_state() {
+        assert_eq!(Vocabulary::of(&HeaderMap::new()), Vocabulary::WHOLE);
+        assert_eq!(of("typescript-sdk", "0.110.2"), Vocabulary::WHOLE);
+        for version in ["0.226.1", "2.13.0", "0.0.0-dev", "", "0.", "0.-1", "0.99999999999"] {
+            assert_eq!(of("sdk-python", version), Vocabulary::WHOLE, "{version}");
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! What Prometheus asks a node for: its numbers, and where the other nodes are. For administrators.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use http::header::CONTENT_TYPE;
+use serde::Serialize;
+
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+
+/// The Prometheus text exposition format.
+const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+pub(crate) async fn metrics(State(state): State<RestState>, visitor: Visitor) -> Result<Response, ApiError> {
+    administrator(&state, &visitor)?;
+    let metrics = state.metrics.clone();
+    let written = tokio::task::spawn_blocking(move || metrics()).await;
+    match written {
+        Ok(Ok(text)) => Ok(([(CONTENT_TYPE, TEXT_FORMAT)], text).into_response()),
+        failed => Err(ApiError::Bug(format!("cannot write the metrics: {failed:?}"))),
+    }
+}
+
+/// An entry of what `http_sd_configs` reads.
+#[derive(Serialize)]
+pub(crate) struct Target {
+    targets: [String; 1],
+    labels: BTreeMap<&'static str, String>,
+}
+
+/// Every node of the cluster, so that those that join later are scraped, too.
+pub(crate) async fn targets(
+    State(state): State<RestState>,
+    visitor: Visitor,
+) -> Result<Json<Vec<Target>>, ApiError> {
+    administrator(&state, &visitor)?;
+    let target = |node: atoll_consensus::state::cluster::NodeRecord| {
+        let (scheme, address) = node.addresses.http.split_once("://")?;
+        let labels = [
+            ("__scheme__", scheme.to_owned()),
+            ("node", node.name.clone()),
+            ("region", node.region.to_string()),
+            ("zone", node.zone.clone().unwrap_or_default()),
+        ];
+        Some(Target { targets: [address.trim_end_matches('/').to_owned()], labels: labels.into() })
+    };
+    Ok(Json(state.facts.nodes().into_iter().filter_map(target).collect()))
+}
+
+pub(crate) fn administrator(state: &RestState, visitor: &Visitor) -> Result<(), ApiError> {
+    if state.facts.may_administer(&visitor.caller) {
+        return Ok(());
+    }
+    Err(ApiError::Forbidden("that takes an API key that may administer the cluster"))
+}

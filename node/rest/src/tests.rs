@@ -1,0 +1,78 @@
+//! The door as clients see it: every route's answer, every refusal, the document, the socket, the events.
+
+mod catalogue_answers;
+mod events;
+mod fakes;
+pub(crate) mod fixtures;
+mod permissions;
+mod reference;
+mod refusals;
+mod routes;
+mod sandbox_answers;
+mod service;
+mod v2;
+mod webhooks;
+mod world;
+
+use std::collections::BTreeMap;
+use std::os::linux::net::SocketAddrExt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use atoll_api::access::{Caller, PreviewGrant, SandboxFacts, SshGrant};
+use atoll_api::file_link::SigningSecret;
+use atoll_api::ids::{
+    Generation, NodeId, OrganizationId, RegionOrdinal, RequestId, SandboxId, UserId, WarmPoolId,
+};
+use atoll_api::permissions::{MemberRole, Permission};
+use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec, Volumes};
+use atoll_api::tokens::{ApiKey, SignedPreviewToken, SshToken, TokenHash};
+use atoll_api::webhooks::{MessageId, WebhookEvent};
+use atoll_api_rest::{BuildProgress, SandboxState, Timestamp};
+use atoll_consensus::state::cluster::{
+    Activation, ApiKeyRecord, BucketRecord, ClusterState, NodeAddresses, NodeCapacity, NodeCas, NodeRecord,
+    OrganizationRecord, RegionRecord, RegistryRecord, SecretRecord, SnapshotKey, SnapshotRecord,
+    SnapshotSource, SnapshotState as SnapshotRecordState, WarmPoolRecord, WebhookChange, WebhookRecord,
+};
+use atoll_consensus::state::outbox::{
+    Attempt, BucketChange, Delivery, Event as OutboxEvent, Message as OutboxMessage, Next, SandboxChange,
+    SnapshotChange,
+};
+use atoll_consensus::state::region::{
+    CapturePurpose, Checkpoint, Disk, NodeHealth, NodeUsage, Quota, SandboxRecord, Span, Used,
+};
+use atoll_images::store::{Store, StoreConfig};
+use atoll_mesh::dial::{Directory, DirectoryError};
+use atoll_ops::audit::{AuditPage, AuditQuery};
+use atoll_ops::catalogue::{self, CatalogueVerb};
+use atoll_ops::cluster::{self, ClusterVerb};
+use atoll_ops::members::{self, MemberVerb};
+use atoll_ops::public_state::public_state;
+use atoll_ops::sandboxes::{self, SandboxVerb};
+use atoll_ops::webhooks::{self as hooks, WebhookVerb};
+use atoll_ops::*;
+use atoll_store::build_logs::Reading;
+use atoll_store::s3::{Contexts, Issuer};
+use axum::Router;
+use axum::body::Body;
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{SinkExt, StreamExt};
+use http::{HeaderMap, Method, Request};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{Notify, Semaphore, broadcast};
+use tokio_tungstenite::tungstenite::Message;
+use tokio_util::sync::CancellationToken;
+use tower::ServiceExt;
+
+use super::*;
+use fakes::*;
+use fixtures::*;
+use reference::*;
+use world::*;
+
+const NAME: &str = "box";
+const NOW_MS: u64 = 1_700_000_000_000;

@@ -1,0 +1,290 @@
+//! Records as a healthy cluster has them.
+
+use super::*;
+
+pub fn sandbox_id() -> SandboxId {
+    SandboxId::new(RegionOrdinal::new(0).unwrap(), [7; 14])
+}
+
+pub fn organization_id() -> OrganizationId {
+    OrganizationId(uuid::Uuid::from_u128(1))
+}
+
+pub fn key() -> ApiKey {
+    ApiKey::from_random([1; 32])
+}
+
+/// A key that may do one thing.
+pub fn key_with(permission: Permission) -> ApiKey {
+    let number = Permission::ALL.iter().position(|other| *other == permission).unwrap();
+    ApiKey::from_random([100 + number as u8; 32])
+}
+
+/// Granted for a push of images.
+pub fn push_key() -> ApiKey {
+    ApiKey::from_random([5; 32])
+}
+
+/// A key whose organization's region cannot be asked.
+pub fn unreachable_key() -> ApiKey {
+    ApiKey::from_random([2; 32])
+}
+
+pub fn view() -> SandboxView {
+    SandboxView {
+        sandbox_id: sandbox_id(),
+        region: "eu".parse().unwrap(),
+        last_activity_at_ms: NOW_MS + 2,
+        build: None,
+        record: SandboxRecord {
+            organization_id: organization_id(),
+            name: NAME.into(),
+            spec: SandboxSpec {
+                snapshot: "base".into(),
+                image: "atoll/base:1".into(),
+                user: "daytona".into(),
+                env: [("A".into(), "b".into())].into(),
+                entrypoint: vec![],
+                resources: Resources { cpu: 1, memory_gib: 2, disk_gib: 3 },
+                egress: Default::default(),
+                allow_sudo: true,
+                link: None,
+                volumes: Default::default(),
+                secrets: Default::default(),
+                buckets: Default::default(),
+                isolation: Default::default(),
+                docker: false,
+            },
+            labels: [("code-toolbox-language".into(), "python".into())].into(),
+            public: false,
+            auto_stop_minutes: 15,
+            auto_pause_minutes: 0,
+            auto_archive_minutes: 10_080,
+            auto_delete_minutes: -1,
+            preview_token_hash: TokenHash::of("x"),
+            desired: Desired::Running,
+            phase: Phase::Running,
+            placement: Placement { node_id: NodeId(5), generation: Generation::FIRST },
+            created_at_ms: NOW_MS,
+            updated_at_ms: NOW_MS + 1,
+            desired_version: 1,
+            disk: Disk::Image,
+            checkpoint: None,
+            parent: None,
+            captures: BTreeMap::new(),
+            captures_asked: 0,
+            snapshot_taken: None,
+            archive_failure: None,
+            stop_reason: None,
+            memory: None,
+            restored_version: 0,
+            warm: None,
+            signing_key_version: 0,
+            build: None,
+            resized_from: None,
+            resize_failure: None,
+            destroy_at_ms: None,
+            request: None,
+            public_ports: Default::default(),
+            previews_revoked_at_ms: 0,
+            untouched_since_ms: None,
+            waiting: None,
+        },
+    }
+}
+
+pub fn checkpoint() -> Checkpoint {
+    Checkpoint {
+        image: "atoll.internal/o/s@sha256:1".into(),
+        bytes: 5,
+        taken_at_ms: NOW_MS + 7,
+        holders: [NodeId(5), NodeId(6)].into(),
+        mark: 0,
+        in_bucket: None,
+    }
+}
+
+pub fn snapshot_record(n: u128) -> SnapshotRecord {
+    SnapshotRecord {
+        default_user: "daytona".into(),
+        ..SnapshotRecord::given(
+            uuid::Uuid::from_u128(n),
+            "atoll/base:1".into(),
+            Resources { cpu: 1, memory_gib: 1, disk_gib: 3 },
+            NOW_MS,
+        )
+    }
+}
+
+/// Of the key's organization, built from a Dockerfile.
+pub fn own_snapshot() -> (String, SnapshotRecord) {
+    let source =
+        SnapshotSource::Build { dockerfile: "FROM alpine:3\n".into(), context_hashes: vec!["abc".into()] };
+    let record = SnapshotRecord {
+        source,
+        organization_id: Some(organization_id()),
+        regions: vec!["eu".parse().unwrap()],
+        size_bytes: Some(3 << 28),
+        last_used_at_ms: Some(NOW_MS + 3),
+        worker: Some(NodeId(5)),
+        updated_at_ms: NOW_MS + 1,
+        ..snapshot_record(7)
+    };
+    ("mine".into(), record)
+}
+
+pub fn registry() -> (uuid::Uuid, RegistryRecord) {
+    let record = RegistryRecord {
+        organization_id: organization_id(),
+        name: "hub".into(),
+        url: "https://index.docker.io/v1/".into(),
+        host: "docker.io".into(),
+        username: "me".into(),
+        sealed_password: b"sealed".to_vec(),
+        project: String::new(),
+        created_at_ms: NOW_MS,
+        updated_at_ms: NOW_MS + 1,
+    };
+    (uuid::Uuid::from_u128(8), record)
+}
+
+pub fn secret(n: u64) -> (uuid::Uuid, SecretRecord) {
+    let record = SecretRecord {
+        organization_id: organization_id(),
+        name: format!("key-{n}"),
+        description: None,
+        placeholder: format!("dtn_secret_{n}"),
+        hosts: vec!["api.example.org".into()],
+        everywhere: false,
+        sealed_key: b"sealed".to_vec(),
+        sealed_value: b"sealed".to_vec(),
+        created_at_ms: NOW_MS + n,
+        updated_at_ms: NOW_MS + n,
+    };
+    (uuid::Uuid::from_u128(n.into()), record)
+}
+
+pub fn pool_id() -> WarmPoolId {
+    WarmPoolId(uuid::Uuid::from_u128(3))
+}
+
+pub fn warm_pool_view(size: u32) -> WarmPoolView {
+    WarmPoolView {
+        pool_id: pool_id(),
+        record: WarmPoolRecord {
+            organization_id: organization_id(),
+            snapshot: "base".into(),
+            region: "eu".parse().unwrap(),
+            size,
+            error_reason: Some("no room".into()),
+            created_at_ms: NOW_MS,
+            updated_at_ms: NOW_MS + 1,
+        },
+        resources: Resources { cpu: 1, memory_gib: 2, disk_gib: 3 },
+        user: "daytona".into(),
+        current_size: 1,
+    }
+}
+
+pub fn cluster_view() -> ClusterView {
+    let record = NodeRecord {
+        name: "n1".into(),
+        region: "eu".parse().unwrap(),
+        zone: None,
+        addresses: NodeAddresses {
+            mesh: "127.0.0.1:9103".into(),
+            http: "http://127.0.0.1:9100".into(),
+            https: None,
+            ssh: "127.0.0.1:9102".into(),
+        },
+        capacity: NodeCapacity { total: Resources { cpu: 8, memory_gib: 8, disk_gib: 8 }, sandboxes_max: 8 },
+        command_version: 1,
+        joined_at_ms: NOW_MS,
+        cordoned: false,
+        cas: NodeCas::default(),
+    };
+    ClusterView {
+        cluster_id: uuid::Uuid::from_u128(4),
+        nodes: vec![
+            NodeView {
+                isolation: Some(atoll_api::isolation::Isolation::Gvisor),
+                node_id: NodeId(5),
+                record: record.clone(),
+                health: Some(NodeHealth::Ready),
+                sandboxes: 3,
+                load: None,
+            },
+            NodeView { node_id: NodeId(6), record, health: None, sandboxes: 0, isolation: None, load: None },
+        ],
+        groups: vec![GroupStatusView {
+            name: "region/eu".into(),
+            leader: Some(NodeId(5)),
+            term: 2,
+            voters: vec![NodeId(5)],
+            learners: vec![NodeId(6)],
+            last_applied: Some(40),
+        }],
+        command_version: 1,
+        is_held: false,
+        ca_awaits: vec![NodeId(5)],
+    }
+}
+
+pub fn cluster_state() -> ClusterState {
+    let user_id = UserId(uuid::Uuid::from_u128(2));
+    let mut state = ClusterState::default();
+    let organization = OrganizationRecord {
+        name: "default".into(),
+        created_by: user_id,
+        created_at_ms: NOW_MS,
+        default_region: None,
+        suspension: None,
+        default_queue_minutes: None,
+        settings: Default::default(),
+    };
+    state.organizations.insert(organization_id(), organization);
+    let record = ApiKeyRecord {
+        name: "admin".into(),
+        organization_id: organization_id(),
+        user_id,
+        hint: "dtn…101".into(),
+        may_administer: true,
+        created_at_ms: NOW_MS,
+        expires_at_ms: None,
+        permissions: None,
+        last_used_at_ms: None,
+    };
+    state.api_keys.insert(key().hash(), record);
+    let region =
+        RegionRecord { ordinal: RegionOrdinal::new(0).unwrap(), founder: NodeId(5), created_at_ms: NOW_MS };
+    state.regions.insert("eu".parse().unwrap(), region);
+    state
+}
+
+pub fn backup() -> atoll_ops::Backup {
+    atoll_ops::Backup {
+        taken_at_ms: NOW_MS,
+        version: "0.1.0".into(),
+        secret: atoll_certs::seal::ClusterSecret::from_bytes([1; 32]),
+        cluster: cluster_state(),
+        regions: Default::default(),
+    }
+}
+
+/// A sandbox that waits for its image.
+pub fn unbuilt(phase: Phase, progress: BuildProgress) -> SandboxView {
+    let mut view = view();
+    let snapshot_id = uuid::Uuid::from_u128(9);
+    view.record.spec.snapshot = "@build/abc".into();
+    (view.record.build, view.record.disk, view.record.phase) = (Some(snapshot_id), Disk::Awaited, phase);
+    view.build = Some(BuildView {
+        snapshot_id,
+        dockerfile: "FROM alpine:3".into(),
+        context_hashes: vec!["abc".into()],
+        created_at_ms: NOW_MS,
+        updated_at_ms: NOW_MS,
+        image: String::new(),
+        progress,
+    });
+    view
+}

@@ -1,0 +1,119 @@
+//! What receivers of webhooks read, and how messages are shown.
+
+use atoll_ops::webhook_payload::Payload;
+
+use super::*;
+
+fn payload(event: OutboxEvent) -> Option<Value> {
+    let message = OutboxMessage { at_ms: NOW_MS, event, deliveries: Default::default() };
+    let payload = Payload::of(organization_id(), &message)?;
+    assert_eq!(payload.body["event"], payload.event_name());
+    Some(payload.body)
+}
+
+fn sandbox(change: fn(&mut SandboxRecord)) -> SandboxRecord {
+    let mut record = view().record;
+    change(&mut record);
+    record
+}
+
+#[test]
+fn each_event_is_sent_in_the_documented_shape() {
+    let running = || Some(sandbox(|_| {}).stage());
+    let stopped = || Some(sandbox(|it| (it.desired, it.phase) = (Desired::Stopped, Phase::Stopped)).stage());
+    let of_sandbox = |volume: Option<&str>, before, after| {
+        let (sandbox_id, volume) = (sandbox_id(), volume.map(str::to_owned));
+        OutboxEvent::Sandbox(SandboxChange {
+            sandbox_id,
+            volume,
+            isolation: Default::default(),
+            created_at_ms: NOW_MS,
+            before,
+            after,
+        })
+    };
+    let of_snapshot = |before: Option<&str>, after: Option<&str>| {
+        OutboxEvent::Snapshot(SnapshotChange {
+            snapshot_id: uuid::Uuid::nil(),
+            name: "mine".into(),
+            created_at_ms: NOW_MS,
+            before: before.map(str::to_owned),
+            after: after.map(str::to_owned),
+        })
+    };
+    let of_bucket = |is_there| {
+        let (bucket_id, name) = (sandbox_id(), "data".to_owned());
+        OutboxEvent::Bucket(BucketChange { bucket_id, name, created_at_ms: NOW_MS, is_there })
+    };
+    for (event, model, name) in [
+        (of_sandbox(None, None, running()), "SandboxCreatedWebhook", "sandbox.created"),
+        (of_sandbox(None, running(), stopped()), "SandboxStateUpdatedWebhook", "sandbox.state.updated"),
+        (of_sandbox(None, stopped(), None), "SandboxStateUpdatedWebhook", "sandbox.state.updated"),
+        (of_sandbox(Some("volume/data"), None, running()), "VolumeCreatedWebhook", "volume.created"),
+        (
+            of_sandbox(Some("volume/data"), running(), None),
+            "VolumeStateUpdatedWebhook",
+            "volume.state.updated",
+        ),
+        (of_bucket(true), "VolumeCreatedWebhook", "volume.created"),
+        (of_bucket(false), "VolumeStateUpdatedWebhook", "volume.state.updated"),
+        (of_snapshot(None, Some("pending")), "SnapshotCreatedWebhook", "snapshot.created"),
+        (
+            of_snapshot(Some("pending"), Some("active")),
+            "SnapshotStateUpdatedWebhook",
+            "snapshot.state.updated",
+        ),
+        (of_snapshot(Some("active"), None), "SnapshotRemovedWebhook", "snapshot.removed"),
+    ] {
+        let body = payload(event).expect(model);
+        Reference::ours().check(model, &body, model);
+        assert_eq!(body["event"], name);
+    }
+    let gone = payload(of_sandbox(None, stopped(), None)).unwrap();
+    assert_eq!((&gone["oldState"], &gone["newState"]), (&json!("stopped"), &json!("destroyed")));
+    let volume = payload(of_sandbox(Some("volume/data"), None, running())).unwrap();
+    assert_eq!((&volume["name"], &volume["state"]), (&json!("data"), &json!("ready")));
+}
+
+#[test]
+fn a_change_that_the_public_api_has_no_word_for_is_no_event() {
+    let pending = sandbox(|record| record.phase = Phase::Pending).stage();
+    let starting = sandbox(|record| record.phase = Phase::Starting).stage();
+    assert_ne!(pending, starting);
+    let change = SandboxChange {
+        isolation: Default::default(),
+        sandbox_id: sandbox_id(),
+        volume: None,
+        created_at_ms: NOW_MS,
+        before: Some(pending),
+        after: Some(starting),
+    };
+
+    assert_eq!(payload(OutboxEvent::Sandbox(change)), None);
+}
+
+#[tokio::test]
+async fn messages_are_shown_with_their_attempts() {
+    let world = World::new();
+    let of = format!("/api/webhooks/organizations/{}", organization_id());
+
+    let shown = world.ask("GET", &format!("{of}/messages"), Value::Null).await;
+
+    let message = &shown.body["items"][0];
+    assert_eq!((&message["event"], &message["state"]), (&json!("webhook.test"), &json!("failed")));
+    assert_eq!(message["id"], format!("msg_c_1_{NOW_MS}"));
+    assert_eq!(message["deliveries"][0]["attempts"][0]["statusCode"], 500);
+    assert_eq!(
+        (&shown.body["dropped"], shown.headers["x-atoll-unreachable-regions"].as_bytes()),
+        (&json!(2), &b"us"[..])
+    );
+    for (path, body, word) in [
+        ("endpoints", json!({}), "url is required"),
+        ("endpoints", json!({"url": "https://x", "events": ["sandbox.exploded"]}), "sandbox.exploded"),
+        ("endpoints", json!({"url": "https://x", "description": "a".repeat(1_001)}), "description"),
+    ] {
+        let answer = world.ask("POST", &format!("{of}/{path}"), body).await;
+        assert!(refused(&answer, 400, "BAD_REQUEST").contains(word), "{}", answer.body);
+    }
+    refused(&world.ask("POST", &format!("{of}/messages/msg_1/resend"), json!({})).await, 404, "NOT_FOUND");
+}

@@ -1,0 +1,142 @@
+//! A door before stand-ins, and how a client asks it.
+
+use atoll_common::config::RateLimits;
+
+use super::*;
+
+pub const SIGNING_SECRET: [u8; 32] = [9; 32];
+
+pub struct World {
+    pub router: Router,
+    pub control: Arc<FakeControl>,
+    pub events: broadcast::Sender<Event>,
+    pub closing: CancellationToken,
+    pub down: Arc<Mutex<Option<String>>>,
+    /// What was noted for the audit log.
+    pub changes: Arc<Mutex<Vec<AuditEntry>>>,
+}
+
+pub struct Answer {
+    pub status: u16,
+    pub headers: HeaderMap,
+    pub body: Value,
+}
+
+impl World {
+    pub fn new() -> World {
+        World::with(LISTENERS_MAX, RateLimits::default())
+    }
+
+    pub fn with_listeners(listeners_max: usize) -> World {
+        World::with(listeners_max, RateLimits::default())
+    }
+
+    pub fn with(listeners_max: usize, limits: RateLimits) -> World {
+        let control = Arc::new(FakeControl {
+            script: Mutex::new(Box::new(healthy)),
+            asked: Mutex::default(),
+            gate: Notify::new(),
+        });
+        let down = Arc::new(Mutex::new(None));
+        let (events, _) = broadcast::channel(4);
+        let closing = CancellationToken::new();
+        let readiness = {
+            let down = down.clone();
+            Arc::new(move || Readiness {
+                components: vec![
+                    Component { name: "cluster".into(), down: None },
+                    Component { name: "runner".into(), down: down.lock().unwrap().clone() },
+                ],
+            })
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(StoreConfig { dir: dir.path().into(), ..StoreConfig::default() }).unwrap();
+        let issuer = Issuer::new([1; 32]);
+        let objects = ObjectStorage::new(issuer.clone(), Contexts::new(store));
+        let changes = Arc::new(Mutex::new(Vec::new()));
+        let noted = changes.clone();
+        let router = router(RestParts {
+            objects,
+            issuer,
+            signing_secret: Arc::new(|| SigningSecret::new(SIGNING_SECRET)),
+            build_logs: Arc::new(FakeLogs),
+            note_change: Arc::new(move |entry| noted.lock().unwrap().push(entry)),
+            control: control.clone(),
+            directory: Arc::new(FakeDirectory),
+            facts: Arc::new(cluster_state()),
+            throttle: Arc::new(Throttle::new(limits)),
+            readiness,
+            metrics: Arc::new(|| Ok(String::new())),
+            blobs: Arc::new(NoBlobs),
+            events: events.clone(),
+            listened: Default::default(),
+            listeners: Arc::new(Semaphore::new(listeners_max)),
+            closing: closing.clone(),
+            settings: Arc::new(RestSettings {
+                version: "0.1.0".into(),
+                node_id: NodeId(5),
+                http_base: "http://127.0.0.1:9100".parse().unwrap(),
+                https_base: Some("https://127.0.0.1:9101".parse().unwrap()),
+                preview_domain: "preview.localhost".into(),
+                preview_warning: false,
+                default_snapshot: "base".into(),
+                ssh_host: "127.0.0.1".into(),
+                ssh_port: 9102,
+                login: Default::default(),
+                ssh_host_key: Arc::new(|| "ssh-ed25519 AAAA".into()),
+            }),
+        });
+        World { router, control, events, closing, down, changes }
+    }
+
+    pub fn answering(
+        self,
+        script: impl Fn(&Verb) -> Result<VerbAnswer, VerbError> + Send + Sync + 'static,
+    ) -> World {
+        *self.control.script.lock().unwrap() = Box::new(script);
+        self
+    }
+
+    pub async fn send(&self, request: Request<Body>) -> Answer {
+        let response = self.router.clone().oneshot(request).await.unwrap();
+        let (parts, body) = response.into_parts();
+        let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap();
+        let is_binary =
+            parts.headers.get("content-type").is_some_and(|kind| kind == "application/octet-stream");
+        let body = match bytes.is_empty() || is_binary {
+            true => Value::Null,
+            false => serde_json::from_slice(&bytes).expect("JSON"),
+        };
+        Answer { status: parts.status.as_u16(), headers: parts.headers, body }
+    }
+
+    pub async fn ask(&self, method: &str, path: &str, body: Value) -> Answer {
+        self.control.gate.notify_one();
+        let body = if body.is_null() { Body::empty() } else { Body::from(body.to_string()) };
+        let request = with_key(method, path).header("content-type", "application/json");
+        self.send(request.body(body).unwrap()).await
+    }
+
+    pub fn last_asked(&self) -> Option<Verb> {
+        self.control.asked.lock().unwrap().last().map(|(_, verb)| verb.clone())
+    }
+}
+
+pub fn with_key(method: &str, path: &str) -> http::request::Builder {
+    Request::builder().method(method).uri(path).header("authorization", format!("Bearer {}", key().reveal()))
+}
+
+pub fn refused(answer: &Answer, status: u16, code: &str) -> String {
+    let Answer { status: got, body, .. } = answer;
+    assert_eq!((*got, body["code"].as_str()), (status, Some(code)), "{body}");
+    assert_eq!(body["statusCode"], status);
+    assert_eq!(body["source"], "DAYTONA_API");
+    for field in ["path", "timestamp", "error", "message"] {
+        assert!(body[field].is_string(), "{field}: {body}");
+    }
+    body["message"].as_str().unwrap().to_owned()
+}
+
+pub fn named() -> SandboxReference {
+    SandboxReference::Name(NAME.into())
+}

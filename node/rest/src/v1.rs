@@ -1,0 +1,213 @@
+//! API v1, below `/api`: its handlers by subject, and the route table from which the OpenAPI document is generated.
+
+pub(crate) mod account;
+mod api_keys;
+pub(crate) mod audit;
+mod backup;
+pub(crate) mod buckets;
+mod build_logs;
+mod cluster;
+pub(crate) mod create;
+mod disk;
+mod domains;
+mod invitations;
+mod itemized;
+mod listing;
+mod members;
+mod metrics;
+mod object_storage;
+mod organizations;
+mod push_access;
+mod quotas;
+mod regions;
+pub(crate) mod registries;
+mod runners;
+mod sandbox;
+pub(crate) mod secrets;
+pub(crate) mod service;
+mod settings;
+pub(crate) mod snapshots;
+mod volumes;
+mod warm_pools;
+mod webhooks;
+
+use atoll_api_rest::{
+    SandboxCreatedWebhook, SandboxStateUpdatedWebhook, SnapshotCreatedWebhook, SnapshotRemovedWebhook,
+    SnapshotStateUpdatedWebhook, VolumeCreatedWebhook, VolumeStateUpdatedWebhook,
+};
+use axum::Router;
+use http::Method;
+use utoipa::OpenApi;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::{RestState, bearer_scheme};
+
+#[derive(OpenApi)]
+#[openapi(
+    info(title = "Atoll", description = "Sandboxes for AI-generated code, in the words of the Daytona API."),
+    servers((url = "/api")),
+    components(schemas(
+        SandboxCreatedWebhook,
+        SandboxStateUpdatedWebhook,
+        SnapshotCreatedWebhook,
+        SnapshotStateUpdatedWebhook,
+        SnapshotRemovedWebhook,
+        VolumeCreatedWebhook,
+        VolumeStateUpdatedWebhook,
+    )),
+)]
+struct Document;
+
+/// The routes of the first interface by which something is changed.
+pub(crate) fn changing_routes(version: &str) -> Vec<(Method, String)> {
+    let (_, document) = api(version);
+    let routes = document.paths.paths.into_iter().flat_map(|(path, item)| {
+        let changing = [
+            (Method::POST, item.post.is_some()),
+            (Method::PUT, item.put.is_some()),
+            (Method::PATCH, item.patch.is_some()),
+            (Method::DELETE, item.delete.is_some()),
+        ];
+        let is_served = |(method, is_served): (Method, bool)| is_served.then_some(method);
+        changing.into_iter().filter_map(is_served).map(move |method| (method, path.clone()))
+    });
+    routes.collect()
+}
+
+/// Every documented route. The OpenAPI document is generated from this list.
+pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi) {
+    let mut document = Document::openapi();
+    document.info.version = version.to_owned();
+    document.components.get_or_insert_default().add_security_scheme("bearer", bearer_scheme());
+    OpenApiRouter::with_openapi(document)
+        .routes(routes!(sandbox::create, listing::list))
+        .routes(routes!(listing::list_numbered))
+        .routes(routes!(sandbox::validate_ssh))
+        .routes(routes!(sandbox::read, sandbox::delete))
+        .routes(routes!(sandbox::start))
+        .routes(routes!(sandbox::stop))
+        .routes(routes!(sandbox::pause))
+        .routes(routes!(sandbox::resize))
+        .routes(routes!(sandbox::recover))
+        .routes(routes!(sandbox::set_ttl))
+        .routes(routes!(metrics::show))
+        .routes(routes!(disk::snapshot))
+        .routes(routes!(disk::fork))
+        .routes(routes!(disk::list_forks))
+        .routes(routes!(disk::read_parent))
+        .routes(routes!(disk::list_ancestors))
+        .routes(routes!(disk::archive))
+        .routes(routes!(disk::back_up))
+        .routes(routes!(build_logs::url_of_sandbox))
+        .routes(routes!(build_logs::of_sandbox))
+        .routes(routes!(build_logs::url_of_snapshot))
+        .routes(routes!(build_logs::of_snapshot))
+        .routes(routes!(sandbox::update_network_settings))
+        .routes(routes!(sandbox::replace_labels))
+        .routes(routes!(sandbox::set_secrets))
+        .routes(routes!(sandbox::set_public))
+        .routes(routes!(sandbox::set_auto_stop))
+        .routes(routes!(sandbox::set_auto_pause))
+        .routes(routes!(sandbox::set_auto_archive))
+        .routes(routes!(sandbox::set_auto_delete))
+        .routes(routes!(sandbox::touch))
+        .routes(routes!(sandbox::toolbox_proxy_url))
+        .routes(routes!(sandbox::signing_key))
+        .routes(routes!(sandbox::rotate_signing_key))
+        .routes(routes!(sandbox::preview_url))
+        .routes(routes!(sandbox::signed_preview_url))
+        .routes(routes!(sandbox::expire_signed_preview_url))
+        .routes(routes!(sandbox::issue_ssh, sandbox::revoke_ssh))
+        .routes(routes!(snapshots::create, snapshots::list))
+        .routes(routes!(snapshots::read, snapshots::remove))
+        .routes(routes!(snapshots::activate))
+        .routes(routes!(snapshots::deactivate))
+        .routes(routes!(registries::create, registries::list))
+        .routes(routes!(registries::read, registries::update, registries::remove))
+        .routes(routes!(secrets::create, secrets::list))
+        .routes(routes!(secrets::page))
+        .routes(routes!(secrets::read, secrets::update, secrets::remove))
+        .routes(routes!(regions::list_regions))
+        .routes(routes!(regions::list_shared_regions))
+        .routes(routes!(regions::read_region))
+        .routes(routes!(push_access::grant))
+        .routes(routes!(volumes::list, volumes::make))
+        .routes(routes!(volumes::read, volumes::delete))
+        .routes(routes!(volumes::read_by_name))
+        .routes(routes!(warm_pools::list, warm_pools::create))
+        .routes(routes!(warm_pools::resize, warm_pools::delete))
+        .routes(routes!(api_keys::create, api_keys::list))
+        .routes(routes!(api_keys::current))
+        .routes(routes!(api_keys::read, api_keys::delete))
+        .routes(routes!(api_keys::delete_of_user))
+        .routes(routes!(account::current_user))
+        .routes(routes!(account::create_user))
+        .routes(routes!(organizations::create, organizations::list))
+        .routes(routes!(organizations::read, organizations::delete))
+        .routes(routes!(organizations::set_default_region))
+        .routes(routes!(organizations::set_default_queue_timeout))
+        .routes(routes!(organizations::suspend))
+        .routes(routes!(organizations::unsuspend))
+        .routes(routes!(settings::set_collector, settings::remove_collector))
+        .routes(routes!(settings::require_isolation))
+        .routes(routes!(settings::set_ssh_authorities))
+        .routes(routes!(settings::give_domains))
+        .routes(routes!(domains::list))
+        .routes(routes!(domains::point, domains::delete))
+        .routes(routes!(members::list))
+        .routes(routes!(members::set_access))
+        .routes(routes!(members::remove))
+        .routes(routes!(members::leave))
+        .routes(routes!(members::list_roles, members::create_role))
+        .routes(routes!(members::update_role, members::delete_role))
+        .routes(routes!(invitations::list, invitations::create))
+        .routes(routes!(invitations::update))
+        .routes(routes!(invitations::cancel))
+        .routes(routes!(invitations::list_own))
+        .routes(routes!(invitations::count_own))
+        .routes(routes!(invitations::accept))
+        .routes(routes!(invitations::decline))
+        .routes(routes!(invitations::read))
+        .routes(routes!(invitations::redeem))
+        .routes(routes!(quotas::usage))
+        .routes(routes!(quotas::days))
+        .routes(routes!(itemized::of_sandbox))
+        .routes(routes!(itemized::by_sandbox))
+        .routes(routes!(itemized::aggregated))
+        .routes(routes!(quotas::set_everywhere))
+        .routes(routes!(quotas::set_in_region))
+        .routes(routes!(quotas::classes))
+        .routes(routes!(object_storage::push_access))
+        .routes(routes!(audit::list))
+        .routes(routes!(audit::scenarios))
+        .routes(routes!(webhooks::portal))
+        .routes(routes!(webhooks::status))
+        .routes(routes!(webhooks::initialize))
+        .routes(routes!(webhooks::refresh))
+        .routes(routes!(webhooks::list, webhooks::create))
+        .routes(routes!(webhooks::read, webhooks::update, webhooks::delete))
+        .routes(routes!(webhooks::secret))
+        .routes(routes!(webhooks::rotate_secret))
+        .routes(routes!(webhooks::test))
+        .routes(routes!(webhooks::messages))
+        .routes(routes!(webhooks::dead_letters))
+        .routes(routes!(webhooks::resend))
+        .routes(routes!(runners::list))
+        .routes(routes!(runners::read, runners::remove))
+        .routes(routes!(runners::set_scheduling))
+        .routes(routes!(cluster::status))
+        .routes(routes!(cluster::create_token))
+        .routes(routes!(cluster::remove_node))
+        .routes(routes!(cluster::cordon_node, cluster::uncordon_node))
+        .routes(routes!(cluster::drain_node))
+        .routes(routes!(cluster::hold, cluster::end_hold))
+        .routes(routes!(quotas::set_default))
+        .routes(routes!(cluster::rotate))
+        .routes(routes!(backup::state))
+        .routes(routes!(backup::blob))
+        .routes(routes!(service::config))
+        .routes(routes!(service::alive))
+        .routes(routes!(service::ready))
+        .split_for_parts()
+}

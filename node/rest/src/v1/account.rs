@@ -1,0 +1,69 @@
+//! The caller's own user, and new ones.
+
+use atoll_api_rest::{CreateUser, ErrorBody, NewUser, Timestamp, User};
+use atoll_consensus::state::cluster::ApiKeyRecord;
+use atoll_ops::{NewApiKey, cluster as ask};
+use axum::Json;
+use axum::extract::State;
+use http::StatusCode;
+
+use super::api_keys::name_of;
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::Body;
+
+/// Creates a user with an organization of their own and a key to it, for administrators.
+#[utoipa::path(
+    post, path = "/users", operation_id = "createUser", tag = "users", security(("bearer" = [])),
+    request_body = CreateUser,
+    responses((status = 201, body = NewUser), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn create_user(
+    visitor: Visitor,
+    Body(asked): Body<CreateUser>,
+) -> Result<(StatusCode, Json<NewUser>), ApiError> {
+    let verb = ask::CreateUser { name: name_of(&asked.name)?, email: asked.email };
+    let NewApiKey { secret, record } = visitor.ask(verb).await?;
+    let user = NewUser { id: record.user_id, organization_id: record.organization_id, api_key: secret.0 };
+    Ok((StatusCode::CREATED, Json(user)))
+}
+
+#[utoipa::path(
+    get, path = "/users/me", operation_id = "getAuthenticatedUser", tag = "users", security(("bearer" = [])),
+    responses((status = 200, body = User), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn current_user(
+    State(state): State<RestState>,
+    visitor: Visitor,
+) -> Result<Json<User>, ApiError> {
+    if let Some(user) = state.facts.user(visitor.caller.user_id) {
+        return Ok(Json(User {
+            id: visitor.caller.user_id,
+            name: user.name,
+            email: user.email,
+            email_verified: user.email_verified,
+            public_keys: Vec::new(),
+            created_at: Timestamp(user.created_at_ms),
+        }));
+    }
+    let record = key_record(&state, &visitor)?;
+    Ok(Json(User {
+        id: record.user_id,
+        // Whoever has only keys is known by their names.
+        name: record.name,
+        email: String::new(),
+        email_verified: false,
+        public_keys: Vec::new(),
+        created_at: Timestamp(record.created_at_ms),
+    }))
+}
+
+/// The directory has just found the key, so if it is missing in this replica, it has been deleted since.
+pub(crate) fn key_record(state: &RestState, visitor: &Visitor) -> Result<ApiKeyRecord, ApiError> {
+    let key_hash = visitor
+        .key_hash()
+        .ok_or_else(|| ApiError::NotFound("you have logged in without an API key".to_owned()))?;
+    let record = state.facts.api_key(key_hash);
+    record.ok_or(ApiError::Unauthorized("the API key is not known"))
+}

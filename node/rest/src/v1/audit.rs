@@ -1,0 +1,336 @@
+//! The log of changes: what a request is noted as, and the answers that show it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+
+use atoll_api::access::Caller;
+use atoll_api::ids::OrganizationId;
+use atoll_api::tokens::ApiKey;
+use atoll_api_rest::{
+    AuditLog, AuditScenarios, AuditTargetScenario, ErrorBody, PaginatedAuditLogs, Timestamp,
+};
+use atoll_common::clock::now_ms;
+use atoll_consensus::state::cluster::UserRecord;
+use atoll_ops::audit::{AuditEntry, AuditQuery, actor, client_of};
+use atoll_ops::sandboxes::Audit;
+use axum::Json;
+use axum::extract::State;
+use http::{HeaderMap, Method};
+use uuid::Uuid;
+
+use super::organizations::named;
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Queries, Segments};
+
+const PAGE_MAX: i64 = 200;
+/// Pages by number are read from the beginning each time.
+const NUMBERED_MAX: i64 = 50;
+
+/// Who is asking for what. Known when a handler has let somebody in.
+#[derive(Debug, Clone)]
+pub(crate) struct Deed {
+    caller: Caller,
+    actor: String,
+    key: Option<(String, String)>,
+    /// That the path names.
+    organization: Option<OrganizationId>,
+    target_type: String,
+    target_id: Option<String>,
+    action: String,
+}
+
+/// Filled by the visitor, and read when the answer is there.
+pub(crate) type DeedSlot = OnceLock<Deed>;
+
+/// Notes a change when it is dropped: also one whose client has hung up, as it may be carried out all the same.
+pub(crate) struct Noting {
+    pub(crate) deed: Arc<DeedSlot>,
+    pub(crate) headers: HeaderMap,
+    pub(crate) note: Arc<dyn Fn(AuditEntry) + Send + Sync>,
+    pub(crate) status: Option<u16>,
+}
+
+impl Drop for Noting {
+    fn drop(&mut self) {
+        if let Some(deed) = self.deed.get() {
+            (self.note)(deed.clone().done(self.status, &self.headers));
+        }
+    }
+}
+
+impl Deed {
+    /// `None`: nothing is changed. `named` are the variable parts of the path.
+    pub(crate) fn new(
+        caller: &Caller,
+        user: Option<&UserRecord>,
+        key: Option<&ApiKey>,
+        method: &Method,
+        route: &str,
+        named: &[(&str, &str)],
+    ) -> Option<Deed> {
+        const CHANGE_NOTHING: [&str; 2] = ["/api/v2/auth/token", "/api/v2/events/{region}/ticket"];
+        if matches!(*method, Method::GET | Method::HEAD) || CHANGE_NOTHING.contains(&route) {
+            return None;
+        }
+        let (target_type, action) = subject(method, route);
+        // Below an organization it is the last one: a member, a role, an invitation.
+        let id = if route.contains("/organizations/") { named.last() } else { named.first() };
+        Some(Deed {
+            caller: caller.clone(),
+            actor: actor(caller, user),
+            key: key.map(ends),
+            organization: named
+                .iter()
+                .find(|(name, _)| *name == "organizationId")
+                .and_then(|(_, id)| id.parse().ok().map(OrganizationId)),
+            target_type,
+            target_id: id.map(|(_, value)| (*value).to_owned()),
+            action,
+        })
+    }
+
+    /// Without a status if the client has not waited for the answer.
+    pub(crate) fn done(self, status: Option<u16>, headers: &HeaderMap) -> AuditEntry {
+        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
+        // Administrators change other organizations, too. Whoever was refused leaves nothing there.
+        let has_done = status.is_some_and(|status| status < 300);
+        let organization = self.organization.filter(|_| has_done);
+        AuditEntry {
+            id: Uuid::new_v4(),
+            at_ms: now_ms(),
+            organization_id: organization.unwrap_or(self.caller.organization_id),
+            actor_id: self.caller.user_id.0,
+            actor: self.actor,
+            key: self.key,
+            action: self.action,
+            target_type: self.target_type,
+            target_id: self.target_id,
+            status,
+            address: text("x-forwarded-for").as_deref().map(client_of),
+            user_agent: text("user-agent"),
+            source: text("x-daytona-source"),
+        }
+    }
+}
+
+fn ends(key: &ApiKey) -> (String, String) {
+    let text = key.reveal();
+    (text[..3].to_owned(), text[text.len() - 3..].to_owned())
+}
+
+/// Where the last word of a path is not what the public API calls the action.
+const ACTIONS: [(&str, &str); 22] = [
+    ("access", "update_access"),
+    ("autoarchive", "set_auto_archive_interval"),
+    ("autodelete", "set_auto_delete_interval"),
+    ("autopause", "set_auto_pause_interval"),
+    ("autostop", "set_auto_stop_interval"),
+    ("backup", "create_backup"),
+    ("cordon", "update_scheduling"),
+    ("default-queue-timeout", "update_default_queue_timeout"),
+    ("default-region", "set_default"),
+    ("drain", "update_draining"),
+    ("labels", "replace_labels"),
+    ("leave", "leave_organization"),
+    ("network", "update_network_settings"),
+    ("network-settings", "update_network_settings"),
+    ("public", "update_public_status"),
+    ("quota", "update_quota"),
+    ("rotate", "rotate_signing_key"),
+    ("secrets", "update_secrets"),
+    ("signed-preview-url", "get_port_preview_url"),
+    ("ssh-access", "create_ssh_access"),
+    ("ttl", "set_ttl"),
+    ("last-activity", "update"),
+];
+
+/// The kind of what a request changes, and how.
+fn subject(method: &Method, route: &str) -> (String, String) {
+    // As it is routed, or as the document has it.
+    let path = route.strip_prefix("/api/").unwrap_or(route.trim_start_matches('/'));
+    let path = path.strip_prefix("v2/").unwrap_or(path);
+    let words: Vec<&str> = path.split('/').filter(|word| !word.starts_with('{')).collect();
+    let (first, last) =
+        (words.first().copied().unwrap_or_default(), words.last().copied().unwrap_or_default());
+    let (target, own) = match (first, words.get(1).copied()) {
+        ("organizations", Some("invitations")) | ("invitations", _) => ("organization_invitation", 2),
+        ("organizations", Some("roles")) => ("organization_role", 2),
+        ("organizations", Some("users")) => ("organization_user", 2),
+        ("organizations", _) => ("organization", 1),
+        ("users", _) => ("user", 1),
+        ("domains", _) => ("domain", 1),
+        ("api-keys", _) => ("api_key", 1),
+        ("sandbox" | "sandboxes", _) => ("sandbox", 1),
+        ("snapshots" | "images", _) => ("snapshot", 1),
+        ("volumes", _) => ("volume", 1),
+        ("secret" | "secrets", _) => ("secret", 1),
+        ("docker-registry" | "registries", _) => ("docker_registry", 1),
+        ("warm-pools", _) => ("warm_pool", 1),
+        ("webhooks", _) if words.get(2) == Some(&"endpoints") => ("webhook", 3),
+        ("webhooks", _) => ("webhook", 2),
+        ("cluster" | "runners", _) => ("runner", 1),
+        _ => ("other", 0),
+    };
+    let by_method = match *method {
+        Method::DELETE => "delete",
+        Method::PUT | Method::PATCH => "update",
+        _ => "create",
+    };
+    let action = match words.len() > own {
+        true if (last, method) == ("ssh-access", &Method::DELETE) => "revoke_ssh_access".to_owned(),
+        true => {
+            let known = ACTIONS.iter().find(|(word, _)| *word == last);
+            known.map_or_else(|| last.replace('-', "_"), |(_, action)| (*action).to_owned())
+        }
+        false => by_method.to_owned(),
+    };
+    (target.to_owned(), action)
+}
+
+/// Lists what was changed in the organization, the newest first. What a node has noted that is down now is missing until it is back.
+#[utoipa::path(
+    get, path = "/audit/organizations/{organizationId}", operation_id = "getOrganizationAuditLogs", tag = "audit", security(("bearer" = [])),
+    params(
+        ("organizationId" = String, Path), ("page" = Option<u32>, Query), ("limit" = Option<u32>, Query), ("nextToken" = Option<String>, Query),
+        ("from" = Option<String>, Query), ("to" = Option<String>, Query), ("actorId" = Option<String>, Query), ("action" = Option<String>, Query),
+        ("targetType" = Option<String>, Query), ("targetId" = Option<String>, Query), ("statusCode" = Option<u16>, Query)
+    ),
+    responses((status = 200, body = PaginatedAuditLogs), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list(
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<PaginatedAuditLogs>, ApiError> {
+    let limit = queries.number("limit", 1..=PAGE_MAX)?.unwrap_or(100) as usize;
+    let before = queries.text("nextToken")?.map(read_token).transpose()?;
+    let number = match before {
+        Some(_) => 1,
+        None => queries.number("page", 1..=NUMBERED_MAX)?.unwrap_or(1) as usize,
+    };
+    let text = |name: &str| queries.text(name).map(|text| text.map(str::to_owned));
+    let query = AuditQuery {
+        organization_id: named(&path)?,
+        from_ms: queries.moment("from")?,
+        to_ms: queries.moment("to")?,
+        before,
+        actor_id: text("actorId")?,
+        action: text("action")?,
+        target_type: text("targetType")?,
+        target_id: text("targetId")?,
+        status: queries.number("statusCode", 100..=599)?.map(|status| status as u16),
+        limit: number * limit + 1,
+    };
+    let found = visitor.ask(Audit(query)).await?;
+    let mut entries = found.entries.into_iter().skip((number - 1) * limit);
+    let items: Vec<AuditEntry> = entries.by_ref().take(limit).collect();
+    let has_more = entries.next().is_some();
+    let next_token =
+        items.last().filter(|_| has_more).map(|last| format!("{}-{}", last.at_ms, last.id.simple()));
+    Ok(Json(PaginatedAuditLogs {
+        items: items.into_iter().map(shown).collect(),
+        total: found.total,
+        page: number as u32,
+        total_pages: found.total.div_ceil(limit as u64),
+        next_token,
+    }))
+}
+
+fn read_token(text: &str) -> Result<(u64, Uuid), ApiError> {
+    let read = || {
+        let (at_ms, id) = text.split_once('-')?;
+        Some((at_ms.parse().ok()?, id.parse().ok()?))
+    };
+    read().ok_or_else(|| ApiError::Invalid("nextToken must be that of the page before".to_owned()))
+}
+
+fn shown(entry: AuditEntry) -> AuditLog {
+    let (prefix, suffix) = entry.key.unzip();
+    AuditLog {
+        id: entry.id,
+        actor_id: entry.actor_id.to_string(),
+        actor_email: entry.actor,
+        actor_api_key_prefix: prefix,
+        actor_api_key_suffix: suffix,
+        organization_id: entry.organization_id,
+        action: entry.action,
+        target_type: entry.target_type,
+        target_id: entry.target_id,
+        status_code: entry.status,
+        ip_address: entry.address,
+        user_agent: entry.user_agent,
+        source: entry.source,
+        created_at: Timestamp(entry.at_ms),
+    }
+}
+
+/// What can appear in the log, by kind of target. Calls into sandboxes come on top, as `toolbox_…`.
+#[utoipa::path(
+    get, path = "/audit/scenarios", operation_id = "getAuditScenarios", tag = "audit", security(("bearer" = [])),
+    responses((status = 200, body = AuditScenarios), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn scenarios(State(state): State<RestState>, _: Visitor) -> Json<AuditScenarios> {
+    let mut targets: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for (method, route) in super::changing_routes(&state.settings.version) {
+        let (target, action) = subject(&method, &route);
+        targets.entry(target).or_default().insert(action);
+    }
+    let scenario = |(target_type, actions): (String, BTreeSet<String>)| AuditTargetScenario {
+        target_type,
+        actions: actions.into_iter().collect(),
+    };
+    Json(AuditScenarios { targets: targets.into_iter().map(scenario).collect() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_have_the_names_of_the_public_api() {
+        for (method, route, target, action) in [
+            (Method::POST, "/api/sandbox", "sandbox", "create"),
+            (Method::POST, "/api/v2/sandboxes/{id}/stop", "sandbox", "stop"),
+            (Method::DELETE, "/api/sandbox/{sandboxIdOrName}", "sandbox", "delete"),
+            (
+                Method::POST,
+                "/api/sandbox/{sandboxIdOrName}/autostop/{interval}",
+                "sandbox",
+                "set_auto_stop_interval",
+            ),
+            (Method::DELETE, "/api/sandbox/{sandboxIdOrName}/ssh-access", "sandbox", "revoke_ssh_access"),
+            (
+                Method::POST,
+                "/api/organizations/{organizationId}/users/{userId}/access",
+                "organization_user",
+                "update_access",
+            ),
+            (
+                Method::POST,
+                "/api/organizations/invitations/{invitationId}/accept",
+                "organization_invitation",
+                "accept",
+            ),
+            (
+                Method::PATCH,
+                "/api/organizations/{organizationId}/quota/{regionId}",
+                "organization",
+                "update_quota",
+            ),
+            (Method::POST, "/api/api-keys", "api_key", "create"),
+            (Method::POST, "/api/webhooks/organizations/{organizationId}/endpoints", "webhook", "create"),
+            (
+                Method::POST,
+                "/api/webhooks/organizations/{organizationId}/refresh-endpoints",
+                "webhook",
+                "refresh_endpoints",
+            ),
+            (Method::POST, "/api-keys", "api_key", "create"),
+            (Method::POST, "/api/cluster/tokens", "runner", "tokens"),
+        ] {
+            assert_eq!(subject(&method, route), (target.to_owned(), action.to_owned()), "{method} {route}");
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! What `atoll cluster backup` reads. For administrators.
+
+use atoll_api::wire;
+use atoll_api_rest::ErrorBody;
+use atoll_ops::cluster as ask;
+use atoll_runtime::Digest;
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use tokio_util::io::ReaderStream;
+
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::Segments;
+use crate::prometheus::administrator;
+
+const CHUNK_BYTES: usize = 128 * 1024;
+const BINARY: &str = "application/octet-stream";
+
+/// Returns everything that the cluster knows, its secret included, in a form for `atoll cluster restore`. For administrators.
+#[utoipa::path(
+    get, path = "/cluster/backup", operation_id = "backUpCluster", tag = "cluster", security(("bearer" = [])),
+    responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn state(visitor: Visitor) -> Result<Response, ApiError> {
+    let backup = visitor.ask(ask::BackUp {}).await?;
+    let bytes = wire::encode(&backup).map_err(|error| ApiError::Bug(format!("the backup: {error}")))?;
+    Ok(([(CONTENT_TYPE, BINARY)], bytes).into_response())
+}
+
+/// Returns a part of an image, whichever node has it. For administrators.
+#[utoipa::path(
+    get, path = "/cluster/blobs/{digest}", operation_id = "readBlob", tag = "cluster", security(("bearer" = [])),
+    params(("digest" = String, Path)),
+    responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn blob(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+) -> Result<Response, ApiError> {
+    administrator(&state, &visitor)?;
+    let digest: Digest =
+        path.text("digest")?.parse().map_err(|error| ApiError::Invalid(format!("{error}")))?;
+    let found = state.blobs.read(digest).await;
+    let (bytes, blob) =
+        found.ok_or_else(|| ApiError::NotFound(format!("no node that answers has {digest}")))?;
+    let body = Body::from_stream(ReaderStream::with_capacity(blob, CHUNK_BYTES));
+    Ok(([(CONTENT_TYPE, BINARY.to_owned()), (CONTENT_LENGTH, bytes.to_string())], body).into_response())
+}

@@ -1,0 +1,199 @@
+//! The cluster, for operators: nodes, Raft groups and join tokens.
+
+use atoll_api::ids::NodeId;
+use atoll_api_rest::{
+    Cluster, ClusterGroup, ClusterNode, CreateJoinToken, DrainNode, DrainStep, ErrorBody, JoinToken,
+    MovedSandbox, Timestamp,
+};
+use atoll_consensus::state::region::NodeHealth;
+use atoll_ops::{GroupStatusView, Invitation, NodeView, Rotated, cluster as ask};
+use axum::Json;
+use axum::extract::State;
+use http::StatusCode;
+
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments, within};
+
+const TOKEN_TTL_S_DEFAULT: i64 = 3_600;
+const TOKEN_TTL_S_MAX: i64 = 604_800;
+const TOKEN_USES_MAX: i64 = 1_000;
+
+/// Lists the cluster's nodes and Raft groups.
+#[utoipa::path(
+    get, path = "/cluster", operation_id = "getCluster", tag = "cluster", security(("bearer" = [])),
+    responses((status = 200, body = Cluster), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn status(
+    State(state): State<RestState>,
+    visitor: Visitor,
+) -> Result<Json<Cluster>, ApiError> {
+    let view = visitor.ask(ask::ClusterStatus {}).await?;
+    let own = state.settings.node_id;
+    let late = view.nodes.iter().filter(|node| view.ca_awaits.contains(&node.node_id));
+    let ca_awaits = late.map(|node| node.record.name.clone()).collect();
+    Ok(Json(Cluster {
+        cluster_id: view.cluster_id,
+        nodes: view.nodes.into_iter().map(|view| node(view, own)).collect(),
+        groups: view.groups.into_iter().map(group).collect(),
+        version: view.command_version,
+        held: view.is_held,
+        ca_awaits,
+    }))
+}
+
+fn node(view: NodeView, own: NodeId) -> ClusterNode {
+    let NodeView { node_id, record, health, sandboxes, isolation, load } = view;
+    let health = match health {
+        Some(NodeHealth::Ready) => "ready",
+        Some(NodeHealth::Cordoned) => "cordoned",
+        Some(NodeHealth::Down) => "down",
+        None => "unknown",
+    };
+    ClusterNode {
+        id: node_id,
+        name: record.name,
+        region: record.region.to_string(),
+        zone: record.zone,
+        health: health.to_owned(),
+        version: record.command_version,
+        sandboxes,
+        isolation,
+        load,
+        http: record.addresses.http,
+        https: record.addresses.https,
+        ssh: record.addresses.ssh,
+        mesh: record.addresses.mesh,
+        is_self: node_id == own,
+    }
+}
+
+fn group(view: GroupStatusView) -> ClusterGroup {
+    let GroupStatusView { name, leader, term, voters, learners, last_applied } = view;
+    ClusterGroup { name, leader, term, voters, learners, last_applied }
+}
+
+/// Creates a token with which nodes can join the cluster. For administrators.
+#[utoipa::path(
+    post, path = "/cluster/tokens", operation_id = "createJoinToken", tag = "cluster", security(("bearer" = [])),
+    request_body = CreateJoinToken,
+    responses((status = 201, body = JoinToken), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn create_token(
+    visitor: Visitor,
+    Body(asked): Body<CreateJoinToken>,
+) -> Result<(StatusCode, Json<JoinToken>), ApiError> {
+    let ttl_s = within("ttlSeconds", asked.ttl_seconds.unwrap_or(TOKEN_TTL_S_DEFAULT), 1..=TOKEN_TTL_S_MAX)?;
+    let uses = within("uses", asked.uses.unwrap_or(1), 1..=TOKEN_USES_MAX)?;
+    let verb = ask::CreateJoinToken {
+        ttl_s: ttl_s.unsigned_abs(),
+        uses: u32::try_from(uses).expect("the range is small"),
+    };
+    let Invitation { token, expires_at_ms } = visitor.ask(verb).await?;
+    Ok((StatusCode::CREATED, Json(JoinToken { token, expires_at: Timestamp(expires_at_ms) })))
+}
+
+/// Cordons a node: it takes no new sandboxes. Those that it has stay. For administrators.
+#[utoipa::path(
+    put, path = "/cluster/nodes/{id}/cordon", operation_id = "cordonNode", tag = "cluster", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn cordon_node(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::CordonNode { node_id: node_id(&path)?, cordoned: true }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lets a node take new sandboxes again. For administrators.
+#[utoipa::path(
+    delete, path = "/cluster/nodes/{id}/cordon", operation_id = "uncordonNode", tag = "cluster", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn uncordon_node(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::CordonNode { node_id: node_id(&path)?, cordoned: false }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lets the cluster use nothing new before the hold ends, so that nodes can go back to the release that they have now. For
+/// administrators.
+#[utoipa::path(
+    put, path = "/cluster/hold", operation_id = "holdCluster", tag = "cluster", security(("bearer" = [])),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn hold(visitor: Visitor) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::HoldVersion { held: true }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lets the cluster use all that its nodes know. For administrators.
+#[utoipa::path(
+    delete, path = "/cluster/hold", operation_id = "releaseCluster", tag = "cluster", security(("bearer" = [])),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn end_hold(visitor: Visitor) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::HoldVersion { held: false }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Replaces what the nodes know each other by: `secret`, `ca` or `ssh-host-key`. A new CA is in use when `caAwaits` of the cluster is empty. For
+/// administrators.
+#[utoipa::path(
+    post, path = "/cluster/rotate/{what}", operation_id = "rotateClusterKey", tag = "cluster", security(("bearer" = [])),
+    params(("what" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn rotate(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    let what = match path.text("what")? {
+        "secret" => Rotated::Secret,
+        "ca" => Rotated::Ca,
+        "ssh-host-key" => Rotated::SshHostKey,
+        _ => {
+            return Err(ApiError::Invalid(
+                "the last part of the path must be secret, ca or ssh-host-key".into(),
+            ));
+        }
+    };
+    visitor.ask(ask::Rotate { what }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Moves the next running sandbox of a cordoned node to another one, with its files. Repeat it until nothing is left. For
+/// administrators.
+#[utoipa::path(
+    post, path = "/cluster/nodes/{id}/drain", operation_id = "drainNode", tag = "cluster", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    request_body = DrainNode,
+    responses((status = 200, body = DrainStep), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn drain_node(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<DrainNode>,
+) -> Result<Json<DrainStep>, ApiError> {
+    let verb = ask::DrainNode { node_id: node_id(&path)?, dry_run: asked.dry_run };
+    let step = visitor.ask(verb).await?;
+    let moved = step.moved.map(|moved| MovedSandbox {
+        id: moved.sandbox_id,
+        name: moved.name,
+        runner_id: moved.to.to_string(),
+        interruption_ms: moved.interruption_ms,
+    });
+    Ok(Json(DrainStep { moved, left: step.left, staying: step.staying, only_here: step.only_here }))
+}
+
+pub(crate) fn node_id(path: &Segments) -> Result<NodeId, ApiError> {
+    path.text("id")?.parse::<NodeId>().map_err(|error| ApiError::Invalid(error.to_string()))
+}
+
+/// Removes a node permanently: its certificate is no longer accepted. For administrators.
+#[utoipa::path(
+    delete, path = "/cluster/nodes/{id}", operation_id = "removeNode", tag = "cluster", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn remove_node(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::RemoveNode { node_id: node_id(&path)? }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,117 @@
+//! Where a new sandbox wants to see volumes.
+
+use std::collections::BTreeSet;
+
+use atoll_api_rest::SandboxVolume;
+use atoll_consensus::state::region::VOLUMES_MAX;
+use atoll_ops::{SandboxReference, VolumeWish};
+
+use crate::common::errors::ApiError;
+
+const PATH_BYTES_MAX: usize = 1024;
+/// What the image, the kernel or Atoll has there would be hidden, and the sandbox could not start.
+const SYSTEM: [&str; 13] = [
+    "/.atoll",
+    "/bin",
+    "/boot",
+    "/dev",
+    "/etc",
+    "/lib",
+    "/lib64",
+    "/proc",
+    "/root/.ssh",
+    "/run",
+    "/sbin",
+    "/sys",
+    "/usr",
+];
+
+pub(super) fn mounts(asked: Vec<SandboxVolume>) -> Result<Vec<VolumeWish>, ApiError> {
+    if asked.len() > VOLUMES_MAX {
+        return Err(invalid(format!("at most {VOLUMES_MAX} are allowed")));
+    }
+    let mounts = asked.into_iter().map(|asked| {
+        let SandboxVolume { volume_id, mount_path, subpath, read_only } = asked;
+        if volume_id.is_empty() {
+            return Err(invalid("volumeId is required: an id or a name".to_owned()));
+        }
+        let path = plain(&mount_path).filter(|path| mount_path.starts_with('/') && !path.is_empty());
+        let path = path.map(|path| format!("/{path}")).ok_or_else(|| {
+            invalid(format!(
+                "mountPath {mount_path:?} must be an absolute path other than /, without . and .."
+            ))
+        })?;
+        if let Some(system) = SYSTEM.into_iter().find(|system| is_within(&path, system)) {
+            return Err(invalid(format!("mountPath cannot be {path}, as {system} is the system's")));
+        }
+        let given = subpath.unwrap_or_default();
+        let sub_path = plain(&given).ok_or_else(|| {
+            invalid(format!("subpath {given:?} must be a path within the volume, without . and .."))
+        })?;
+        let (volume, read_only) = (SandboxReference::parse(&volume_id), read_only.unwrap_or_default());
+        Ok(VolumeWish { volume, path, sub_path, read_only })
+    });
+    let mounts = mounts.collect::<Result<Vec<_>, _>>()?;
+    let paths: BTreeSet<&str> = mounts.iter().map(|mount| mount.path.as_str()).collect();
+    let nested = paths.iter().find(|path| paths.iter().any(|other| other != *path && is_within(path, other)));
+    match nested {
+        Some(path) => Err(invalid(format!("{path} is within another volume's mountPath"))),
+        None if paths.len() < mounts.len() => Err(invalid("two have the same mountPath".to_owned())),
+        None => Ok(mounts),
+    }
+}
+
+/// Without slashes that mean nothing; `None` if it may lead elsewhere.
+fn plain(path: &str) -> Option<String> {
+    let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
+    let is_plain = path.len() <= PATH_BYTES_MAX
+        && !path.chars().any(char::is_control)
+        && !names.iter().any(|name| matches!(*name, "." | ".."));
+    is_plain.then(|| names.join("/"))
+}
+
+fn is_within(path: &str, folder: &str) -> bool {
+    path.strip_prefix(folder).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn invalid(why: String) -> ApiError {
+    ApiError::Invalid(format!("volumes: {why}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn one(mount_path: &str, subpath: Option<&str>) -> SandboxVolume {
+        let subpath = subpath.map(str::to_owned);
+        SandboxVolume { volume_id: "data".into(), mount_path: mount_path.into(), subpath, read_only: None }
+    }
+
+    #[test]
+    fn paths_are_kept_in_one_form() {
+        let mounts = mounts(vec![one("/mnt//data/", Some("/a/b/")), one("/home/x", None)]).unwrap();
+        assert_eq!((&*mounts[0].path, &*mounts[0].sub_path), ("/mnt/data", "a/b"));
+        assert_eq!((&*mounts[1].path, &*mounts[1].sub_path), ("/home/x", ""));
+    }
+
+    #[test]
+    fn what_would_hide_the_system_or_lead_elsewhere_is_refused() {
+        for (asked, word) in [
+            (vec![one("", None)], "absolute"),
+            (vec![one("data", None)], "absolute"),
+            (vec![one("/", None)], "absolute"),
+            (vec![one("/a/../etc", None)], "absolute"),
+            (vec![one("/etc", None)], "system"),
+            (vec![one("/usr/local", None)], "system"),
+            (vec![one("/a", Some("../b"))], "subpath"),
+            (vec![one("/a", Some("b\0"))], "subpath"),
+            (vec![one("/a", None), one("/a/b", None)], "within"),
+            (vec![one("/a", None), one("/a/", None)], "same"),
+            (vec![SandboxVolume { mount_path: "/a".into(), ..SandboxVolume::default() }], "volumeId"),
+            ((0..9).map(|n| one(&format!("/{n}"), None)).collect(), "at most"),
+        ] {
+            let error = mounts(asked.clone()).unwrap_err();
+            assert!(error.to_string().contains(word), "{asked:?}: {error}");
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Operations on a sandbox's disk: snapshots, forks, archives.
+
+use atoll_api_rest::{CreateSandboxSnapshot, ErrorBody, ForkSandbox, Sandbox};
+use atoll_ops::sandboxes as ask;
+use axum::Json;
+
+use super::create::{given, sandbox_name};
+use super::sandbox::change;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, NAME_CHARS_MAX, Queries, Segments};
+use crate::common::present;
+
+/// Creates a snapshot of the sandbox's files. Sandboxes can be created from it on any node.
+///
+/// A running sandbox is frozen while its files are read, and then resumed. Returns when the snapshot exists, or after
+/// 30 s with the state `snapshotting`.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/snapshot", operation_id = "createSandboxSnapshot", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    request_body = CreateSandboxSnapshot,
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn snapshot(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<CreateSandboxSnapshot>,
+) -> Result<Json<Sandbox>, ApiError> {
+    if asked.include_memory == Some(true) {
+        return Err(ApiError::Unsupported(
+            "includeMemory (a snapshot holds files; leave it out, or pause the sandbox to keep its memory)"
+                .to_owned(),
+        ));
+    }
+    let name = snapshot_name(asked.name)?;
+    change(&visitor, ask::Snapshot { sandbox: path.sandbox()?, name, memory: None }).await
+}
+
+/// Creates a sandbox with a copy of this one's files and the same settings.
+///
+/// The two are independent from then on, but a sandbox cannot be deleted before its forks.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/fork", operation_id = "forkSandbox", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    request_body = ForkSandbox,
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn fork(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<ForkSandbox>,
+) -> Result<Json<Sandbox>, ApiError> {
+    let name = given(asked.name).map(sandbox_name).transpose()?;
+    // As clients of this interface expect it.
+    let memory = Some(false);
+    change(&visitor, ask::Fork { sandbox: path.sandbox()?, name, request: None, memory }).await
+}
+
+/// Lists the sandboxes that were forked from this one. Deleted ones are not kept, so `includeDestroyed` has no effect.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxIdOrName}/forks", operation_id = "getSandboxForks", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path), ("includeDestroyed" = Option<bool>, Query)),
+    responses((status = 200, body = Vec<Sandbox>), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list_forks(
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<Vec<Sandbox>>, ApiError> {
+    queries.flag("includeDestroyed")?;
+    let forks = visitor.ask(ask::Forks { sandbox: path.sandbox()? }).await?;
+    Ok(Json(
+        forks.into_iter().map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary)).collect(),
+    ))
+}
+
+/// Returns the sandbox that this one was forked from, if it still exists.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxIdOrName}/parent", operation_id = "getSandboxParent", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn read_parent(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    let ancestors = visitor.ask(ask::Ancestors { sandbox: path.sandbox()? }).await?;
+    let parent = ancestors.into_iter().next();
+    let parent = parent.ok_or_else(|| {
+        ApiError::NotFound("the sandbox is no fork, or what it was forked from is deleted".to_owned())
+    })?;
+    Ok(Json(present::sandbox(parent, &visitor.door, visitor.vocabulary)))
+}
+
+/// Lists the sandbox that this one was forked from, that one's parent, and so on.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxIdOrName}/ancestors", operation_id = "getSandboxAncestors", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = Vec<Sandbox>), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list_ancestors(visitor: Visitor, path: Segments) -> Result<Json<Vec<Sandbox>>, ApiError> {
+    let ancestors = visitor.ask(ask::Ancestors { sandbox: path.sandbox()? }).await?;
+    Ok(Json(
+        ancestors.into_iter().map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary)).collect(),
+    ))
+}
+
+/// Stores a stopped sandbox's files as an image, and frees the resources on its node.
+///
+/// A start restores it on any node with room, with the same id, links and files. `backupCopies` is the number of nodes
+/// that hold the files: its own, and another one of the region if one can take a copy. Returns when the sandbox is
+/// archived, or after 30 s with the state `archiving`.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/archive", operation_id = "archiveSandbox", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn archive(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&visitor, ask::Archive { sandbox: path.sandbox()? }).await
+}
+
+/// Saves the sandbox's disk now instead of at the next checkpoint, for the case that its node is lost.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/backup", operation_id = "createBackup", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn back_up(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&visitor, ask::Save { sandbox: path.sandbox()? }).await
+}
+
+fn snapshot_name(name: String) -> Result<String, ApiError> {
+    let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | ':' | '/');
+    let ok = name.len() <= NAME_CHARS_MAX
+        && name.chars().all(inner)
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric());
+    ok.then_some(name).ok_or_else(|| {
+        ApiError::Invalid(format!(
+            "name must be 1 to {NAME_CHARS_MAX} letters, digits, '-', '_', '.', ':' or '/', and begin with a letter or digit"
+        ))
+    })
+}

@@ -1,0 +1,130 @@
+//! What sandboxes have used, at the paths and in the shapes of the public analytics API.
+
+use atoll_api::ids::SandboxId;
+use atoll_api_rest::{AggregatedUsage, ErrorBody, SandboxUsage, Timestamp, UsagePeriod};
+use atoll_consensus::state::region::{Span, Used};
+use atoll_ops::sandboxes as ask;
+use axum::Json;
+
+use super::organizations::named;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Queries, Segments};
+
+/// When the sandbox or volume had how many resources: from its creation until 35 days after it is deleted.
+#[utoipa::path(
+    get, path = "/organization/{organizationId}/sandbox/{sandboxId}/usage", operation_id = "getSandboxUsage", tag = "usage", security(("bearer" = [])),
+    params(
+        ("organizationId" = String, Path), ("sandboxId" = String, Path),
+        ("from" = Option<String>, Query, description = "all when left out"), ("to" = Option<String>, Query, description = "now when left out"),
+    ),
+    responses((status = 200, body = [UsagePeriod]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn of_sandbox(
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<Vec<UsagePeriod>>, ApiError> {
+    let text = path.text("sandboxId")?;
+    let sandbox_id: SandboxId =
+        text.parse().map_err(|_| ApiError::NotFound(format!("Sandbox {text} not found")))?;
+    let (organization_id, (from_ms, until_ms)) = (named(&path)?, between(&queries)?);
+    let spans = visitor.ask(ask::UseOfSandbox { organization_id, sandbox_id, from_ms, until_ms }).await?;
+    Ok(Json(spans.into_iter().map(period).collect()))
+}
+
+/// What each sandbox and volume of the organization has used, also those that were deleted in the last 35 days. Names the 10000 that have used most.
+#[utoipa::path(
+    get, path = "/organization/{organizationId}/usage/sandbox", operation_id = "listSandboxUsage", tag = "usage", security(("bearer" = [])),
+    params(
+        ("organizationId" = String, Path),
+        ("from" = Option<String>, Query, description = "all when left out"), ("to" = Option<String>, Query, description = "now when left out"),
+    ),
+    responses((status = 200, body = [SandboxUsage]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn by_sandbox(
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<Vec<SandboxUsage>>, ApiError> {
+    let (organization_id, (from_ms, until_ms)) = (named(&path)?, between(&queries)?);
+    let used = visitor.ask(ask::UseBySandbox { organization_id, from_ms, until_ms }).await?;
+    let shown = |(sandbox_id, Span { from_ms, until_ms, used }): (SandboxId, Span)| {
+        let [cpu, memory, disk] = seconds(used);
+        SandboxUsage {
+            sandbox_id,
+            first_start: Timestamp(from_ms),
+            last_end: Timestamp(until_ms),
+            total_cpu_seconds: cpu,
+            total_ram_gb_seconds: memory,
+            total_disk_gb_seconds: disk,
+            total_gpu_seconds: 0,
+        }
+    };
+    Ok(Json(used.most.into_iter().map(shown).collect()))
+}
+
+/// What all these have used together.
+#[utoipa::path(
+    get, path = "/organization/{organizationId}/usage/aggregated", operation_id = "getAggregatedUsage", tag = "usage", security(("bearer" = [])),
+    params(
+        ("organizationId" = String, Path),
+        ("from" = Option<String>, Query, description = "all when left out"), ("to" = Option<String>, Query, description = "now when left out"),
+    ),
+    responses((status = 200, body = AggregatedUsage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn aggregated(
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<AggregatedUsage>, ApiError> {
+    let (organization_id, (from_ms, until_ms)) = (named(&path)?, between(&queries)?);
+    let used = visitor.ask(ask::UseBySandbox { organization_id, from_ms, until_ms }).await?;
+    let [cpu, memory, disk] = seconds(used.total.map(|total| total.used).unwrap_or_default());
+    Ok(Json(AggregatedUsage {
+        sandbox_count: used.count,
+        first_start: used.total.map(|total| Timestamp(total.from_ms)),
+        last_end: used.total.map(|total| Timestamp(total.until_ms)),
+        total_cpu_seconds: cpu,
+        total_ram_gb_seconds: memory,
+        total_disk_gb_seconds: disk,
+        total_gpu_seconds: 0,
+    }))
+}
+
+fn between(queries: &Queries) -> Result<(u64, u64), ApiError> {
+    Ok((queries.moment("from")?.unwrap_or(0), queries.moment("to")?.unwrap_or(u64::MAX)))
+}
+
+fn period(Span { from_ms, until_ms, used: Used(cpu, memory, disk) }: Span) -> UsagePeriod {
+    let amount = |sum| rounded(sum, until_ms.saturating_sub(from_ms).max(1));
+    UsagePeriod {
+        start_at: Timestamp(from_ms),
+        end_at: Timestamp(until_ms),
+        cpu: amount(cpu),
+        ram_gb: amount(memory),
+        disk_gb: amount(disk),
+        gpu: 0,
+    }
+}
+
+fn seconds(Used(cpu, memory, disk): Used) -> [u64; 3] {
+    [cpu, memory, disk].map(|sum| rounded(sum, 1_000))
+}
+
+fn rounded(sum: u64, divisor: u64) -> u64 {
+    sum.saturating_add(divisor / 2) / divisor
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_period_has_the_average_of_what_was_joined() {
+        let shown = period(Span { from_ms: 1_000, until_ms: 4_000, used: Used(3_000, 4_500, 9_001) });
+
+        assert_eq!((shown.cpu, shown.ram_gb, shown.disk_gb), (1, 2, 3));
+        assert_eq!(seconds(Used(1_499, 1_500, 0)), [1, 2, 0]);
+    }
+}

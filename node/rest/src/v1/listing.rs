@@ -1,0 +1,213 @@
+//! Lists of sandboxes, with all filters, sort orders and ways of paging that clients use.
+
+use atoll_api::isolation::Isolation;
+use atoll_api_rest::{ErrorBody, ListSandboxesResponse, PaginatedSandboxes, SandboxState};
+use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, sandboxes as ask};
+use axum::Json;
+use axum::response::{IntoResponse, Response};
+
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::Queries;
+use crate::common::present;
+
+const LIMIT_DEFAULT: u32 = 100;
+const LIMIT_MAX: i64 = 200;
+const PAGES_MAX: i64 = 1_000_000;
+/// Larger than any resource is.
+const RESOURCE_MAX: i64 = 1 << 32;
+
+/// Lists the organization's sandboxes in every region.
+///
+/// A sandbox that exists throughout is on exactly one page, even if it changes between requests. Regions that do not
+/// answer are listed in the header `X-Atoll-Unreachable-Regions`.
+#[utoipa::path(
+    get, path = "/sandbox", operation_id = "listSandboxes", tag = "sandbox", security(("bearer" = [])),
+    params(
+        ("cursor" = Option<String>, Query, description = "nextCursor of the page before"),
+        ("limit" = Option<u32>, Query, minimum = 1, maximum = 200, description = "100 when left out"),
+        ("id" = Option<String>, Query, description = "how the id begins"),
+        ("name" = Option<String>, Query, description = "how the name begins"),
+        ("labels" = Option<String>, Query, description = "a JSON object; every pair must be there"),
+        ("includeErroredDeleted" = Option<bool>, Query, description = "also what has failed and is to be deleted"),
+        ("includeWarm" = Option<bool>, Query, description = "also what waits in warm pools"),
+        ("states" = Option<Vec<String>>, Query, description = "any of them"),
+        ("snapshots" = Option<Vec<String>>, Query, description = "any of them"),
+        ("regionIds" = Option<Vec<String>>, Query, description = "any of them"),
+        ("sandboxClasses" = Option<Vec<String>>, Query, description = "any of them"),
+        ("minCpu" = Option<u32>, Query), ("maxCpu" = Option<u32>, Query),
+        ("minGpu" = Option<u32>, Query), ("maxGpu" = Option<u32>, Query),
+        ("minMemoryGiB" = Option<u32>, Query), ("maxMemoryGiB" = Option<u32>, Query),
+        ("minDiskGiB" = Option<u32>, Query), ("maxDiskGiB" = Option<u32>, Query),
+        ("isPublic" = Option<bool>, Query),
+        ("isRecoverable" = Option<bool>, Query),
+        ("createdAtAfter" = Option<String>, Query), ("createdAtBefore" = Option<String>, Query),
+        ("lastEventAfter" = Option<String>, Query, description = "last used after this moment"),
+        ("lastEventBefore" = Option<String>, Query),
+        ("autoDestroyAtAfter" = Option<String>, Query), ("autoDestroyAtBefore" = Option<String>, Query),
+        ("sort" = Option<String>, Query, description = "name, cpu, memoryGib, diskGib, lastActivityAt or createdAt; createdAt when left out"),
+        ("order" = Option<String>, Query, description = "asc or desc; desc when left out"),
+    ),
+    responses((status = 200, body = ListSandboxesResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Response, ApiError> {
+    let asked = asked(&queries, By::Cursor)?;
+    let page = visitor.ask(ask::List(asked)).await?;
+    let items = page
+        .items
+        .into_iter()
+        .map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary).into())
+        .collect();
+    let response = Json(ListSandboxesResponse { items, next_cursor: page.next_cursor }).into_response();
+    Ok(present::with_unreachable_regions(response, &page.unreachable_regions))
+}
+
+/// Lists the organization's sandboxes in numbered pages, for older clients.
+///
+/// A page continues the previous one exactly if it is requested within a minute and from the same node.
+#[utoipa::path(
+    get, path = "/sandbox/paginated", operation_id = "listSandboxesPaginated_deprecated", tag = "sandbox", security(("bearer" = [])),
+    params(
+        ("page" = Option<u32>, Query, minimum = 1, description = "1 when left out"),
+        ("limit" = Option<u32>, Query, minimum = 1, maximum = 200, description = "100 when left out"),
+        ("id" = Option<String>, Query, description = "part of the id"),
+        ("name" = Option<String>, Query, description = "part of the name"),
+        ("labels" = Option<String>, Query, description = "a JSON object; every pair must be there"),
+        ("includeErroredDeleted" = Option<bool>, Query, description = "also what has failed and is to be deleted"),
+        ("states" = Option<Vec<String>>, Query, description = "any of them"),
+        ("snapshots" = Option<Vec<String>>, Query, description = "any of them"),
+        ("regions" = Option<Vec<String>>, Query, description = "any of them"),
+        ("minCpu" = Option<u32>, Query), ("maxCpu" = Option<u32>, Query),
+        ("minMemoryGiB" = Option<u32>, Query), ("maxMemoryGiB" = Option<u32>, Query),
+        ("minDiskGiB" = Option<u32>, Query), ("maxDiskGiB" = Option<u32>, Query),
+        ("lastEventAfter" = Option<String>, Query), ("lastEventBefore" = Option<String>, Query),
+        ("sort" = Option<String>, Query, description = "id, name, state, snapshot, region, updatedAt, createdAt or lastActivityAt; createdAt when left out"),
+        ("order" = Option<String>, Query, description = "asc or desc; desc when left out"),
+    ),
+    responses((status = 200, body = PaginatedSandboxes), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list_numbered(visitor: Visitor, queries: Queries) -> Result<Response, ApiError> {
+    let asked = asked(&queries, By::Number)?;
+    let (number, limit) = (u64::from(asked.page.unwrap_or(1)), u64::from(asked.limit));
+    let page = visitor.ask(ask::List(asked)).await?;
+    let total = page.total.unwrap_or(page.items.len() as u64);
+    let items = page
+        .items
+        .into_iter()
+        .map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary))
+        .collect();
+    let body = PaginatedSandboxes { items, total, page: number, total_pages: total.div_ceil(limit) };
+    Ok(present::with_unreachable_regions(Json(body).into_response(), &page.unreachable_regions))
+}
+
+/// How clients request the next page. Each way has its own parameters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum By {
+    Cursor,
+    Number,
+}
+
+fn asked(queries: &Queries, by: By) -> Result<ListSandboxes, ApiError> {
+    let mut states = queries.all("states")?;
+    if let Some(unknown) = states.iter().find(|state| !SandboxState::NAMES.contains(&state.as_str())) {
+        return Err(ApiError::Invalid(format!("states: there is no state {unknown:?}")));
+    }
+    let classes = queries.all("sandboxClasses")?;
+    let is_wanted =
+        |level: &Isolation| classes.is_empty() || classes.iter().any(|class| class == level.class());
+    let levels: Vec<Isolation> = Isolation::ALL.into_iter().filter(is_wanted).collect();
+    // No sandbox has another class, or a GPU. A filter for those becomes a state that none is ever in.
+    let gpu = between(queries, "minGpu", "maxGpu")?;
+    if levels.is_empty() || !gpu.has(0) {
+        states = vec!["unknown".to_owned()];
+    }
+    let regions = queries.all(if by == By::Cursor { "regionIds" } else { "regions" })?;
+    let regions = regions.iter().map(|region| region.parse()).collect::<Result<_, _>>();
+    let cursor = if by == By::Cursor { queries.text("cursor")? } else { None };
+    if cursor.is_some_and(|cursor| !cursor.bytes().all(|b| b.is_ascii_graphic())) {
+        return Err(ApiError::Invalid("cursor is malformed: send nextCursor of the page before".to_owned()));
+    }
+    let page = match by {
+        By::Cursor => None,
+        By::Number => Some(queries.number("page", 1..=PAGES_MAX)?.unwrap_or(1)),
+    };
+    let limit = queries.number("limit", 1..=LIMIT_MAX)?;
+    let small = |number: i64| u32::try_from(number).expect("the range is small");
+    let (id, name) = (queries.text("id")?.map(str::to_owned), queries.text("name")?.map(str::to_owned));
+    let (prefixes, parts) = match by {
+        By::Cursor => ((id, name), (None, None)),
+        By::Number => ((None, None), (id, name)),
+    };
+    Ok(ListSandboxes {
+        cursor: cursor.map(str::to_owned),
+        limit: limit.map_or(LIMIT_DEFAULT, small),
+        id_prefix: prefixes.0,
+        name_prefix: prefixes.1,
+        labels: queries.labels("labels")?,
+        states,
+        snapshots: queries.all("snapshots")?,
+        regions: regions.map_err(|error| ApiError::Invalid(format!("regionIds: {error}")))?,
+        bounds: Bounds {
+            id_part: parts.0,
+            name_part: parts.1,
+            isolation: levels.first().copied().filter(|_| levels.len() == 1),
+            cpu: between(queries, "minCpu", "maxCpu")?,
+            memory_gib: between(queries, "minMemoryGiB", "maxMemoryGiB")?,
+            disk_gib: between(queries, "minDiskGiB", "maxDiskGiB")?,
+            public: queries.flag("isPublic")?,
+            recoverable: queries.flag("isRecoverable")?,
+            created_at_ms: period(queries, "createdAtAfter", "createdAtBefore")?,
+            used_at_ms: period(queries, "lastEventAfter", "lastEventBefore")?,
+            destroy_at_ms: period(queries, "autoDestroyAtAfter", "autoDestroyAtBefore")?,
+            with_failed_deletes: queries.flag("includeErroredDeleted")?.unwrap_or_default(),
+            with_warm: queries.flag("includeWarm")?.unwrap_or_default(),
+        },
+        sort: sort(queries, by)?,
+        page: page.map(small),
+    })
+}
+
+fn sort(queries: &Queries, by: By) -> Result<Sort, ApiError> {
+    let sort_by = match (queries.text("sort")?, by) {
+        (None | Some("createdAt"), _) => SortBy::Created,
+        (Some("lastActivityAt"), _) => SortBy::Used,
+        (Some("name"), _) => SortBy::Name,
+        (Some("cpu"), By::Cursor) => SortBy::Cpu,
+        (Some("memoryGib"), By::Cursor) => SortBy::Memory,
+        (Some("diskGib"), By::Cursor) => SortBy::Disk,
+        (Some("id"), By::Number) => SortBy::Id,
+        (Some("state"), By::Number) => SortBy::State,
+        (Some("snapshot"), By::Number) => SortBy::Snapshot,
+        (Some("region"), By::Number) => SortBy::Region,
+        (Some("updatedAt"), By::Number) => SortBy::Updated,
+        (Some(_), By::Cursor) => {
+            return Err(ApiError::Invalid(
+                "sort must be name, cpu, memoryGib, diskGib, lastActivityAt or createdAt".to_owned(),
+            ));
+        }
+        (Some(_), By::Number) => {
+            return Err(ApiError::Invalid(
+                "sort must be id, name, state, snapshot, region, updatedAt, createdAt or lastActivityAt"
+                    .to_owned(),
+            ));
+        }
+    };
+    let direction = match queries.text("order")? {
+        None | Some("desc") => Direction::Descending,
+        Some("asc") => Direction::Ascending,
+        Some(_) => return Err(ApiError::Invalid("order must be asc or desc".to_owned())),
+    };
+    Ok(Sort { by: sort_by, direction })
+}
+
+fn between(queries: &Queries, from: &str, to: &str) -> Result<Between, ApiError> {
+    let bound = |name| Ok::<_, ApiError>(queries.number(name, 0..=RESOURCE_MAX)?.map(i64::unsigned_abs));
+    Ok(Between { from: bound(from)?, to: bound(to)? })
+}
+
+/// Excludes both moments.
+fn period(queries: &Queries, after: &str, before: &str) -> Result<Between, ApiError> {
+    let from = queries.moment(after)?.map(|ms| ms.saturating_add(1));
+    let to = queries.moment(before)?.map(|ms| ms.saturating_sub(1));
+    Ok(Between { from, to })
+}

@@ -1,0 +1,193 @@
+//! Members of an organization, and their roles.
+
+use std::collections::BTreeSet;
+
+use atoll_api::ids::UserId;
+use atoll_api::permissions::{MemberRole, Permission};
+use atoll_api_rest::{
+    ErrorBody, OrganizationRole, OrganizationUser, RoleWish, Timestamp, UpdateOrganizationMemberAccess,
+};
+use atoll_ops::{MemberView, RoleView, members as ask};
+use axum::Json;
+use http::StatusCode;
+use uuid::Uuid;
+
+use super::api_keys::{name_of, parsed};
+use super::organizations::named;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments};
+
+const DESCRIPTION_CHARS_MAX: usize = 1_000;
+
+/// Lists the members, and who else has a key of the organization.
+#[utoipa::path(
+    get, path = "/organizations/{organizationId}/users", operation_id = "listOrganizationMembers", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 200, body = [OrganizationUser]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list(visitor: Visitor, path: Segments) -> Result<Json<Vec<OrganizationUser>>, ApiError> {
+    let members = visitor.ask(ask::ListMembers { organization_id: named(&path)? }).await?;
+    Ok(Json(members.into_iter().map(member).collect()))
+}
+
+/// Changes what a member may do, for owners.
+#[utoipa::path(
+    post, path = "/organizations/{organizationId}/users/{userId}/access", operation_id = "updateAccessForOrganizationMember", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("userId" = String, Path)), request_body = UpdateOrganizationMemberAccess,
+    responses((status = 200, body = OrganizationUser), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_access(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<UpdateOrganizationMemberAccess>,
+) -> Result<Json<OrganizationUser>, ApiError> {
+    let verb = ask::SetAccess {
+        organization_id: named(&path)?,
+        user_id: user(&path)?,
+        role: asked.role,
+        role_ids: asked.assigned_role_ids,
+    };
+    Ok(Json(member(visitor.ask(verb).await?)))
+}
+
+/// Removes a member with the API keys that they have in the organization, for owners.
+#[utoipa::path(
+    delete, path = "/organizations/{organizationId}/users/{userId}", operation_id = "deleteOrganizationMember", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("userId" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn remove(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    let (organization_id, user_id) = (named(&path)?, Some(user(&path)?));
+    visitor.ask(ask::RemoveMember { organization_id, user_id }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Ends the caller's own membership, and deletes their API keys of the organization.
+#[utoipa::path(
+    post, path = "/organizations/{organizationId}/leave", operation_id = "leaveOrganization", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn leave(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::RemoveMember { organization_id: named(&path)?, user_id: None }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the roles that members can have: those of every organization, and its own.
+#[utoipa::path(
+    get, path = "/organizations/{organizationId}/roles", operation_id = "listOrganizationRoles", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 200, body = [OrganizationRole]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list_roles(
+    visitor: Visitor,
+    path: Segments,
+) -> Result<Json<Vec<OrganizationRole>>, ApiError> {
+    let roles = visitor.ask(ask::ListRoles { organization_id: named(&path)? }).await?;
+    Ok(Json(roles.into_iter().map(role).collect()))
+}
+
+#[utoipa::path(
+    post, path = "/organizations/{organizationId}/roles", operation_id = "createOrganizationRole", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = RoleWish,
+    responses((status = 201, body = OrganizationRole), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn create_role(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<RoleWish>,
+) -> Result<(StatusCode, Json<OrganizationRole>), ApiError> {
+    Ok((StatusCode::CREATED, Json(put_role(&visitor, &path, None, asked).await?)))
+}
+
+#[utoipa::path(
+    put, path = "/organizations/{organizationId}/roles/{roleId}", operation_id = "updateOrganizationRole", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("roleId" = String, Path)), request_body = RoleWish,
+    responses((status = 200, body = OrganizationRole), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn update_role(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<RoleWish>,
+) -> Result<Json<OrganizationRole>, ApiError> {
+    let role_id = Some(role_id(&path)?);
+    Ok(Json(put_role(&visitor, &path, role_id, asked).await?))
+}
+
+/// Members that have the role lose what it lets them do.
+#[utoipa::path(
+    delete, path = "/organizations/{organizationId}/roles/{roleId}", operation_id = "deleteOrganizationRole", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("roleId" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn delete_role(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::DeleteRole { organization_id: named(&path)?, role_id: role_id(&path)? }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn put_role(
+    visitor: &Visitor,
+    path: &Segments,
+    role_id: Option<Uuid>,
+    asked: RoleWish,
+) -> Result<OrganizationRole, ApiError> {
+    if asked.description.chars().count() > DESCRIPTION_CHARS_MAX {
+        return Err(ApiError::Invalid(format!(
+            "description must be at most {DESCRIPTION_CHARS_MAX} characters"
+        )));
+    }
+    let verb = ask::PutRole {
+        organization_id: named(path)?,
+        role_id,
+        name: name_of(&asked.name)?,
+        description: asked.description,
+        permissions: parsed(asked.permissions)?,
+    };
+    Ok(role(visitor.ask(verb).await?))
+}
+
+fn user(path: &Segments) -> Result<UserId, ApiError> {
+    let text = path.text("userId")?;
+    text.parse().map(UserId).map_err(|_| ApiError::NotFound(format!("User {text} not found")))
+}
+
+fn role_id(path: &Segments) -> Result<Uuid, ApiError> {
+    let text = path.text("roleId")?;
+    text.parse().map_err(|_| ApiError::NotFound(format!("Role {text} not found")))
+}
+
+fn member(member: MemberView) -> OrganizationUser {
+    OrganizationUser {
+        user_id: member.user_id,
+        organization_id: member.organization_id,
+        name: member.name,
+        email: member.email,
+        role: role_name(member.role),
+        assigned_roles: member.roles.into_iter().map(role).collect(),
+        created_at: Timestamp(member.created_at_ms),
+        updated_at: Timestamp(member.updated_at_ms),
+    }
+}
+
+pub(crate) fn role_name(role: MemberRole) -> String {
+    match role {
+        MemberRole::Owner => "owner",
+        MemberRole::Member => "member",
+    }
+    .to_owned()
+}
+
+pub(crate) fn role(role: RoleView) -> OrganizationRole {
+    let names =
+        |permissions: BTreeSet<Permission>| permissions.iter().map(|it| it.name().to_owned()).collect();
+    OrganizationRole {
+        id: role.role_id,
+        name: role.name,
+        description: role.description,
+        permissions: names(role.permissions),
+        is_global: role.is_built_in,
+        created_at: Timestamp(role.created_at_ms),
+        updated_at: Timestamp(role.updated_at_ms),
+    }
+}

@@ -1,0 +1,61 @@
+//! The resource usage of a sandbox. Its daemon has that of the last two hours, while it runs.
+
+use atoll_api_rest::{ErrorBody, MetricDataPoint, MetricSeries, MetricsResponse, Timestamp};
+use atoll_common::clock::now_ms;
+use atoll_ops::{Metrics, sandboxes as ask};
+use axum::Json;
+use serde_json::Value;
+
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Queries, Segments};
+
+/// A period that ends or begins this close to now includes it, as clients' clocks differ.
+const NOW_MS: u64 = 60_000;
+
+/// Returns the resource usage of a running sandbox: now, and every 30 seconds of the last two hours.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxId}/telemetry/metrics", operation_id = "getSandboxMetrics", tag = "sandbox", security(("bearer" = [])),
+    params(
+        ("sandboxId" = String, Path),
+        ("from" = String, Query), ("to" = String, Query),
+        ("metricNames" = Option<Vec<String>>, Query, description = "all when left out"),
+    ),
+    responses((status = 200, body = MetricsResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn show(
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<MetricsResponse>, ApiError> {
+    let (from, to) = (queries.moment("from")?, queries.moment("to")?);
+    let wanted = queries.all("metricNames")?;
+    let Metrics(said) = visitor.ask(ask::Metrics { sandbox: path.sandbox()? }).await?;
+    let now_ms = now_ms();
+    let is_now = from.is_none_or(|from| from <= now_ms + NOW_MS) && to.is_none_or(|to| to + NOW_MS >= now_ms);
+    let metrics: Value = match said {
+        Some(said) => serde_json::from_str(&said)
+            .map_err(|error| ApiError::Bug(format!("the daemon's metrics: {error}")))?,
+        None => Value::Null,
+    };
+    let samples: Vec<(u64, &Value)> = (metrics["history"].as_array().into_iter().flatten())
+        .filter_map(|sample| Some((sample["timestampUnix"].as_u64()?.checked_mul(1_000)?, sample)))
+        .filter(|(at_ms, _)| (from.unwrap_or(0)..=to.unwrap_or(now_ms).min(now_ms)).contains(at_ms))
+        .chain(is_now.then_some((now_ms, &metrics)))
+        .collect();
+    let names =
+        Metrics::NAMES.iter().filter(|(name, _)| wanted.is_empty() || wanted.iter().any(|w| w == name));
+    let series = names
+        .map(|(name, field)| {
+            let point = |(at_ms, sample): &(u64, &Value)| {
+                Some(MetricDataPoint { timestamp: Timestamp(*at_ms), value: sample[field].as_f64()? })
+            };
+            MetricSeries {
+                metric_name: (*name).to_owned(),
+                data_points: samples.iter().filter_map(point).collect(),
+            }
+        })
+        .filter(|series| !series.data_points.is_empty())
+        .collect();
+    Ok(Json(MetricsResponse { series }))
+}

@@ -1,0 +1,221 @@
+//! The caller's organizations, and for administrators all.
+
+use std::num::NonZeroU32;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::OrganizationId;
+use atoll_api_rest::{
+    CreateOrganization, ErrorBody, Organization, OrganizationSuspension, OtelConfig, Timestamp,
+    UpdateOrganizationDefaultQueueTimeout, UpdateOrganizationDefaultRegion,
+};
+use atoll_common::clock::now_ms;
+use atoll_consensus::state::cluster::{OrganizationRecord, SECRETS_PER_ORGANIZATION_MAX, Suspension};
+use atoll_ops::callers::is_login;
+use atoll_ops::cluster as ask;
+use axum::Json;
+use axum::extract::State;
+use http::StatusCode;
+
+use super::api_keys::name_of;
+use super::create::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, given, queue_minutes};
+use super::secrets::SECRETS_PER_SANDBOX_MAX;
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments};
+
+const REASON_CHARS_MAX: usize = 1_000;
+
+/// Lists the one that the key belongs to, or for an administrator's key all. Who has logged in sees those of which they are a member.
+#[utoipa::path(
+    get, path = "/organizations", operation_id = "listOrganizations", tag = "organizations", security(("bearer" = [])),
+    responses((status = 200, body = [Organization]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list(State(state): State<RestState>, visitor: Visitor) -> Json<Vec<Organization>> {
+    let organizations = state.facts.organizations(&visitor.caller).into_iter();
+    let home = home(&state, &visitor.caller);
+    Json(organizations.map(|(id, record)| shown(home, id, record, &state)).collect())
+}
+
+/// Creates an organization, for administrators. `POST /api-keys` with its id makes its first key.
+#[utoipa::path(
+    post, path = "/organizations", operation_id = "createOrganization", tag = "organizations", security(("bearer" = [])),
+    request_body = CreateOrganization,
+    responses((status = 201, body = Organization), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn create(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    Body(asked): Body<CreateOrganization>,
+) -> Result<(StatusCode, Json<Organization>), ApiError> {
+    let region = given(asked.default_region_id).map(|region| region.parse()).transpose();
+    let verb = ask::CreateOrganization {
+        name: name_of(&asked.name)?,
+        default_region: region.map_err(|error| ApiError::Invalid(format!("defaultRegionId: {error}")))?,
+    };
+    let (id, record) = visitor.ask(verb).await?;
+    Ok((StatusCode::CREATED, Json(shown(visitor.caller.organization_id, id, record, &state))))
+}
+
+#[utoipa::path(
+    get, path = "/organizations/{organizationId}", operation_id = "getOrganization", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 200, body = Organization), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn read(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+) -> Result<Json<Organization>, ApiError> {
+    Ok(Json(found(&state, &visitor.caller, named(&path)?)?))
+}
+
+/// Deletes an organization with its sandboxes, volumes, keys and everything else, for administrators.
+#[utoipa::path(
+    delete, path = "/organizations/{organizationId}", operation_id = "deleteOrganization", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::DeleteOrganization { organization_id: named(&path)? }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Sets the region in which sandboxes are created that name none, for owners.
+#[utoipa::path(
+    patch, path = "/organizations/{organizationId}/default-region", operation_id = "setOrganizationDefaultRegion", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = UpdateOrganizationDefaultRegion,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_default_region(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<UpdateOrganizationDefaultRegion>,
+) -> Result<StatusCode, ApiError> {
+    let region = asked.default_region_id.parse();
+    let region = region.map_err(|error| ApiError::Invalid(format!("defaultRegionId: {error}")))?;
+    visitor.ask(ask::SetDefaultRegion { organization_id: named(&path)?, region }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Sets for how long creates wait for a node with room that name no `queueTimeout`, for owners.
+#[utoipa::path(
+    patch, path = "/organizations/{organizationId}/default-queue-timeout", operation_id = "updateOrganizationDefaultQueueTimeout", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = UpdateOrganizationDefaultQueueTimeout,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_default_queue_timeout(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<UpdateOrganizationDefaultQueueTimeout>,
+) -> Result<StatusCode, ApiError> {
+    let minutes = asked.default_queue_timeout;
+    let minutes = minutes.map(|minutes| queue_minutes("defaultQueueTimeout", minutes)).transpose()?;
+    visitor.ask(ask::SetDefaultQueue { organization_id: named(&path)?, minutes }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Keeps an organization from creating and starting anything, for administrators.
+#[utoipa::path(
+    post, path = "/organizations/{organizationId}/suspend", operation_id = "suspendOrganization", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = OrganizationSuspension,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn suspend(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<OrganizationSuspension>,
+) -> Result<StatusCode, ApiError> {
+    if asked.reason.trim().is_empty() || asked.reason.chars().count() > REASON_CHARS_MAX {
+        return Err(ApiError::Invalid(format!("reason must be 1 to {REASON_CHARS_MAX} characters")));
+    }
+    let suspension = Suspension {
+        at_ms: now_ms(),
+        reason: asked.reason,
+        until_ms: asked.until.map(|Timestamp(until_ms)| until_ms),
+        grace_hours: asked.suspension_cleanup_grace_period_hours,
+    };
+    visitor.ask(ask::Suspend { organization_id: named(&path)?, suspension: Some(suspension) }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[utoipa::path(
+    post, path = "/organizations/{organizationId}/unsuspend", operation_id = "unsuspendOrganization", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn unsuspend(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::Suspend { organization_id: named(&path)?, suspension: None }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(crate) fn named(path: &Segments) -> Result<OrganizationId, ApiError> {
+    let text = path.text("organizationId")?;
+    let id = text.parse().map(OrganizationId);
+    id.map_err(|_| ApiError::NotFound(format!("Organization {text} not found")))
+}
+
+pub(crate) fn found(
+    state: &RestState,
+    caller: &Caller,
+    id: OrganizationId,
+) -> Result<Organization, ApiError> {
+    let found = state.facts.organizations(caller).into_iter().find(|(there, _)| *there == id);
+    found.map(|(id, record)| shown(home(state, caller), id, record, state)).ok_or(ApiError::Forbidden(
+        "Invalid authentication context: the API key belongs to another organization",
+    ))
+}
+
+/// The CLI works in the personal organization: that of the key, or what somebody has got with their first login.
+fn home(state: &RestState, caller: &Caller) -> OrganizationId {
+    let personal = is_login(caller).then(|| state.facts.user(caller.user_id)?.personal).flatten();
+    personal.unwrap_or(caller.organization_id)
+}
+
+fn shown(
+    home: OrganizationId,
+    id: OrganizationId,
+    record: OrganizationRecord,
+    state: &RestState,
+) -> Organization {
+    let limits = state.throttle.limits();
+    let seconds = |limit: Option<NonZeroU32>| limit.map(|_| 60);
+    let never = Timestamp(0);
+    let suspension = record.suspension(now_ms()).cloned();
+    Organization {
+        id,
+        name: record.name,
+        created_by: record.created_by,
+        personal: id == home,
+        created_at: Timestamp(record.created_at_ms),
+        updated_at: Timestamp(record.created_at_ms),
+        suspended: suspension.is_some(),
+        suspended_at: suspension.as_ref().map_or(never, |it| Timestamp(it.at_ms)),
+        suspended_until: suspension.as_ref().and_then(|it| it.until_ms).map_or(never, Timestamp),
+        suspension_cleanup_grace_period_hours: suspension.as_ref().map_or(0, |it| it.grace_hours),
+        suspension_reason: suspension.map(|it| it.reason).unwrap_or_default(),
+        max_cpu_per_sandbox: CPU_MAX,
+        max_memory_per_sandbox: MEMORY_GIB_MAX,
+        max_disk_per_sandbox: DISK_GIB_MAX,
+        secret_quota: SECRETS_PER_ORGANIZATION_MAX as u32,
+        max_secrets_per_sandbox: SECRETS_PER_SANDBOX_MAX as u32,
+        snapshot_deactivation_timeout_minutes: 0,
+        default_queue_timeout: record.default_queue_minutes,
+        sandbox_limited_network_egress: false,
+        preview_warning_enabled: state.settings.preview_warning,
+        sso_enabled: false,
+        scim_enabled: false,
+        default_region_id: record.default_region.map(|region| region.to_string()),
+        authenticated_rate_limit: limits.authenticated.map(NonZeroU32::get),
+        sandbox_create_rate_limit: limits.sandbox_create.map(NonZeroU32::get),
+        sandbox_lifecycle_rate_limit: limits.sandbox_lifecycle.map(NonZeroU32::get),
+        experimental_config: Default::default(),
+        domains: record.settings.domains.into_iter().collect(),
+        ssh_authorities: record.settings.ssh_authorities.into_iter().collect(),
+        isolation: record.settings.isolation,
+        otel_config: record.settings.collector.map(|it| OtelConfig { endpoint: it.endpoint, headers: None }),
+        authenticated_rate_limit_ttl_seconds: seconds(limits.authenticated),
+        sandbox_create_rate_limit_ttl_seconds: seconds(limits.sandbox_create),
+        sandbox_lifecycle_rate_limit_ttl_seconds: seconds(limits.sandbox_lifecycle),
+    }
+}

@@ -1,0 +1,34 @@
+//! Credentials to push images with, for the CLI's `snapshot push`.
+
+use atoll_api_rest::{ErrorBody, RegistryPushAccessDto, Timestamp};
+use atoll_ops::{PushGrant, cluster as ask};
+use axum::Json;
+
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+
+/// Any name works: the registry checks only the password.
+const USERNAME: &str = "atoll";
+/// All nodes serve one and the same registry.
+const REGISTRY_ID: &str = "atoll";
+
+/// Issues credentials for pushing images, valid for an hour.
+///
+/// Pushed images are available in every region, so `regionId` has no effect.
+#[utoipa::path(
+    get, path = "/docker-registry/registry-push-access", operation_id = "getTransientPushAccess", tag = "docker-registry",
+    security(("bearer" = [])),
+    params(("regionId" = Option<String>, Query, description = "changes nothing: every region has what is pushed")),
+    responses((status = 200, body = RegistryPushAccessDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn grant(visitor: Visitor) -> Result<Json<RegistryPushAccessDto>, ApiError> {
+    let PushGrant { secret, expires_at_ms } = visitor.ask(ask::GrantPush {}).await?;
+    Ok(Json(RegistryPushAccessDto {
+        username: USERNAME.to_owned(),
+        secret,
+        registry_url: visitor.door.registry().to_owned(),
+        registry_id: REGISTRY_ID.to_owned(),
+        project: visitor.caller.organization_id.to_string(),
+        expires_at: Timestamp(expires_at_ms),
+    }))
+}

@@ -1,0 +1,203 @@
+//! What organizations use, and what they may use. 0 is no limit.
+
+use atoll_api_rest::{
+    AvailableSandboxClass, DayOfUse, ErrorBody, OrganizationUsageOverview, RegionUsageOverview,
+    UpdateOrganizationQuota, UpdateOrganizationRegionQuota,
+};
+use atoll_consensus::state::cluster::SNAPSHOTS_PER_ORGANIZATION_MAX;
+use atoll_consensus::state::region::{Quota, Used};
+use atoll_ops::cluster::DefaultQuota;
+use atoll_ops::{QuotaChange, RegionUsage, sandboxes as ask};
+use axum::Json;
+use axum::extract::State;
+use http::StatusCode;
+
+use super::organizations::named;
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments};
+
+const CLASS: &str = "container";
+
+/// What the organization uses now, by region.
+#[utoipa::path(
+    get, path = "/organizations/{organizationId}/usage", operation_id = "getOrganizationUsageOverview", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 200, body = OrganizationUsageOverview), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn usage(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+) -> Result<Json<OrganizationUsageOverview>, ApiError> {
+    let organization_id = named(&path)?;
+    let usage = visitor.ask(ask::Usage { organization_id }).await?;
+    Ok(Json(OrganizationUsageOverview {
+        total_snapshot_quota: SNAPSHOTS_PER_ORGANIZATION_MAX as u32,
+        current_snapshot_usage: state.facts.snapshots_of(organization_id) as u32,
+        // Their disks count, however many they are.
+        total_volume_quota: 0,
+        current_volume_usage: usage.iter().map(|region| region.volumes).sum(),
+        region_usage: usage.into_iter().map(overview).collect(),
+    }))
+}
+
+/// What the organization has used by day, for 100 days, the newest first. Running sandboxes use CPUs, memory and disk, stopped ones their disk.
+#[utoipa::path(
+    get, path = "/organizations/{organizationId}/usage/days", operation_id = "listDaysOfUse", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 200, body = [DayOfUse]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn days(visitor: Visitor, path: Segments) -> Result<Json<Vec<DayOfUse>>, ApiError> {
+    let usage = visitor.ask(ask::Usage { organization_id: named(&path)? }).await?;
+    let of_region = |region: RegionUsage| {
+        let name = region.region.to_string();
+        region.days.into_iter().map(move |(day, used)| day_of_use(day, name.clone(), used))
+    };
+    let mut days: Vec<DayOfUse> = usage.into_iter().flat_map(of_region).collect();
+    days.sort_by(|a, b| (&b.date, &a.region_id).cmp(&(&a.date, &b.region_id)));
+    Ok(Json(days))
+}
+
+fn day_of_use(day: u64, region_id: String, Used(cpu, memory, disk): Used) -> DayOfUse {
+    let epoch = time::OffsetDateTime::UNIX_EPOCH.date();
+    let date = epoch.checked_add(time::Duration::days(day as i64)).unwrap_or(time::Date::MAX);
+    // A third of a second is enough.
+    let hours = |ms: u64| (ms as f64 / 360.0).round() / 10_000.0;
+    DayOfUse {
+        date: date.to_string(),
+        region_id,
+        cpu_hours: hours(cpu),
+        memory_gib_hours: hours(memory),
+        disk_gib_hours: hours(disk),
+    }
+}
+
+/// Sets how large a sandbox of the organization may be in every region, for administrators.
+#[utoipa::path(
+    patch, path = "/organizations/{organizationId}/quota", operation_id = "updateOrganizationQuota", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = UpdateOrganizationQuota,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_everywhere(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<UpdateOrganizationQuota>,
+) -> Result<StatusCode, ApiError> {
+    let UpdateOrganizationQuota { max_cpu_per_sandbox, max_memory_per_sandbox, max_disk_per_sandbox, others } =
+        asked;
+    if let Some((name, _)) = others.iter().find(|(_, value)| !value.is_null()) {
+        return Err(ApiError::Invalid(format!(
+            "{name} cannot be set: it is the same for every organization"
+        )));
+    }
+    let change = QuotaChange {
+        cpu_per_sandbox: max_cpu_per_sandbox,
+        memory_gib_per_sandbox: max_memory_per_sandbox,
+        disk_gib_per_sandbox: max_disk_per_sandbox,
+        ..Default::default()
+    };
+    visitor.ask(ask::SetQuota { organization_id: named(&path)?, region: None, change }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Sets what the organization may use in one region, for administrators.
+#[utoipa::path(
+    patch, path = "/organizations/{organizationId}/quota/{regionId}", operation_id = "updateOrganizationRegionQuota", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("regionId" = String, Path)), request_body = UpdateOrganizationRegionQuota,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_in_region(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<UpdateOrganizationRegionQuota>,
+) -> Result<StatusCode, ApiError> {
+    let region = path.text("regionId")?;
+    let region = region.parse().map_err(|_| ApiError::NotFound(format!("Region {region} not found")))?;
+    let change = change_of(&asked);
+    visitor.ask(ask::SetQuota { organization_id: named(&path)?, region: Some(region), change }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn change_of(asked: &UpdateOrganizationRegionQuota) -> QuotaChange {
+    QuotaChange {
+        total_cpu: asked.total_cpu_quota,
+        total_memory_gib: asked.total_memory_quota,
+        total_disk_gib: asked.total_disk_quota,
+        cpu_per_sandbox: asked.max_cpu_per_sandbox,
+        memory_gib_per_sandbox: asked.max_memory_per_sandbox,
+        disk_gib_per_sandbox: asked.max_disk_per_sandbox,
+    }
+}
+
+/// Sets what organizations may use in each region where they have no quota of their own, for administrators. Answers what that is from now on, also if
+/// nothing is changed.
+#[utoipa::path(
+    patch, path = "/cluster/quota", operation_id = "updateDefaultQuota", tag = "cluster", security(("bearer" = [])),
+    request_body = UpdateOrganizationRegionQuota,
+    responses((status = 200, body = UpdateOrganizationRegionQuota), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_default(
+    visitor: Visitor,
+    Body(asked): Body<UpdateOrganizationRegionQuota>,
+) -> Result<Json<UpdateOrganizationRegionQuota>, ApiError> {
+    let Quota { total, per_sandbox } = visitor.ask(DefaultQuota { change: change_of(&asked) }).await?;
+    Ok(Json(UpdateOrganizationRegionQuota {
+        total_cpu_quota: Some(total.cpu),
+        total_memory_quota: Some(total.memory_gib),
+        total_disk_quota: Some(total.disk_gib),
+        max_cpu_per_sandbox: Some(per_sandbox.cpu),
+        max_memory_per_sandbox: Some(per_sandbox.memory_gib),
+        max_disk_per_sandbox: Some(per_sandbox.disk_gib),
+    }))
+}
+
+#[utoipa::path(
+    get, path = "/organizations/{organizationId}/available-sandbox-classes", operation_id = "listAvailableSandboxClasses", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 200, body = [AvailableSandboxClass]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn classes(State(state): State<RestState>, _: Visitor) -> Json<Vec<AvailableSandboxClass>> {
+    let class = |(region, _): (atoll_api::ids::RegionName, _)| AvailableSandboxClass {
+        region_id: region.to_string(),
+        sandbox_class: CLASS.to_owned(),
+        gpu_available: false,
+    };
+    Json(state.facts.regions().into_iter().map(class).collect())
+}
+
+fn overview(usage: RegionUsage) -> RegionUsageOverview {
+    let RegionUsage { region, quota, used, .. } = usage;
+    let limit = |limit: u32| (limit > 0).then_some(limit);
+    RegionUsageOverview {
+        region_id: region.to_string(),
+        sandbox_class: CLASS.to_owned(),
+        total_cpu_quota: quota.total.cpu,
+        current_cpu_usage: used.cpu,
+        total_memory_quota: quota.total.memory_gib,
+        current_memory_usage: used.memory_gib,
+        total_disk_quota: quota.total.disk_gib,
+        current_disk_usage: used.disk_gib,
+        total_gpu_quota: 0,
+        current_gpu_usage: 0,
+        max_cpu_per_sandbox: limit(quota.per_sandbox.cpu),
+        max_memory_per_sandbox: limit(quota.per_sandbox.memory_gib),
+        max_disk_per_sandbox: limit(quota.per_sandbox.disk_gib),
+        max_disk_per_non_ephemeral_sandbox: None,
+        max_cpu_per_gpu: None,
+        max_memory_per_gpu: None,
+        max_disk_per_gpu: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_day_has_its_date_and_hours() {
+        let day = day_of_use(20_454, "eu".into(), Used(3_600_000, 1_800_000, 0));
+        assert_eq!((day.date.as_str(), day.cpu_hours, day.memory_gib_hours), ("2026-01-01", 1.0, 0.5));
+    }
+}

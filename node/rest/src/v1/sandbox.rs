@@ -1,0 +1,477 @@
+//! Sandboxes: their lifecycle, settings and access.
+
+use atoll_api_rest::{
+    CreateSandbox, ErrorBody, PortPreviewUrl, ResizeSandbox, Sandbox, SandboxLabels, SignedPortPreviewUrl,
+    SshAccessDto, SshAccessValidationDto, Timestamp, ToolboxProxyUrl, UpdateSandboxNetworkSettings,
+    UpdateSandboxSecrets,
+};
+use atoll_ops::{
+    Ask, IntervalChange, PreviewAccess, SandboxView, SignedPreview, SshAccess, sandboxes as ask,
+};
+use axum::Json;
+use axum::extract::State;
+use http::{HeaderMap, StatusCode};
+use serde_json::json;
+
+use super::{create, secrets};
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Queries, Segments};
+use crate::common::{idempotency, present};
+
+const SSH_MINUTES_DEFAULT: i64 = 60;
+/// As control has it: 30 days.
+const SSH_MINUTES_MAX: i64 = 43_200;
+const SIGNED_SECONDS_DEFAULT: i64 = 60;
+const SIGNED_SECONDS_MAX: i64 = 86_400;
+
+/// Creates a sandbox.
+///
+/// Returns when it runs or has failed, or after 30 s with its state by then. If its image is still to be built, returns
+/// at once with the state `pending_build`.
+#[utoipa::path(
+    post, path = "/sandbox", operation_id = "createSandbox", tag = "sandbox", security(("bearer" = [])),
+    params(("Idempotency-Key" = Option<String>, Header, description = "the same create with the same key returns the first one's sandbox")),
+    request_body = CreateSandbox,
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn create(
+    visitor: Visitor,
+    headers: HeaderMap,
+    Body(asked): Body<CreateSandbox>,
+) -> Result<Json<Sandbox>, ApiError> {
+    let request = idempotency::request(&headers, &json!(asked))?;
+    let view =
+        visitor.ask(ask::Create(atoll_ops::CreateSandbox { request, ..create::parse(asked)? })).await?;
+    idempotency::is_answer_to(&view, request)?;
+    Ok(Json(present::sandbox(view, &visitor.door, visitor.vocabulary)))
+}
+
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxIdOrName}", operation_id = "getSandbox", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&visitor, ask::Get { sandbox: path.sandbox()? }).await
+}
+
+#[utoipa::path(
+    delete, path = "/sandbox/{sandboxIdOrName}", operation_id = "deleteSandbox", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&visitor, ask::Delete { sandbox: path.sandbox()? }).await
+}
+
+/// Starts a sandbox. Returns when it runs or has failed, or after 30 s with its state by then.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/start", operation_id = "startSandbox", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn start(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&visitor, ask::Start { sandbox: path.sandbox()? }).await
+}
+
+/// Stops a sandbox. Returns when it has stopped, or after 30 s with its state by then.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/stop", operation_id = "stopSandbox", tag = "sandbox", security(("bearer" = [])),
+    params(
+        ("sandboxIdOrName" = String, Path),
+        ("force" = Option<bool>, Query, description = "accepted, and changes nothing: programs get 5 s to end, and are killed then"),
+    ),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn stop(
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<Sandbox>, ApiError> {
+    let force = queries.flag("force")?.unwrap_or_default();
+    change(&visitor, ask::Stop { sandbox: path.sandbox()?, force }).await
+}
+
+/// Pauses a running sandbox and keeps its memory. A start resumes it.
+///
+/// Returns when none of its processes runs any more, or after 30 s with its state by then.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/pause", operation_id = "pauseSandbox", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn pause(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&visitor, ask::Pause { sandbox: path.sandbox()? }).await
+}
+
+/// Changes the resources of a sandbox.
+///
+/// A larger disk, or less CPU or memory, requires a stopped sandbox. Disks cannot shrink. Returns when the change is
+/// made, or after 30 s with the state `resizing`.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/resize", operation_id = "resizeSandbox", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    request_body = ResizeSandbox,
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn resize(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<ResizeSandbox>,
+) -> Result<Json<Sandbox>, ApiError> {
+    let ResizeSandbox { cpu, memory, disk } = asked;
+    if cpu.or(memory).or(disk).is_none() {
+        return Err(ApiError::Invalid("give at least one of cpu, memory and disk".to_owned()));
+    }
+    let verb = ask::Resize {
+        sandbox: path.sandbox()?,
+        cpu: create::resource("cpu", cpu, create::CPU_MAX)?,
+        memory_gib: create::resource("memory", memory, create::MEMORY_GIB_MAX)?,
+        disk_gib: create::resource("disk", disk, create::DISK_GIB_MAX)?,
+    };
+    change(&visitor, verb).await
+}
+
+/// Starts a failed sandbox again, with its disk. Returns when it runs or has failed, or after 30 s.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/recover", operation_id = "recoverSandbox", tag = "sandbox", security(("bearer" = [])),
+    params(
+        ("sandboxIdOrName" = String, Path),
+        ("skipStart" = Option<bool>, Query, description = "leave it stopped"),
+    ),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn recover(
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<Sandbox>, ApiError> {
+    let skip_start = queries.flag("skipStart")?.unwrap_or_default();
+    change(&visitor, ask::Recover { sandbox: path.sandbox()?, skip_start }).await
+}
+
+/// Sets after how many minutes from now a sandbox is deleted, even if it is in use; 0: never.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/ttl/{ttlMinutes}", operation_id = "setTtl", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path), ("ttlMinutes" = i64, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_ttl(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    let minutes = create::ttl(path.number("ttlMinutes", WHOLE)?)?;
+    change(&visitor, ask::SetTtl { sandbox: path.sandbox()?, minutes }).await
+}
+
+/// Changes what a sandbox may reach, also while it runs.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/network-settings", operation_id = "updateNetworkSettings", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    request_body = UpdateSandboxNetworkSettings,
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn update_network_settings(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<UpdateSandboxNetworkSettings>,
+) -> Result<Json<Sandbox>, ApiError> {
+    let UpdateSandboxNetworkSettings {
+        network_block_all,
+        network_allow_list,
+        domain_allow_list,
+        outbound_proxy_url,
+    } = asked;
+    let verb = ask::SetEgress {
+        sandbox: path.sandbox()?,
+        block_all: network_block_all,
+        networks: network_allow_list,
+        domains: domain_allow_list,
+        proxy: outbound_proxy_url,
+    };
+    change(&visitor, verb).await
+}
+
+/// Replaces all secrets. Programs that start from then on have the variables.
+#[utoipa::path(
+    put, path = "/sandbox/{sandboxIdOrName}/secrets", operation_id = "updateSandboxSecrets", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    request_body = UpdateSandboxSecrets,
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_secrets(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<UpdateSandboxSecrets>,
+) -> Result<Json<Sandbox>, ApiError> {
+    let secrets = secrets::by_variable(asked.secrets)?;
+    change(&visitor, ask::SetSecrets { sandbox: path.sandbox()?, secrets }).await
+}
+
+/// Replaces all labels.
+#[utoipa::path(
+    put, path = "/sandbox/{sandboxIdOrName}/labels", operation_id = "replaceLabels", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path)),
+    request_body = SandboxLabels,
+    responses((status = 200, body = SandboxLabels), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn replace_labels(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<SandboxLabels>,
+) -> Result<Json<SandboxLabels>, ApiError> {
+    let labels = create::labels(asked.labels)?;
+    let view = visitor.ask(ask::SetLabels { sandbox: path.sandbox()?, labels }).await?;
+    Ok(Json(SandboxLabels { labels: view.record.labels }))
+}
+
+/// Sets whether anybody can open the sandbox's previews, without a token.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/public/{isPublic}", operation_id = "updatePublicStatus", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path), ("isPublic" = bool, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_public(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    let public = path.flag("isPublic")?;
+    change(&visitor, ask::SetPublic { sandbox: path.sandbox()?, public }).await
+}
+
+/// Sets after how many idle minutes a sandbox stops; 0: never.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/autostop/{interval}", operation_id = "setAutostopInterval", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path), ("interval" = i64, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_auto_stop(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    let minutes = create::auto_stop(path.number("interval", WHOLE)?)?;
+    set_interval(&visitor, &path, IntervalChange::Stop(minutes)).await
+}
+
+/// Sets after how many idle minutes a sandbox is paused; 0: never.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/autopause/{interval}", operation_id = "setAutoPauseInterval", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path), ("interval" = i64, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_auto_pause(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    let minutes = create::auto_pause(path.number("interval", WHOLE)?)?;
+    set_interval(&visitor, &path, IntervalChange::Pause(minutes)).await
+}
+
+/// Sets after how many stopped minutes a sandbox is archived; 0: the maximum, 30 days.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/autoarchive/{interval}", operation_id = "setAutoArchiveInterval", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path), ("interval" = i64, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_auto_archive(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    let minutes = create::auto_archive(path.number("interval", WHOLE)?)?;
+    set_interval(&visitor, &path, IntervalChange::Archive(minutes)).await
+}
+
+/// Sets after how many stopped minutes a sandbox is deleted; negative: never, 0: as soon as it stops.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/autodelete/{interval}", operation_id = "setAutoDeleteInterval", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path), ("interval" = i64, Path)),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_auto_delete(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    let minutes = create::auto_delete(path.number("interval", WHOLE)?)?;
+    set_interval(&visitor, &path, IntervalChange::Delete(minutes)).await
+}
+
+/// Any whole number. The range of each interval is checked afterwards.
+const WHOLE: std::ops::RangeInclusive<i64> = i64::MIN..=i64::MAX;
+
+async fn set_interval(
+    visitor: &Visitor,
+    path: &Segments,
+    change: IntervalChange,
+) -> Result<Json<Sandbox>, ApiError> {
+    self::change(visitor, ask::SetIntervals { sandbox: path.sandbox()?, change }).await
+}
+
+/// Records that a sandbox is in use now, so that it is not stopped as idle. A time in the body is ignored.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxId}/last-activity", operation_id = "updateLastActivity", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxId" = String, Path)),
+    responses((status = 201), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn touch(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::Touch { sandbox: path.sandbox()? }).await?;
+    Ok(StatusCode::CREATED)
+}
+
+/// Returns the base URL of the sandbox's toolbox.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxId}/toolbox-proxy-url", operation_id = "getToolboxProxyUrl", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxId" = String, Path)),
+    responses((status = 200, body = ToolboxProxyUrl), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn toolbox_proxy_url(
+    visitor: Visitor,
+    path: Segments,
+) -> Result<Json<ToolboxProxyUrl>, ApiError> {
+    visitor.ask(ask::Get { sandbox: path.sandbox()? }).await?;
+    Ok(Json(ToolboxProxyUrl { url: visitor.door.toolbox() }))
+}
+
+/// Returns the URL of a port of the sandbox, and the token that gives access to it.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxIdOrName}/ports/{port}/preview-url", operation_id = "getPortPreviewUrl", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path), ("port" = u16, Path)),
+    responses((status = 200, body = PortPreviewUrl), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn preview_url(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+) -> Result<Json<PortPreviewUrl>, ApiError> {
+    let verb = ask::PreviewToken { sandbox: path.sandbox()?, port: path.port()? };
+    let PreviewAccess { sandbox_id, port, token } = visitor.ask(verb).await?;
+    let url = visitor.door.preview(port, sandbox_id, &state.settings.preview_domain);
+    Ok(Json(PortPreviewUrl { sandbox_id, url, token }))
+}
+
+/// Returns a URL that gives anybody access to a port of the sandbox until it expires.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url", operation_id = "getSignedPortPreviewUrl", tag = "sandbox", security(("bearer" = [])),
+    params(
+        ("sandboxIdOrName" = String, Path), ("port" = u16, Path),
+        ("expiresInSeconds" = Option<u32>, Query, minimum = 1, maximum = 86400, description = "60 when left out"),
+    ),
+    responses((status = 200, body = SignedPortPreviewUrl), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn signed_preview_url(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<SignedPortPreviewUrl>, ApiError> {
+    let seconds =
+        queries.number("expiresInSeconds", 1..=SIGNED_SECONDS_MAX)?.unwrap_or(SIGNED_SECONDS_DEFAULT);
+    let verb = ask::SignPreview {
+        sandbox: path.sandbox()?,
+        port: path.port()?,
+        expires_in_s: seconds.unsigned_abs(),
+    };
+    let SignedPreview { sandbox_id, port, token } = visitor.ask(verb).await?;
+    let url = visitor.door.signed_preview(port, &token, &state.settings.preview_domain);
+    Ok(Json(SignedPortPreviewUrl { sandbox_id, port, token, url }))
+}
+
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url/{token}/expire",
+    operation_id = "expireSignedPortPreviewUrl", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxIdOrName" = String, Path), ("port" = u16, Path), ("token" = String, Path)),
+    responses((status = 200), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn expire_signed_preview_url(
+    visitor: Visitor,
+    path: Segments,
+) -> Result<StatusCode, ApiError> {
+    let token = path.text("token")?;
+    if token.parse::<atoll_api::tokens::SignedPreviewToken>().is_err() {
+        return Err(ApiError::NotFound("the signed preview token is not known".to_owned()));
+    }
+    let verb = ask::ExpirePreview { sandbox: path.sandbox()?, port: path.port()?, token: token.to_owned() };
+    visitor.ask(verb).await?;
+    Ok(StatusCode::OK)
+}
+
+/// Returns the key with which clients sign links to the sandbox's files.
+#[utoipa::path(
+    get, path = "/sandbox/{sandboxId}/signing-key", operation_id = "getSandboxSigningKey", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxId" = String, Path)),
+    responses((status = 200, body = String), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn signing_key(visitor: Visitor, path: Segments) -> Result<Json<String>, ApiError> {
+    let key = visitor.ask(ask::SigningKey { sandbox: path.sandbox()? }).await?;
+    Ok(Json(key.0))
+}
+
+/// Replaces the signing key and returns the new one. Links that were signed with the old key stop working.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxId}/signing-key/rotate", operation_id = "rotateSigningKey", tag = "sandbox", security(("bearer" = [])),
+    params(("sandboxId" = String, Path)),
+    responses((status = 200, body = String), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn rotate_signing_key(visitor: Visitor, path: Segments) -> Result<Json<String>, ApiError> {
+    let key = visitor.ask(ask::RotateSigningKey { sandbox: path.sandbox()? }).await?;
+    Ok(Json(key.0))
+}
+
+/// Issues an SSH token for the sandbox, and revokes earlier ones.
+#[utoipa::path(
+    post, path = "/sandbox/{sandboxIdOrName}/ssh-access", operation_id = "createSshAccess", tag = "sandbox", security(("bearer" = [])),
+    params(
+        ("sandboxIdOrName" = String, Path),
+        ("expiresInMinutes" = Option<u32>, Query, minimum = 1, maximum = 43200, description = "60 when left out"),
+    ),
+    responses((status = 200, body = SshAccessDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn issue_ssh(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<SshAccessDto>, ApiError> {
+    let minutes = queries.number("expiresInMinutes", 1..=SSH_MINUTES_MAX)?.unwrap_or(SSH_MINUTES_DEFAULT);
+    let verb = ask::IssueSsh { sandbox: path.sandbox()?, expires_in_minutes: minutes.unsigned_abs() };
+    let settings = &state.settings;
+    let SshAccess { id, sandbox_id, token, created_at_ms, expires_at_ms } = visitor.ask(verb).await?;
+    Ok(Json(SshAccessDto {
+        id,
+        sandbox_id,
+        ssh_command: format!("ssh -p {} {token}@{}", settings.ssh_port, settings.ssh_host),
+        token,
+        expires_at: Timestamp(expires_at_ms),
+        created_at: Timestamp(created_at_ms),
+        updated_at: Timestamp(created_at_ms),
+    }))
+}
+
+/// Revokes one SSH token of the sandbox, or all of them.
+#[utoipa::path(
+    delete, path = "/sandbox/{sandboxIdOrName}/ssh-access", operation_id = "revokeSshAccess", tag = "sandbox", security(("bearer" = [])),
+    params(
+        ("sandboxIdOrName" = String, Path),
+        ("token" = Option<String>, Query, description = "all when left out"),
+    ),
+    responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn revoke_ssh(
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<Sandbox>, ApiError> {
+    let token = queries.text("token")?.map(str::to_owned);
+    change(&visitor, ask::RevokeSsh { sandbox: path.sandbox()?, token }).await
+}
+
+/// Returns whether an SSH token is valid, and for which sandbox.
+#[utoipa::path(
+    get, path = "/sandbox/ssh-access/validate", operation_id = "validateSshAccess", tag = "sandbox", security(("bearer" = [])),
+    params(("token" = String, Query)),
+    responses((status = 200, body = SshAccessValidationDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn validate_ssh(
+    visitor: Visitor,
+    queries: Queries,
+) -> Result<Json<SshAccessValidationDto>, ApiError> {
+    let Some(token) = queries.text("token")? else {
+        return Err(ApiError::Invalid("token is required".to_owned()));
+    };
+    let sandbox_id = visitor.ask(ask::ValidateSsh { token: token.to_owned() }).await?.sandbox_id;
+    Ok(Json(SshAccessValidationDto {
+        valid: sandbox_id.is_some(),
+        sandbox_id: sandbox_id.map(|id| id.to_string()).unwrap_or_default(),
+    }))
+}
+
+/// Carries out a verb and returns the sandbox as it is afterwards.
+pub(crate) async fn change(
+    visitor: &Visitor,
+    verb: impl Ask<Answer = SandboxView>,
+) -> Result<Json<Sandbox>, ApiError> {
+    Ok(Json(present::sandbox(visitor.ask(verb).await?, &visitor.door, visitor.vocabulary)))
+}

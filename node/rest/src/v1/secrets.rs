@@ -1,0 +1,243 @@
+//! Secrets can be set but never read. Sandboxes see placeholders, and their nodes put the values into requests.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use atoll_api::secrets::SecretHost;
+use atoll_api_rest::{CreateSecret, ErrorBody, ListSecretsResponse, Secret, Timestamp, UpdateSecret};
+use atoll_consensus::state::cluster::SecretRecord;
+use atoll_ops::{Password, SecretWish, catalogue as ask};
+use axum::Json;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use http::StatusCode;
+
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Queries, Segments};
+
+const NAME_CHARS_MAX: usize = 128;
+/// Also the most that a header of common servers holds, twice.
+const VALUE_BYTES_MAX: usize = 16 * 1024;
+const DESCRIPTION_CHARS_MAX: usize = 1024;
+const HOSTS_MAX: usize = 50;
+pub(crate) const SECRETS_PER_SANDBOX_MAX: usize = 50;
+const PAGE: RangeInclusive<i64> = 1..=200;
+const PAGE_DEFAULT: usize = 100;
+
+#[utoipa::path(
+    post, path = "/secret", operation_id = "createSecret", tag = "secret", security(("bearer" = [])),
+    request_body = CreateSecret,
+    responses((status = 201, body = Secret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn create(
+    visitor: Visitor,
+    Body(asked): Body<CreateSecret>,
+) -> Result<(StatusCode, Json<Secret>), ApiError> {
+    let CreateSecret { name, value, description, hosts, everywhere } = asked;
+    let update = UpdateSecret { value: Some(value), description, hosts, everywhere };
+    let verb = ask::CreateSecret { name: secret_name(name)?, secret: wish(update)? };
+    Ok((StatusCode::CREATED, Json(shown(visitor.ask(verb).await?))))
+}
+
+#[utoipa::path(
+    get, path = "/secret", operation_id = "listSecrets", tag = "secret", security(("bearer" = [])),
+    responses((status = 200, body = [Secret]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list(visitor: Visitor) -> Result<Json<Vec<Secret>>, ApiError> {
+    let mut all = visitor.ask(ask::ListSecrets {}).await?;
+    all.sort_by(|(_, a), (_, b)| (a.created_at_ms, &a.name).cmp(&(b.created_at_ms, &b.name)));
+    Ok(Json(all.into_iter().map(shown).collect()))
+}
+
+#[utoipa::path(
+    get, path = "/secret/paginated", operation_id = "listSecretsPaginated", tag = "secret", security(("bearer" = [])),
+    params(
+        ("cursor" = Option<String>, Query), ("limit" = Option<i64>, Query), ("name" = Option<String>, Query),
+        ("sort" = Option<String>, Query), ("order" = Option<String>, Query)
+    ),
+    responses((status = 200, body = ListSecretsResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn page(visitor: Visitor, queries: Queries) -> Result<Json<ListSecretsResponse>, ApiError> {
+    let limit = queries.number("limit", PAGE)?;
+    let limit = limit.map_or(PAGE_DEFAULT, |limit| limit as usize);
+    let key: fn(&SecretRecord) -> String = match queries.text("sort")? {
+        None | Some("createdAt") => |secret| format!("{:020}", secret.created_at_ms),
+        Some("updatedAt") => |secret| format!("{:020}", secret.updated_at_ms),
+        Some("name") => |secret| secret.name.clone(),
+        Some(_) => return Err(ApiError::Invalid("sort must be name, createdAt or updatedAt".to_owned())),
+    };
+    let is_rising = match queries.text("order")? {
+        None | Some("desc") => false,
+        Some("asc") => true,
+        Some(_) => return Err(ApiError::Invalid("order must be asc or desc".to_owned())),
+    };
+    let after = queries.text("cursor")?.map(read_cursor).transpose()?;
+    let part = queries.text("name")?.unwrap_or_default().to_lowercase();
+
+    let mut all = visitor.ask(ask::ListSecrets {}).await?;
+    all.retain(|(_, secret)| secret.name.to_lowercase().contains(&part));
+    let total = all.len() as u64;
+    let mut all: Vec<((String, uuid::Uuid), SecretRecord)> =
+        all.into_iter().map(|(id, secret)| ((key(&secret), id), secret)).collect();
+    all.sort_by(|(a, _), (b, _)| if is_rising { a.cmp(b) } else { b.cmp(a) });
+    if let Some(after) = after {
+        all.retain(|(place, _)| if is_rising { *place > after } else { *place < after });
+    }
+    let has_more = all.len() > limit;
+    all.truncate(limit);
+    let next_cursor = all.last().filter(|_| has_more).map(|(place, _)| write_cursor(place));
+    let items = all.into_iter().map(|((_, id), secret)| shown((id, secret))).collect();
+    Ok(Json(ListSecretsResponse { items, total, next_cursor }))
+}
+
+#[utoipa::path(
+    get, path = "/secret/{secretId}", operation_id = "getSecret", tag = "secret", security(("bearer" = [])),
+    params(("secretId" = String, Path)),
+    responses((status = 200, body = Secret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Secret>, ApiError> {
+    Ok(Json(shown(visitor.ask(ask::GetSecret { secret_id: secret_id(&path)? }).await?)))
+}
+
+/// Holds for the next request of every sandbox that has it.
+#[utoipa::path(
+    patch, path = "/secret/{secretId}", operation_id = "updateSecret", tag = "secret", security(("bearer" = [])),
+    params(("secretId" = String, Path)), request_body = UpdateSecret,
+    responses((status = 200, body = Secret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn update(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<UpdateSecret>,
+) -> Result<Json<Secret>, ApiError> {
+    let verb = ask::UpdateSecret { secret_id: secret_id(&path)?, secret: wish(asked)? };
+    Ok(Json(shown(visitor.ask(verb).await?)))
+}
+
+/// Programs that start from then on in sandboxes that have it lack its variable. The placeholder means nothing any more.
+#[utoipa::path(
+    delete, path = "/secret/{secretId}", operation_id = "deleteSecret", tag = "secret", security(("bearer" = [])),
+    params(("secretId" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn remove(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::DeleteSecret { secret_id: secret_id(&path)? }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Each part of the list holds variables and the names of their secrets.
+pub(crate) fn by_variable(
+    asked: Vec<BTreeMap<String, String>>,
+) -> Result<BTreeMap<String, String>, ApiError> {
+    let mut secrets = BTreeMap::new();
+    for (variable, name) in asked.into_iter().flatten() {
+        let mut bytes = variable.bytes();
+        let is_variable = bytes.next().is_some_and(|first| first.is_ascii_alphabetic() || first == b'_')
+            && bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        if !is_variable || variable.len() > NAME_CHARS_MAX {
+            return Err(ApiError::Invalid(format!(
+                "secrets: {variable:?} cannot name a variable: 1 to {NAME_CHARS_MAX} letters, digits or '_', not beginning with a digit"
+            )));
+        }
+        if secrets.insert(variable.clone(), name).is_some() {
+            return Err(ApiError::Invalid(format!("secrets: {variable} is there twice")));
+        }
+    }
+    if secrets.len() > SECRETS_PER_SANDBOX_MAX {
+        return Err(ApiError::Invalid(format!("secrets: at most {SECRETS_PER_SANDBOX_MAX} are allowed")));
+    }
+    Ok(secrets)
+}
+
+fn shown((id, secret): (uuid::Uuid, SecretRecord)) -> Secret {
+    let SecretRecord {
+        name, description, placeholder, hosts, everywhere, created_at_ms, updated_at_ms, ..
+    } = secret;
+    let (created_at, updated_at) = (Timestamp(created_at_ms), Timestamp(updated_at_ms));
+    Secret { id, name, description, placeholder, hosts, everywhere, created_at, updated_at }
+}
+
+fn secret_id(path: &Segments) -> Result<uuid::Uuid, ApiError> {
+    let given = path.text("secretId")?;
+    given.parse().map_err(|_| ApiError::NotFound(format!("Secret {given} not found")))
+}
+
+pub(crate) fn secret_name(name: String) -> Result<String, ApiError> {
+    let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    let ok = (1..=NAME_CHARS_MAX).contains(&name.len())
+        && name.chars().all(inner)
+        && !name.starts_with(|c: char| c.is_ascii_digit() || c == '-');
+    ok.then_some(name).ok_or_else(|| {
+        ApiError::Invalid(format!(
+            "name must be 1 to {NAME_CHARS_MAX} letters, digits, '-' or '_', and begin with a letter or '_'"
+        ))
+    })
+}
+
+pub(crate) fn wish(asked: UpdateSecret) -> Result<SecretWish, ApiError> {
+    let UpdateSecret { value, description, hosts, everywhere } = asked;
+    if value.as_ref().is_some_and(|value| value.is_empty() || value.len() > VALUE_BYTES_MAX) {
+        return Err(ApiError::Invalid(format!("value must be 1 to {VALUE_BYTES_MAX} bytes")));
+    }
+    if description.as_ref().is_some_and(|text| text.chars().count() > DESCRIPTION_CHARS_MAX) {
+        return Err(ApiError::Invalid(format!(
+            "description must be at most {DESCRIPTION_CHARS_MAX} characters"
+        )));
+    }
+    let host = |host: String| {
+        let host: Result<SecretHost, _> = host.trim().parse();
+        host.map(|host| host.to_string()).map_err(|error| ApiError::Invalid(format!("hosts: {error}")))
+    };
+    let hosts = hosts.map(|hosts| hosts.into_iter().map(host).collect::<Result<Vec<_>, _>>()).transpose()?;
+    if hosts.as_ref().is_some_and(|hosts| hosts.len() > HOSTS_MAX) {
+        return Err(ApiError::Invalid(format!("hosts: at most {HOSTS_MAX} are allowed")));
+    }
+    Ok(SecretWish { value: value.map(Password), description, hosts, everywhere })
+}
+
+fn write_cursor((key, id): &(String, uuid::Uuid)) -> String {
+    URL_SAFE_NO_PAD.encode(format!("{id}{key}"))
+}
+
+fn read_cursor(cursor: &str) -> Result<(String, uuid::Uuid), ApiError> {
+    const ID_CHARS: usize = 36;
+    let read = || {
+        let text = String::from_utf8(URL_SAFE_NO_PAD.decode(cursor).ok()?).ok()?;
+        let (id, key) = text.split_at_checked(ID_CHARS)?;
+        Some((key.to_owned(), id.parse().ok()?))
+    };
+    read().ok_or_else(|| ApiError::Invalid("cursor must be nextCursor of the page before".to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_that_could_not_be_used_is_refused_with_what_to_do() {
+        let value = |value: &str| UpdateSecret { value: Some(value.into()), ..UpdateSecret::default() };
+        let host = |host: &str| UpdateSecret { hosts: Some(vec![host.into()]), ..UpdateSecret::default() };
+        for (asked, words) in [
+            (value(""), "value must be 1 to"),
+            (value(&"a".repeat(VALUE_BYTES_MAX + 1)), "value must be 1 to"),
+            (host("https://a.org"), "hosts: \"https://a.org\" is not a host such as"),
+        ] {
+            let refused = wish(asked).unwrap_err().to_string();
+            assert!(refused.contains(words), "{refused}");
+        }
+        for name in ["", "1a", "a b", "a.b"] {
+            assert!(secret_name(name.into()).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_sandboxes_secrets_come_as_a_list_of_variables() {
+        let list = |pairs: &[(&str, &str)]| -> Vec<BTreeMap<String, String>> {
+            pairs.iter().map(|(variable, name)| [(variable.to_string(), name.to_string())].into()).collect()
+        };
+        assert_eq!(by_variable(list(&[("A", "x"), ("B", "x")])).unwrap().len(), 2);
+        assert!(by_variable(list(&[("A", "x"), ("A", "y")])).is_err());
+        assert!(by_variable(list(&[("A=B", "x")])).is_err());
+    }
+}

@@ -1,0 +1,105 @@
+//! Changes the settings of an organization. They are shown with it.
+
+use atoll_api_rest::{ErrorBody, GivenDomains, OtelConfig, RequiredIsolation, SshAuthorities};
+use atoll_ops::{Password, cluster as ask};
+use http::StatusCode;
+
+use super::domains::host_name;
+use super::organizations::named;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments};
+
+const SSH_AUTHORITIES_MAX: usize = 8;
+const DOMAINS_MAX: usize = 100;
+
+/// Has the metrics of the organization's sandboxes sent to an OpenTelemetry collector, for owners.
+#[utoipa::path(
+    put, path = "/organizations/{organizationId}/otel-config", operation_id = "updateOrganizationOtelConfig", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = OtelConfig,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_collector(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<OtelConfig>,
+) -> Result<StatusCode, ApiError> {
+    let headers = asked.headers.into_iter().flatten().map(|(name, value)| (name, Password(value))).collect();
+    visitor
+        .ask(ask::SetCollector { organization_id: named(&path)?, endpoint: Some(asked.endpoint), headers })
+        .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Has them sent nowhere, for owners.
+#[utoipa::path(
+    delete, path = "/organizations/{organizationId}/otel-config", operation_id = "deleteOrganizationOtelConfig", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn remove_collector(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor
+        .ask(ask::SetCollector {
+            organization_id: named(&path)?,
+            endpoint: None,
+            headers: Default::default(),
+        })
+        .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Sets the least isolation of the organization's new sandboxes and its builds, for administrators.
+#[utoipa::path(
+    put, path = "/organizations/{organizationId}/isolation", operation_id = "requireIsolation", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = RequiredIsolation,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn require_isolation(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<RequiredIsolation>,
+) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::RequireIsolation { organization_id: named(&path)?, isolation: asked.isolation }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Replaces the authorities whose certificates open the organization's sandboxes by SSH, for owners.
+#[utoipa::path(
+    put, path = "/organizations/{organizationId}/ssh-authorities", operation_id = "setSshAuthorities", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = SshAuthorities,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn set_ssh_authorities(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<SshAuthorities>,
+) -> Result<StatusCode, ApiError> {
+    if asked.keys.len() > SSH_AUTHORITIES_MAX {
+        return Err(ApiError::Invalid(format!("keys must be at most {SSH_AUTHORITIES_MAX}")));
+    }
+    let keys = asked.keys.iter().map(|key| atoll_ssh::authority(key)).collect::<Option<_>>();
+    let keys = keys.ok_or_else(|| {
+        ApiError::Invalid("keys must be public keys, each as in a .pub file of ssh-keygen".into())
+    })?;
+    visitor.ask(ask::SetSshAuthorities { organization_id: named(&path)?, keys }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Replaces the domains within which the organization may have names lead to sandboxes, for administrators.
+#[utoipa::path(
+    put, path = "/organizations/{organizationId}/domains", operation_id = "giveDomains", tag = "organizations", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = GivenDomains,
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn give_domains(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<GivenDomains>,
+) -> Result<StatusCode, ApiError> {
+    if asked.domains.len() > DOMAINS_MAX {
+        return Err(ApiError::Invalid(format!("domains must be at most {DOMAINS_MAX}")));
+    }
+    let domains = asked.domains.iter().map(|domain| host_name(domain)).collect::<Result<_, _>>()?;
+    visitor.ask(ask::GiveDomains { organization_id: named(&path)?, domains }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

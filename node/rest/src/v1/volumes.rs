@@ -1,0 +1,78 @@
+//! Volumes: folders that outlive every sandbox and that many of them mount at once.
+
+use atoll_api_rest::{CreateVolume, ErrorBody, VolumeDto};
+use atoll_ops::{SandboxReference, sandboxes as ask};
+use axum::Json;
+use http::StatusCode;
+
+use super::buckets;
+use super::create::{self, DISK_GIB_MAX, given, resource, sandbox_name};
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments};
+use crate::common::present;
+
+#[utoipa::path(
+    get, path = "/volumes", operation_id = "listVolumes", tag = "volumes", security(("bearer" = [])),
+    responses((status = 200, body = [VolumeDto]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list(visitor: Visitor) -> Result<Json<Vec<VolumeDto>>, ApiError> {
+    Ok(Json(visitor.ask(ask::ListVolumes {}).await?.into_iter().map(present::any_volume).collect()))
+}
+
+/// Returns when it can be mounted.
+#[utoipa::path(
+    post, path = "/volumes", operation_id = "createVolume", tag = "volumes", security(("bearer" = [])),
+    request_body = CreateVolume,
+    responses((status = 200, body = VolumeDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn make(
+    visitor: Visitor,
+    Body(asked): Body<CreateVolume>,
+) -> Result<Json<VolumeDto>, ApiError> {
+    let CreateVolume { name, size, labels, bucket } = asked;
+    let name = given(Some(name)).ok_or_else(|| ApiError::Invalid("name is required".to_owned()))?;
+    if let Some(bucket) = bucket {
+        if size.is_some() || labels.is_some() {
+            return Err(ApiError::Invalid("bucket: size and labels are for volumes on a node".to_owned()));
+        }
+        let made = visitor.ask(ask::CreateBucket(buckets::wish(name, bucket)?)).await?;
+        return Ok(Json(present::any_volume(made)));
+    }
+    let (disk_gib, labels) =
+        (resource("size", size, DISK_GIB_MAX)?, create::labels(labels.unwrap_or_default())?);
+    let verb = ask::CreateVolume { name: sandbox_name(name)?, disk_gib, labels };
+    Ok(Json(present::volume(visitor.ask(verb).await?)))
+}
+
+#[utoipa::path(
+    get, path = "/volumes/{volumeId}", operation_id = "getVolume", tag = "volumes", security(("bearer" = [])),
+    params(("volumeId" = String, Path)),
+    responses((status = 200, body = VolumeDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<VolumeDto>, ApiError> {
+    let volume = SandboxReference::parse(path.text("volumeId")?);
+    Ok(Json(present::any_volume(visitor.ask(ask::FindVolume { volume }).await?)))
+}
+
+#[utoipa::path(
+    get, path = "/volumes/by-name/{name}", operation_id = "getVolumeByName", tag = "volumes", security(("bearer" = [])),
+    params(("name" = String, Path)),
+    responses((status = 200, body = VolumeDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn read_by_name(visitor: Visitor, path: Segments) -> Result<Json<VolumeDto>, ApiError> {
+    let volume = SandboxReference::Name(path.text("name")?.to_owned());
+    Ok(Json(present::any_volume(visitor.ask(ask::FindVolume { volume }).await?)))
+}
+
+/// Deletes a volume with its files; a bucket keeps them. Refused while a sandbox mounts it, even a stopped one.
+#[utoipa::path(
+    delete, path = "/volumes/{volumeId}", operation_id = "deleteVolume", tag = "volumes", security(("bearer" = [])),
+    params(("volumeId" = String, Path)),
+    responses((status = 200), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    let volume = SandboxReference::parse(path.text("volumeId")?);
+    visitor.ask(ask::DeleteVolume { volume }).await?;
+    Ok(StatusCode::OK)
+}

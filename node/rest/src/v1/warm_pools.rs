@@ -1,0 +1,98 @@
+//! Warm pools: sandboxes of one snapshot that are kept running in a region in advance.
+
+use atoll_api::ids::{RegionName, WarmPoolId};
+use atoll_api_rest::{CreateWarmPool, ErrorBody, UpdateWarmPool, WarmPool};
+use atoll_consensus::state::cluster::WARM_PER_POOL_MAX;
+use atoll_ops::{WarmPools, cluster as ask};
+use axum::Json;
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+
+use super::create::snapshot_name;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments, within};
+use crate::common::present;
+
+/// Lists the organization's warm pools.
+///
+/// Regions that do not answer are listed in the header `X-Atoll-Unreachable-Regions`, and their pools are shown as
+/// empty.
+#[utoipa::path(
+    get, path = "/warm-pools", operation_id = "listWarmPools", tag = "warm-pools", security(("bearer" = [])),
+    responses((status = 200, body = [WarmPool]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list(visitor: Visitor) -> Result<Response, ApiError> {
+    let WarmPools { pools, unreachable_regions } = visitor.ask(ask::ListWarmPools {}).await?;
+    let pools: Vec<WarmPool> = pools.into_iter().map(present::warm_pool).collect();
+    let mut response = Json(pools).into_response();
+    if let Some(regions) = present::unreachable_regions(&unreachable_regions) {
+        response.headers_mut().insert(present::UNREACHABLE_REGIONS_HEADER, regions);
+    }
+    Ok(response)
+}
+
+/// Creates a warm pool. A snapshot can have one in each region.
+#[utoipa::path(
+    post, path = "/warm-pools", operation_id = "createWarmPool", tag = "warm-pools", security(("bearer" = [])),
+    request_body = CreateWarmPool,
+    responses((status = 201, body = WarmPool), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn create(
+    visitor: Visitor,
+    Body(asked): Body<CreateWarmPool>,
+) -> Result<(StatusCode, Json<WarmPool>), ApiError> {
+    if asked.snapshot.is_empty() {
+        return Err(ApiError::Invalid("snapshot is required: an id or a name".to_owned()));
+    }
+    let verb = ask::CreateWarmPool {
+        snapshot: snapshot_name(asked.snapshot)?,
+        size: size(asked.pool, 1)?,
+        target: asked.target.filter(|target| !target.is_empty()).map(region).transpose()?,
+    };
+    Ok((StatusCode::CREATED, Json(present::warm_pool(visitor.ask(verb).await?))))
+}
+
+/// Changes the size of a warm pool; 0 drains it.
+#[utoipa::path(
+    patch, path = "/warm-pools/{id}", operation_id = "updateWarmPool", tag = "warm-pools", security(("bearer" = [])),
+    params(("id" = String, Path)), request_body = UpdateWarmPool,
+    responses((status = 200, body = WarmPool), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn resize(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<UpdateWarmPool>,
+) -> Result<Json<WarmPool>, ApiError> {
+    let verb = ask::ResizeWarmPool { pool_id: pool_id(&path)?, size: size(asked.pool, 0)? };
+    Ok(Json(present::warm_pool(visitor.ask(verb).await?)))
+}
+
+/// Deletes a warm pool and those of its sandboxes that nobody has claimed.
+#[utoipa::path(
+    delete, path = "/warm-pools/{id}", operation_id = "deleteWarmPool", tag = "warm-pools", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::DeleteWarmPool { pool_id: pool_id(&path)? }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// A malformed id is reported as not found.
+fn pool_id(path: &Segments) -> Result<WarmPoolId, ApiError> {
+    let parsed = path.text("id")?.parse().map(WarmPoolId);
+    parsed.map_err(|_| ApiError::NotFound("Warm pool not found".to_owned()))
+}
+
+fn size(asked: f64, min: u32) -> Result<u32, ApiError> {
+    if asked.fract() != 0.0 {
+        return Err(ApiError::Invalid("pool must be a whole number".to_owned()));
+    }
+    let size = within("pool", asked, f64::from(min)..=f64::from(WARM_PER_POOL_MAX))?;
+    Ok(size as u32)
+}
+
+fn region(target: String) -> Result<RegionName, ApiError> {
+    target.parse().map_err(|error| ApiError::Invalid(format!("target: {error}")))
+}

@@ -1,0 +1,342 @@
+//! An organization's webhooks, for its owners. The first four operations are the public API's, whose webhooks are another service's: here an
+//! organization has them from the beginning, and the dashboard is where people look after them.
+
+use atoll_api::webhooks::MessageId;
+use atoll_api_rest::{
+    CreateWebhookEndpoint, ErrorBody, NewWebhookEndpoint, ResendWebhookMessage, Timestamp,
+    UpdateWebhookEndpoint, WebhookAppPortalAccess, WebhookAttempt, WebhookDelivery, WebhookDeliveryState,
+    WebhookEndpoint, WebhookInitializationStatus, WebhookMessage, WebhookMessages, WebhookSecret,
+    WebhookTest,
+};
+use atoll_consensus::state::cluster::{WebhookChange, WebhookRecord};
+use atoll_consensus::state::outbox::{Attempt, Delivery, Message, Next};
+use atoll_ops::webhook_payload::Payload;
+use atoll_ops::{EndpointSecret, MessageFilter, webhooks as ask};
+use axum::Json;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use http::StatusCode;
+use uuid::Uuid;
+
+use super::organizations::{found, named};
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Queries, Segments};
+use crate::common::present::with_unreachable_regions;
+
+const DESCRIPTION_CHARS_MAX: usize = 1_000;
+const MESSAGES_MAX: i64 = 200;
+
+/// Returns where people look after the organization's webhooks: a page of the dashboard. They log in there as they always do.
+#[utoipa::path(
+    post, path = "/webhooks/organizations/{organizationId}/app-portal-access", operation_id = "WebhookController_getAppPortalAccess", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 200, body = WebhookAppPortalAccess), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn portal(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+) -> Result<Json<WebhookAppPortalAccess>, ApiError> {
+    found(&state, &visitor.caller, named(&path)?)?;
+    let url = format!("{}/dashboard/webhooks", visitor.door.base());
+    Ok(Json(WebhookAppPortalAccess { token: String::new(), url }))
+}
+
+#[utoipa::path(
+    get, path = "/webhooks/organizations/{organizationId}/initialization-status", operation_id = "WebhookController_getInitializationStatus", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 200, body = WebhookInitializationStatus), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn status(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+) -> Result<Json<WebhookInitializationStatus>, ApiError> {
+    Ok(Json(initialized(&state, &visitor, &path)?))
+}
+
+/// Does nothing: every organization has webhooks from the beginning.
+#[utoipa::path(
+    post, path = "/webhooks/organizations/{organizationId}/initialize", operation_id = "WebhookController_initializeWebhooks", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 201, body = WebhookInitializationStatus), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn initialize(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+) -> Result<(StatusCode, Json<WebhookInitializationStatus>), ApiError> {
+    Ok((StatusCode::CREATED, Json(initialized(&state, &visitor, &path)?)))
+}
+
+/// Makes every region look now whether the organization has endpoints.
+#[utoipa::path(
+    post, path = "/webhooks/organizations/{organizationId}/refresh-endpoints", operation_id = "WebhookController_refreshEndpoints", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn refresh(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::RefreshWebhooks { organization_id: named(&path)? }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[utoipa::path(
+    get, path = "/webhooks/organizations/{organizationId}/endpoints", operation_id = "listWebhookEndpoints", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path)),
+    responses((status = 200, body = [WebhookEndpoint]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn list(visitor: Visitor, path: Segments) -> Result<Json<Vec<WebhookEndpoint>>, ApiError> {
+    let all = visitor.ask(ask::ListWebhooks { organization_id: named(&path)? }).await?;
+    Ok(Json(all.into_iter().map(endpoint).collect()))
+}
+
+/// Creates an endpoint. It hears of what happens from then on.
+#[utoipa::path(
+    post, path = "/webhooks/organizations/{organizationId}/endpoints", operation_id = "createWebhookEndpoint", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path)), request_body = CreateWebhookEndpoint,
+    responses((status = 201, body = NewWebhookEndpoint), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn create(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<CreateWebhookEndpoint>,
+) -> Result<(StatusCode, Json<NewWebhookEndpoint>), ApiError> {
+    if asked.url.trim().is_empty() {
+        return Err(ApiError::Invalid("url is required, such as https://example.org/hook".to_owned()));
+    }
+    let verb = ask::CreateWebhook {
+        organization_id: named(&path)?,
+        url: asked.url,
+        description: described(asked.description)?,
+        events: asked.events,
+        enabled: asked.enabled.unwrap_or(true),
+    };
+    let made = visitor.ask(verb).await?;
+    let endpoint = endpoint((made.webhook_id, made.record));
+    Ok((StatusCode::CREATED, Json(NewWebhookEndpoint { endpoint, secret: made.secret.0 })))
+}
+
+#[utoipa::path(
+    get, path = "/webhooks/organizations/{organizationId}/endpoints/{endpointId}", operation_id = "getWebhookEndpoint", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("endpointId" = String, Path)),
+    responses((status = 200, body = WebhookEndpoint), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<WebhookEndpoint>, ApiError> {
+    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
+    Ok(Json(endpoint(visitor.ask(ask::GetWebhook { organization_id, webhook_id }).await?)))
+}
+
+#[utoipa::path(
+    patch, path = "/webhooks/organizations/{organizationId}/endpoints/{endpointId}", operation_id = "updateWebhookEndpoint", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("endpointId" = String, Path)), request_body = UpdateWebhookEndpoint,
+    responses((status = 200, body = WebhookEndpoint), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn update(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<UpdateWebhookEndpoint>,
+) -> Result<Json<WebhookEndpoint>, ApiError> {
+    let UpdateWebhookEndpoint { url, description, events, enabled } = asked;
+    let description = description.map(described).transpose()?;
+    let change = WebhookChange { url, description, events, enabled };
+    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
+    Ok(Json(endpoint(visitor.ask(ask::ReviseWebhook { organization_id, webhook_id, change }).await?)))
+}
+
+/// Deletes an endpoint. What it has not got yet is not sent any more.
+#[utoipa::path(
+    delete, path = "/webhooks/organizations/{organizationId}/endpoints/{endpointId}", operation_id = "deleteWebhookEndpoint", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("endpointId" = String, Path)),
+    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
+    visitor.ask(ask::DeleteWebhook { organization_id, webhook_id }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Returns what the endpoint's messages are signed with.
+#[utoipa::path(
+    get, path = "/webhooks/organizations/{organizationId}/endpoints/{endpointId}/secret", operation_id = "getWebhookEndpointSecret", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("endpointId" = String, Path)),
+    responses((status = 200, body = WebhookSecret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn secret(visitor: Visitor, path: Segments) -> Result<Json<WebhookSecret>, ApiError> {
+    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
+    Ok(Json(signing(visitor.ask(ask::RevealSecret { organization_id, webhook_id }).await?)))
+}
+
+/// Replaces that secret. For a day, messages are signed with the old one, too.
+#[utoipa::path(
+    post, path = "/webhooks/organizations/{organizationId}/endpoints/{endpointId}/secret/rotate", operation_id = "rotateWebhookEndpointSecret", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("endpointId" = String, Path)),
+    responses((status = 200, body = WebhookSecret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn rotate_secret(visitor: Visitor, path: Segments) -> Result<Json<WebhookSecret>, ApiError> {
+    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
+    Ok(Json(signing(visitor.ask(ask::RotateSecret { organization_id, webhook_id }).await?)))
+}
+
+/// Sends the event `webhook.test` to the endpoint, once, also if it is disabled.
+#[utoipa::path(
+    post, path = "/webhooks/organizations/{organizationId}/endpoints/{endpointId}/test", operation_id = "testWebhookEndpoint", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("endpointId" = String, Path)),
+    responses((status = 202, body = WebhookTest), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn test(
+    visitor: Visitor,
+    path: Segments,
+) -> Result<(StatusCode, Json<WebhookTest>), ApiError> {
+    let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
+    let message_id = visitor.ask(ask::TestWebhook { organization_id, webhook_id }).await?;
+    Ok((StatusCode::ACCEPTED, Json(WebhookTest { message_id: message_id.to_string() })))
+}
+
+/// Lists the newest messages with the attempts to deliver them.
+#[utoipa::path(
+    get, path = "/webhooks/organizations/{organizationId}/messages", operation_id = "listWebhookMessages", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("limit" = Option<u32>, Query)),
+    responses((status = 200, body = WebhookMessages), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn messages(
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Response, ApiError> {
+    listed(&visitor, &path, &queries, MessageFilter::All).await
+}
+
+/// Lists those that some endpoint has not got, and that nobody tries any more. They are forgotten after a week.
+#[utoipa::path(
+    get, path = "/webhooks/organizations/{organizationId}/dead-letters", operation_id = "listWebhookDeadLetters", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("limit" = Option<u32>, Query)),
+    responses((status = 200, body = WebhookMessages), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn dead_letters(
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Response, ApiError> {
+    listed(&visitor, &path, &queries, MessageFilter::GivenUp).await
+}
+
+/// Sends a message again at once, under the same id.
+#[utoipa::path(
+    post, path = "/webhooks/organizations/{organizationId}/messages/{messageId}/resend", operation_id = "resendWebhookMessage", tag = "webhooks", security(("bearer" = [])),
+    params(("organizationId" = String, Path), ("messageId" = String, Path)), request_body = ResendWebhookMessage,
+    responses((status = 202), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn resend(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<ResendWebhookMessage>,
+) -> Result<StatusCode, ApiError> {
+    let text = path.text("messageId")?;
+    let message_id = text.parse().map_err(|_| ApiError::NotFound(format!("Message {text} not found")))?;
+    let (organization_id, webhook_id) = (named(&path)?, asked.endpoint_id);
+    visitor.ask(ask::ResendMessage { organization_id, message_id, webhook_id }).await?;
+    Ok(StatusCode::ACCEPTED)
+}
+
+async fn listed(
+    visitor: &Visitor,
+    path: &Segments,
+    queries: &Queries,
+    filter: MessageFilter,
+) -> Result<Response, ApiError> {
+    let organization_id = named(path)?;
+    let limit = queries.number("limit", 1..=MESSAGES_MAX)?.unwrap_or(50) as u32;
+    let page = visitor.ask(ask::ListMessages { organization_id, filter, limit }).await?;
+    let shown = page.messages.into_iter().filter_map(|(id, message)| {
+        let payload = Payload::of(organization_id, &message)?;
+        Some(shown(id, message, payload))
+    });
+    let answer = Json(WebhookMessages { items: shown.collect(), dropped: page.dropped });
+    Ok(with_unreachable_regions(answer.into_response(), &page.unreachable_regions))
+}
+
+fn initialized(
+    state: &RestState,
+    visitor: &Visitor,
+    path: &Segments,
+) -> Result<WebhookInitializationStatus, ApiError> {
+    let organization = found(state, &visitor.caller, named(path)?)?;
+    Ok(WebhookInitializationStatus {
+        organization_id: organization.id,
+        svix_application_id: Some(organization.id.to_string()),
+        last_error: None,
+        retry_count: 0,
+        created_at: organization.created_at,
+        updated_at: organization.updated_at,
+    })
+}
+
+fn id(path: &Segments) -> Result<Uuid, ApiError> {
+    let text = path.text("endpointId")?;
+    text.parse().map_err(|_| ApiError::NotFound(format!("Webhook endpoint {text} not found")))
+}
+
+fn described(text: String) -> Result<String, ApiError> {
+    match text.chars().count() > DESCRIPTION_CHARS_MAX {
+        false => Ok(text),
+        true => {
+            Err(ApiError::Invalid(format!("description must be at most {DESCRIPTION_CHARS_MAX} characters")))
+        }
+    }
+}
+
+fn endpoint((id, webhook): (Uuid, WebhookRecord)) -> WebhookEndpoint {
+    WebhookEndpoint {
+        id,
+        organization_id: webhook.organization_id,
+        url: webhook.url,
+        description: webhook.description,
+        events: webhook.events,
+        enabled: webhook.enabled,
+        disabled_reason: webhook.disabled_because,
+        created_at: Timestamp(webhook.created_at_ms),
+        updated_at: Timestamp(webhook.updated_at_ms),
+    }
+}
+
+fn signing(secret: EndpointSecret) -> WebhookSecret {
+    WebhookSecret { secret: secret.secret.0, previous_signs_until: secret.previous_until_ms.map(Timestamp) }
+}
+
+fn shown(id: MessageId, message: Message, payload: Payload) -> WebhookMessage {
+    let deliveries: Vec<WebhookDelivery> = message.deliveries.into_iter().map(delivery).collect();
+    let has = |state| deliveries.iter().any(|delivery| delivery.state == state);
+    let state = if deliveries.is_empty() || has(WebhookDeliveryState::Waiting) {
+        WebhookDeliveryState::Waiting
+    } else if has(WebhookDeliveryState::Failed) {
+        WebhookDeliveryState::Failed
+    } else {
+        WebhookDeliveryState::Delivered
+    };
+    WebhookMessage {
+        id: id.to_string(),
+        event: payload.event_name().to_owned(),
+        state,
+        payload: payload.body,
+        deliveries,
+        created_at: Timestamp(message.at_ms),
+    }
+}
+
+fn delivery((endpoint_id, delivery): (Uuid, Delivery)) -> WebhookDelivery {
+    let (state, next_attempt_at) = match delivery.next {
+        Next::At { at_ms } => (WebhookDeliveryState::Waiting, Some(Timestamp(at_ms))),
+        Next::Delivered => (WebhookDeliveryState::Delivered, None),
+        Next::GivenUp => (WebhookDeliveryState::Failed, None),
+    };
+    let attempt = |attempt: Attempt| WebhookAttempt {
+        at: Timestamp(attempt.at_ms),
+        duration_ms: attempt.took_ms,
+        status_code: attempt.status,
+        error: attempt.error,
+    };
+    let attempts = delivery.attempts.into_iter().map(attempt).collect();
+    WebhookDelivery { endpoint_id, state, next_attempt_at, attempts }
+}

@@ -1,0 +1,108 @@
+//! The second interface of the public API, below `/api/v2`: other words and units for the same verbs, as SDK 2 speaks it.
+//!
+//! Bodies are in `model`. Errors are the REST door's; where clients tell codes apart, a handler gives them by [`ApiError::Coded`].
+
+mod access;
+mod account;
+mod builds;
+mod contexts;
+mod create;
+mod events;
+mod images;
+mod lifecycle;
+mod model;
+mod network;
+mod present;
+mod registries;
+mod sandboxes;
+mod search;
+mod secrets;
+mod snapshots;
+mod volumes;
+mod waiting;
+
+use axum::Router;
+use axum::response::IntoResponse;
+use axum::routing::get;
+use utoipa::OpenApi;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::RestState;
+use crate::common::errors;
+
+#[derive(OpenApi)]
+#[openapi(
+    info(title = "Atoll v2", description = "Sandboxes for AI-generated code, in the words of the Daytona API's second version."),
+    servers((url = "/api/v2")),
+)]
+struct Document;
+
+pub(crate) fn router(version: &str) -> Router<RestState> {
+    let mut document = Document::openapi();
+    document.info.version = version.to_owned();
+    document.components.get_or_insert_default().add_security_scheme("bearer", crate::bearer_scheme());
+    let (routes, document) = OpenApiRouter::with_openapi(document)
+        .routes(routes!(sandboxes::create, sandboxes::list))
+        .routes(routes!(search::search))
+        .routes(routes!(waiting::batch))
+        .routes(routes!(sandboxes::read, sandboxes::delete))
+        .routes(routes!(sandboxes::start))
+        .routes(routes!(sandboxes::stop))
+        .routes(routes!(sandboxes::pause))
+        .routes(routes!(sandboxes::resume))
+        .routes(routes!(sandboxes::restart))
+        .routes(routes!(sandboxes::fork))
+        .routes(routes!(sandboxes::set_labels))
+        .routes(routes!(sandboxes::capture))
+        .routes(routes!(lifecycle::update))
+        .routes(routes!(lifecycle::reset_idle_timer))
+        .routes(routes!(network::read, network::replace))
+        .routes(routes!(secrets::of_sandbox, secrets::replace_of_sandbox))
+        .routes(routes!(access::grant))
+        .routes(routes!(access::sign_file))
+        .routes(routes!(access::rotate_signing_key))
+        .routes(routes!(access::ports))
+        .routes(routes!(access::port, access::expose, access::unexpose))
+        .routes(routes!(access::preview))
+        .routes(routes!(access::signed_preview))
+        .routes(routes!(snapshots::create_from))
+        .routes(routes!(snapshots::make))
+        .routes(routes!(snapshots::list))
+        .routes(routes!(snapshots::search))
+        .routes(routes!(snapshots::read, snapshots::delete))
+        .routes(routes!(images::make, images::list))
+        .routes(routes!(images::search))
+        .routes(routes!(images::read, images::delete))
+        .routes(routes!(images::promote))
+        .routes(routes!(contexts::begin))
+        .routes(routes!(contexts::complete))
+        .routes(routes!(builds::list))
+        .routes(routes!(builds::url_of_image))
+        .routes(routes!(builds::url_of_sandbox))
+        .routes(routes!(builds::read))
+        .routes(routes!(sandboxes::logs))
+        .routes(routes!(access::revoke_signed_previews))
+        .routes(routes!(volumes::make, volumes::list))
+        .routes(routes!(volumes::search))
+        .routes(routes!(volumes::read, volumes::delete))
+        .routes(routes!(secrets::list))
+        .routes(routes!(secrets::search))
+        .routes(routes!(secrets::read, secrets::put, secrets::delete))
+        .routes(routes!(registries::list))
+        .routes(routes!(registries::read, registries::put, registries::delete))
+        .routes(routes!(account::current_key))
+        .routes(routes!(account::exchange))
+        .routes(routes!(events::ticket))
+        .split_for_parts();
+    let document: std::sync::Arc<str> =
+        document.to_json().expect("the document has no keys that are not text").into();
+    let document = get(move || async move {
+        ([(http::header::CONTENT_TYPE, "application/json")], document.to_string()).into_response()
+    });
+    routes
+        .route("/openapi.json", document)
+        .route("/events/{region}", get(events::listen))
+        .method_not_allowed_fallback(errors::no_such_method)
+        .fallback(errors::no_such_path)
+}

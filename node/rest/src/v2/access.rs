@@ -1,0 +1,293 @@
+//! What opens a sandbox without an API key: tokens, signed links to files, and previews of ports.
+
+use std::collections::BTreeSet;
+
+use atoll_api::access::Caller;
+use atoll_api::file_link::{FileOperation, SigningKey};
+use atoll_api::permissions::Permission;
+use atoll_api::sandbox_token::Operation;
+use atoll_api_rest::Timestamp;
+use atoll_common::clock::now_ms;
+use atoll_ops::{PreviewAccess, SandboxView, sandboxes as ask};
+use axum::Json;
+use axum::extract::State;
+use http::StatusCode;
+
+use super::model::{
+    AccessToken, GrantAccess, Port, PortPage, Preview, SetPort, SignFile, SignPreview, SignedFile,
+    SignedPreview,
+};
+use super::sandboxes::named;
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments};
+
+pub(super) const TTL_S_DEFAULT: u64 = 3_600;
+const TTL_S_MAX: i64 = 86_400;
+const PORTS_MAX: usize = 128;
+/// Another kind of token, which the SSH door knows.
+const SSH: &str = "ssh";
+const SIGNED_S_DEFAULT: i64 = 60;
+const LINK_S_MAX: u64 = 7 * 86_400;
+
+/// Returns a token that opens parts of the sandbox until it expires.
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/access-token", operation_id = "grantAccess", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)), request_body = GrantAccess,
+    responses((status = 201, body = AccessToken), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn grant(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<GrantAccess>,
+) -> Result<(StatusCode, Json<AccessToken>), ApiError> {
+    let GrantAccess { operations, ports, ttl_seconds } = asked;
+    let ttl_s = match ttl_seconds {
+        None => TTL_S_DEFAULT,
+        Some(seconds) if (1..=TTL_S_MAX).contains(&seconds) => seconds.unsigned_abs(),
+        Some(_) => return Err(ApiError::Invalid(format!("ttl_seconds must be 1 to {TTL_S_MAX}"))),
+    };
+    let operations = match operations {
+        None => grantable(&visitor.caller),
+        Some(names) if names == [SSH] => return ssh(&visitor, &path, ttl_s).await,
+        Some(names) => names
+            .iter()
+            .map(|name| operation(name))
+            .collect::<Result<BTreeSet<_>, _>>()?
+            .into_iter()
+            .collect(),
+    };
+    if operations.contains(&Operation::Delete) && !grantable(&visitor.caller).contains(&Operation::Delete) {
+        return Err(ApiError::Lacking(Permission::DeleteSandboxes.name().to_owned()));
+    }
+    if ports.as_ref().is_some_and(|ports| ports.len() > PORTS_MAX || ports.contains(&0)) {
+        return Err(ApiError::Invalid(format!("ports must be at most {PORTS_MAX}, each from 1 to 65535")));
+    }
+    let expires_at_ms = now_ms() + ttl_s * 1000;
+    let verb = ask::GrantAccess {
+        sandbox: named(&path)?,
+        operations: operations.clone(),
+        ports: ports.clone(),
+        expires_at_ms,
+    };
+    let token = AccessToken {
+        access_token: visitor.ask(verb).await?.0,
+        token_type: "Bearer",
+        expires_at: Timestamp(expires_at_ms),
+        operations: operations.into_iter().map(Operation::name).collect(),
+        ports,
+    };
+    Ok((StatusCode::CREATED, Json(token)))
+}
+
+/// For the user name `<sandbox id>#<token>`. It is the sandbox's one SSH token: the one before it ends.
+async fn ssh(
+    visitor: &Visitor,
+    path: &Segments,
+    ttl_s: u64,
+) -> Result<(StatusCode, Json<AccessToken>), ApiError> {
+    let verb = ask::IssueSsh { sandbox: named(path)?, expires_in_minutes: ttl_s.div_ceil(60) };
+    let issued = visitor.ask(verb).await?;
+    let token = AccessToken {
+        access_token: issued.token,
+        token_type: "Bearer",
+        expires_at: Timestamp(issued.expires_at_ms),
+        operations: vec![SSH],
+        ports: Some(Vec::new()),
+    };
+    Ok((StatusCode::CREATED, Json(token)))
+}
+
+fn operation(name: &str) -> Result<Operation, ApiError> {
+    match Operation::parse(name) {
+        Some(operation) => Ok(operation),
+        None if name == SSH => {
+            Err(ApiError::Invalid("operations: ssh needs a token of its own: ask for it alone".to_owned()))
+        }
+        None => {
+            let known: Vec<&str> = Operation::ALL.into_iter().map(Operation::name).collect();
+            Err(ApiError::Invalid(format!(
+                "operations: there is no {name:?}; there are {}",
+                known.join(", ")
+            )))
+        }
+    }
+}
+
+/// All that the caller's own key may do.
+pub(super) fn grantable(caller: &Caller) -> Vec<Operation> {
+    let may =
+        |operation: &Operation| *operation != Operation::Delete || caller.may(Permission::DeleteSandboxes);
+    Operation::ALL.into_iter().filter(may).collect()
+}
+
+/// Returns a link to a file that opens without any other credential.
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/files/sign", operation_id = "signFileUrl", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)), request_body = SignFile,
+    responses((status = 200, body = SignedFile), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn sign_file(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<SignFile>,
+) -> Result<Json<SignedFile>, ApiError> {
+    let SignFile { method, path: file, expires_at } = asked;
+    let (operation, place) = match method.as_str() {
+        "GET" => (FileOperation::Download, "/files/download"),
+        "POST" => (FileOperation::Upload, "/files/upload"),
+        _ => return Err(ApiError::Invalid("method must be GET or POST".to_owned())),
+    };
+    if file.is_empty() || file.contains('\0') {
+        return Err(ApiError::Invalid("path must name a file".to_owned()));
+    }
+    let left_ms = expires_at.0.saturating_sub(now_ms());
+    if left_ms == 0 || left_ms > LINK_S_MAX * 1000 {
+        return Err(ApiError::Invalid("expires_at must be within the next seven days".to_owned()));
+    }
+    let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
+    let key = visitor.ask(ask::SigningKey { sandbox: view.sandbox_id.into() }).await?;
+    let expires_s = expires_at.0 / 1000;
+    let signature =
+        SigningKey::of_client(view.sandbox_id, key.0).sign(operation, &file, &expires_s.to_string());
+    let query = form_urlencoded::Serializer::new(String::new())
+        .append_pair("path", &file)
+        .append_pair("expires", &expires_s.to_string())
+        .append_pair("signature", &signature)
+        .finish();
+    let url = format!("{}/{}{place}?{query}", visitor.door.toolbox_v2(), view.sandbox_id);
+    Ok(Json(SignedFile { signature, expires_at: Timestamp(expires_s * 1000), method, path: file, url }))
+}
+
+/// Ends all tokens of the sandbox and all links to its files.
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/signing-key/rotate", operation_id = "rotateSigningKey", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 204), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn rotate_signing_key(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::RotateSigningKey { sandbox: named(&path)? }).await?;
+    visitor.ask(ask::RevokeSsh { sandbox: named(&path)?, token: None }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Ends all signed URLs of the sandbox's ports.
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/signed-preview-urls/revoke", operation_id = "revokeSignedPreviewUrls", tag = "ports", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 204), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn revoke_signed_previews(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::ExpirePreviews { sandbox: named(&path)? }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the ports that anybody may open. All others open with a token.
+#[utoipa::path(
+    get, path = "/sandboxes/{id}/ports", operation_id = "listPorts", tag = "ports", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 200, body = PortPage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn ports(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+) -> Result<Json<PortPage>, ApiError> {
+    let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
+    let ports = view.record.public_ports.iter().map(|port| shown(&state, &visitor, &view, *port)).collect();
+    Ok(Json(PortPage { ports }))
+}
+
+#[utoipa::path(
+    get, path = "/sandboxes/{id}/ports/{port}", operation_id = "getPort", tag = "ports", security(("bearer" = [])),
+    params(("id" = String, Path), ("port" = u16, Path)),
+    responses((status = 200, body = Port), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn port(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+) -> Result<Json<Port>, ApiError> {
+    let port = path.port()?;
+    let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
+    Ok(Json(shown(&state, &visitor, &view, port)))
+}
+
+/// Sets whether anybody may open this port, without a token.
+#[utoipa::path(
+    put, path = "/sandboxes/{id}/ports/{port}", operation_id = "setPort", tag = "ports", security(("bearer" = [])),
+    params(("id" = String, Path), ("port" = u16, Path)), request_body = SetPort,
+    responses((status = 200, body = Port), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn expose(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+    Body(SetPort { public }): Body<SetPort>,
+) -> Result<Json<Port>, ApiError> {
+    let port = path.port()?;
+    let view = visitor.ask(ask::SetPublicPort { sandbox: named(&path)?, port, public }).await?;
+    Ok(Json(shown(&state, &visitor, &view, port)))
+}
+
+/// From now on the port opens with a token only.
+#[utoipa::path(
+    delete, path = "/sandboxes/{id}/ports/{port}", operation_id = "unexposePort", tag = "ports", security(("bearer" = [])),
+    params(("id" = String, Path), ("port" = u16, Path)),
+    responses((status = 204), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn unexpose(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::SetPublicPort { sandbox: named(&path)?, port: path.port()?, public: false }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn shown(state: &RestState, visitor: &Visitor, view: &SandboxView, port: u16) -> Port {
+    Port {
+        port,
+        public: view.record.public || view.record.public_ports.contains(&port),
+        url: visitor.door.preview(port, view.sandbox_id, &state.settings.preview_domain),
+        created_at: Timestamp(view.record.created_at_ms),
+    }
+}
+
+/// Returns a port's URL, and the token that opens it for as long as the sandbox exists.
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/ports/{port}/preview-url", operation_id = "createPreviewUrl", tag = "ports", security(("bearer" = [])),
+    params(("id" = String, Path), ("port" = u16, Path)),
+    responses((status = 201, body = Preview), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn preview(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+) -> Result<(StatusCode, Json<Preview>), ApiError> {
+    let verb = ask::PreviewToken { sandbox: named(&path)?, port: path.port()? };
+    let PreviewAccess { sandbox_id, port, token } = visitor.ask(verb).await?;
+    let url = visitor.door.preview(port, sandbox_id, &state.settings.preview_domain);
+    Ok((StatusCode::CREATED, Json(Preview { url, token })))
+}
+
+/// Returns a URL that opens the port for anybody until it expires.
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/ports/{port}/signed-preview-urls", operation_id = "createSignedPreviewUrl", tag = "ports", security(("bearer" = [])),
+    params(("id" = String, Path), ("port" = u16, Path)), request_body = SignPreview,
+    responses((status = 201, body = SignedPreview), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn signed_preview(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<SignPreview>,
+) -> Result<(StatusCode, Json<SignedPreview>), ApiError> {
+    let seconds = asked.expires_in_seconds.unwrap_or(SIGNED_S_DEFAULT);
+    if !(1..=TTL_S_MAX).contains(&seconds) {
+        return Err(ApiError::Invalid(format!("expires_in_seconds must be 1 to {TTL_S_MAX}")));
+    }
+    let expires_in_s = seconds.unsigned_abs();
+    let verb = ask::SignPreview { sandbox: named(&path)?, port: path.port()?, expires_in_s };
+    let signed = visitor.ask(verb).await?;
+    let url = visitor.door.signed_preview(signed.port, &signed.token, &state.settings.preview_domain);
+    let expires_at = Timestamp(now_ms() + expires_in_s * 1000);
+    Ok((StatusCode::CREATED, Json(SignedPreview { url, token: signed.token, expires_at })))
+}

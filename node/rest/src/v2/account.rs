@@ -1,0 +1,92 @@
+//! Who the caller is.
+
+use atoll_api::permissions::Permission;
+use atoll_api_rest::Timestamp;
+use atoll_common::clock::now_ms;
+use atoll_ops::callers::is_login;
+use axum::Json;
+use axum::extract::State;
+
+use super::model::{CurrentKey, ExchangeToken, ExchangedToken, KeyContext};
+use crate::RestState;
+use crate::common::auth::{self, Shown, Visitor};
+use crate::common::errors::ApiError;
+use crate::common::input::Body;
+use crate::v1::account::key_record;
+
+/// The one project that every organization has.
+const PROJECT: &str = "default";
+const EXCHANGE: &str = "urn:ietf:params:oauth:grant-type:token-exchange";
+const JWT: &str = "urn:ietf:params:oauth:token-type:jwt";
+const ACCESS_TOKEN: &str = "urn:ietf:params:oauth:token-type:access_token";
+
+#[utoipa::path(
+    get, path = "/api-keys/current", operation_id = "getCurrentKey", tag = "api-keys", security(("bearer" = [])),
+    responses((status = 200, body = CurrentKey), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn current_key(
+    State(state): State<RestState>,
+    visitor: Visitor,
+) -> Result<Json<CurrentKey>, ApiError> {
+    let key = key_record(&state, &visitor)?;
+    let organization_id = key.organization_id;
+    let organizations = state.facts.organizations(&visitor.caller);
+    let organization = organizations.into_iter().find(|(id, _)| *id == organization_id);
+    let permissions = Permission::ALL.iter().filter(|permission| visitor.caller.may(**permission));
+    Ok(Json(CurrentKey {
+        id: key.name.clone(),
+        name: key.name,
+        key_prefix: "dtn_",
+        project_id: organization_id.to_string(),
+        project_permissions: permissions.map(|permission| permission.name()).collect(),
+        created_at: Timestamp(key.created_at_ms),
+        expires_at: key.expires_at_ms.map(Timestamp),
+        sync_to_v0: true,
+        context: KeyContext {
+            org_id: organization_id.to_string(),
+            org_name: organization.map(|(_, record)| record.name).unwrap_or_default(),
+            project_name: PROJECT.to_owned(),
+        },
+    }))
+}
+
+/// Binds the token of somebody who has logged in to one organization. It ends when the login does.
+#[utoipa::path(
+    post, path = "/auth/token", operation_id = "exchangeToken", tag = "auth", security(("bearer" = [])),
+    request_body = ExchangeToken,
+    responses((status = 200, body = ExchangedToken), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn exchange(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    Body(wish): Body<ExchangeToken>,
+) -> Result<Json<ExchangedToken>, ApiError> {
+    if !is_login(&visitor.caller) {
+        return Err(ApiError::Forbidden("only a login is exchanged: use the API key itself"));
+    }
+    for (name, value, only) in
+        [("grant_type", &wish.grant_type, EXCHANGE), ("subject_token_type", &wish.subject_token_type, JWT)]
+    {
+        if value != only {
+            return Err(ApiError::Invalid(format!("{name} must be {only}")));
+        }
+    }
+    if wish.project_id.is_empty() {
+        return Err(ApiError::Invalid("project_id must be an organization's id".to_owned()));
+    }
+    let shown = Shown::parse(&wish.subject_token, Some(&wish.project_id))?;
+    let Shown::Login(login) = &shown else {
+        return Err(ApiError::Invalid(
+            "subject_token must be what the provider of logins has signed".to_owned(),
+        ));
+    };
+    auth::caller(&state, &shown).await?;
+    let expires_at = atoll_oidc::expires_at(login.reveal()).unwrap_or_default();
+    Ok(Json(ExchangedToken {
+        access_token: login.with_organization(),
+        // Clocks may differ by a minute, for which a login is still believed.
+        expires_in: expires_at.saturating_sub(now_ms() / 1000).max(1),
+        token_type: "Bearer",
+        issued_token_type: ACCESS_TOKEN,
+    }))
+}

@@ -1,0 +1,221 @@
+//! Builds of images, and their logs: as text, or as events that can be resumed.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use atoll_api_rest::{BuildLogsUrl, Timestamp};
+use atoll_consensus::state::cluster::{SnapshotKey, SnapshotRecord, SnapshotSource, SnapshotState};
+use atoll_ops::sandboxes as ask;
+use atoll_store::build_logs::Reading;
+use axum::Json;
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use serde_json::{Value, json};
+
+use super::images::{self, reference};
+use super::model::{ImageBuild, ImageBuildPage};
+use super::sandboxes::named;
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Queries, Segments};
+
+/// Clients refuse longer events.
+const EVENT_BYTES_MAX: usize = 64 * 1024;
+/// The catalogue may hear of a build's end a little after its log.
+const SETTLES_WITHIN: Duration = Duration::from_secs(10);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+const MIB_PER_GIB: u32 = 1024;
+
+/// Lists the build of an image: one, or none if it was not made from a Dockerfile.
+#[utoipa::path(
+    get, path = "/images/{id}/builds", operation_id = "listImageBuilds", tag = "images", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 200, body = ImageBuildPage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn list(visitor: Visitor, path: Segments) -> Result<Json<ImageBuildPage>, ApiError> {
+    let (_, record) = images::named(&visitor, reference(&path)?).await?;
+    let is_built = matches!(record.source, SnapshotSource::Build { .. });
+    Ok(Json(ImageBuildPage { image_builds: is_built.then(|| shown(&record)).into_iter().collect() }))
+}
+
+fn shown(record: &SnapshotRecord) -> ImageBuild {
+    let status = match &record.state {
+        SnapshotState::Active | SnapshotState::Inactive => "succeeded",
+        SnapshotState::Error { .. } | SnapshotState::BuildFailed { .. } => "failed",
+        _ => "running",
+    };
+    let ended_at_ms = (status != "running").then_some(record.updated_at_ms.max(record.created_at_ms));
+    ImageBuild {
+        id: format!("{}-{}", record.id, record.attempt),
+        image_id: record.id.to_string(),
+        status,
+        error: record.state.reason().map(str::to_owned),
+        charge_status: "off",
+        cpu: f64::from(record.default_resources.cpu) / 2.0,
+        memory_mib: record.default_resources.memory_gib * MIB_PER_GIB,
+        region_id: record.made_in.as_ref().map(ToString::to_string).unwrap_or_default(),
+        created_at: Timestamp(record.created_at_ms),
+        started_at: Timestamp(record.created_at_ms),
+        ended_at: ended_at_ms.map(Timestamp),
+        updated_at: Timestamp(record.updated_at_ms.max(record.created_at_ms)),
+        duration_seconds: ended_at_ms.map_or(0, |ms| (ms - record.created_at_ms) / 1000),
+    }
+}
+
+#[utoipa::path(
+    get, path = "/images/{id}/build-logs-url", operation_id = "getImageBuildLogsUrl", tag = "images", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 200, body = BuildLogsUrl), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn url_of_image(visitor: Visitor, path: Segments) -> Result<Json<BuildLogsUrl>, ApiError> {
+    let (_, record) = images::named(&visitor, reference(&path)?).await?;
+    Ok(Json(BuildLogsUrl { url: format!("{}/api/v2/build-logs/images/{}", visitor.door.base(), record.id) }))
+}
+
+#[utoipa::path(
+    get, path = "/sandboxes/{id}/build-logs-url", operation_id = "getSandboxBuildLogsUrl", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 200, body = BuildLogsUrl), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn url_of_sandbox(visitor: Visitor, path: Segments) -> Result<Json<BuildLogsUrl>, ApiError> {
+    let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
+    Ok(Json(BuildLogsUrl {
+        url: format!("{}/api/v2/build-logs/sandboxes/{}", visitor.door.base(), view.sandbox_id),
+    }))
+}
+
+/// Returns the log of a build, as text or as server-sent events.
+#[utoipa::path(
+    get, path = "/build-logs/{kind}/{id}", operation_id = "readBuildLogs", tag = "images", security(("bearer" = [])),
+    params(
+        ("kind" = String, Path, description = "images or sandboxes"), ("id" = String, Path),
+        ("follow" = Option<bool>, Query, description = "to the end of the build"),
+        ("format" = Option<String>, Query, description = "text or sse"),
+        ("cursor" = Option<String>, Query, description = "the id of the last event that was read"),
+    ),
+    responses((status = 200, content_type = "text/plain", body = String), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn read(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Response, ApiError> {
+    let image = match path.text("kind")? {
+        "images" => Some(reference(&path)?),
+        "sandboxes" => {
+            let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
+            view.build.map(|build| build.snapshot_id.to_string())
+        }
+        _ => return Err(ApiError::NotFound("there are build logs of images and of sandboxes".to_owned())),
+    };
+    let built = match image {
+        None => None,
+        Some(image) => {
+            let (name, record) = images::named(&visitor, image).await?;
+            matches!(record.source, SnapshotSource::Build { .. }).then(|| record.key(&name))
+        }
+    };
+    let skipped = queries.number("cursor", 0..=i64::MAX)?.unwrap_or(0).unsigned_abs();
+    let reading = if queries.flag("follow")? == Some(true) { Reading::Follow } else { Reading::Now };
+    let is_text = match queries.text("format")? {
+        None | Some("text") => true,
+        Some("sse") => false,
+        Some(_) => return Err(ApiError::Invalid("format must be text or sse".to_owned())),
+    };
+    let chunks = match built.clone() {
+        Some(key) => state.build_logs.read(key, reading),
+        None => stream::empty().boxed(),
+    };
+    let closing = state.closing.clone();
+    let chunks = chunks.take_until(closing.cancelled_owned()).boxed();
+    let (kind, body) = match is_text {
+        true => ("text/plain; charset=utf-8", Body::from_stream(chunks.map(Ok::<_, Infallible>))),
+        false => {
+            let events = events(chunks, skipped).chain(stream::once(done(visitor, built, state)));
+            ("text/event-stream", Body::from_stream(events.map(Ok::<_, Infallible>)))
+        }
+    };
+    Ok(([(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-cache")], body).into_response())
+}
+
+/// A cursor is how many bytes of the log a client has.
+fn events(chunks: BoxStream<'static, Bytes>, skipped: u64) -> impl Stream<Item = Bytes> {
+    let pieces = chunks.flat_map(|chunk| {
+        let ends = (0..chunk.len()).step_by(EVENT_BYTES_MAX).collect::<Vec<_>>();
+        stream::iter(ends.into_iter().map(move |at| chunk.slice(at..chunk.len().min(at + EVENT_BYTES_MAX))))
+    });
+    pieces
+        .scan(0, move |offset: &mut u64, piece| {
+            let start = *offset;
+            *offset += piece.len() as u64;
+            let seen = usize::try_from(skipped.saturating_sub(start)).unwrap_or(usize::MAX).min(piece.len());
+            std::future::ready(Some((start + seen as u64, piece.slice(seen..))))
+        })
+        .filter(|(_, piece)| std::future::ready(!piece.is_empty()))
+        .map(|(start, piece)| {
+            let next = start + piece.len() as u64;
+            let data = json!({
+                "data_base64": STANDARD.encode(&piece), "start_offset": start.to_string(), "next_offset": next.to_string(),
+            });
+            event("log", Some(next), &data)
+        })
+}
+
+async fn done(visitor: Visitor, built: Option<SnapshotKey>, state: RestState) -> Bytes {
+    let Some(key) = built else {
+        let reason = json!({ "status": "ready", "reason": "not_applicable", "output_complete": true });
+        return event("done", None, &reason);
+    };
+    let settled = async {
+        loop {
+            match images::named(&visitor, key.id.to_string()).await {
+                Ok((_, record)) => match images::status(&record.state) {
+                    "pending" | "building" => tokio::time::sleep(LOOK_EVERY).await,
+                    status => return (status, "terminal"),
+                },
+                Err(_) => return ("deleted", "resource_deleted"),
+            }
+        }
+    };
+    let (status, reason) =
+        tokio::time::timeout(SETTLES_WITHIN, settled).await.unwrap_or(("building", "deadline"));
+    let data =
+        json!({ "status": status, "reason": reason, "output_complete": !state.closing.is_cancelled() });
+    event("done", None, &data)
+}
+
+fn event(kind: &str, cursor: Option<u64>, data: &Value) -> Bytes {
+    let id = cursor.map(|cursor| format!("id: {cursor}\n")).unwrap_or_default();
+    format!("event: {kind}\n{id}data: {data}\n\n").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_log_goes_on_after_what_was_read() {
+        let chunks =
+            || stream::iter([Bytes::from_static(b"step 1\n"), Bytes::from_static(b"step 2\n")]).boxed();
+        let told = async |skipped| {
+            let events: Vec<Bytes> = events(chunks(), skipped).collect().await;
+            String::from_utf8(events.concat()).unwrap()
+        };
+
+        assert_eq!(told(0).await.matches("event: log").count(), 2);
+        let rest = told(9).await;
+        assert!(
+            rest.contains(&STANDARD.encode("ep 2\n")) && rest.contains("id: 14") && !rest.contains("id: 7"),
+            "{rest}"
+        );
+        assert_eq!(told(14).await, "");
+    }
+}

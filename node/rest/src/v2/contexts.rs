@@ -1,0 +1,179 @@
+//! Build contexts: one tar each, which the S3 door takes at an address that is signed for it alone.
+//!
+//! The id of an upload says which tar of the caller's it is and where its Dockerfile lies, so no node has to remember one.
+
+use std::fmt;
+use std::str::FromStr;
+
+use atoll_images::store::StoreError;
+use atoll_ops::{BuildWish, VerbError};
+use atoll_store::s3::ContextHash;
+use axum::Json;
+use axum::extract::State;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use http::StatusCode;
+
+use super::model::{BuildContext, CompleteBuildContext, ContextPart, CreateBuildContext};
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments};
+use crate::v1::create::{build_wish, given};
+
+/// As much as clients send.
+const CONTEXT_BYTES_MAX: u64 = 1 << 30;
+const DOCKERFILE: &str = "Dockerfile";
+const PATH_BYTES_MAX: usize = 1024;
+const HASH_DIGITS: usize = 64;
+/// Clients send it back with what they make of the tar: there is one storage for all regions, and any may build.
+const REGION: &str = "local";
+const RETRY_AFTER_S: u32 = 5;
+
+#[derive(Debug, PartialEq, Eq)]
+struct UploadId {
+    sha256: ContextHash,
+    dockerfile: String,
+}
+
+impl fmt::Display for UploadId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&URL_SAFE_NO_PAD.encode(format!("{}{}", self.sha256, self.dockerfile)))
+    }
+}
+
+impl FromStr for UploadId {
+    type Err = ApiError;
+
+    fn from_str(text: &str) -> Result<UploadId, ApiError> {
+        let decoded = URL_SAFE_NO_PAD.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+        let parts = decoded.as_deref().and_then(|text| text.split_at_checked(HASH_DIGITS));
+        let id = parts.and_then(|(sha256, dockerfile)| {
+            let dockerfile = Some(dockerfile).filter(|path| (1..=PATH_BYTES_MAX).contains(&path.len()))?;
+            Some(UploadId { sha256: sha256.parse().ok()?, dockerfile: dockerfile.to_owned() })
+        });
+        id.ok_or_else(|| {
+            ApiError::Invalid("the id of an upload is what POST /build-contexts has given".to_owned())
+        })
+    }
+}
+
+/// Says where to put a tar, or that it is there already.
+#[utoipa::path(
+    post, path = "/build-contexts", operation_id = "createBuildContext", tag = "images", security(("bearer" = [])),
+    request_body = CreateBuildContext,
+    responses((status = 200, body = BuildContext), (status = 201, body = BuildContext), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn begin(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    Body(asked): Body<CreateBuildContext>,
+) -> Result<(StatusCode, Json<BuildContext>), ApiError> {
+    let CreateBuildContext { dockerfile, bytes, sha256, region_id } = asked;
+    let bytes = bytes.filter(|bytes| (1..=CONTEXT_BYTES_MAX).contains(bytes));
+    let bytes =
+        bytes.ok_or_else(|| ApiError::Invalid(format!("bytes must be from 1 to {CONTEXT_BYTES_MAX}")))?;
+    let sha256 = sha256.filter(|sha256| sha256.len() == HASH_DIGITS).and_then(|sha256| sha256.parse().ok());
+    let sha256 = sha256.ok_or_else(|| ApiError::Invalid("sha256 must be 64 digits of 0-9a-f".to_owned()))?;
+    let dockerfile = given(dockerfile).unwrap_or_else(|| DOCKERFILE.to_owned());
+    if dockerfile.len() > PATH_BYTES_MAX {
+        return Err(ApiError::Invalid(format!("dockerfile must be at most {PATH_BYTES_MAX} bytes")));
+    }
+    let upload = UploadId { sha256, dockerfile };
+    if found(&state, &visitor, &upload).await? == Some(bytes) {
+        return Ok((StatusCode::OK, Json(shown(upload, bytes, region_id, None))));
+    }
+    let url = state.objects.upload_url(&visitor.door.base(), visitor.caller.organization_id, &upload.sha256);
+    Ok((StatusCode::CREATED, Json(shown(upload, bytes, region_id, Some(url)))))
+}
+
+/// Checks that the whole tar has arrived.
+#[utoipa::path(
+    post, path = "/build-contexts/{id}/complete", operation_id = "completeBuildContext", tag = "images", security(("bearer" = [])),
+    params(("id" = String, Path)), request_body = CompleteBuildContext,
+    responses((status = 200, body = BuildContext), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn complete(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+    Body(CompleteBuildContext { region_id }): Body<CompleteBuildContext>,
+) -> Result<Json<BuildContext>, ApiError> {
+    let upload: UploadId = path.text("id")?.parse()?;
+    let bytes = found(&state, &visitor, &upload).await?.ok_or_else(not_there)?;
+    Ok(Json(shown(upload, bytes, region_id, None)))
+}
+
+/// What to build of an uploaded tar.
+pub(super) async fn wish(state: &RestState, visitor: &Visitor, id: &str) -> Result<BuildWish, ApiError> {
+    let upload: UploadId = id.parse()?;
+    // Others may have put something else in its place since, by credentials for the storage.
+    if found(state, visitor, &upload).await?.is_none_or(|bytes| bytes > CONTEXT_BYTES_MAX) {
+        return Err(not_there());
+    }
+    let UploadId { sha256, dockerfile } = upload;
+    let contexts = state.objects.contexts();
+    let text =
+        contexts.text_of(visitor.caller.organization_id, &sha256, &dockerfile).await.map_err(stored)?;
+    let text =
+        text.ok_or_else(|| ApiError::Invalid(format!("the build context has no file {dockerfile}")))?;
+    build_wish(atoll_api_rest::CreateBuildInfo {
+        dockerfile_content: text,
+        context_hashes: Some(vec![sha256.to_string()]),
+    })
+}
+
+/// How long a tar is that has this hash indeed: the S3 door takes whatever comes.
+async fn found(state: &RestState, visitor: &Visitor, upload: &UploadId) -> Result<Option<u64>, ApiError> {
+    let contexts = state.objects.contexts();
+    let artifact = contexts.of(visitor.caller.organization_id, &upload.sha256).await.map_err(stored)?;
+    let artifact = artifact.filter(|artifact| artifact.digest.hex() == upload.sha256.to_string());
+    Ok(artifact.map(|artifact| artifact.bytes))
+}
+
+fn not_there() -> ApiError {
+    ApiError::Coded {
+        status: StatusCode::CONFLICT,
+        code: "CONFLICT",
+        message: "no tar with this sha256 has arrived: put it to the address of its part first".to_owned(),
+    }
+}
+
+fn stored(error: StoreError) -> ApiError {
+    match error {
+        StoreError::NotFound(message) => ApiError::NotFound(message),
+        StoreError::Bad(message) => ApiError::Invalid(message),
+        error => {
+            let message = format!("the store of build contexts does not answer: {error}");
+            ApiError::Verb(VerbError::Unavailable { message, retry_after_s: RETRY_AFTER_S })
+        }
+    }
+}
+
+fn shown(upload: UploadId, bytes: u64, region_id: Option<String>, to: Option<String>) -> BuildContext {
+    BuildContext {
+        id: upload.to_string(),
+        region_id: given(region_id).unwrap_or_else(|| REGION.to_owned()),
+        state: if to.is_some() { "uploading" } else { "ready" },
+        bytes,
+        parts: to.into_iter().map(|url| ContextPart { part_number: 1, bytes, url }).collect(),
+        sha256: upload.sha256.to_string(),
+        dockerfile: upload.dockerfile,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upload_is_known_by_its_id() {
+        let upload = || UploadId { sha256: "ab".repeat(32).parse().unwrap(), dockerfile: "d/ä".to_owned() };
+        assert_eq!(upload().to_string().parse::<UploadId>().unwrap(), upload());
+        for other in
+            ["", "x", "!", &URL_SAFE_NO_PAD.encode("ab".repeat(32)), &URL_SAFE_NO_PAD.encode("ä".repeat(99))]
+        {
+            assert!(other.parse::<UploadId>().is_err(), "{other}");
+        }
+    }
+}

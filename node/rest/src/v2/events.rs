@@ -1,0 +1,482 @@
+//! Tells clients of their sandboxes while they wait for them: one socket for all that a client waits for.
+//!
+//!   client                                             server
+//!     │ ── POST /events/{region}/ticket ──────────────▶ │   with the API key
+//!     │ ── GET /events/{region}, and the ticket ──────▶ │   WebSocket. Any region's serves all regions.
+//!     │ ── {"type":"subscribe","ids":[{"id":…}]} ─────▶ │
+//!     │ ◀── {"type":"snapshot","id":…,"status":…} ───── │   and an event whenever that changes
+//!
+//! What a client hears of a sandbox is never older than what it has heard before, so all frames have the same version. It asks again for sandboxes that it has
+//! heard nothing of, so whatever cannot be found out now is left out.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::access::Caller;
+use atoll_api::ids::{OrganizationId, RequestId, SandboxId, UserId};
+use atoll_common::clock::now_ms;
+use atoll_ops::{Ask, Control, SandboxReference, SandboxView, VerbError, sandboxes as ask};
+use axum::Json;
+use axum::extract::State;
+use axum::extract::ws::rejection::WebSocketUpgradeRejection;
+use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
+use axum::response::Response;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use http::HeaderMap;
+use http::header::SEC_WEBSOCKET_PROTOCOL;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until, timeout};
+
+use super::model::EventTicket;
+use super::{present, waiting};
+use crate::RestState;
+use crate::common::auth::{Through, Visitor};
+use crate::common::base_url::Door;
+use crate::common::errors::ApiError;
+use crate::common::present as first;
+use crate::common::vocabulary::Vocabulary;
+use crate::events::socket_io::Event;
+
+const PROTOCOL: &str = "daytona.events.v1";
+const TICKET_PREFIX: &str = "daytona.ticket.";
+const TICKET_LIVES_MS: u64 = 30_000;
+/// Then the client comes with a new ticket, if its key still counts.
+const SOCKET_LIVES: Duration = Duration::from_secs(2 * 60);
+/// Without anything to wait for. Clients come again when there is.
+const IDLE_MAX: Duration = Duration::from_secs(45);
+const FRAME_BYTES_MAX: usize = 64 * 1024;
+const SUBSCRIPTIONS_MAX: usize = 10_000;
+const PING_EVERY: Duration = Duration::from_secs(30);
+const SEND_DEADLINE: Duration = Duration::from_secs(5);
+const LOOKS_AT_ONCE: usize = 16;
+const LOOK_DEADLINE: Duration = Duration::from_secs(5);
+/// Clients that still wait have asked again by then. Until then a sandbox is looked at again and again: events tell of this region's only,
+/// and may be lost.
+const WAITED_FOR: Duration = Duration::from_secs(20);
+
+/// Returns a ticket for the socket that tells of sandboxes, for clients that cannot send a key with it.
+#[utoipa::path(
+    post, path = "/events/{region}/ticket", operation_id = "createEventTicket", tag = "sandboxes", security(("bearer" = [])),
+    params(("region" = String, Path, description = "any")),
+    responses((status = 200, body = EventTicket), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn ticket(State(state): State<RestState>, visitor: Visitor) -> Json<EventTicket> {
+    Json(EventTicket {
+        ticket: state.issuer.ticket(visitor.caller.organization_id, now_ms() + TICKET_LIVES_MS),
+        expires_in_ms: TICKET_LIVES_MS,
+        subprotocol: PROTOCOL,
+    })
+}
+
+pub(crate) async fn listen(
+    State(state): State<RestState>,
+    Through(door): Through,
+    headers: HeaderMap,
+    upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+) -> Result<Response, ApiError> {
+    let upgrade = upgrade.map_err(|rejection| ApiError::Invalid(rejection.body_text()))?;
+    let organization_id = ticket_of(&headers).and_then(|ticket| state.issuer.admitted(ticket, now_ms()));
+    let organization_id = organization_id.ok_or(ApiError::Unauthorized(
+        "a ticket of POST /events/{region}/ticket is required, at most 30 s old: Sec-WebSocket-Protocol: daytona.ticket.…",
+    ))?;
+    let permit = state
+        .listeners
+        .clone()
+        .try_acquire_owned()
+        .map_err(|_| ApiError::Unavailable("too many clients listen for events".to_owned()))?;
+    let upgrade =
+        upgrade.protocols([PROTOCOL]).max_message_size(FRAME_BYTES_MAX).max_frame_size(FRAME_BYTES_MAX);
+    Ok(upgrade.on_upgrade(async move |socket| {
+        let mut listener = Listener {
+            looks: Looks {
+                control: state.control.clone(),
+                caller: reader_of(organization_id),
+                request_id: RequestId::from_random(rand::random()),
+                door,
+                waiting: VecDeque::new(),
+                again: HashSet::new(),
+                now: FuturesUnordered::new(),
+                begun: 0,
+            },
+            socket,
+            state,
+            subscriptions: HashMap::new(),
+        };
+        let Err(ended) = listener.listen().await;
+        tracing::debug!(?ended, "a client no longer waits for events");
+        if let Some((code, reason)) = ended.close() {
+            let close = Message::Close(Some(CloseFrame { code, reason: reason.into() }));
+            let _ = timeout(SEND_DEADLINE, listener.socket.send(close)).await;
+        }
+        drop(permit);
+    }))
+}
+
+fn ticket_of(headers: &HeaderMap) -> Option<&str> {
+    let lists = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|value| value.to_str().ok());
+    lists.flat_map(|list| list.split(',')).find_map(|protocol| protocol.trim().strip_prefix(TICKET_PREFIX))
+}
+
+/// Every key may read what a listener is told.
+fn reader_of(organization_id: OrganizationId) -> Caller {
+    let permissions = Some([].into());
+    Caller { organization_id, user_id: UserId(uuid::Uuid::nil()), key_name: "events".to_owned(), permissions }
+}
+
+/// Why a socket was closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ended {
+    Left,
+    TooSlow,
+    Idle,
+    Old,
+    Closing,
+}
+
+impl Ended {
+    fn close(self) -> Option<(u16, &'static str)> {
+        match self {
+            Ended::Left => None,
+            Ended::TooSlow => Some((close_code::AGAIN, "too slow")),
+            Ended::Idle => Some((close_code::NORMAL, "nothing is waited for")),
+            Ended::Old => Some((close_code::AWAY, "come again with a new ticket")),
+            Ended::Closing => Some((close_code::AWAY, "the node stops")),
+        }
+    }
+}
+
+/// What clients say.
+#[derive(Debug, Deserialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+enum Said {
+    Subscribe {
+        ids: Vec<Wanted>,
+    },
+    Unsubscribe {
+        ids: Vec<String>,
+    },
+    Ping,
+    #[serde(other)]
+    Other,
+}
+
+#[derive(Debug, Deserialize)]
+struct Wanted {
+    id: String,
+    /// Whether the client has seen that there is such a sandbox.
+    #[serde(default)]
+    known: bool,
+}
+
+#[derive(Debug)]
+struct Subscription {
+    sandbox_id: SandboxId,
+    asked_at: Instant,
+    told: Told,
+    /// Of the look that told it.
+    number: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Told {
+    status: &'static str,
+    error: Option<String>,
+}
+
+impl Told {
+    fn of(view: &SandboxView, door: &Door) -> Told {
+        let status = present::status(view);
+        let is_broken = matches!(status, "failed" | "lost");
+        // The first interface has the words for why it does not run.
+        let error =
+            is_broken.then(|| first::sandbox(view.clone(), door, Vocabulary::WHOLE).error_reason).flatten();
+        Told { status, error }
+    }
+
+    fn deleted() -> Told {
+        Told { status: "deleted", error: None }
+    }
+
+    fn frame(&self, kind: &str, id: &str) -> Value {
+        json!({ "type": kind, "id": id, "status": self.status, "error": self.error, "version": 0 })
+    }
+}
+
+/// Looks at sandboxes for a client, a few at a time.
+struct Looks {
+    control: Arc<dyn Control>,
+    caller: Caller,
+    request_id: RequestId,
+    door: Door,
+    waiting: VecDeque<Why>,
+    /// Which of those are looked at again.
+    again: HashSet<SandboxId>,
+    now: FuturesUnordered<BoxFuture<'static, Looked>>,
+    begun: u64,
+}
+
+/// What a look is for.
+#[derive(Debug)]
+enum Why {
+    Subscribe(Wanted),
+    Again(SandboxId),
+}
+
+struct Looked {
+    why: Why,
+    /// What begins later sees nothing older, and may end earlier.
+    number: u64,
+    /// `None` if there was no time.
+    found: Option<Result<(SandboxId, Told), VerbError>>,
+}
+
+impl Looks {
+    /// One that has not begun will see the newest, so it is enough.
+    fn again(&mut self, sandbox_id: SandboxId) {
+        if self.again.insert(sandbox_id) {
+            self.add(Why::Again(sandbox_id));
+        }
+    }
+
+    fn add(&mut self, why: Why) {
+        self.waiting.push_back(why);
+        self.begin();
+    }
+
+    fn begin(&mut self) {
+        while self.now.len() < LOOKS_AT_ONCE
+            && let Some(why) = self.waiting.pop_front()
+        {
+            if let Why::Again(sandbox_id) = &why {
+                self.again.remove(sandbox_id);
+            }
+            self.begun += 1;
+            self.now.push(self.look(why, self.begun));
+        }
+    }
+
+    fn look(&self, why: Why, number: u64) -> BoxFuture<'static, Looked> {
+        let sandbox = match &why {
+            Why::Subscribe(wanted) => SandboxReference::parse(&wanted.id),
+            Why::Again(sandbox_id) => (*sandbox_id).into(),
+        };
+        let (control, caller, door) = (self.control.clone(), self.caller.clone(), self.door.clone());
+        let request_id = self.request_id.clone();
+        Box::pin(async move {
+            let answer = control.perform(&caller, &request_id, ask::Get { sandbox }.into());
+            let view =
+                timeout(LOOK_DEADLINE, answer).await.ok().map(|answer| answer.and_then(ask::Get::read));
+            let found = view.map(|view| view.map(|view| (view.sandbox_id, Told::of(&view, &door))));
+            Looked { why, number, found }
+        })
+    }
+
+    /// Never, while there is nothing to look at. Cancel-safe.
+    async fn next(&mut self) -> Looked {
+        match self.now.next().await {
+            Some(looked) => {
+                self.begin();
+                looked
+            }
+            None => std::future::pending().await,
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.now.is_empty()
+    }
+}
+
+struct Listener {
+    socket: WebSocket,
+    state: RestState,
+    looks: Looks,
+    /// By what the client calls the sandbox.
+    subscriptions: HashMap<String, Subscription>,
+}
+
+impl Listener {
+    async fn listen(&mut self) -> Result<Infallible, Ended> {
+        let closing = self.state.closing.clone();
+        let old = Instant::now() + SOCKET_LIVES;
+        let mut ping = interval_at(Instant::now() + PING_EVERY, PING_EVERY);
+        ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // Nodes only publish changes while somebody listens, which costs more than a socket that waits for nothing.
+        let mut events: Option<broadcast::Receiver<Event>> = None;
+        let mut look_again = Instant::now();
+        let mut used_at = Instant::now();
+        loop {
+            if !self.subscriptions.is_empty() || !self.looks.is_idle() {
+                used_at = Instant::now();
+                events.get_or_insert_with(|| self.state.events.subscribe());
+            } else {
+                events = None;
+            }
+            let happened = async {
+                match &mut events {
+                    Some(events) => events.recv().await,
+                    None => std::future::pending().await,
+                }
+            };
+            let is_waited_for = self.subscriptions.values().any(Subscription::is_waited_for);
+            tokio::select! {
+                message = self.socket.recv() => match message {
+                    Some(Ok(Message::Text(text))) => self.hear(&text).await?,
+                    Some(Ok(Message::Binary(_) | Message::Ping(_) | Message::Pong(_))) => {}
+                    Some(Ok(Message::Close(_)) | Err(_)) | None => return Err(Ended::Left),
+                },
+                looked = self.looks.next() => self.tell(looked).await?,
+                event = happened => match event {
+                    Ok(event) => {
+                        let sandbox_id = event.sandbox_id();
+                        if self.subscriptions.values().any(|known| Some(known.sandbox_id) == sandbox_id) {
+                            sandbox_id.into_iter().for_each(|sandbox_id| self.looks.again(sandbox_id));
+                        }
+                    }
+                    Err(RecvError::Lagged(_)) => look_again = Instant::now(),
+                    Err(RecvError::Closed) => return Err(Ended::Closing),
+                },
+                () = sleep_until(look_again), if is_waited_for => {
+                    let waited_for = self.subscriptions.values().filter(|known| known.is_waited_for());
+                    waited_for.for_each(|known| self.looks.again(known.sandbox_id));
+                    look_again = Instant::now() + waiting::pause_of(self.subscriptions.len());
+                }
+                _ = ping.tick() => {
+                    if used_at.elapsed() > IDLE_MAX {
+                        return Err(Ended::Idle);
+                    }
+                    self.send(&json!({ "type": "ping" })).await?;
+                }
+                () = sleep_until(old) => return Err(Ended::Old),
+                () = closing.cancelled() => return Err(Ended::Closing),
+            }
+        }
+    }
+
+    async fn hear(&mut self, text: &str) -> Result<(), Ended> {
+        match serde_json::from_str(text) {
+            Ok(Said::Subscribe { ids }) => {
+                for wanted in ids {
+                    let others = if self.subscriptions.contains_key(&wanted.id) {
+                        0
+                    } else {
+                        self.subscriptions.len()
+                    };
+                    if others + self.looks.waiting.len() >= SUBSCRIPTIONS_MAX {
+                        self.refuse(Some(&wanted.id), "LIMIT").await?;
+                    } else {
+                        self.looks.add(Why::Subscribe(wanted));
+                    }
+                }
+                Ok(())
+            }
+            Ok(Said::Unsubscribe { ids }) => {
+                for id in ids {
+                    self.subscriptions.remove(&id);
+                }
+                Ok(())
+            }
+            Ok(Said::Ping) => self.send(&json!({ "type": "pong" })).await,
+            Ok(Said::Other) => Ok(()),
+            Err(_) => self.refuse(None, "MALFORMED").await,
+        }
+    }
+
+    async fn tell(&mut self, looked: Looked) -> Result<(), Ended> {
+        let Looked { why, number, found } = looked;
+        match (why, found) {
+            (Why::Subscribe(Wanted { id, .. }), Some(Ok((sandbox_id, told)))) => {
+                let (told, number) = newest(self.subscriptions.get(&id), told, number);
+                self.send(&told.frame("snapshot", &id)).await?;
+                let asked_at = Instant::now();
+                self.subscriptions.insert(id, Subscription { sandbox_id, asked_at, told, number });
+            }
+            // Gone, as it was there.
+            (Why::Subscribe(Wanted { id, known: true }), Some(Err(VerbError::NotFound(_)))) => {
+                self.send(&Told::deleted().frame("snapshot", &id)).await?;
+            }
+            (Why::Subscribe(Wanted { id, known: false }), Some(Err(VerbError::NotFound(_)))) => {
+                self.refuse(Some(&id), "NOT_FOUND").await?;
+            }
+            (Why::Again(sandbox_id), Some(Ok((_, told)))) => self.change(sandbox_id, &told, number).await?,
+            (Why::Again(sandbox_id), Some(Err(VerbError::NotFound(_)))) => {
+                self.change(sandbox_id, &Told::deleted(), number).await?;
+            }
+            (_, Some(Err(_)) | None) => {}
+        }
+        Ok(())
+    }
+
+    async fn change(&mut self, sandbox_id: SandboxId, told: &Told, number: u64) -> Result<(), Ended> {
+        let mut frames = Vec::new();
+        for (id, known) in self.subscriptions.iter_mut().filter(|(_, known)| known.sandbox_id == sandbox_id) {
+            if known.number < number && known.told != *told {
+                frames.push(told.frame("event", id));
+                // Clients ask again so long after the last that they have heard.
+                known.asked_at = Instant::now();
+                known.told = told.clone();
+            }
+            known.number = known.number.max(number);
+        }
+        for frame in frames {
+            self.send(&frame).await?;
+        }
+        Ok(())
+    }
+
+    async fn refuse(&mut self, id: Option<&str>, code: &str) -> Result<(), Ended> {
+        self.send(&json!({ "type": "error", "id": id, "code": code, "was_known": false })).await
+    }
+
+    async fn send(&mut self, frame: &Value) -> Result<(), Ended> {
+        match timeout(SEND_DEADLINE, self.socket.send(Message::Text(frame.to_string().into()))).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) => Err(Ended::Left),
+            Err(_) => Err(Ended::TooSlow),
+        }
+    }
+}
+
+/// A look may end after one that has begun later, and must not take back what that has told.
+fn newest(known: Option<&Subscription>, told: Told, number: u64) -> (Told, u64) {
+    match known {
+        Some(known) if known.number > number => (known.told.clone(), known.number),
+        _ => (told, number),
+    }
+}
+
+impl Subscription {
+    /// Nothing changes any more once it is gone.
+    fn is_waited_for(&self) -> bool {
+        self.asked_at.elapsed() < WAITED_FOR && self.told.status != "deleted"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::ids::RegionOrdinal;
+
+    use super::*;
+
+    #[test]
+    fn a_client_that_asks_again_hears_nothing_older_than_before() {
+        let told = |status| Told { status, error: None };
+        let known = Subscription {
+            sandbox_id: SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]),
+            asked_at: Instant::now(),
+            told: told("running"),
+            number: 7,
+        };
+
+        assert_eq!(newest(Some(&known), told("booting"), 5), (told("running"), 7));
+        assert_eq!(newest(Some(&known), told("stopping"), 8), (told("stopping"), 8));
+        assert_eq!(newest(None, told("booting"), 5), (told("booting"), 5));
+    }
+}

@@ -1,0 +1,416 @@
+//! Images that sandboxes are created from: the first interface's snapshots. Making one is asked for here, and waited for.
+
+use std::time::Duration;
+
+use atoll_api_rest::Timestamp;
+use atoll_consensus::state::cluster::{Listing, SnapshotRecord, SnapshotSource, SnapshotState};
+use atoll_ops::builds::{is_build, name_of};
+use atoll_ops::{BuildWish, NewSnapshot, VerbError, catalogue as ask};
+use axum::Json;
+use axum::extract::State;
+use http::StatusCode;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::contexts;
+use super::create::is_own_arch;
+use super::model::{CreateImage, Image, ImagePage, ImageSource, NameImage, Operation};
+use super::present::CLASS;
+use super::sandboxes::Accepted;
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, NAME_CHARS_MAX, Queries, Segments};
+use crate::v1::create::{build_wish, given};
+use crate::v1::snapshots::snapshot_name;
+
+/// They mark ids.
+const RESERVED_PREFIXES: [&str; 5] = ["img_", "snap_", "sbx_", "vol_", "fn_"];
+const REFERENCE_CHARS_MAX: usize = 512;
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+const HELD_AT_MOST: Duration = Duration::from_secs(35);
+const TIMEOUT_MS_MAX: i64 = 60_000;
+const PAGE_MAX: i64 = 200;
+const MIB_PER_GIB: u64 = 1024;
+
+/// Imports an image from a registry, or builds one from a Dockerfile. The same once more is the same image.
+#[utoipa::path(
+    post, path = "/images", operation_id = "createImage", tag = "images", security(("bearer" = [])),
+    request_body = CreateImage,
+    responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn make(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    Body(mut asked): Body<CreateImage>,
+) -> Accepted {
+    let uploaded = match given(asked.context_upload_id.take()) {
+        Some(id) => Some(contexts::wish(&state, &visitor, &id).await?),
+        None => None,
+    };
+    let new = parse(asked, uploaded)?;
+    let (name, source) = (new.name.clone(), new.source.clone());
+    let (_, record) = match visitor.ask(ask::CreateSnapshot(new)).await {
+        Ok(made) => made,
+        Err(ApiError::Verb(VerbError::Conflict(message))) => {
+            let (name, before) = named(&visitor, name).await?;
+            if !is_same(&before.source, &source) {
+                return Err(name_taken(ApiError::Verb(VerbError::Conflict(message))));
+            }
+            visitor.ask(ask::RetrySnapshot { id_or_name: name }).await?
+        }
+        Err(error) => return Err(error),
+    };
+    Ok((StatusCode::ACCEPTED, Json(Operation { id: record.id.to_string(), status: status(&record.state) })))
+}
+
+fn parse(asked: CreateImage, uploaded: Option<BuildWish>) -> Result<NewSnapshot, ApiError> {
+    let CreateImage { source, dockerfile, name, region_id, cpu_arch, .. } = asked;
+    is_own_arch(cpu_arch.as_deref())?;
+    let built = |wish: BuildWish| {
+        let name = name_of(&wish);
+        (SnapshotSource::Build { dockerfile: wish.dockerfile, context_hashes: wish.context_hashes }, name)
+    };
+    let (source, own_name) = match (source, given(dockerfile), uploaded) {
+        (Some(ImageSource { r#type, r#ref: Some(reference) }), None, None)
+            if r#type == "registry" && (1..=REFERENCE_CHARS_MAX).contains(&reference.chars().count()) =>
+        {
+            // A name that people know it by.
+            let name = reference.replace('@', ":");
+            (SnapshotSource::Image { name: reference }, name)
+        }
+        (Some(_), None, None) => {
+            return Err(ApiError::Invalid(format!(
+                "source must be {{\"type\": \"registry\", \"ref\": …}}, with at most {REFERENCE_CHARS_MAX} characters"
+            )));
+        }
+        (None, Some(dockerfile), None) => built(build_wish(atoll_api_rest::CreateBuildInfo {
+            dockerfile_content: dockerfile,
+            context_hashes: None,
+        })?),
+        (None, None, Some(wish)) => built(wish),
+        _ => {
+            return Err(ApiError::Invalid("give one of source, dockerfile and context_upload_id".to_owned()));
+        }
+    };
+    let name = match given(name) {
+        Some(name) => name_of_new(name)?,
+        // Only a name of our own may look like this.
+        None if is_build(&own_name) => own_name,
+        None => name_of_new(own_name)?,
+    };
+    let region = given(region_id).filter(|region| region != "local");
+    let region = region
+        .map(|region| region.parse().map_err(|error| ApiError::Invalid(format!("region_id: {error}"))))
+        .transpose()?;
+    Ok(NewSnapshot { name, region, ..NewSnapshot::of(source) })
+}
+
+/// The registry's host may have been left out.
+fn is_same(before: &SnapshotSource, asked: &SnapshotSource) -> bool {
+    match (before, asked) {
+        (SnapshotSource::Image { name: before }, SnapshotSource::Image { name: asked }) => {
+            before == asked || before.ends_with(&format!("/{asked}"))
+        }
+        (before, asked) => before == asked,
+    }
+}
+
+pub(super) fn name_of_new(name: String) -> Result<String, ApiError> {
+    if RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        return Err(ApiError::Coded {
+            status: StatusCode::BAD_REQUEST,
+            code: "IMAGE_NAME_RESERVED",
+            message: format!("name must not begin with {}, which mark ids", RESERVED_PREFIXES.join(", ")),
+        });
+    }
+    snapshot_name(name)
+}
+
+pub(super) fn name_taken(error: ApiError) -> ApiError {
+    match error {
+        ApiError::Verb(VerbError::Conflict(message)) => {
+            ApiError::Coded { status: StatusCode::CONFLICT, code: "IMAGE_NAME_TAKEN", message }
+        }
+        other => other,
+    }
+}
+
+/// Lists the images that have a name.
+#[utoipa::path(
+    get, path = "/images", operation_id = "listImages", tag = "images", security(("bearer" = [])),
+    params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query), ("name" = Option<String>, Query)),
+    responses((status = 200, body = ImagePage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn list(
+    state: State<RestState>,
+    visitor: Visitor,
+    queries: Queries,
+) -> Result<Json<ImagePage>, ApiError> {
+    search(state, visitor, queries).await
+}
+
+#[utoipa::path(
+    get, path = "/images/search", operation_id = "searchImages", tag = "images", security(("bearer" = [])),
+    params(
+        ("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query), ("q" = Option<String>, Query, description = "part of the name"),
+        ("name" = Option<String>, Query), ("name_prefix" = Option<String>, Query), ("sandbox_id" = Option<String>, Query, description = "made of this sandbox"),
+        ("platform" = Option<String>, Query, description = "true: for every organization, false: the caller's own, any"),
+    ),
+    responses((status = 200, body = ImagePage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn search(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    queries: Queries,
+) -> Result<Json<ImagePage>, ApiError> {
+    let platform = if queries.text("platform")? == Some("any") { None } else { queries.flag("platform")? };
+    let anonymous = queries.flag("anonymous")?;
+    let mut all = matching(&visitor, &queries).await?;
+    all.retain(|(_, record)| {
+        platform.is_none_or(|platform| platform == record.organization_id.is_none())
+            && anonymous != Some(true)
+    });
+    let Page { items, next_cursor, total } = Page::of(all, &queries)?;
+    let images = items.into_iter().map(|(name, record)| shown(&state, name, record)).collect();
+    Ok(Json(ImagePage { images, next_cursor, total, total_relation: "eq" }))
+}
+
+/// By name, and by the sandbox that they were made of; the newest first.
+pub(super) async fn matching(
+    visitor: &Visitor,
+    queries: &Queries,
+) -> Result<Vec<(String, SnapshotRecord)>, ApiError> {
+    let (part, prefix) =
+        (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
+    let (name, of) = (queries.text("name")?, queries.text("sandbox_id")?);
+    let mut all = visitor.ask(ask::ListSnapshots {}).await?;
+    all.retain(|(known, record)| {
+        known.contains(part)
+            && known.starts_with(prefix)
+            && name.is_none_or(|name| name == known)
+            && of.is_none_or(|of| matches!(&record.source, SnapshotSource::Sandbox { sandbox_id } if sandbox_id.to_string() == of))
+    });
+    all.sort_by(|(a_name, a), (b_name, b)| (b.created_at_ms, a_name).cmp(&(a.created_at_ms, b_name)));
+    Ok(all)
+}
+
+/// Of a list that is short enough to be read as a whole.
+pub(super) struct Page<T> {
+    pub(super) items: Vec<T>,
+    pub(super) next_cursor: Option<String>,
+    pub(super) total: u64,
+}
+
+impl<T> Page<T> {
+    pub(super) fn of(all: Vec<T>, queries: &Queries) -> Result<Page<T>, ApiError> {
+        const LIMIT_DEFAULT: i64 = 100;
+        let size = |number: i64| usize::try_from(number).unwrap_or(usize::MAX);
+        let limit = size(queries.number("limit", 1..=PAGE_MAX)?.unwrap_or(LIMIT_DEFAULT));
+        let before = size(queries.number("cursor", 0..=i64::from(u32::MAX))?.unwrap_or(0));
+        let total = all.len();
+        let next_cursor = (before + limit < total).then(|| (before + limit).to_string());
+        let items = all.into_iter().skip(before).take(limit).collect();
+        Ok(Page { items, next_cursor, total: total as u64 })
+    }
+}
+
+/// Returns an image by id or name; with `wait=ready`, not before it can be used or has failed.
+#[utoipa::path(
+    get, path = "/images/{id}", operation_id = "getImage", tag = "images", security(("bearer" = [])),
+    params(("id" = String, Path), ("wait" = Option<String>, Query), ("timeout_ms" = Option<u32>, Query)),
+    responses((status = 200, body = Image), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn read(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<Image>, ApiError> {
+    let (name, record) = when_ready(&state, &visitor, reference(&path)?, &queries).await?;
+    Ok(Json(shown(&state, name, record)))
+}
+
+/// At once if the client doesn't want to wait.
+pub(super) async fn when_ready(
+    state: &RestState,
+    visitor: &Visitor,
+    id_or_name: String,
+    queries: &Queries,
+) -> Result<(String, SnapshotRecord), ApiError> {
+    let waits = match queries.text("wait")? {
+        None => false,
+        Some("ready") => true,
+        Some(_) => return Err(ApiError::Invalid("wait must be ready".to_owned())),
+    };
+    let timeout_ms =
+        queries.number("timeout_ms", 0..=TIMEOUT_MS_MAX)?.unwrap_or(TIMEOUT_MS_MAX).unsigned_abs();
+    let until = Instant::now() + Duration::from_millis(timeout_ms).min(HELD_AT_MOST);
+    loop {
+        let (name, record) = named(visitor, id_or_name.clone()).await?;
+        let is_over = !matches!(status(&record.state), "pending" | "building");
+        if !waits || is_over || Instant::now() >= until || state.closing.is_cancelled() {
+            return Ok((name, record));
+        }
+        tokio::time::sleep_until(until.min(Instant::now() + LOOK_EVERY)).await;
+    }
+}
+
+/// Gives an image that was built or imported without a name one, so that it stays. What was built is not built again.
+#[utoipa::path(
+    patch, path = "/images/{id}", operation_id = "nameImage", tag = "images", security(("bearer" = [])),
+    params(("id" = String, Path)), request_body = NameImage,
+    responses((status = 200, body = Image), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn promote(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+    Body(NameImage { name }): Body<NameImage>,
+) -> Result<Json<Image>, ApiError> {
+    let (before, record) = named(&visitor, reference(&path)?).await?;
+    let name = name_of_new(name)?;
+    if record.listing != Listing::Unlisted {
+        return Err(name_taken(ApiError::Verb(VerbError::Conflict(format!(
+            "the image is named {before} already"
+        )))));
+    }
+    let new = NewSnapshot { name, ..NewSnapshot::of(record.source) };
+    let (name, record) = visitor.ask(ask::CreateSnapshot(new)).await.map_err(name_taken)?;
+    Ok(Json(shown(&state, name, record)))
+}
+
+/// Sandboxes that were created from it are kept.
+#[utoipa::path(
+    delete, path = "/images/{id}", operation_id = "deleteImage", tag = "images", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 204), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    visitor.ask(ask::DeleteSnapshot { id_or_name: reference(&path)? }).await.map_err(not_found)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) async fn named(
+    visitor: &Visitor,
+    id_or_name: String,
+) -> Result<(String, SnapshotRecord), ApiError> {
+    visitor.ask(ask::GetSnapshot { id_or_name }).await.map_err(not_found)
+}
+
+pub(super) fn reference(path: &Segments) -> Result<String, ApiError> {
+    let text = path.text("id")?;
+    match text.chars().count() > NAME_CHARS_MAX {
+        true => Err(not_found(ApiError::NotFound("image not found".to_owned()))),
+        false => Ok(text.to_owned()),
+    }
+}
+
+fn not_found(error: ApiError) -> ApiError {
+    match error {
+        ApiError::Verb(VerbError::NotFound(message)) | ApiError::NotFound(message) => {
+            ApiError::Coded { status: StatusCode::NOT_FOUND, code: "IMAGE_NOT_FOUND", message }
+        }
+        other => other,
+    }
+}
+
+/// A refused create, if its image is the reason: clients tell that apart.
+pub(super) async fn why_unusable(visitor: &Visitor, image: Option<String>, refused: ApiError) -> ApiError {
+    let could_be = matches!(&refused, ApiError::Verb(VerbError::NotFound(_) | VerbError::BadRequest(_)));
+    let Some(image) = image.filter(|_| could_be) else { return refused };
+    match named(visitor, image).await {
+        Err(missing @ ApiError::Coded { .. }) => missing,
+        Ok((_, record)) if record.state != SnapshotState::Active => ApiError::Coded {
+            status: StatusCode::CONFLICT,
+            code: "IMAGE_NOT_READY",
+            message: refused.to_string(),
+        },
+        _ => refused,
+    }
+}
+
+pub(super) fn status(state: &SnapshotState) -> &'static str {
+    match state {
+        SnapshotState::Pending | SnapshotState::Pulling => "pending",
+        SnapshotState::Building | SnapshotState::Snapshotting => "building",
+        SnapshotState::Active => "ready",
+        SnapshotState::Inactive => "inactive",
+        SnapshotState::Error { .. } | SnapshotState::BuildFailed { .. } => "failed",
+    }
+}
+
+fn shown(state: &RestState, name: String, record: SnapshotRecord) -> Image {
+    let (origin, source) = match &record.source {
+        SnapshotSource::Given => ("registry", None),
+        SnapshotSource::Image { name } => ("registry", Some(json!({ "type": "registry", "ref": name }))),
+        SnapshotSource::Build { dockerfile, .. } => (
+            "dockerfile",
+            Some(json!({ "type": "dockerfile", "dockerfile": dockerfile, "context_object": "" })),
+        ),
+        SnapshotSource::Sandbox { .. } => ("capture", None),
+    };
+    let is_anonymous = record.listing == Listing::Unlisted;
+    let region_ids: Vec<String> = record.regions.iter().map(ToString::to_string).collect();
+    Image {
+        id: record.id.to_string(),
+        status: status(&record.state),
+        error: record.state.reason().map(str::to_owned),
+        anonymous: is_anonymous,
+        class: CLASS,
+        created_at: Timestamp(record.created_at_ms),
+        updated_at: Timestamp(record.updated_at_ms.max(record.created_at_ms)),
+        default: name == state.settings.default_snapshot,
+        deprecated: false,
+        format_outdated: false,
+        format_version: 1,
+        origin,
+        platform: record.organization_id.is_none(),
+        region_id: region_ids.first().cloned().unwrap_or_default(),
+        region_ids,
+        retention: if is_anonymous { "idle" } else { "permanent" },
+        source,
+        bytes: record.size_bytes,
+        disk_mib: u64::from(record.default_resources.disk_gib) * MIB_PER_GIB,
+        cursor: record.id.to_string(),
+        name: Some(name).filter(|_| !is_anonymous),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    fn parsed(body: Value) -> Result<NewSnapshot, ApiError> {
+        parse(serde_json::from_value(body).unwrap(), None)
+    }
+
+    #[test]
+    fn an_image_without_a_name_gets_one_that_the_same_wish_finds_again() {
+        let import = json!({"source": {"type": "registry", "ref": "python:3.12"}});
+        assert_eq!(parsed(import).unwrap().name, "python:3.12");
+        let build = || parsed(json!({"dockerfile": "FROM python:3.12\nRUN true\n"})).unwrap().name;
+        assert!(is_build(&build()) && build() == build());
+        assert_eq!(parsed(json!({"dockerfile": "FROM a\n", "name": "mine"})).unwrap().name, "mine");
+    }
+
+    #[test]
+    fn a_wish_that_makes_no_sense_is_refused() {
+        let source = json!({"type": "registry", "ref": "a:1"});
+        for body in [
+            json!({}),
+            json!({"source": source, "dockerfile": "FROM a"}),
+            json!({"source": {"type": "other", "ref": "a"}}),
+            json!({"source": {"type": "registry"}}),
+            json!({"source": {"type": "registry", "ref": "a".repeat(513)}}),
+            json!({"source": source, "name": "img_a"}),
+            json!({"source": source, "name": "@build/x"}),
+            json!({"source": source, "region_id": "EU"}),
+            json!({"dockerfile": "RUN true"}),
+        ] {
+            assert!(parsed(body.clone()).is_err(), "{body}");
+        }
+    }
+}

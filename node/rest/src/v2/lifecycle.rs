@@ -1,0 +1,195 @@
+//! When a sandbox ends or rests by itself. Atoll counts in minutes, and rounds up.
+
+use std::collections::BTreeMap;
+
+use atoll_api::durability::WAKE_ON_REQUEST;
+use atoll_ops::{IntervalChange, SandboxView, sandboxes as ask};
+use axum::Json;
+
+use super::model::{LifecycleOf, LifecycleWish};
+use super::{present, sandboxes};
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments};
+
+const SECONDS_PER_MINUTE: i64 = 60;
+const NEVER: i64 = -1;
+
+/// `None`: as it is, or as it is for every new sandbox.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Intervals {
+    pub(super) stop_minutes: Option<i64>,
+    pub(super) pause_minutes: Option<i64>,
+    /// After it has stopped.
+    pub(super) delete_minutes: Option<i64>,
+    pub(super) ttl_minutes: Option<i64>,
+}
+
+/// The label by which the first interface has it.
+pub(super) fn set_wake(labels: &mut BTreeMap<String, String>, wake: Option<bool>) {
+    match wake {
+        None => {}
+        Some(true) => drop(labels.insert(WAKE_ON_REQUEST.to_owned(), "true".to_owned())),
+        Some(false) => drop(labels.remove(WAKE_ON_REQUEST)),
+    }
+}
+
+pub(super) fn intervals(wish: &LifecycleWish) -> Result<Intervals, ApiError> {
+    let LifecycleWish { timeout_seconds, on_timeout, idle_expiry_seconds, on_idle_timeout, .. } = wish;
+    let mut intervals = Intervals::default();
+    match (timeout_seconds, on_timeout.as_deref()) {
+        (None, None) => {}
+        (Some(seconds), None | Some("delete")) => {
+            intervals.ttl_minutes = Some(minutes("timeout_seconds", *seconds)?)
+        }
+        (None, Some(_)) => return Err(ApiError::Invalid("on_timeout needs timeout_seconds".to_owned())),
+        (Some(_), Some(_)) => {
+            return Err(ApiError::Unsupported(
+                "an on_timeout other than delete: use on_idle_timeout".to_owned(),
+            ));
+        }
+    }
+    match (idle_expiry_seconds, on_idle_timeout.as_deref()) {
+        (None, None) => {}
+        (Some(NEVER), _) => {
+            intervals = Intervals {
+                stop_minutes: Some(0),
+                pause_minutes: Some(0),
+                delete_minutes: Some(NEVER),
+                ..intervals
+            };
+        }
+        (Some(seconds), Some(action)) => {
+            let after = Some(minutes("idle_expiry_seconds", *seconds)?);
+            let (stop_minutes, pause_minutes, delete_minutes) = match action {
+                "stop" => (after, Some(0), Some(NEVER)),
+                "pause" => (Some(0), after, Some(NEVER)),
+                "delete" => (after, Some(0), Some(0)),
+                _ => {
+                    return Err(ApiError::Invalid(
+                        "on_idle_timeout must be stop, pause or delete".to_owned(),
+                    ));
+                }
+            };
+            intervals = Intervals { stop_minutes, pause_minutes, delete_minutes, ..intervals };
+        }
+        (Some(_), None) => {
+            return Err(ApiError::Invalid("idle_expiry_seconds needs on_idle_timeout".to_owned()));
+        }
+        (None, Some(_)) => {
+            return Err(ApiError::Invalid("on_idle_timeout needs idle_expiry_seconds".to_owned()));
+        }
+    }
+    Ok(intervals)
+}
+
+fn minutes(field: &str, seconds: i64) -> Result<i64, ApiError> {
+    if seconds < 1 {
+        return Err(ApiError::Invalid(format!("{field} must be at least 1")));
+    }
+    Ok((seconds - 1) / SECONDS_PER_MINUTE + 1)
+}
+
+/// Changes when a sandbox stops, is paused or is deleted by itself. What is left out stays.
+#[utoipa::path(
+    patch, path = "/sandboxes/{id}/lifecycle-policy", operation_id = "updateLifecyclePolicy", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)), request_body = LifecycleWish,
+    responses((status = 200, body = LifecycleOf), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn update(
+    visitor: Visitor,
+    path: Segments,
+    Body(wish): Body<LifecycleWish>,
+) -> Result<Json<LifecycleOf>, ApiError> {
+    let sandbox = sandboxes::named(&path)?;
+    let wake = wish.wake_on_request;
+    // Only one half may be given if the sandbox has the other.
+    let before = visitor.ask(ask::Get { sandbox: sandbox.clone() }).await?;
+    let Intervals { stop_minutes, pause_minutes, delete_minutes, ttl_minutes } =
+        intervals(&completed(wish, &before))?;
+    let mut view = before;
+    let changes = [
+        stop_minutes.map(crate::v1::create::auto_stop).transpose()?.map(IntervalChange::Stop),
+        pause_minutes.map(crate::v1::create::auto_pause).transpose()?.map(IntervalChange::Pause),
+        delete_minutes.map(crate::v1::create::auto_delete).transpose()?.map(IntervalChange::Delete),
+    ];
+    for change in changes.into_iter().flatten() {
+        view = visitor.ask(ask::SetIntervals { sandbox: sandbox.clone(), change }).await?;
+    }
+    if let Some(minutes) = ttl_minutes.map(crate::v1::create::ttl).transpose()? {
+        view = visitor.ask(ask::SetTtl { sandbox: sandbox.clone(), minutes }).await?;
+    }
+    let mut labels = view.record.labels.clone();
+    set_wake(&mut labels, wake);
+    if labels != view.record.labels {
+        view = visitor.ask(ask::SetLabels { sandbox, labels }).await?;
+    }
+    Ok(Json(LifecycleOf { id: view.sandbox_id, lifecycle_policy: present::lifecycle(&view) }))
+}
+
+fn completed(wish: LifecycleWish, before: &SandboxView) -> LifecycleWish {
+    let policy = present::lifecycle(before);
+    let LifecycleWish { idle_expiry_seconds, on_idle_timeout, .. } = &wish;
+    let (idle_expiry_seconds, on_idle_timeout) = match (idle_expiry_seconds, on_idle_timeout) {
+        (Some(seconds), None) => (Some(*seconds), policy.on_idle_timeout.map(str::to_owned)),
+        (None, Some(action)) => {
+            (policy.idle_expiry_seconds.and_then(|seconds| i64::try_from(seconds).ok()), Some(action.clone()))
+        }
+        (seconds, action) => (*seconds, action.clone()),
+    };
+    LifecycleWish { idle_expiry_seconds, on_idle_timeout, ..wish }
+}
+
+/// Counts as use of the sandbox.
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/reset-idle-timer", operation_id = "resetIdleTimer", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 200, body = LifecycleOf), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn reset_idle_timer(
+    visitor: Visitor,
+    path: Segments,
+) -> Result<Json<LifecycleOf>, ApiError> {
+    let sandbox = sandboxes::named(&path)?;
+    visitor.ask(ask::Touch { sandbox: sandbox.clone() }).await?;
+    let view = visitor.ask(ask::Get { sandbox }).await?;
+    Ok(Json(LifecycleOf { id: view.sandbox_id, lifecycle_policy: present::lifecycle(&view) }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(timeout: Option<(i64, &str)>, idle: Option<(i64, &str)>) -> Result<Intervals, ApiError> {
+        intervals(&LifecycleWish {
+            timeout_seconds: timeout.map(|(seconds, _)| seconds),
+            on_timeout: timeout.map(|(_, action)| action.to_owned()),
+            idle_expiry_seconds: idle.map(|(seconds, _)| seconds),
+            on_idle_timeout: idle.map(|(_, action)| action.to_owned()).filter(|action| !action.is_empty()),
+            wake_on_request: None,
+        })
+    }
+
+    #[test]
+    fn seconds_become_minutes_that_are_no_shorter() {
+        let idle = |seconds, action| of(None, Some((seconds, action))).unwrap();
+        assert_eq!(idle(61, "stop").stop_minutes, Some(2));
+        assert_eq!((idle(60, "pause").pause_minutes, idle(60, "pause").stop_minutes), (Some(1), Some(0)));
+        assert_eq!(idle(1, "delete").delete_minutes, Some(0));
+        assert_eq!((idle(-1, "").stop_minutes, idle(-1, "").pause_minutes), (Some(0), Some(0)));
+        assert_eq!(of(Some((3601, "delete")), None).unwrap().ttl_minutes, Some(61));
+        assert_eq!(of(None, None).unwrap(), Intervals::default());
+    }
+
+    #[test]
+    fn half_a_policy_and_what_is_not_there_are_refused() {
+        for wrong in [
+            of(None, Some((60, ""))),
+            of(None, Some((60, "sleep"))),
+            of(None, Some((0, "stop"))),
+            of(Some((60, "stop")), None),
+        ] {
+            assert!(matches!(wrong, Err(ApiError::Invalid(_) | ApiError::Unsupported(_))), "{wrong:?}");
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Whom a sandbox may reach. A policy is replaced as a whole, and only by whoever has seen the one before: its revision is the `ETag`.
+
+use atoll_api::sandbox::Egress;
+use atoll_api::tokens::TokenHash;
+use atoll_ops::sandboxes as ask;
+use axum::Json;
+use axum::response::{IntoResponse, Response};
+use http::header::{ETAG, IF_MATCH};
+use http::{HeaderMap, HeaderValue, StatusCode};
+
+use super::model::{NetworkPolicy, NetworkRules, NetworkWish, OutboundProxy};
+use super::sandboxes;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments};
+
+/// In the words of the first interface. See [`atoll_api::egress::Change`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Change {
+    pub(super) block_all: Option<bool>,
+    pub(super) networks: Option<String>,
+    pub(super) domains: Option<String>,
+    pub(super) proxy: Option<String>,
+}
+
+/// Of everything, so that nothing of an earlier policy is left.
+pub(super) fn change(wish: NetworkWish) -> Result<Change, ApiError> {
+    let NetworkWish { block_all, allow_cidrs, allow_domains, outbound_proxy } = wish;
+    let OutboundProxy { url, credentials_secret } = outbound_proxy.unwrap_or_default();
+    if credentials_secret.is_some() {
+        return Err(ApiError::Unsupported("outbound_proxy.credentials_secret".to_owned()));
+    }
+    let proxy = Some(url);
+    let has_networks = allow_cidrs.as_ref().is_some_and(|networks| !networks.is_empty());
+    match (block_all, &allow_domains) {
+        (Some(false), Some(_)) => {
+            return Err(ApiError::Coded {
+                status: StatusCode::BAD_REQUEST,
+                code: "NETWORK_POLICY_DOMAINS_REQUIRE_BLOCK_ALL",
+                message: "allow_domains needs block_all".to_owned(),
+            });
+        }
+        (None | Some(false), None) if has_networks => {
+            return Err(ApiError::Invalid("allow_cidrs needs block_all".to_owned()));
+        }
+        (None | Some(false), None) => {
+            return Ok(Change { block_all: Some(false), proxy, ..Change::default() });
+        }
+        _ => {}
+    }
+    let list = |entries: Option<Vec<String>>| Some(entries.unwrap_or_default().join(","));
+    Ok(Change { block_all: None, networks: list(allow_cidrs), domains: list(allow_domains), proxy })
+}
+
+#[utoipa::path(
+    get, path = "/sandboxes/{id}/network-policy", operation_id = "getNetworkPolicy", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 200, body = NetworkPolicy), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Response, ApiError> {
+    let view = visitor.ask(ask::Get { sandbox: sandboxes::named(&path)? }).await?;
+    Ok(shown(&view.record.spec.egress).into_response())
+}
+
+/// Replaces the policy, also while the sandbox runs. `null` allows everybody.
+#[utoipa::path(
+    put, path = "/sandboxes/{id}/network-policy", operation_id = "setNetworkPolicy", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path), ("If-Match" = String, Header)), request_body = Option<NetworkWish>,
+    responses((status = 202, body = NetworkPolicy), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn replace(
+    visitor: Visitor,
+    path: Segments,
+    headers: HeaderMap,
+    Body(wish): Body<Option<NetworkWish>>,
+) -> Result<Response, ApiError> {
+    let sandbox = sandboxes::named(&path)?;
+    let Change { block_all, networks, domains, proxy } = change(wish.unwrap_or_default())?;
+    let before = visitor.ask(ask::Get { sandbox: sandbox.clone() }).await?;
+    expect(&headers, revision(&rules(&before.record.spec.egress)), "STALE_NETWORK_POLICY_REVISION")?;
+    let view = visitor.ask(ask::SetEgress { sandbox, block_all, networks, domains, proxy }).await?;
+    Ok((StatusCode::ACCEPTED, shown(&view.record.spec.egress)).into_response())
+}
+
+fn shown(egress: &Egress) -> impl IntoResponse + use<> {
+    let rules = rules(egress);
+    let revision = revision(&rules);
+    let policy = NetworkPolicy {
+        desired: rules.clone(),
+        desired_revision: revision,
+        applied: rules,
+        applied_revision: revision,
+        status: "applied",
+    };
+    ([(ETAG, etag(revision))], Json(policy))
+}
+
+fn rules(egress: &Egress) -> NetworkRules {
+    let has_lists = !egress.cidrs.is_empty() || !egress.domains.is_empty();
+    NetworkRules {
+        version: 1,
+        block_all: egress.block_all || has_lists,
+        allow_cidrs: egress.cidrs.clone(),
+        allow_domains: Some(egress.domains.clone()).filter(|domains| !domains.is_empty()),
+        outbound_proxy: egress.proxy.clone().map(|url| OutboundProxy { url, credentials_secret: None }),
+    }
+}
+
+/// Equal for equal content, and hardly ever otherwise.
+pub(super) fn revision(content: &impl std::fmt::Debug) -> u32 {
+    const DIGITS: usize = 7;
+    let hash = TokenHash::of(&format!("{content:?}")).to_hex();
+    u32::from_str_radix(&hash[..DIGITS], 16).unwrap_or_default() + 1
+}
+
+pub(super) fn etag(revision: u32) -> HeaderValue {
+    HeaderValue::from_str(&format!("\"{revision}\"")).expect("digits in quotes")
+}
+
+/// Fails unless the client has seen the present revision.
+pub(super) fn expect(headers: &HeaderMap, revision: u32, stale: &'static str) -> Result<(), ApiError> {
+    match headers.get(IF_MATCH) {
+        None => Err(ApiError::Coded {
+            status: StatusCode::PRECONDITION_REQUIRED,
+            code: "IF_MATCH_REQUIRED",
+            message: "If-Match is required: the ETag that was read last".to_owned(),
+        }),
+        Some(seen) if *seen == etag(revision) || seen == "*" => Ok(()),
+        Some(_) => Err(ApiError::Coded {
+            status: StatusCode::PRECONDITION_FAILED,
+            code: stale,
+            message: "somebody has changed it since: read it again".to_owned(),
+        }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::egress;
+
+    use super::*;
+
+    #[test]
+    fn a_policy_leaves_nothing_of_the_one_before() {
+        let before = Egress {
+            cidrs: vec!["192.0.2.0/24".into()],
+            domains: vec!["old.example".into()],
+            ..Egress::default()
+        };
+        let list =
+            |entries: &[&str]| Some(entries.iter().map(|entry| (*entry).to_owned()).collect::<Vec<_>>());
+        for (wish, blocked, networks, domains) in [
+            (NetworkWish::default(), false, 0, 0),
+            (NetworkWish { block_all: Some(true), ..Default::default() }, true, 0, 0),
+            (
+                NetworkWish {
+                    block_all: Some(true),
+                    allow_cidrs: list(&["10.0.0.0/8"]),
+                    ..Default::default()
+                },
+                true,
+                1,
+                0,
+            ),
+            (
+                NetworkWish { allow_domains: list(&["a.example", "b.example"]), ..Default::default() },
+                true,
+                0,
+                2,
+            ),
+            (NetworkWish { allow_domains: list(&[]), ..Default::default() }, true, 0, 0),
+        ] {
+            let said = format!("{wish:?}");
+            let Change { block_all, networks: list, domains: names, proxy } = change(wish).unwrap();
+            let (list, names) = (list.as_deref(), names.as_deref());
+            let change =
+                egress::Change { block_all, networks: list, domains: names, proxy: proxy.as_deref() };
+            let after = rules(&change.applied_to(&before).unwrap());
+            let found =
+                (after.block_all, after.allow_cidrs.len(), after.allow_domains.unwrap_or_default().len());
+            assert_eq!(found, (blocked, networks, domains), "{said}");
+        }
+    }
+
+    #[test]
+    fn a_proxy_is_part_of_the_policy() {
+        let proxy = OutboundProxy { url: "http://proxy.example:3128".into(), credentials_secret: None };
+        let wish = NetworkWish { outbound_proxy: Some(proxy.clone()), ..Default::default() };
+        let Change { block_all, proxy: url, .. } = change(wish).unwrap();
+        let egress = egress::Change { block_all, proxy: url.as_deref(), ..Default::default() }
+            .applied_to(&Egress::default())
+            .unwrap();
+        assert_eq!(rules(&egress).outbound_proxy, Some(proxy));
+
+        let none = change(NetworkWish::default()).unwrap();
+        assert_eq!(none.proxy.as_deref(), Some(""), "nothing of the one before is left");
+    }
+
+    #[test]
+    fn lists_without_a_block_are_refused() {
+        let networks = NetworkWish { allow_cidrs: Some(vec!["10.0.0.0/8".into()]), ..Default::default() };
+        let domains =
+            NetworkWish { block_all: Some(false), allow_domains: Some(Vec::new()), ..Default::default() };
+        assert!(change(networks).is_err() && change(domains).is_err());
+    }
+}

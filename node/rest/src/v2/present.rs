@@ -1,0 +1,146 @@
+//! Sandboxes in the words and units of the v2 interface.
+
+use std::collections::BTreeMap;
+
+use atoll_api::durability::{WAKE_ON_REQUEST, wakes_on_request};
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_api_rest::{SandboxState, Timestamp};
+use atoll_consensus::state::region::SandboxRecord;
+use atoll_ops::SandboxView;
+use atoll_ops::builds::is_build;
+use atoll_ops::public_state::state_of;
+
+use super::model::{LifecyclePolicy, Reference, Sandbox};
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::present as first;
+use crate::common::vocabulary::Vocabulary;
+
+pub(super) const CLASS: &str = "linux";
+const MIB_PER_GIB: u64 = 1024;
+const MS_PER_MINUTE: u64 = 60_000;
+/// The SDK finds sandboxes by this label.
+pub(super) const NAME_LABEL: &str = "name";
+
+pub(super) fn status(view: &SandboxView) -> &'static str {
+    let record = &view.record;
+    match state_of(view) {
+        // It goes on elsewhere as soon as the region has chosen another node.
+        SandboxState::Error if record.phase == Phase::Lost => {
+            if record.desired == Desired::Running && record.checkpoint.is_some() { "booting" } else { "lost" }
+        }
+        SandboxState::Error | SandboxState::BuildFailed => "failed",
+        SandboxState::Creating
+        | SandboxState::Forking
+        | SandboxState::PendingBuild
+        | SandboxState::BuildingSnapshot => "pending",
+        SandboxState::Starting | SandboxState::Restoring | SandboxState::Resuming => "booting",
+        SandboxState::Started => "running",
+        SandboxState::Stopping => "stopping",
+        SandboxState::Stopped | SandboxState::Archiving | SandboxState::Archived => "stopped",
+        SandboxState::Pausing => "pausing",
+        SandboxState::Paused => "paused",
+        SandboxState::Destroying => "deleting",
+        SandboxState::Destroyed => "deleted",
+        SandboxState::Snapshotting | SandboxState::Resizing => match record.phase {
+            Phase::Running => "running",
+            Phase::Paused => "paused",
+            _ => "stopped",
+        },
+    }
+}
+
+pub(super) fn sandbox(state: &RestState, visitor: &Visitor, view: SandboxView) -> Sandbox {
+    let (status, lifecycle_policy) = (status(&view), lifecycle(&view));
+    let image_build_id = view.build.as_ref().map(|build| build.snapshot_id.to_string());
+    let image = image(&view);
+    let labels = labels(&view.record);
+    // The first interface has the words for why it does not run.
+    let told = first::sandbox(view, &visitor.door, Vocabulary::WHOLE);
+    let cores = f64::from(told.cpu) / 2.0;
+    let (memory_mib, disk_mib) = (u64::from(told.memory) * MIB_PER_GIB, u64::from(told.disk) * MIB_PER_GIB);
+    Sandbox {
+        id: told.id,
+        name: told.name,
+        status,
+        class: CLASS,
+        region_id: told.target,
+        cpu: cores,
+        cores_max: cores,
+        memory_mib,
+        memory_max_mib: memory_mib,
+        disk_mib,
+        disk_max_mib: disk_mib,
+        port_map: Vec::new(),
+        labels,
+        persistent: true,
+        spot: false,
+        kvm: false,
+        user: told.user,
+        image,
+        image_build_id,
+        error: told.error_reason,
+        forked_from: told.parent_id,
+        lifecycle_policy,
+        created_at: told.created_at,
+        updated_at: told.updated_at,
+        last_activity_at: told.last_activity_at,
+        toolbox_proxy_url: visitor.door.toolbox_v2(),
+        ssh_gateway_host: state.settings.ssh_host.clone(),
+        ssh_gateway_port: state.settings.ssh_port,
+    }
+}
+
+/// A build's name is of no use to anybody, so its id takes its place.
+pub(super) fn image(view: &SandboxView) -> Option<Reference> {
+    let name = &view.record.spec.snapshot;
+    match (&view.build, is_build(name)) {
+        (Some(build), _) => Some(Reference { id: build.snapshot_id.to_string(), name: String::new() }),
+        (None, true) => None,
+        (None, false) => Some(Reference { id: name.clone(), name: name.clone() }),
+    }
+}
+
+pub(super) fn lifecycle(view: &SandboxView) -> LifecyclePolicy {
+    let record = &view.record;
+    let last_activity_ms = view.last_activity_at_ms.max(record.created_at_ms);
+    let (minutes, action) = match (record.auto_pause_minutes, record.auto_stop_minutes) {
+        (0, 0) => (None, None),
+        (0, minutes) => {
+            (Some(minutes), Some(if record.auto_delete_minutes == 0 { "delete" } else { "stop" }))
+        }
+        (minutes, 0) => (Some(minutes), Some("pause")),
+        (pause, stop) => (Some(pause.min(stop)), Some(if pause <= stop { "pause" } else { "stop" })),
+    };
+    let idle_ms = minutes.map(|minutes| u64::from(minutes) * MS_PER_MINUTE);
+    LifecyclePolicy {
+        timeout_at: record.destroy_at_ms.map(Timestamp),
+        on_timeout: record.destroy_at_ms.map(|_| "delete"),
+        idle_expiry_seconds: idle_ms.map(|ms| ms / 1000),
+        on_idle_timeout: action,
+        idle_timeout_at: idle_ms
+            .filter(|_| record.phase == Phase::Running)
+            .map(|ms| Timestamp(last_activity_ms.saturating_add(ms))),
+        last_activity_at: Timestamp(last_activity_ms),
+        wake_on_request: wakes_on_request(&record.labels).unwrap_or_default(),
+    }
+}
+
+/// The sandbox's name is among them, whoever has created it. Whether it wakes is part of its lifecycle policy here.
+pub(super) fn labels(record: &SandboxRecord) -> BTreeMap<String, String> {
+    let mut labels = record.labels.clone();
+    labels.remove(WAKE_ON_REQUEST);
+    labels.entry(NAME_LABEL.to_owned()).or_insert_with(|| record.name.clone());
+    labels
+}
+
+/// Without the label that says nothing but the sandbox's name.
+pub(super) fn without_name(
+    mut labels: BTreeMap<String, String>,
+    name: Option<&str>,
+) -> BTreeMap<String, String> {
+    if labels.get(NAME_LABEL).map(String::as_str) == name {
+        labels.remove(NAME_LABEL);
+    }
+    labels
+}

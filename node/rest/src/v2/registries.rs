@@ -1,0 +1,98 @@
+//! The registries that images are imported from, by host.
+
+use atoll_api_rest::Timestamp;
+use atoll_consensus::state::cluster::RegistryRecord;
+use atoll_ops::catalogue as ask;
+use axum::Json;
+use http::StatusCode;
+use uuid::Uuid;
+
+use super::model::{PutRegistry, Registry, RegistryPage};
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Segments};
+use crate::v1::registries::wish;
+
+/// All of them are a user and a password.
+const KINDS: [&str; 3] = ["basic", "ghcr", "gcr"];
+
+#[utoipa::path(
+    get, path = "/registries", operation_id = "listRegistries", tag = "registries", security(("bearer" = [])),
+    responses((status = 200, body = RegistryPage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn list(visitor: Visitor) -> Result<Json<RegistryPage>, ApiError> {
+    let mut all = visitor.ask(ask::ListRegistries {}).await?;
+    all.sort_by(|(_, a), (_, b)| (a.created_at_ms, &a.host).cmp(&(b.created_at_ms, &b.host)));
+    Ok(Json(RegistryPage { registries: all.into_iter().map(|(_, registry)| shown(registry)).collect() }))
+}
+
+#[utoipa::path(
+    get, path = "/registries/{host}", operation_id = "getRegistry", tag = "registries", security(("bearer" = [])),
+    params(("host" = String, Path)),
+    responses((status = 200, body = Registry), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Registry>, ApiError> {
+    let host = path.text("host")?;
+    let (_, registry) = at(&visitor, host).await?.ok_or_else(|| not_found(host))?;
+    Ok(Json(shown(registry)))
+}
+
+/// Sets the user and the password for a registry.
+#[utoipa::path(
+    put, path = "/registries/{host}", operation_id = "setRegistry", tag = "registries", security(("bearer" = [])),
+    params(("host" = String, Path)), request_body = PutRegistry,
+    responses((status = 200, body = Registry), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn put(
+    visitor: Visitor,
+    path: Segments,
+    Body(asked): Body<PutRegistry>,
+) -> Result<Json<Registry>, ApiError> {
+    let PutRegistry { username, kind, password, description } = asked;
+    if let Some(kind) = kind.filter(|kind| !KINDS.contains(&kind.as_str())) {
+        return Err(ApiError::Unsupported(format!("the kind {kind}")));
+    }
+    let host = path.text("host")?;
+    let before = at(&visitor, host).await?;
+    // The first interface calls it a name, and demands one.
+    let name = description.filter(|text| !text.is_empty()).unwrap_or_else(|| host.to_owned());
+    let registry = wish(name, host.to_owned(), username, password, None)?;
+    let (_, registry) = match before {
+        Some((registry_id, _)) => visitor.ask(ask::UpdateRegistry { registry_id, registry }).await?,
+        None => visitor.ask(ask::CreateRegistry(registry)).await?,
+    };
+    Ok(Json(shown(registry)))
+}
+
+#[utoipa::path(
+    delete, path = "/registries/{host}", operation_id = "deleteRegistry", tag = "registries", security(("bearer" = [])),
+    params(("host" = String, Path)),
+    responses((status = 204), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    let host = path.text("host")?;
+    let (registry_id, _) = at(&visitor, host).await?.ok_or_else(|| not_found(host))?;
+    visitor.ask(ask::DeleteRegistry { registry_id }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn at(visitor: &Visitor, host: &str) -> Result<Option<(Uuid, RegistryRecord)>, ApiError> {
+    let all = visitor.ask(ask::ListRegistries {}).await?;
+    Ok(all.into_iter().find(|(_, registry)| registry.host.eq_ignore_ascii_case(host)))
+}
+
+fn not_found(host: &str) -> ApiError {
+    ApiError::NotFound(format!("there is no user for the registry {host}"))
+}
+
+fn shown(registry: RegistryRecord) -> Registry {
+    let RegistryRecord { name, host, username, created_at_ms, updated_at_ms, .. } = registry;
+    Registry {
+        description: if name == host { String::new() } else { name },
+        host,
+        username,
+        kind: KINDS[0],
+        created_at: Timestamp(created_at_ms),
+        updated_at: Timestamp(updated_at_ms),
+    }
+}

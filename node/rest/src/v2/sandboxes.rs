@@ -1,0 +1,332 @@
+//! Sandboxes: their lifecycle. Changes answer when they are made, or after 30 s; clients wait for the rest by `waiting`.
+
+use std::time::Duration;
+
+use atoll_api::durability::WAKE_ON_REQUEST;
+use atoll_api_rest::Timestamp;
+use atoll_common::clock::now_ms;
+use atoll_ops::{Ask, SandboxReference, SandboxView, sandboxes as ask};
+use axum::Json;
+use axum::extract::State;
+use http::{HeaderMap, StatusCode};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+
+use super::model::{
+    CaptureImage, CreateSandbox, Created, ForkSandbox, Forked, Labels, Operation, Sandbox, SandboxPage,
+    SetLabels,
+};
+use super::{access, create, images, present, search, waiting};
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::idempotency;
+use crate::common::input::{Body, NAME_CHARS_MAX, Queries, Segments};
+use crate::v1::create::{given, labels as checked_labels, sandbox_name};
+
+/// A create answers by then, whatever state the sandbox is in.
+const WAIT_CAP_S: u64 = 30;
+/// Clients must see that a sandbox has stopped before they take it for restarted. One that is far away, and opens a connection first, needs
+/// a second and more for that.
+const STOPPED_FOR: Duration = Duration::from_secs(3);
+
+/// Creates a sandbox, or returns the one that a request with the same `Idempotency-Key` has created.
+#[utoipa::path(
+    post, path = "/sandboxes", operation_id = "createSandbox", tag = "sandboxes", security(("bearer" = [])),
+    params(("Idempotency-Key" = Option<String>, Header)), request_body = CreateSandbox,
+    responses((status = 202, body = Created), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn create(
+    visitor: Visitor,
+    headers: HeaderMap,
+    Body(body): Body<Value>,
+) -> Result<(StatusCode, Json<Created>), ApiError> {
+    let wish = parsed(&body)?;
+    make(&visitor, &headers, &body, wish, Beginning::Afresh).await
+}
+
+/// What a new sandbox begins with, besides its files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Beginning {
+    Afresh,
+    /// What ran in the sandbox that its snapshot was made of, if that can be had.
+    FromMemory,
+}
+
+pub(super) fn parsed<T: DeserializeOwned>(body: &Value) -> Result<T, ApiError> {
+    T::deserialize(body).map_err(|error| ApiError::Invalid(format!("the body: {error}")))
+}
+
+/// `body` is what the client has sent, by which the same wish is known again.
+pub(super) async fn make(
+    visitor: &Visitor,
+    headers: &HeaderMap,
+    body: &Value,
+    wish: CreateSandbox,
+    beginning: Beginning,
+) -> Result<(StatusCode, Json<Created>), ApiError> {
+    let request = idempotency::request(headers, body)?;
+    let image = given(wish.image.clone());
+    let goes_on = beginning == Beginning::FromMemory;
+    let verb = atoll_ops::CreateSandbox { request, goes_on, ..create::parse(wish)? };
+    let view = match visitor.ask(ask::Create(verb)).await {
+        Ok(view) => view,
+        Err(error) => return Err(images::why_unusable(visitor, image, error).await),
+    };
+    idempotency::is_answer_to(&view, request)?;
+    let expires_at_ms = now_ms() + access::TTL_S_DEFAULT * 1000;
+    let grant = ask::GrantAccess {
+        sandbox: view.sandbox_id.into(),
+        operations: access::grantable(&visitor.caller),
+        ports: None,
+        expires_at_ms,
+    };
+    // Clients ask for one when there is none.
+    let access_token = visitor.ask(grant).await.ok().map(|token| token.0);
+    Ok((
+        StatusCode::ACCEPTED,
+        Json(Created {
+            id: view.sandbox_id,
+            name: view.record.name.clone(),
+            status: present::status(&view),
+            toolbox_proxy_url: visitor.door.toolbox_v2(),
+            wait_cap_seconds: WAIT_CAP_S,
+            access_token_expires_at: access_token.as_ref().map(|_| Timestamp(expires_at_ms)),
+            access_token,
+            image: present::image(&view),
+            lifecycle_policy: present::lifecycle(&view),
+        }),
+    ))
+}
+
+/// Lists the sandboxes of all regions, the newest first.
+#[utoipa::path(
+    get, path = "/sandboxes", operation_id = "listSandboxes", tag = "sandboxes", security(("bearer" = [])),
+    params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query, minimum = 1, maximum = 200)),
+    responses((status = 200, body = SandboxPage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn list(
+    state: State<RestState>,
+    visitor: Visitor,
+    queries: Queries,
+) -> Result<Json<SandboxPage>, ApiError> {
+    search::search(state, visitor, queries).await
+}
+
+/// Returns a sandbox; with `wait` or `wait_exact`, not before it has that status or can no longer have it.
+#[utoipa::path(
+    get, path = "/sandboxes/{id}", operation_id = "getSandbox", tag = "sandboxes", security(("bearer" = [])),
+    params(
+        ("id" = String, Path), ("wait" = Option<String>, Query), ("wait_exact" = Option<String>, Query),
+        ("timeout_ms" = Option<u32>, Query, description = "30000 when left out"),
+    ),
+    responses((status = 200, body = Sandbox), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn read(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<Sandbox>, ApiError> {
+    let sandbox = named(&path)?;
+    let mut found = waiting::until(&state, &visitor, vec![sandbox], &queries).await?;
+    let view = found.pop().ok_or_else(|| ApiError::NotFound("sandbox not found".to_owned()))?;
+    Ok(Json(present::sandbox(&state, &visitor, view)))
+}
+
+#[utoipa::path(
+    delete, path = "/sandboxes/{id}", operation_id = "deleteSandbox", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Accepted {
+    change(&visitor, ask::Delete { sandbox: named(&path)? }).await
+}
+
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/start", operation_id = "startSandbox", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn start(visitor: Visitor, path: Segments) -> Accepted {
+    change(&visitor, ask::Start { sandbox: named(&path)? }).await
+}
+
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/stop", operation_id = "stopSandbox", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn stop(visitor: Visitor, path: Segments) -> Accepted {
+    change(&visitor, ask::Stop { sandbox: named(&path)?, force: false }).await
+}
+
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/pause", operation_id = "pauseSandbox", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn pause(visitor: Visitor, path: Segments) -> Accepted {
+    change(&visitor, ask::Pause { sandbox: named(&path)? }).await
+}
+
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/resume", operation_id = "resumeSandbox", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn resume(visitor: Visitor, path: Segments) -> Accepted {
+    change(&visitor, ask::Start { sandbox: named(&path)? }).await
+}
+
+/// Stops a running sandbox and starts it again with its files. Answers when it has stopped.
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/restart", operation_id = "restartSandbox", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn restart(visitor: Visitor, path: Segments) -> Accepted {
+    const EPHEMERAL: i32 = 0;
+    let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
+    if present::status(&view) != "running" || view.record.auto_delete_minutes == EPHEMERAL {
+        let message = "only a running sandbox that is not deleted when it stops can be restarted".to_owned();
+        return Err(ApiError::Coded { status: StatusCode::CONFLICT, code: "CONFLICT", message });
+    }
+    let sandbox: SandboxReference = view.sandbox_id.into();
+    let (told, stopped) = oneshot::channel();
+    // Goes on when the caller has gone. If this node ends meanwhile, the sandbox stays stopped, which clients see.
+    tokio::spawn(async move {
+        let _ = told.send(change(&visitor, ask::Stop { sandbox: sandbox.clone(), force: false }).await);
+        tokio::time::sleep(STOPPED_FOR).await;
+        if let Err(error) = visitor.ask(ask::Start { sandbox }).await {
+            tracing::warn!(sandbox_id = %view.sandbox_id, %error, "a sandbox that was to be restarted does not start");
+        }
+    });
+    stopped.await.unwrap_or_else(|_| Err(ApiError::Bug("a restart has ended without an answer".to_owned())))
+}
+
+/// Creates a sandbox with a copy of this one's files, which goes on from its memory if it runs, or is paused, on gVisor.
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/fork", operation_id = "forkSandbox", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)), request_body = ForkSandbox,
+    responses((status = 202, body = Forked), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn fork(
+    visitor: Visitor,
+    path: Segments,
+    headers: HeaderMap,
+    Body(asked): Body<ForkSandbox>,
+) -> Result<(StatusCode, Json<Forked>), ApiError> {
+    let name = given(asked.name).map(sandbox_name).transpose()?;
+    let parent = visitor.ask(ask::Get { sandbox: named(&path)? }).await?.sandbox_id;
+    let mut wish = json!({ "fork": parent, "name": name });
+    // Releases that did not know it left it out.
+    if let Some(memory) = asked.memory {
+        wish["memory"] = memory.into();
+    }
+    let request = idempotency::request(&headers, &wish)?;
+    let view = visitor.ask(ask::Fork { sandbox: parent.into(), name, request, memory: asked.memory }).await?;
+    idempotency::is_answer_to(&view, request)?;
+    let forked = Forked {
+        id: view.sandbox_id,
+        status: present::status(&view),
+        forked_from: parent,
+        toolbox_proxy_url: visitor.door.toolbox_v2(),
+    };
+    Ok((StatusCode::ACCEPTED, Json(forked)))
+}
+
+/// Replaces all labels.
+#[utoipa::path(
+    put, path = "/sandboxes/{id}/labels", operation_id = "setLabels", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)), request_body = SetLabels,
+    responses((status = 200, body = Labels), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn set_labels(
+    visitor: Visitor,
+    path: Segments,
+    Body(SetLabels { labels }): Body<SetLabels>,
+) -> Result<Json<Labels>, ApiError> {
+    let before = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
+    let mut labels = checked_labels(present::without_name(labels, Some(&before.record.name)))?;
+    if let Some(wake) = before.record.labels.get(WAKE_ON_REQUEST) {
+        labels.entry(WAKE_ON_REQUEST.to_owned()).or_insert_with(|| wake.clone());
+    }
+    let view = visitor.ask(ask::SetLabels { sandbox: before.sandbox_id.into(), labels }).await?;
+    Ok(Json(Labels { id: view.sandbox_id, labels: present::labels(&view.record) }))
+}
+
+/// Returns what the image's own program has printed.
+#[utoipa::path(
+    get, path = "/sandboxes/{id}/logs", operation_id = "getSandboxLogs", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 200, content_type = "text/plain", body = String), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn logs(visitor: Visitor, path: Segments) -> Result<String, ApiError> {
+    let said = visitor.ask(ask::EntrypointLogs { sandbox: named(&path)? }).await?.0;
+    said.ok_or_else(|| ApiError::Coded {
+        status: StatusCode::CONFLICT,
+        code: "CONFLICT",
+        message: "the sandbox does not run, and only there is its log: start it first".to_owned(),
+    })
+}
+
+/// Makes an image of the sandbox's files.
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/images", operation_id = "captureImage", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)), request_body = CaptureImage,
+    responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn capture(visitor: Visitor, path: Segments, Body(asked): Body<CaptureImage>) -> Accepted {
+    capture_with(visitor, path, asked, None).await
+}
+
+pub(super) async fn capture_with(
+    visitor: Visitor,
+    path: Segments,
+    asked: CaptureImage,
+    memory: Option<bool>,
+) -> Accepted {
+    if asked.idle_expiry_seconds.is_some() {
+        return Err(ApiError::Unsupported("idle_expiry_seconds".to_owned()));
+    }
+    let sandbox = named(&path)?;
+    let name = match given(asked.name) {
+        Some(name) => images::name_of_new(name)?,
+        None => format!("capture-{}", uuid::Uuid::new_v4().simple()),
+    };
+    let captured = visitor.ask(ask::Snapshot { sandbox, name: name.clone(), memory }).await;
+    captured.map_err(images::name_taken)?;
+    // It gets its name when the files are read, and a large sandbox takes longer than this answer is held.
+    let reading = |error| match error {
+        ApiError::Coded { code: "IMAGE_NOT_FOUND", .. } => ApiError::Coded {
+            status: StatusCode::CONFLICT,
+            code: "SNAPSHOT_IN_PROGRESS",
+            message: format!("the sandbox's files are still being read; look for {name} in a minute"),
+        },
+        other => other,
+    };
+    let (_, record) = images::named(&visitor, name.clone()).await.map_err(reading)?;
+    Ok((
+        StatusCode::ACCEPTED,
+        Json(Operation { id: record.id.to_string(), status: images::status(&record.state) }),
+    ))
+}
+
+pub(super) type Accepted = Result<(StatusCode, Json<Operation>), ApiError>;
+
+async fn change(visitor: &Visitor, verb: impl Ask<Answer = SandboxView>) -> Accepted {
+    let view = visitor.ask(verb).await?;
+    let done = Operation { id: view.sandbox_id.to_string(), status: present::status(&view) };
+    Ok((StatusCode::ACCEPTED, Json(done)))
+}
+
+/// Text that is too long for a name is reported as an unknown sandbox, not as malformed.
+pub(super) fn named(path: &Segments) -> Result<SandboxReference, ApiError> {
+    let text = path.text("id")?;
+    match text.chars().count() > NAME_CHARS_MAX {
+        true => Err(ApiError::NotFound("sandbox not found".to_owned())),
+        false => Ok(SandboxReference::parse(text)),
+    }
+}

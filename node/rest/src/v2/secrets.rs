@@ -1,0 +1,198 @@
+//! Secrets by name, and which of them a sandbox has.
+
+use std::collections::BTreeMap;
+
+use atoll_api_rest::{Timestamp, UpdateSecret};
+use atoll_consensus::state::cluster::SecretRecord;
+use atoll_ops::{SandboxView, catalogue, sandboxes as ask};
+use axum::Json;
+use axum::response::{IntoResponse, Response};
+use http::header::{ETAG, IF_NONE_MATCH};
+use http::{HeaderMap, StatusCode};
+use uuid::Uuid;
+
+use super::create::by_variable;
+use super::images::Page;
+use super::model::{PutSecret, SandboxSecrets, Secret, SecretBinding, SecretPage, SetSandboxSecrets};
+use super::network::{etag, expect, revision};
+use super::sandboxes;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Queries, Segments};
+use crate::v1::secrets::{by_variable as checked, secret_name, wish};
+
+/// For any host. The first interface has an empty list for it.
+const ANY: &str = "*";
+
+#[utoipa::path(
+    get, path = "/secrets", operation_id = "listSecrets", tag = "secrets", security(("bearer" = [])),
+    params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query)),
+    responses((status = 200, body = SecretPage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<SecretPage>, ApiError> {
+    search(visitor, queries).await
+}
+
+#[utoipa::path(
+    get, path = "/secrets/search", operation_id = "searchSecrets", tag = "secrets", security(("bearer" = [])),
+    params(
+        ("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query), ("q" = Option<String>, Query, description = "part of the name"),
+        ("name" = Option<String>, Query), ("name_prefix" = Option<String>, Query), ("allowed_domain" = Option<String>, Query),
+    ),
+    responses((status = 200, body = SecretPage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn search(visitor: Visitor, queries: Queries) -> Result<Json<SecretPage>, ApiError> {
+    let (part, prefix) =
+        (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
+    let (name, domain) = (queries.text("name")?, queries.text("allowed_domain")?);
+    let all = visitor.ask(catalogue::ListSecrets {}).await?;
+    let mut all: Vec<Secret> = all.into_iter().map(|(_, secret)| shown(secret)).collect();
+    all.retain(|secret| {
+        secret.name.contains(part)
+            && secret.name.starts_with(prefix)
+            && name.is_none_or(|name| name == secret.name)
+            && domain.is_none_or(|domain| secret.allowed_domains.iter().any(|allowed| allowed == domain))
+    });
+    all.sort_by(|a, b| (b.created_at, &a.name).cmp(&(a.created_at, &b.name)));
+    let Page { items, next_cursor, total } = Page::of(all, &queries)?;
+    Ok(Json(SecretPage { secrets: items, next_cursor, total, total_relation: "eq" }))
+}
+
+#[utoipa::path(
+    get, path = "/secrets/{name}", operation_id = "getSecret", tag = "secrets", security(("bearer" = [])),
+    params(("name" = String, Path)),
+    responses((status = 200, body = Secret), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Secret>, ApiError> {
+    let name = path.text("name")?;
+    let (_, secret) = named(&visitor, name).await?.ok_or_else(|| not_found(name))?;
+    Ok(Json(shown(secret)))
+}
+
+/// Creates or replaces a secret. Its value holds for the next request of every sandbox that has it.
+#[utoipa::path(
+    put, path = "/secrets/{name}", operation_id = "setSecret", tag = "secrets", security(("bearer" = [])),
+    params(("name" = String, Path), ("If-None-Match" = Option<String>, Header, description = "*: only if there is none of this name")),
+    request_body = PutSecret,
+    responses((status = 200, body = Secret), (status = 201, body = Secret), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn put(
+    visitor: Visitor,
+    path: Segments,
+    headers: HeaderMap,
+    Body(asked): Body<PutSecret>,
+) -> Result<(StatusCode, Json<Secret>), ApiError> {
+    let name = secret_name(path.text("name")?.to_owned())?;
+    let PutSecret { value, allowed_domains, description } = asked;
+    let hosts = allowed_domains.unwrap_or_default();
+    if hosts.is_empty() {
+        return Err(ApiError::Invalid(
+            "allowed_domains must name who may get the value, or \"*\"".to_owned(),
+        ));
+    }
+    let hosts = if hosts == [ANY] { Vec::new() } else { hosts };
+    let secret =
+        wish(UpdateSecret { value: Some(value), description, hosts: Some(hosts), everywhere: None })?;
+    let before = named(&visitor, &name).await?;
+    if before.is_some() && headers.get(IF_NONE_MATCH).is_some_and(|tag| tag == ANY) {
+        return Err(ApiError::Coded {
+            status: StatusCode::PRECONDITION_FAILED,
+            code: "SECRET_ALREADY_EXISTS",
+            message: format!("there is a secret {name} already"),
+        });
+    }
+    let (status, (_, record)) = match before {
+        Some((secret_id, _)) => {
+            (StatusCode::OK, visitor.ask(catalogue::UpdateSecret { secret_id, secret }).await?)
+        }
+        None => (StatusCode::CREATED, visitor.ask(catalogue::CreateSecret { name, secret }).await?),
+    };
+    Ok((status, Json(shown(record))))
+}
+
+#[utoipa::path(
+    delete, path = "/secrets/{name}", operation_id = "deleteSecret", tag = "secrets", security(("bearer" = [])),
+    params(("name" = String, Path)),
+    responses((status = 204), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    let name = path.text("name")?;
+    let (secret_id, _) = named(&visitor, name).await?.ok_or_else(|| not_found(name))?;
+    visitor.ask(catalogue::DeleteSecret { secret_id }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn named(visitor: &Visitor, name: &str) -> Result<Option<(Uuid, SecretRecord)>, ApiError> {
+    Ok(visitor.ask(catalogue::ListSecrets {}).await?.into_iter().find(|(_, secret)| secret.name == name))
+}
+
+fn not_found(name: &str) -> ApiError {
+    ApiError::NotFound(format!("Secret {name} not found"))
+}
+
+fn shown(secret: SecretRecord) -> Secret {
+    let SecretRecord { name, description, hosts, created_at_ms, updated_at_ms, .. } = secret;
+    Secret {
+        cursor: name.clone(),
+        name,
+        description: description.unwrap_or_default(),
+        allowed_domains: if hosts.is_empty() { vec![ANY.to_owned()] } else { hosts },
+        created_at: Timestamp(created_at_ms),
+        updated_at: Timestamp(updated_at_ms),
+    }
+}
+
+#[utoipa::path(
+    get, path = "/sandboxes/{id}/secrets", operation_id = "getSandboxSecrets", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 200, body = SandboxSecrets), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn of_sandbox(visitor: Visitor, path: Segments) -> Result<Response, ApiError> {
+    let view = visitor.ask(ask::Get { sandbox: sandboxes::named(&path)? }).await?;
+    attached(&visitor, &view).await
+}
+
+/// Replaces all secrets of a sandbox. Programs that start from then on have the variables.
+#[utoipa::path(
+    put, path = "/sandboxes/{id}/secrets", operation_id = "setSandboxSecrets", tag = "sandboxes", security(("bearer" = [])),
+    params(("id" = String, Path), ("If-Match" = String, Header)), request_body = SetSandboxSecrets,
+    responses((status = 202, body = SandboxSecrets), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn replace_of_sandbox(
+    visitor: Visitor,
+    path: Segments,
+    headers: HeaderMap,
+    Body(SetSandboxSecrets { secrets }): Body<SetSandboxSecrets>,
+) -> Result<Response, ApiError> {
+    let sandbox = sandboxes::named(&path)?;
+    let secrets = checked(vec![by_variable(secrets)])?;
+    let before = visitor.ask(ask::Get { sandbox: sandbox.clone() }).await?;
+    expect(&headers, revision(&before.record.spec.secrets), "STALE_SECRETS_REVISION")?;
+    let view = visitor.ask(ask::SetSecrets { sandbox, secrets }).await?;
+    Ok((StatusCode::ACCEPTED, attached(&visitor, &view).await?).into_response())
+}
+
+async fn attached(visitor: &Visitor, view: &SandboxView) -> Result<Response, ApiError> {
+    let attached = &view.record.spec.secrets;
+    let names: BTreeMap<Uuid, String> = match attached.is_empty() {
+        true => BTreeMap::new(),
+        false => {
+            let all = visitor.ask(catalogue::ListSecrets {}).await?;
+            all.into_iter().map(|(id, secret)| (id, secret.name)).collect()
+        }
+    };
+    // One that was deleted since has no variable any more.
+    let bindings: Vec<SecretBinding> = attached
+        .iter()
+        .filter_map(|(env, id)| Some(SecretBinding { name: names.get(id)?.clone(), env: env.clone() }))
+        .collect();
+    let revision = revision(attached);
+    let answer = SandboxSecrets {
+        secrets: bindings.iter().map(|binding| binding.name.clone()).collect(),
+        bindings,
+        desired_revision: revision,
+        applied_revision: revision,
+        status: "applied",
+    };
+    Ok(([(ETAG, etag(revision))], Json(answer)).into_response())
+}

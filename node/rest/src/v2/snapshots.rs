@@ -1,0 +1,164 @@
+//! Snapshots of sandboxes, which are the images that were made of one. They have its files, and on gVisor what ran there.
+
+use atoll_api_rest::Timestamp;
+use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource};
+use atoll_ops::VerbError;
+use axum::Json;
+use axum::extract::State;
+use http::{HeaderMap, StatusCode};
+use serde_json::Value;
+
+use super::images::{self, Page};
+use super::model::{
+    CaptureImage, CreateFromSnapshot, CreateSandbox, CreateSnapshot, Created, Operation, Snapshot,
+    SnapshotPage,
+};
+use super::present::CLASS;
+use super::sandboxes::{self, Accepted, Beginning};
+use crate::RestState;
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Queries, Segments};
+
+/// Makes a snapshot of the sandbox's files, and of its memory if it runs, or is paused, on gVisor. Others can be created from it.
+#[utoipa::path(
+    post, path = "/sandboxes/{id}/snapshots", operation_id = "createSnapshot", tag = "snapshots", security(("bearer" = [])),
+    params(("id" = String, Path)), request_body = CreateSnapshot,
+    responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn make(
+    visitor: Visitor,
+    path: Segments,
+    Body(CreateSnapshot { name }): Body<CreateSnapshot>,
+) -> Accepted {
+    if name.is_empty() {
+        return Err(ApiError::Invalid("name must not be empty".to_owned()));
+    }
+    let asked = CaptureImage { name: Some(name), ..CaptureImage::default() };
+    sandboxes::capture_with(visitor, path, asked, Some(true)).await
+}
+
+/// Creates a sandbox with the files of a snapshot. It goes on from the snapshot's memory, if that has any and a node has the same gVisor.
+#[utoipa::path(
+    post, path = "/sandboxes/from-snapshot", operation_id = "createSandboxFromSnapshot", tag = "snapshots", security(("bearer" = [])),
+    params(("Idempotency-Key" = Option<String>, Header)), request_body = CreateFromSnapshot,
+    responses((status = 202, body = Created), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn create_from(
+    visitor: Visitor,
+    headers: HeaderMap,
+    Body(body): Body<Value>,
+) -> Result<(StatusCode, Json<Created>), ApiError> {
+    let CreateFromSnapshot { snapshot, name, labels, lifecycle_policy, ports, region_id, .. } =
+        sandboxes::parsed(&body)?;
+    let (image, _) = of_a_sandbox(&visitor, snapshot).await?;
+    let wish = CreateSandbox {
+        image: Some(image),
+        name,
+        labels,
+        lifecycle_policy,
+        ports,
+        region_id,
+        ..CreateSandbox::default()
+    };
+    let made = sandboxes::make(&visitor, &headers, &body, wish, Beginning::FromMemory);
+    made.await.map_err(of_snapshots)
+}
+
+#[utoipa::path(
+    get, path = "/snapshots", operation_id = "listSnapshots", tag = "snapshots", security(("bearer" = [])),
+    params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query), ("name" = Option<String>, Query), ("sandbox_id" = Option<String>, Query)),
+    responses((status = 200, body = SnapshotPage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<SnapshotPage>, ApiError> {
+    search(visitor, queries).await
+}
+
+#[utoipa::path(
+    get, path = "/snapshots/search", operation_id = "searchSnapshots", tag = "snapshots", security(("bearer" = [])),
+    params(
+        ("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query), ("q" = Option<String>, Query, description = "part of the name"),
+        ("name" = Option<String>, Query), ("name_prefix" = Option<String>, Query), ("sandbox_id" = Option<String>, Query),
+    ),
+    responses((status = 200, body = SnapshotPage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn search(visitor: Visitor, queries: Queries) -> Result<Json<SnapshotPage>, ApiError> {
+    let mut all = images::matching(&visitor, &queries).await?;
+    all.retain(|(_, record)| matches!(record.source, SnapshotSource::Sandbox { .. }));
+    let Page { items, next_cursor, total } = Page::of(all, &queries)?;
+    let snapshots = items.into_iter().map(|(name, record)| shown(name, record)).collect();
+    Ok(Json(SnapshotPage { snapshots, next_cursor, total, total_relation: "eq" }))
+}
+
+/// Returns a snapshot by id or name; with `wait=ready`, not before it can be used or has failed.
+#[utoipa::path(
+    get, path = "/snapshots/{id}", operation_id = "getSnapshot", tag = "snapshots", security(("bearer" = [])),
+    params(("id" = String, Path), ("wait" = Option<String>, Query), ("timeout_ms" = Option<u32>, Query)),
+    responses((status = 200, body = Snapshot), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn read(
+    State(state): State<RestState>,
+    visitor: Visitor,
+    path: Segments,
+    queries: Queries,
+) -> Result<Json<Snapshot>, ApiError> {
+    let (name, _) = of_a_sandbox(&visitor, images::reference(&path)?).await?;
+    let (name, record) = images::when_ready(&state, &visitor, name, &queries).await.map_err(of_snapshots)?;
+    Ok(Json(shown(name, record)))
+}
+
+/// Sandboxes that were created from it are kept.
+#[utoipa::path(
+    delete, path = "/snapshots/{id}", operation_id = "deleteSnapshot", tag = "snapshots", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 204), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+    of_a_sandbox(&visitor, images::reference(&path)?).await?;
+    images::delete(visitor, path).await.map_err(of_snapshots)
+}
+
+async fn of_a_sandbox(visitor: &Visitor, id_or_name: String) -> Result<(String, SnapshotRecord), ApiError> {
+    let found = images::named(visitor, id_or_name).await.map_err(of_snapshots)?;
+    match found.1.source {
+        SnapshotSource::Sandbox { .. } => Ok(found),
+        _ => Err(of_snapshots(ApiError::Verb(VerbError::NotFound("snapshot not found".to_owned())))),
+    }
+}
+
+/// The same with the codes that clients know for snapshots.
+fn of_snapshots(error: ApiError) -> ApiError {
+    match error {
+        ApiError::Coded { code: "IMAGE_NOT_READY", status, message } => {
+            ApiError::Coded { status, code: "SNAPSHOT_NOT_READY", message }
+        }
+        ApiError::Coded { code: "IMAGE_NOT_FOUND", message, .. }
+        | ApiError::Verb(VerbError::NotFound(message)) => {
+            ApiError::Coded { status: StatusCode::NOT_FOUND, code: "SNAPSHOT_NOT_FOUND", message }
+        }
+        other => other,
+    }
+}
+
+fn shown(name: String, record: SnapshotRecord) -> Snapshot {
+    let region_ids: Vec<String> = record.regions.iter().map(ToString::to_string).collect();
+    Snapshot {
+        id: record.id.to_string(),
+        status: images::status(&record.state),
+        error: record.state.reason().map(str::to_owned),
+        class: CLASS,
+        kind: if record.memory.is_some() { "full" } else { "disk" },
+        memory_bytes: record.memory.as_ref().map(|memory| memory.bytes),
+        sandbox_id: match record.source {
+            SnapshotSource::Sandbox { sandbox_id } => Some(sandbox_id),
+            _ => None,
+        },
+        region_id: region_ids.first().cloned().unwrap_or_default(),
+        region_ids,
+        bytes: record.size_bytes,
+        created_at: Timestamp(record.created_at_ms),
+        updated_at: Timestamp(record.updated_at_ms.max(record.created_at_ms)),
+        cursor: record.id.to_string(),
+        name,
+    }
+}

@@ -1,0 +1,149 @@
+//! Volumes, by id or name.
+
+use atoll_ops::{AnyVolume, BucketKeys, BucketWish, VerbError, sandboxes as ask};
+use axum::Json;
+use http::StatusCode;
+
+use super::images::Page;
+use super::model::{BucketCredentials, BucketOptions, CreateVolume, Operation, Volume, VolumePage};
+use super::sandboxes::{Accepted, named};
+use crate::common::auth::Visitor;
+use crate::common::errors::ApiError;
+use crate::common::input::{Body, Queries, Segments};
+use crate::common::present as first;
+use crate::v1::buckets;
+use crate::v1::create::{DISK_GIB_MAX, resource, sandbox_name};
+
+/// Returns when it can be mounted.
+#[utoipa::path(
+    post, path = "/volumes", operation_id = "createVolume", tag = "volumes", security(("bearer" = [])),
+    request_body = CreateVolume,
+    responses((status = 201, body = Volume), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn make(
+    visitor: Visitor,
+    Body(asked): Body<CreateVolume>,
+) -> Result<(StatusCode, Json<Volume>), ApiError> {
+    let CreateVolume { name, r#type, size_gib, bucket } = asked;
+    match (r#type.as_deref(), bucket) {
+        (None | Some("disk"), None) => {}
+        (None | Some("bucket"), Some(bucket)) => {
+            let made = visitor.ask(ask::CreateBucket(bucket_wish(name, bucket)?)).await?;
+            return Ok((StatusCode::CREATED, Json(shown(made))));
+        }
+        (kind, _) => {
+            let message = match kind {
+                Some("bucket") => "bucket is required: your own bucket's name, endpoint and credentials",
+                _ => "type must be disk, or bucket with the field bucket",
+            };
+            return Err(ApiError::Coded {
+                status: StatusCode::BAD_REQUEST,
+                code: "UNSUPPORTED_VOLUME_TYPE",
+                message: message.to_owned(),
+            });
+        }
+    }
+    let disk_gib = resource("size_gib", size_gib, DISK_GIB_MAX)?;
+    let verb = ask::CreateVolume { name: sandbox_name(name)?, disk_gib, labels: Default::default() };
+    Ok((StatusCode::CREATED, Json(shown(AnyVolume::Disk(visitor.ask(verb).await?)))))
+}
+
+/// Its credentials are named secrets. Both kinds of addresses work with every service that Atoll knows, so `path_style` changes nothing.
+fn bucket_wish(name: String, bucket: BucketOptions) -> Result<BucketWish, ApiError> {
+    let BucketOptions { name: bucket, endpoint, region, prefix, credentials } = bucket;
+    let BucketCredentials { access_key_secret, secret_key_secret } = credentials.unwrap_or_default();
+    let (Some(access_key_id), Some(secret_access_key)) = (access_key_secret, secret_key_secret) else {
+        return Err(ApiError::Invalid(
+            "bucket.credentials: access_key_secret and secret_key_secret must name secrets that have the keys"
+                .to_owned(),
+        ));
+    };
+    let keys = BucketKeys::OfSecrets { access_key_id, secret_access_key };
+    buckets::with_keys(name, bucket, endpoint, region, prefix, false, keys)
+}
+
+#[utoipa::path(
+    get, path = "/volumes", operation_id = "listVolumes", tag = "volumes", security(("bearer" = [])),
+    params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query)),
+    responses((status = 200, body = VolumePage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<VolumePage>, ApiError> {
+    search(visitor, queries).await
+}
+
+#[utoipa::path(
+    get, path = "/volumes/search", operation_id = "searchVolumes", tag = "volumes", security(("bearer" = [])),
+    params(
+        ("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query), ("q" = Option<String>, Query, description = "part of the name"),
+        ("name" = Option<String>, Query), ("name_prefix" = Option<String>, Query),
+    ),
+    responses((status = 200, body = VolumePage), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn search(visitor: Visitor, queries: Queries) -> Result<Json<VolumePage>, ApiError> {
+    let (part, prefix) =
+        (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
+    let name = queries.text("name")?;
+    let mut all: Vec<Volume> = visitor.ask(ask::ListVolumes {}).await?.into_iter().map(shown).collect();
+    all.retain(|volume| {
+        volume.name.contains(part)
+            && volume.name.starts_with(prefix)
+            && name.is_none_or(|name| name == volume.name)
+    });
+    all.sort_by(|a, b| (b.created_at, &a.name).cmp(&(a.created_at, &b.name)));
+    let Page { items, next_cursor, total } = Page::of(all, &queries)?;
+    Ok(Json(VolumePage { volumes: items, next_cursor, total, total_relation: "eq" }))
+}
+
+#[utoipa::path(
+    get, path = "/volumes/{id}", operation_id = "getVolume", tag = "volumes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 200, body = Volume), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Volume>, ApiError> {
+    let view = visitor.ask(ask::FindVolume { volume: named(&path)? }).await.map_err(not_found)?;
+    Ok(Json(shown(view)))
+}
+
+/// Deletes a volume with its files. Refused while a sandbox mounts it, even a stopped one.
+#[utoipa::path(
+    delete, path = "/volumes/{id}", operation_id = "deleteVolume", tag = "volumes", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
+)]
+pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Accepted {
+    let volume = named(&path)?;
+    let id = volume.to_string();
+    visitor.ask(ask::DeleteVolume { volume }).await.map_err(not_found)?;
+    Ok((StatusCode::ACCEPTED, Json(Operation { id, status: "deleting" })))
+}
+
+fn not_found(error: ApiError) -> ApiError {
+    match error {
+        ApiError::Verb(VerbError::NotFound(message)) | ApiError::NotFound(message) => {
+            ApiError::Coded { status: StatusCode::NOT_FOUND, code: "VOLUME_NOT_FOUND", message }
+        }
+        other => other,
+    }
+}
+
+fn shown(view: AnyVolume) -> Volume {
+    use atoll_api_rest::VolumeState;
+    let told = first::any_volume(view);
+    Volume {
+        id: told.id.to_string(),
+        name: told.name,
+        r#type: if told.bucket.is_some() { "bucket" } else { "disk" },
+        status: match told.state {
+            VolumeState::Error => "error",
+            VolumeState::Deleting => "deleting",
+            VolumeState::Deleted => "deleted",
+            _ => "ready",
+        },
+        error: told.error_reason,
+        size_gib: told.size,
+        used_bytes: told.used_bytes,
+        created_at: told.created_at,
+        updated_at: told.updated_at,
+        cursor: told.id.to_string(),
+    }
+}

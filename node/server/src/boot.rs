@@ -1,0 +1,113 @@
+//! Starts a node in stages, each of which builds on those before it. Stopping goes through them in reverse.
+//!
+//!   replicas    the mesh, this node's replicas of the Raft groups, the cluster's keys
+//!   sandboxes   the client of the runner, the store of images, builds
+//!   control     verbs, connections into sandboxes, and the loops that carry out decisions
+//!   doors       SSH, REST, registry and edge: they open last and close first
+
+mod control;
+mod listeners;
+mod replicas;
+mod sandboxes;
+mod threads;
+
+use std::os::fd::AsFd;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use atoll_common::config::{Config, Layout};
+use atoll_common::files::private_dir;
+use listeners::Doors;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::info;
+
+use control::Control;
+use replicas::Replicas;
+use sandboxes::Sandboxes;
+
+/// How long a stopping node waits for requests in flight.
+const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
+
+/// The files that the binary carries.
+pub struct Assets {
+    /// The static executable that runs in each sandbox.
+    pub daemon: &'static [u8],
+    /// The routes of the dashboard and the manual.
+    pub pages: axum::Router,
+}
+
+/// Passed to every stage.
+struct Process {
+    config: Config,
+    layout: Layout,
+    tasks: TaskTracker,
+    /// Ends every task.
+    cancel: CancellationToken,
+}
+
+/// Runs the node until `stop`, or until one of its replicas has failed for good. Calls `on_ready` once the node serves.
+pub async fn run(config: Config, assets: Assets, on_ready: fn(), stop: CancellationToken) -> Result<()> {
+    let cancel = CancellationToken::new();
+    // A start is broken off. A node that serves has something to say first.
+    let starting = tokio::spawn({
+        let (stop, cancel) = (stop.clone(), cancel.clone());
+        async move {
+            stop.cancelled().await;
+            cancel.cancel();
+        }
+    });
+    let process = Process { layout: config.layout(), config, tasks: TaskTracker::new(), cancel };
+    let Process { config, layout, tasks, cancel } = &process;
+    private_dir(&config.data_dir).context("make the data folder private")?;
+    let _lock = lock(layout)?;
+    std::fs::write(layout.pid_file(), std::process::id().to_string()).context("write the pid file")?;
+
+    let (replicas, sandboxes, control, doors) = match start(&process, assets).await {
+        Ok(started) => started,
+        // Asked for, so the service manager is not to count it as a failure.
+        Err(error) if stop.is_cancelled() => {
+            info!("told to stop before it served: {error:#}");
+            return Ok(());
+        }
+        Err(error) => return Err(error),
+    };
+    starting.abort();
+    on_ready();
+    info!(http = %config.listen.http, ssh = %config.listen.ssh, mesh = %config.listen.mesh, "node serves");
+
+    let died = tokio::select! {
+        _ = stop.cancelled() => None,
+        cause = replicas.consensus.stopped() => Some(cause),
+    };
+
+    control.leave().await;
+    doors.close(&control).await;
+    cancel.cancel();
+    sandboxes.stop().await;
+    tasks.close();
+    let _ = tokio::time::timeout(DRAIN_DEADLINE, tasks.wait()).await;
+    replicas.stop().await;
+    let _ = std::fs::remove_file(layout.pid_file());
+    match died {
+        Some(cause) => bail!("a replica has stopped for good: {cause}"),
+        None => Ok(()),
+    }
+}
+
+async fn start(process: &Process, assets: Assets) -> Result<(Replicas, Sandboxes, Control, Doors)> {
+    let replicas = Replicas::start(process).await?;
+    let (sandboxes, reports) = Sandboxes::start(process, &replicas, assets.daemon).await?;
+    let control = Control::start(process, &replicas, &sandboxes, reports).await?;
+    let doors = Doors::open(process, &replicas, &sandboxes, &control, assets.pages).await?;
+    Ok((replicas, sandboxes, control, doors))
+}
+
+/// One process at a time: a second one would corrupt the log.
+fn lock(layout: &Layout) -> Result<std::fs::File> {
+    let path = layout.lock_file();
+    let file = std::fs::File::create(&path).with_context(|| format!("create {}", path.display()))?;
+    rustix::fs::flock(file.as_fd(), rustix::fs::FlockOperation::NonBlockingLockExclusive)
+        .with_context(|| format!("{} is in use by another node process", path.display()))?;
+    Ok(file)
+}

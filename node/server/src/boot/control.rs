@@ -1,0 +1,416 @@
+//! Third stage: verbs, connections into sandboxes, services for other nodes, and the loops that carry out decisions.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use atoll_api::ids::NodeId;
+use atoll_cluster::audit::AuditLog;
+use atoll_cluster::leader::preview_tokens::PreviewTokens;
+use atoll_cluster::leader::refill::Refill;
+use atoll_cluster::leader::region::Duties;
+use atoll_cluster::leader::webhooks::Courier;
+use atoll_cluster::leader::webhooks::reach::Reach;
+use atoll_cluster::leader::webhooks::sender::Sender;
+use atoll_cluster::mail::Mailer;
+use atoll_cluster::owner::Owner;
+use atoll_cluster::owner::buckets::SandboxBuckets;
+use atoll_cluster::owner::captures::Captures;
+use atoll_cluster::owner::claims::Claims;
+use atoll_cluster::owner::lease::Leasing;
+use atoll_cluster::owner::moves::Moves;
+use atoll_cluster::owner::saving::Saving;
+use atoll_cluster::owner::secrets::SandboxSecrets;
+use atoll_cluster::owner::unbuilt::Unbuilt;
+use atoll_cluster::owner::uploads::Uploads;
+use atoll_cluster::routing::dialer::Dialer;
+use atoll_cluster::routing::directory::MeshDirectory;
+use atoll_cluster::routing::forward::Forwarder;
+use atoll_cluster::routing::key_uses::KeyUses;
+use atoll_cluster::routing::local::LocalSandboxes;
+use atoll_cluster::routing::logins::Logins;
+use atoll_common::config::{Config, RuntimeKind};
+use atoll_consensus::state::cluster::ClusterState;
+use atoll_consensus::{ClusterGroup, Feature};
+use atoll_control::catalogue::CatalogueVerbs;
+use atoll_control::cluster::ClusterVerbs;
+use atoll_control::listing::orders::Orders;
+use atoll_control::organizations::members::MemberVerbs;
+use atoll_control::plane::ControlPlane;
+use atoll_control::region::RegionVerbs;
+use atoll_control::sandboxes::claim::Claiming;
+use atoll_control::sandboxes::telemetry::Telemetry;
+use atoll_control::volumes::buckets::{self, BucketVerbs};
+use atoll_control::webhooks::endpoints::WebhookVerbs;
+use atoll_mesh::endpoint::MeshEndpoint;
+use atoll_reconciler::Report;
+use atoll_rest::Event;
+use atoll_rest::events::remote::Told;
+use atoll_store::blobs::BlobServer;
+use atoll_store::bucket::Sweep;
+use atoll_store::build_logs::BuildLogs;
+use atoll_store::catalogue::{Builder, Catalogue, Puller};
+use atoll_store::copies::Copies;
+use atoll_store::names::OwnImages;
+use atoll_store::s3::Contexts;
+use tokio::sync::{broadcast, mpsc};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info};
+
+use super::Process;
+use super::replicas::Replicas;
+use super::sandboxes::Sandboxes;
+use crate::streams::Services;
+
+/// For the region's answer to a node that is about to end.
+const LEAVE_DEADLINE: Duration = Duration::from_secs(3);
+
+pub(super) struct Control {
+    pub(super) plane: Arc<ControlPlane>,
+    pub(super) directory: Arc<MeshDirectory>,
+    pub(super) dial: Arc<Dialer>,
+    pub(super) build_logs: BuildLogs,
+    pub(super) contexts: Contexts,
+    pub(super) copies: Copies,
+    pub(super) audit: AuditLog,
+    /// What happens to sandboxes and snapshots, for those who listen at this node.
+    pub(super) events: broadcast::Sender<Event>,
+    /// When cancelled, requests that wait for a sandbox are answered with its current state.
+    pub(super) draining: CancellationToken,
+    leaving: CancellationToken,
+    leasing: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl Control {
+    pub(super) async fn start(
+        process: &Process,
+        replicas: &Replicas,
+        sandboxes: &Sandboxes,
+        reports: mpsc::Receiver<Report>,
+    ) -> Result<Control> {
+        let control = Control::new(process, replicas, sandboxes)?;
+        let Process { config, tasks, cancel, .. } = process;
+        let duties = Arc::new(Duties {
+            me: replicas.me,
+            home: config.region.clone(),
+            consensus: replicas.consensus.clone(),
+            cluster: replicas.cluster.clone(),
+            region: replicas.region.clone(),
+            peers: replicas.peers.clone(),
+            addresses: config.addresses(),
+            capacity: config.capacity(),
+            isolation: config.runtime.isolation(),
+            node_down_after_ms: config.timing.node_down_after_ms,
+        });
+        duties.settle_in(cancel).await?;
+        let (offering, stop) = (duties.clone(), cancel.clone());
+        process.tasks.spawn(async move { stop.run_until_cancelled(offering.offer_again()).await });
+        control.own(process, replicas, sandboxes, reports);
+        control.lead(process, replicas, sandboxes, duties);
+        send_webhooks(process, replicas)?;
+        let telemetry = Telemetry::new(replicas.me, control.plane.clone(), webhooks_reach(config)?)?;
+        tasks.spawn(telemetry.run(cancel.clone()));
+        control.make_snapshots(process, replicas, sandboxes);
+        tasks.spawn(watch_members(replicas.mesh.clone(), replicas.cluster.clone(), cancel.clone()));
+        let (storing, stop) = (replicas.consensus.clone(), cancel.clone());
+        tasks.spawn(async move {
+            let modernized =
+                stop.run_until_cancelled(storing.modernize_storage(Feature::Journal.since())).await;
+            if let Some(Err(error)) = modernized {
+                error!(%error, "the Raft log goes on without a journal");
+            }
+        });
+        Ok(control)
+    }
+
+    /// Creates the verbs and what they need. From here on, other nodes are served, too.
+    fn new(process: &Process, replicas: &Replicas, sandboxes: &Sandboxes) -> Result<Control> {
+        let Process { config, .. } = process;
+        let Replicas { me, secrets, link, consensus, cluster, region, peers, .. } = replicas;
+        let Sandboxes { runner, store, builds, reach, activity, .. } = sandboxes;
+        let forwarder = Arc::new(Forwarder { cluster: cluster.clone(), link: link.clone() });
+        let local = LocalSandboxes { runner: runner.clone(), activity: activity.clone() };
+        let key_uses = Arc::new(KeyUses::open(process.layout.key_uses_file()));
+        let directory = Arc::new(MeshDirectory {
+            home: config.region.clone(),
+            cluster: cluster.clone(),
+            region: region.clone(),
+            forwarder: forwarder.clone(),
+            remembered: Mutex::new(HashMap::new()),
+            logins: config.login.as_ref().map(|login| Logins::new(login, cluster.clone())).transpose()?,
+            key_uses: key_uses.clone(),
+        });
+        let (saved, of_cluster, stop) = (key_uses.clone(), cluster.clone(), process.cancel.clone());
+        process.tasks.spawn(async move { saved.keep_saved(&of_cluster, stop).await });
+        let claims = Arc::new(Claims { region: region.clone(), runner: runner.clone(), link: link.clone() });
+        let saving = Arc::new(Saving { runner: runner.clone(), link: link.clone() });
+        let dial =
+            Arc::new(Dialer { directory: directory.clone(), sandboxes: local.clone(), link: link.clone() });
+        let (audit, noting) = AuditLog::open(&process.layout.audit_dir(), process.cancel.clone())?;
+        process.tasks.spawn(noting);
+        let draining = CancellationToken::new();
+        let plane = Arc::new(ControlPlane {
+            home: config.region.clone(),
+            names_per_region: config.names_per_region,
+            cluster: cluster.clone(),
+            cluster_verbs: ClusterVerbs {
+                home: config.region.clone(),
+                cluster: cluster.clone(),
+                region: region.clone(),
+                consensus: consensus.clone(),
+                secrets: secrets.clone(),
+                forwarder: forwarder.clone(),
+                link: link.clone(),
+                moves: replicas.streams.moves.clone(),
+                key_uses,
+                peers: replicas.peers.clone(),
+                reach: webhooks_reach(config)?,
+            },
+            catalogue_verbs: CatalogueVerbs {
+                home: config.region.clone(),
+                cluster: cluster.clone(),
+                secrets: secrets.clone(),
+            },
+            webhook_verbs: WebhookVerbs {
+                cluster: cluster.clone(),
+                secrets: secrets.clone(),
+                reach: webhooks_reach(config)?,
+            },
+            bucket_verbs: BucketVerbs {
+                home: config.region.clone(),
+                cluster: cluster.clone(),
+                secrets: secrets.clone(),
+                reach: buckets::reach(config)?,
+            },
+            member_verbs: MemberVerbs { cluster: cluster.clone(), mailer: mailer(config)?.map(Arc::new) },
+            region_verbs: RegionVerbs {
+                region: config.region.clone(),
+                group: region.clone(),
+                cluster: cluster.clone(),
+                secrets: secrets.clone(),
+                peers: peers.clone(),
+                dial: dial.clone(),
+                draining: draining.clone(),
+                default_snapshot: config.default_snapshot.clone(),
+                claims: claims.clone(),
+                saving: saving.clone(),
+                claiming: Claiming::default(),
+                activity: activity.clone(),
+                orders: Orders::default(),
+                audit: audit.clone(),
+                moves: replicas.streams.moves.clone(),
+            },
+            forwarder,
+            tasks: process.tasks.clone(),
+        });
+        let build_logs = BuildLogs {
+            cluster: cluster.clone(),
+            link: link.clone(),
+            builds: builds.as_ref().map(|images| images.builds.clone()),
+        };
+        let (events, _) = broadcast::channel(atoll_rest::EVENTS_WAITING_MAX);
+        let services = Services {
+            control: plane.clone(),
+            directory: directory.clone(),
+            sandboxes: local,
+            claims,
+            saving,
+            told: Told { home: config.region.clone(), events: events.clone() },
+            blobs: BlobServer::new(store.clone(), reach.clone()),
+            store: store.clone(),
+            build_logs: build_logs.clone(),
+        };
+        if replicas.streams.services.set(services).is_err() {
+            bail!("services are set once");
+        }
+        let copies = Copies::new(*me, region.clone(), cluster.clone(), link.clone());
+        let contexts = Contexts::new(store.clone());
+        let (leaving, leasing) = (CancellationToken::new(), Mutex::default());
+        Ok(Control {
+            plane,
+            directory,
+            dial,
+            build_logs,
+            contexts,
+            copies,
+            audit,
+            events,
+            draining,
+            leaving,
+            leasing,
+        })
+    }
+
+    /// Tells the region that this node is about to end, while it can still hear the answer.
+    pub(super) async fn leave(&self) {
+        self.leaving.cancel();
+        let leasing = self.leasing.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(leasing) = leasing {
+            let _ = tokio::time::timeout(LEAVE_DEADLINE, leasing).await;
+        }
+    }
+
+    /// Hands decisions to the runner, and its reports to the region.
+    fn own(
+        &self,
+        process: &Process,
+        replicas: &Replicas,
+        sandboxes: &Sandboxes,
+        reports: mpsc::Receiver<Report>,
+    ) {
+        let Process { config, tasks, cancel, .. } = process;
+        let secrets =
+            SandboxSecrets::new(replicas.region.clone(), replicas.cluster.clone(), replicas.secrets.clone());
+        let secrets = Arc::new(secrets);
+        let carrying =
+            secrets.clone().carry(sandboxes.runner.clone(), sandboxes.roots.clone(), cancel.clone());
+        tasks.spawn(carrying);
+        let owner = Arc::new(Owner {
+            me: replicas.me,
+            home: config.region.clone(),
+            cluster: replicas.cluster.clone(),
+            region: replicas.region.clone(),
+            runner: sandboxes.runner.clone(),
+            activity: sandboxes.activity.clone(),
+            captures: Captures::new(replicas.cluster.clone(), self.copies.clone(), sandboxes.store.clone()),
+            buckets: SandboxBuckets { cluster: replicas.cluster.clone(), secrets: replicas.secrets.clone() },
+            secrets,
+            specs: Mutex::default(),
+        });
+        tasks.spawn(owner.clone().follow_placements(cancel.clone()));
+        tasks.spawn(owner.clone().retire_idle(cancel.clone()));
+        tasks.spawn(owner.clone().forget_gone(cancel.clone()));
+        tasks.spawn(owner.clone().restore_copies(cancel.clone()));
+        tasks.spawn(owner.clone().confirm_checkpoints(cancel.clone()));
+        tasks.spawn(owner.clone().propose_reports(reports, cancel.clone()));
+        let uploads = Uploads {
+            me: replicas.me,
+            cluster: replicas.cluster.clone(),
+            region: replicas.region.clone(),
+            store: sandboxes.store.clone(),
+            bucket: sandboxes.bucket.clone(),
+        };
+        tasks.spawn(uploads.run(cancel.clone()));
+        let moves = Moves {
+            owner: owner.clone(),
+            peers: replicas.peers.clone(),
+            copies: self.copies.clone(),
+            turn: Arc::default(),
+            heavy: Default::default(),
+        };
+        let _ = replicas.streams.moves.set(Arc::new(moves));
+        let (cluster, grants) = (replicas.cluster.clone(), replicas.grants.clone());
+        let makes_checkpoints = config.runtime.kind != RuntimeKind::Docker;
+        let leasing = Leasing::new(owner, cluster, grants, makes_checkpoints);
+        let leasing = tasks.spawn(leasing.run(self.leaving.clone()));
+        *self.leasing.lock().unwrap_or_else(PoisonError::into_inner) = Some(leasing);
+        let unbuilt = Unbuilt {
+            me: replicas.me,
+            cluster: replicas.cluster.clone(),
+            region: replicas.region.clone(),
+            home: config.region.clone(),
+            logs: self.build_logs.clone(),
+        };
+        tasks.spawn(unbuilt.run(cancel.clone()));
+    }
+
+    /// Starts the tasks of a region's leader. Each of them checks whether this node is the leader.
+    fn lead(&self, process: &Process, replicas: &Replicas, sandboxes: &Sandboxes, duties: Arc<Duties>) {
+        let Process { config, tasks, cancel, .. } = process;
+        tasks.spawn(duties.judge(cancel.clone()));
+        let refill = Arc::new(Refill {
+            home: config.region.clone(),
+            cluster: replicas.cluster.clone(),
+            region: replicas.region.clone(),
+            peers: replicas.peers.clone(),
+            secrets: replicas.secrets.clone(),
+        });
+        tasks.spawn(refill.run(cancel.clone()));
+        let tokens = PreviewTokens {
+            cluster: replicas.cluster.clone(),
+            region: replicas.region.clone(),
+            secrets: replicas.secrets.clone(),
+        };
+        tasks.spawn(tokens.run(cancel.clone()));
+        if let Some(bucket) = &sandboxes.bucket {
+            tasks.spawn(Sweep::run(bucket.clone(), replicas.region.clone(), cancel.clone()));
+        }
+    }
+
+    fn make_snapshots(&self, process: &Process, replicas: &Replicas, sandboxes: &Sandboxes) {
+        let Process { config, tasks, cancel, .. } = process;
+        let Sandboxes { store, passwords, builds, peer_stores, .. } = sandboxes;
+        let own = OwnImages { store: store.clone(), peers: peer_stores.clone() };
+        let catalogue = Arc::new(Catalogue {
+            me: replicas.me,
+            home: config.region.clone(),
+            cluster: replicas.cluster.clone(),
+            region: replicas.region.clone(),
+            puller: Puller { store: store.clone(), passwords: passwords.clone(), own: own.clone() },
+            builder: Builder {
+                builds: builds.as_ref().map(|images| images.builds.clone()),
+                store: store.clone(),
+                contexts: self.contexts.clone(),
+                copies: self.copies.clone(),
+                cluster: replicas.cluster.clone(),
+                passwords: passwords.clone(),
+                own,
+            },
+        });
+        tasks.spawn(catalogue.run(cancel.clone()));
+        tasks.spawn(self.contexts.clone().expire(cancel.clone()));
+    }
+}
+
+/// Closes connections to removed nodes at once, and lets nodes with a new address be dialled again.
+async fn watch_members(mesh: MeshEndpoint, cluster: ClusterGroup, cancel: CancellationToken) {
+    let members = |state: &ClusterState| -> (BTreeMap<NodeId, String>, usize) {
+        let addresses = state.nodes.iter().map(|(node_id, node)| (*node_id, node.addresses.mesh.clone()));
+        (addresses.collect(), state.removed_nodes.len())
+    };
+    let mut changes = cluster.changes();
+    let mut known = cluster.read(members);
+    loop {
+        changes.borrow_and_update();
+        let now = cluster.read(members);
+        if now != known {
+            info!(nodes = now.0.len(), removed = now.1, "members have changed, looking over the connections");
+            known = now;
+            mesh.recheck();
+        }
+        tokio::select! {
+            _ = cancel.cancelled() => return,
+            changed = changes.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+fn webhooks_reach(config: &Config) -> Result<Arc<Reach>> {
+    Ok(Arc::new(Reach { allow: config.webhooks.networks()?, setting: "[webhooks] allow" }))
+}
+
+/// Of the groups that this node leads.
+fn send_webhooks(process: &Process, replicas: &Replicas) -> Result<()> {
+    let Process { config, tasks, cancel, .. } = process;
+    let Replicas { cluster, region, secrets, .. } = replicas;
+    let sender = Arc::new(Sender::new(webhooks_reach(config)?)?);
+    let of_cluster = Courier {
+        group: cluster.clone(),
+        cluster: cluster.clone(),
+        secrets: secrets.clone(),
+        sender: sender.clone(),
+    };
+    let of_region =
+        Courier { group: region.clone(), cluster: cluster.clone(), secrets: secrets.clone(), sender };
+    tasks.spawn(of_cluster.run(cancel.clone()));
+    tasks.spawn(of_region.run(cancel.clone()));
+    Ok(())
+}
+
+fn mailer(config: &Config) -> Result<Option<Mailer>> {
+    let own = config.addresses();
+    let own = own.https.unwrap_or(own.http);
+    config.mail.as_ref().map(|mail| Mailer::new(mail, &own)).transpose()
+}

@@ -1,0 +1,335 @@
+//! Last stage: everything that clients can connect to.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
+
+use anyhow::{Context, Result};
+use atoll_api::ids::NodeId;
+use atoll_api_rest::OidcConfig;
+use atoll_certs::public_tls::edge_server_config;
+use atoll_cluster::audit;
+use atoll_cluster::leader::certificate::Renewal;
+use atoll_cluster::membership::public_certificate::keep_showing;
+use atoll_cluster::membership::trust::{KeyedDoors, Trust, cookie_key, objects_key, signing_secret};
+use atoll_common::config::{CertificateSource, Config};
+use atoll_common::traces;
+use atoll_consensus::{ClusterGroup, RegionGroup};
+use atoll_edge::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic, TrustedProxies};
+use atoll_reconciler::RunnerHandle;
+use atoll_rest::events::remote::{Afar, Listened};
+use atoll_rest::events::{publish_sandboxes, publish_snapshots};
+use atoll_rest::{Component, Readiness};
+use atoll_ssh::{SshConfig, SshHandle, SshServer};
+use atoll_store::any_store::AnyStore;
+use atoll_store::gc::Upkeep;
+use atoll_store::registry::{self, Registry, Uploads};
+use atoll_store::s3::{Issuer, ObjectStorage};
+use rustix::process::{Resource, getrlimit};
+use tokio::net::UnixListener;
+use tokio::sync::Semaphore;
+
+use super::control::Control;
+use super::replicas::{Replicas, public_names};
+use super::sandboxes::Sandboxes;
+use super::{DRAIN_DEADLINE, Process};
+use crate::access_log::AccessLog;
+use crate::metrics::{Metrics, Vitals};
+use crate::waking::Waking;
+use crate::{acme, mcp, traced};
+
+/// Open files kept for the log, snapshots, the mesh and the runtime.
+const FILES_RESERVED: u64 = 2048;
+
+pub(super) struct Doors {
+    edge: EdgeHandle,
+    ssh: SshHandle,
+    /// Whether the readiness check reports the node as up.
+    serving: Arc<AtomicBool>,
+}
+
+impl Doors {
+    pub(super) async fn open(
+        process: &Process,
+        replicas: &Replicas,
+        sandboxes: &Sandboxes,
+        control: &Control,
+        pages: axum::Router,
+    ) -> Result<Doors> {
+        let Process { config, layout, tasks, cancel } = process;
+        let ssh_config = SshConfig::new(config.listen.ssh, *replicas.ssh_host_key.reveal());
+        let dial = Waking::new(control.dial.clone(), control.directory.clone(), control.plane.clone());
+        let dial = Arc::new(dial);
+        let ssh = SshServer::start(ssh_config, control.directory.clone(), dial.clone())
+            .await
+            .with_context(|| format!("listen for SSH on {}", config.listen.ssh))?;
+
+        let serving = Arc::new(AtomicBool::new(false));
+        let traffic = Traffic::default();
+        let readiness = readiness(
+            serving.clone(),
+            replicas.cluster.clone(),
+            replicas.region.clone(),
+            sandboxes.runner.clone(),
+        );
+        let metrics = metrics(process, replicas, sandboxes, &traffic, readiness.clone());
+        let blobs = AnyStore { store: sandboxes.store.clone(), peers: sandboxes.peer_stores.clone() };
+        let objects = Issuer::new(objects_key(&replicas.secrets.now()));
+        let secrets = replicas.secrets.clone();
+        let log = control.audit.clone();
+        let state = atoll_rest::RestParts {
+            signing_secret: Arc::new(move || signing_secret(&secrets.now())),
+            control: control.plane.clone(),
+            directory: control.directory.clone(),
+            facts: Arc::new(replicas.cluster.clone()),
+            build_logs: Arc::new(control.build_logs.clone()),
+            objects: ObjectStorage::new(objects.clone(), control.contexts.clone()),
+            issuer: objects.clone(),
+            note_change: Arc::new(move |entry| log.note(entry)),
+            throttle: Arc::new(atoll_rest::Throttle::new(config.rate_limits)),
+            readiness,
+            metrics: Arc::new(move || metrics.text()),
+            blobs: Arc::new(blobs),
+            events: control.events.clone(),
+            listened: listen_for_events(process, replicas, control),
+            listeners: Arc::new(Semaphore::new(atoll_rest::LISTENERS_MAX)),
+            closing: cancel.clone(),
+            settings: Arc::new(rest_settings(config, replicas.me, &ssh)?),
+        };
+        let registry = registry(process, replicas, sandboxes, control);
+        let api = listen_privately(&layout.api_socket())?;
+        let mut router = atoll_rest::router(state)
+            .merge(registry::router(registry))
+            .merge(acme::router(replicas.cluster.clone()))
+            .merge(pages)
+            .merge(mcp::router(config.listen.http, &layout.api_socket(), cancel.clone())?);
+        if traces::are_sent() {
+            router = router.layer(axum::middleware::from_fn(traced::traced));
+        }
+        tasks.spawn(atoll_rest::serve(api, router, cancel.clone()));
+
+        let edge_config = EdgeConfig {
+            http: config.listen.http,
+            https: config.listen.https,
+            preview_domain: config.preview_domain.clone(),
+            preview_warning: config.preview_warning,
+            preview_tcp: config.preview_tcp,
+            login_page: config.login.as_ref().map(|_| login_page(config)),
+            trusted_proxies: TrustedProxies {
+                networks: config.trusted_proxies()?,
+                tell_host: config.trust_forwarded_host,
+            },
+            api_socket: layout.api_socket(),
+            cookie_key: cookie_key(&replicas.secrets.now()),
+            signing_secret: signing_secret(&replicas.secrets.now()),
+            threads: None,
+            limits: edge_limits(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)),
+            traffic,
+            traces: Arc::new(traced::ForEdge),
+            ledger: Arc::new(audit::ForEdge {
+                log: control.audit.clone(),
+                cluster: replicas.cluster.clone(),
+            }),
+            access_log: access_log(process)?,
+        };
+        let tls = config.listen.https.map(|_| Arc::new(edge_server_config(replicas.public.clone())));
+        let edge = Edge::start(edge_config, tls, control.directory.clone(), dial).context("open the edge")?;
+        let trust = Trust {
+            me: replicas.me,
+            cluster: replicas.cluster.clone(),
+            secrets: replicas.secrets.clone(),
+            layout: layout.clone(),
+            mesh: replicas.mesh.clone(),
+            public: replicas.public.clone(),
+            public_names: public_names(config)?,
+            doors: KeyedDoors { edge: edge.keys(), objects, ssh: ssh.host_key().clone() },
+        };
+        tasks.spawn(trust.run(cancel.clone()));
+        if let Some(source) = config.certificate_source()? {
+            let (cluster, secrets) = (replicas.cluster.clone(), replicas.secrets.clone());
+            // The authority looks at names through the doors, so they are open before it is asked.
+            if let CertificateSource::Acme(config) = source.clone() {
+                let renewal = Renewal { config, cluster: cluster.clone(), secrets: secrets.clone() };
+                tasks.spawn(renewal.run(cancel.clone()));
+            }
+            let public = replicas.public.clone();
+            tasks.spawn(keep_showing(source, cluster, secrets, public, cancel.clone()));
+        }
+        serving.store(true, Ordering::Release);
+        Ok(Doors { edge, ssh, serving })
+    }
+
+    pub(super) async fn close(self, control: &Control) {
+        self.serving.store(false, Ordering::Release);
+        // Requests that wait for a sandbox are answered while the doors are still open.
+        control.draining.cancel();
+        self.edge.shutdown(DRAIN_DEADLINE).await;
+        self.ssh.shutdown(DRAIN_DEADLINE).await;
+    }
+}
+
+/// What the operator advertises comes before where the node listens.
+fn login_page(config: &Config) -> String {
+    let (told, own) = (config.advertise.clone(), config.addresses());
+    let base = told.https.or(told.http).or(own.https).unwrap_or(own.http);
+    format!("{}/dashboard/preview", base.trim_end_matches('/'))
+}
+
+fn access_log(process: &Process) -> Result<Option<Arc<dyn atoll_edge::AccessLog>>> {
+    let Some(path) = &process.config.access_log else { return Ok(None) };
+    let (log, writing) = AccessLog::open(path, process.cancel.clone())?;
+    process.tasks.spawn(writing);
+    Ok(Some(Arc::new(log)))
+}
+
+/// Also to other regions, as long as somebody listens here.
+fn listen_for_events(process: &Process, replicas: &Replicas, control: &Control) -> Listened {
+    let Process { config, tasks, cancel, .. } = process;
+    let Replicas { cluster, region, link, .. } = replicas;
+    let (events, listened) = (&control.events, Listened::default());
+    let home = config.region.clone();
+    let afar = Afar {
+        home: home.clone(),
+        cluster: cluster.clone(),
+        link: link.clone(),
+        listened: listened.clone(),
+        events: events.clone(),
+    };
+    tasks.spawn(afar.run(cancel.clone()));
+    tasks.spawn(publish_sandboxes(home, region.clone(), cluster.clone(), events.clone(), cancel.clone()));
+    tasks.spawn(publish_snapshots(cluster.clone(), events.clone(), cancel.clone()));
+    listened
+}
+
+type LookOver = Arc<dyn Fn() -> Readiness + Send + Sync>;
+
+fn metrics(
+    process: &Process,
+    replicas: &Replicas,
+    sandboxes: &Sandboxes,
+    traffic: &Traffic,
+    readiness: LookOver,
+) -> Metrics {
+    let components = move || {
+        let components = readiness().components.into_iter();
+        components.map(|component| (component.name, component.down.is_none())).collect()
+    };
+    let vitals = Vitals {
+        me: replicas.me,
+        started_at: SystemTime::now(),
+        version: env!("CARGO_PKG_VERSION"),
+        layout: process.layout.clone(),
+        consensus: (*replicas.consensus).clone(),
+        region: replicas.region.clone(),
+        runner: sandboxes.runner.clone(),
+        bucket: sandboxes.bucket.clone(),
+        public: replicas.public.clone(),
+        components: Box::new(components),
+    };
+    Metrics::new(vitals, traffic)
+}
+
+/// Also starts the upkeep of the store, which expires the registry's abandoned uploads.
+fn registry(
+    process: &Process,
+    replicas: &Replicas,
+    sandboxes: &Sandboxes,
+    control: &Control,
+) -> Arc<Registry> {
+    let Process { config, tasks, cancel, .. } = process;
+    let Sandboxes { store, builds, peer_stores, reach, .. } = sandboxes;
+    let registry = Arc::new(Registry {
+        directory: control.directory.clone(),
+        store: store.clone(),
+        peers: peer_stores.clone(),
+        reach: reach.clone(),
+        uploads: Uploads::new(replicas.me),
+        copies: Some(control.copies.clone()),
+        tasks: tasks.clone(),
+    });
+    let upkeep = Upkeep {
+        store: store.clone(),
+        peers: peer_stores.clone(),
+        registry: registry.clone(),
+        cluster: replicas.cluster.clone(),
+        region: replicas.region.clone(),
+        builds: builds.as_ref().map(|images| images.host.clone()),
+        budget_bytes: config.store_budget_bytes(),
+        surely_in_use: Default::default(),
+    };
+    tasks.spawn(upkeep.run(cancel.clone()));
+    registry
+}
+
+/// A client uses up to four descriptors: its own connection, both ends of one to the API, and one into a sandbox.
+fn edge_limits(files_max: u64) -> EdgeLimits {
+    let limits = EdgeLimits::default();
+    let affordable = usize::try_from(files_max.saturating_sub(FILES_RESERVED) / 4).unwrap_or(usize::MAX);
+    EdgeLimits { connections_max: limits.connections_max.min(affordable.max(64)), ..limits }
+}
+
+fn rest_settings(config: &Config, node_id: NodeId, ssh: &SshHandle) -> Result<atoll_rest::RestSettings> {
+    let addresses = config.addresses();
+    let (ssh_host, ssh_port) =
+        addresses.ssh.rsplit_once(':').map_or((addresses.ssh.as_str(), 22), |(host, port)| {
+            (host, port.parse().unwrap_or(config.listen.ssh.port()))
+        });
+    let host_key = ssh.host_key().clone();
+    let login = config.login.as_ref().map(|login| OidcConfig {
+        issuer: login.issuer.clone(),
+        client_id: login.client_id.clone(),
+        audience: login.audiences.first().unwrap_or(&login.client_id).clone(),
+        provider: "oidc".to_owned(),
+        scope: login.scope.clone(),
+    });
+    Ok(atoll_rest::RestSettings {
+        node_id,
+        login: login.unwrap_or_default(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        preview_domain: config.preview_domain.clone(),
+        preview_warning: config.preview_warning,
+        default_snapshot: config.default_snapshot.clone(),
+        http_base: addresses.http.parse().context("advertise.http")?,
+        https_base: addresses.https.as_deref().map(str::parse).transpose().context("advertise.https")?,
+        ssh_host: ssh_host.to_owned(),
+        ssh_port,
+        ssh_host_key: Arc::new(move || host_key.openssh()),
+    })
+}
+
+/// Only this node's own edge may connect here, because what it reports about the client is trusted.
+fn listen_privately(path: &Path) -> Result<UnixListener> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            return Err(error).with_context(|| format!("remove the old {}", path.display()));
+        }
+        _ => {}
+    }
+    let listener = UnixListener::bind(path).with_context(|| format!("listen on {}", path.display()))?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
+        .context("make the API socket private")?;
+    Ok(listener)
+}
+
+fn readiness(
+    serving: Arc<AtomicBool>,
+    cluster: ClusterGroup,
+    region: RegionGroup,
+    runner: RunnerHandle,
+) -> LookOver {
+    let down = |name: &str, down: Option<String>| Component { name: name.to_owned(), down };
+    Arc::new(move || {
+        let no_leader = |leader: Option<NodeId>| leader.is_none().then(|| "no leader is known".to_owned());
+        let starting = (!serving.load(Ordering::Acquire)).then(|| "starting or stopping".to_owned());
+        Readiness {
+            components: vec![
+                down("node", starting),
+                down("cluster", no_leader(cluster.leader())),
+                down("region", no_leader(region.leader())),
+                down("runtime", runner.status().obstacle()),
+            ],
+        }
+    })
+}

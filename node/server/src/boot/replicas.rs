@@ -1,0 +1,217 @@
+//! First stage: this node's identity, mesh endpoint, replicas of the Raft groups, and the keys in the cluster's state.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, bail};
+use atoll_api::ids::NodeId;
+use atoll_certs::identity::NodeIdentity;
+use atoll_certs::public_tls::{PublicCertificates, PublicName};
+use atoll_certs::seal::ClusterSecret;
+use atoll_certs::ssh_host_key::SshHostKeySeed;
+use atoll_cluster::leader::region::insist;
+use atoll_cluster::membership::admission::{Admission, Membership};
+use atoll_cluster::membership::bootstrap;
+use atoll_cluster::membership::peers::Peers;
+use atoll_cluster::membership::trust::{certify_if_due, cluster_ca, ssh_host_key};
+use atoll_cluster::owner::moves::MovesHere;
+use atoll_common::config::{Config, Layout};
+use atoll_common::secrets::Secrets;
+use atoll_consensus::lease::Grants;
+use atoll_consensus::state::cluster::{ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection};
+use atoll_consensus::{ClusterGroup, Compaction, Consensus, ConsensusConfig, RegionGroup, Timings};
+use atoll_mesh::endpoint::{MeshConfig, MeshEndpoint};
+use atoll_mesh::link::Link;
+use atoll_mesh::stream::GroupName;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use super::Process;
+use super::threads::Threads;
+use crate::streams::Streams;
+
+const REPLICA_POLL: Duration = Duration::from_millis(100);
+
+pub(super) struct Replicas {
+    pub(super) me: NodeId,
+    pub(super) secrets: Arc<Secrets>,
+    pub(super) mesh: MeshEndpoint,
+    pub(super) link: Arc<dyn Link>,
+    pub(super) consensus: Arc<Consensus>,
+    pub(super) cluster: ClusterGroup,
+    pub(super) region: RegionGroup,
+    pub(super) peers: Arc<Peers>,
+    pub(super) grants: Arc<Grants>,
+    pub(super) streams: Arc<Streams>,
+    pub(super) ssh_host_key: SshHostKeySeed,
+    pub(super) public: Arc<PublicCertificates>,
+    _threads: Threads,
+}
+
+impl Replicas {
+    pub(super) async fn start(process: &Process) -> Result<Replicas> {
+        let Process { config, layout, tasks, cancel } = process;
+        let identity = NodeIdentity::load(&layout.identity_dir())?.with_context(|| {
+            format!(
+                "{} holds no node; run `atoll cluster init` or `atoll node join` first",
+                config.data_dir.display()
+            )
+        })?;
+        let secret = ClusterSecret::load(&layout.cluster_secret()).context("load the cluster secret")?;
+        let secret = secret.context("the cluster secret is missing beside the identity")?;
+        let me = identity.node_id();
+
+        let membership = Arc::new(Membership::new(first_peers(layout)?));
+        let threads = Threads::start()?;
+        let mesh = {
+            let _drivers = threads.drivers.enter();
+            MeshEndpoint::bind(MeshConfig::listening_on(config.listen.mesh), identity, membership.clone())
+                .with_context(|| format!("listen for the mesh on {} (UDP)", config.listen.mesh))?
+        };
+        let link: Arc<dyn Link> = Arc::new(mesh.clone());
+
+        let consensus = Consensus::open(consensus_config(config, me, threads.raft.clone()), link.clone())
+            .await
+            .context("open the replicas")?;
+        let consensus = Arc::new(consensus);
+        let region_name = GroupName::Region(config.region.clone());
+        consensus.host(region_name).await.context("host the region's replica")?;
+        let cluster = consensus.cluster();
+        let region = consensus.region(&config.region).context("the region is hosted above")?;
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(membership.follow(cluster.clone())));
+
+        let peers = Arc::new(Peers::new(me));
+        let streams = Arc::new(Streams {
+            consensus: consensus.clone(),
+            peers: peers.clone(),
+            region: region.clone(),
+            moves: MovesHere::default(),
+            tunnels: threads.tunnels.clone(),
+            services: OnceLock::new(),
+        });
+        let secrets = Arc::new(Secrets::new(cluster.clone(), secret));
+        let admission = Arc::new(Admission { cluster: cluster.clone(), secrets: secrets.clone() });
+        let (serving, handler, stop) = (mesh.clone(), streams.clone(), cancel.clone());
+        tasks.spawn(async move { serving.serve(handler, admission, stop).await });
+
+        // An election can take long on a slow machine, so a stop must be able to interrupt this.
+        let founded = cancel.run_until_cancelled(found_if_pending(config, &consensus)).await;
+        founded.context("stopped while founding the cluster")??;
+        let (identity, secret) = replica_arrives(&cluster, &secrets, cancel).await?;
+        // Peers refuse a certificate that has expired while this node was off.
+        certify_if_due(&cluster, &secret, layout, &mesh)?;
+        let ssh_host_key = ssh_host_key(&identity, &secret)?;
+        let ca = cluster_ca(&identity, &secret)?;
+        let certificate = ca.sign_server(&public_names(config)?, SystemTime::now())?;
+        Ok(Replicas {
+            me,
+            secrets,
+            mesh,
+            link,
+            consensus,
+            cluster,
+            region,
+            peers,
+            grants: Arc::new(Grants::new(Duration::from_millis(config.timing.self_fence_after_ms))),
+            streams,
+            ssh_host_key,
+            public: PublicCertificates::new(certificate)?,
+            _threads: threads,
+        })
+    }
+
+    pub(super) async fn stop(self) {
+        self.consensus.shutdown().await;
+        self.mesh.close().await;
+    }
+}
+
+fn first_peers(layout: &Layout) -> Result<BTreeMap<NodeId, String>> {
+    match std::fs::read(layout.first_peers()) {
+        Ok(bytes) => serde_json::from_slice(&bytes).context("read the first peers"),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(BTreeMap::new()),
+        Err(error) => Err(error).context("read the first peers"),
+    }
+}
+
+fn consensus_config(config: &Config, node_id: NodeId, runtime: tokio::runtime::Handle) -> ConsensusConfig {
+    let timing = &config.timing;
+    let timings = Timings {
+        heartbeat_ms: timing.raft_heartbeat_ms,
+        election_min_ms: timing.election_min_ms,
+        election_max_ms: timing.election_max_ms,
+        no_leader_after_ms: timing.no_leader_ms,
+    };
+    ConsensusConfig {
+        node_id,
+        data_dir: config.layout().consensus_dir(),
+        timings,
+        cluster_timings: timings.across(timing.region_round_trip_ms),
+        compaction: Compaction::default(),
+        runtime,
+    }
+}
+
+async fn found_if_pending(config: &Config, consensus: &Consensus) -> Result<()> {
+    let Some(commands) = bootstrap::pending(config)? else { return Ok(()) };
+    consensus.found(GroupName::Cluster).await.context("found the cluster's group")?;
+    for command in commands {
+        let cluster = consensus.cluster();
+        match insist("found the cluster", || cluster.propose(command.clone())).await {
+            ClusterOutcome::Applied => {}
+            // An earlier process crashed after this proposal, before it removed the file.
+            ClusterOutcome::Rejected(ClusterRejection::AlreadyFounded)
+                if matches!(command, ClusterCommand::Found { .. }) => {}
+            ClusterOutcome::Rejected(rejection) => bail!("founding was refused: {rejection}"),
+        }
+    }
+    bootstrap::done(config)
+}
+
+/// Waits for a state that this node's secret opens. One from before the secret was replaced is followed by the rest of the log.
+async fn replica_arrives(
+    cluster: &ClusterGroup,
+    secrets: &Secrets,
+    cancel: &CancellationToken,
+) -> Result<(ClusterIdentity, Arc<ClusterSecret>)> {
+    let mut changes = cluster.changes();
+    let mut has_complained = false;
+    loop {
+        changes.borrow_and_update();
+        if let Some(identity) = cluster.read(|state| state.identity.clone()) {
+            let secret = secrets.now();
+            match cluster_ca(&identity, &secret) {
+                Ok(_) => return Ok((identity, secret)),
+                Err(error) if !has_complained => {
+                    warn!("this node's secret does not open the cluster's state yet: {error:#}");
+                    has_complained = true;
+                }
+                Err(_) => {}
+            }
+        }
+        tokio::select! {
+            _ = cancel.cancelled() => bail!("stopped while waiting for the cluster's state"),
+            _ = tokio::time::timeout(REPLICA_POLL, changes.changed()) => {}
+        }
+    }
+}
+
+pub(super) fn public_names(config: &Config) -> Result<Vec<PublicName>> {
+    let host = |url: &str| -> Option<String> {
+        let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+        Some(rest.split('/').next()?.rsplit_once(':').map_or(rest, |(host, _)| host).to_owned())
+    };
+    let addresses = config.addresses();
+    let mut names = vec![
+        "localhost".to_owned(),
+        "127.0.0.1".to_owned(),
+        config.preview_domain.clone(),
+        format!("*.{}", config.preview_domain),
+    ];
+    names.extend(host(&addresses.http));
+    names.extend(addresses.https.as_deref().and_then(host));
+    names.sort();
+    names.dedup();
+    names.iter().map(|name| Ok(name.parse()?)).collect()
+}

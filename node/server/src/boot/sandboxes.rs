@@ -1,0 +1,163 @@
+//! Second stage: what runs sandboxes here, and the images that they are made from.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use atoll_certs::world_roots::WorldRoots;
+use atoll_cluster::membership::heartbeat::Heartbeats;
+use atoll_cluster::membership::peers::Load;
+use atoll_cluster::routing::activity::Activity;
+use atoll_common::config::{Config, RuntimeKind};
+use atoll_consensus::ClusterGroup;
+use atoll_images::store::Store;
+use atoll_process::runner;
+use atoll_reconciler::{Report, Runner, RunnerConfig, RunnerHandle};
+use atoll_runtime::embedded::buckets;
+use atoll_store::ImageBuilds;
+use atoll_store::blobs::{self, PeerStores, Reach};
+use atoll_store::bucket::{Bucket, Elsewhere};
+use atoll_store::credentials::RegistryPasswords;
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tracing::warn;
+
+use super::Process;
+use super::replicas::Replicas;
+
+/// For the runner's process, which starts at the same time. After that, the node serves what needs no sandbox.
+const RUNNER_PATIENCE: Duration = Duration::from_secs(10);
+/// Reports of the runner that wait to be proposed.
+const REPORTS_QUEUED_MAX: usize = 1024;
+
+pub(super) struct Sandboxes {
+    pub(super) runner: RunnerHandle,
+    pub(super) store: Store,
+    pub(super) passwords: RegistryPasswords,
+    /// `None` with the Docker runtime, which keeps its own images.
+    pub(super) builds: Option<ImageBuilds>,
+    pub(super) peer_stores: PeerStores,
+    /// `None`: the configuration has none.
+    pub(super) bucket: Option<Bucket>,
+    pub(super) reach: Arc<Reach>,
+    pub(super) activity: Arc<Activity>,
+    pub(super) roots: WorldRoots,
+}
+
+impl Sandboxes {
+    /// Also returns the channel of the runner's reports.
+    pub(super) async fn start(
+        process: &Process,
+        replicas: &Replicas,
+        daemon: &'static [u8],
+    ) -> Result<(Sandboxes, mpsc::Receiver<Report>)> {
+        let Process { config, tasks, cancel, .. } = process;
+        let Replicas { me, secrets, link, cluster, peers, grants, .. } = replicas;
+        let runtime = runner::remote(config);
+        let (reports_out, reports) = mpsc::channel(REPORTS_QUEUED_MAX);
+        let store = atoll_store::open_store(config)?;
+        let passwords = RegistryPasswords { cluster: cluster.clone(), secrets: secrets.clone() };
+        store.set_known_credentials(Arc::new(passwords.clone()));
+        let daemon = Bytes::from_static(daemon);
+        let builds = ImageBuilds::open(config, runtime.clone(), &store, daemon.clone()).await?;
+        let source = atoll_store::source(config, &store);
+        let roots =
+            tokio::task::spawn_blocking(WorldRoots::load).await.context("read the system's authorities")?;
+        let runner = Runner::start(runner_config(config, &roots, daemon), runtime, source, reports_out)
+            .await
+            .context("open the folder of this node's sandboxes")?;
+        let looked = cancel.run_until_cancelled(runner.until_looked());
+        if tokio::time::timeout(RUNNER_PATIENCE, looked).await.is_err() {
+            warn!("no sandbox can run here yet; everything else is served");
+        }
+        let others = blobs::others(cluster.clone(), config.region.clone(), *me);
+        let peer_stores = PeerStores::new(link.clone(), others);
+        let bucket = region_bucket(process, cluster).await?;
+        store.set_peers(Arc::new(Elsewhere { nodes: peer_stores.clone(), bucket: bucket.clone() }));
+        let (base, stop) = (unpack_base(config, &store, &runner), cancel.clone());
+        tasks.spawn(async move { stop.run_until_cancelled(base).await });
+
+        let activity = Arc::new(Activity::default());
+        let heartbeats = Heartbeats {
+            home: config.region.clone(),
+            cluster: cluster.clone(),
+            peers: peers.clone(),
+            link: link.clone(),
+            every: Duration::from_millis(config.timing.node_heartbeat_ms),
+            load: load_of(runner.clone(), config.runtime.kind),
+            activity: activity.clone(),
+            grants: grants.clone(),
+        };
+        tasks.spawn(heartbeats.run(cancel.clone()));
+        let reach = Arc::new(Reach::new(store.clone()));
+        let sandboxes =
+            Sandboxes { runner, store, passwords, builds, peer_stores, bucket, reach, activity, roots };
+        Ok((sandboxes, reports))
+    }
+
+    /// Sandboxes keep running.
+    pub(super) async fn stop(&self) {
+        if let Some(images) = &self.builds {
+            images.shutdown().await;
+        }
+        self.runner.shutdown().await;
+    }
+}
+
+/// Its folder there is named after the region, which the cluster may have heard of only when this node joined.
+async fn region_bucket(process: &Process, cluster: &ClusterGroup) -> Result<Option<Bucket>> {
+    let Process { config, cancel, .. } = process;
+    let mut changes = cluster.changes();
+    let is_known = || cluster.read(|state| state.regions.contains_key(&config.region));
+    while config.bucket.is_some() && !is_known() {
+        tokio::select! {
+            _ = cancel.cancelled() => bail!("stopped while waiting for the region"),
+            changed = changes.changed() => changed.context("the cluster's replica has stopped")?,
+        }
+    }
+    cluster.read(|state| Bucket::of_region(config, state))
+}
+
+fn runner_config(config: &Config, roots: &WorldRoots, daemon: Bytes) -> RunnerConfig {
+    RunnerConfig {
+        after_restart: config.runtime.after_restart,
+        roots_pem: roots.pem.clone(),
+        probe_image: config.runtime.image.clone(),
+        ..RunnerConfig::new(config.layout().runner_dir(), daemon)
+    }
+}
+
+fn unpack_base(
+    config: &Config,
+    store: &Store,
+    runner: &RunnerHandle,
+) -> impl Future<Output = ()> + Send + 'static {
+    let (config, store, runner) = (config.clone(), store.clone(), runner.clone());
+    async move { atoll_store::unpack_base(&config, &store, &runner).await }
+}
+
+fn load_of(runner: RunnerHandle, runtime: RuntimeKind) -> Box<dyn Fn() -> Load + Send + Sync> {
+    Box::new(move || {
+        let status = runner.status();
+        let counts = status.counts;
+        Load {
+            creates_in_flight: counts.operations_waiting as u32 + counts.operations_running as u32,
+            cpu_busy_permille: cpu_busy_permille(),
+            cannot_run: status.obstacle().is_some(),
+            cannot_link: runtime == RuntimeKind::Docker,
+            mounts_buckets: runtime != RuntimeKind::Docker && buckets::is_client_installed(),
+            is_failing: runner.is_failing(),
+        }
+    })
+}
+
+fn cpu_busy_permille() -> u32 {
+    // The average is the whole host's, whichever CPUs this process may use.
+    static CPUS: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {
+        let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+        stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count().max(1)
+    });
+    let averages = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let of_a_minute = averages.split(' ').next().and_then(|average| average.parse::<f64>().ok());
+    (of_a_minute.unwrap_or(0.0) * 1000.0 / *CPUS as f64).min(1000.0) as u32
+}

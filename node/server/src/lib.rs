@@ -1,0 +1,12 @@
+//! Assembles a running node from the other crates: startup and shutdown, peer streams, metrics and the access log.
+
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
+
+mod access_log;
+mod acme;
+pub mod boot;
+mod mcp;
+mod metrics;
+mod streams;
+mod traced;
+mod waking;

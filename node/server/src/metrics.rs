@@ -1,0 +1,374 @@
+//! This node as numbers, in the text format that Prometheus reads. Names and units follow its conventions.
+//!
+//! What happens is counted where it happens, by the edge and the runner. Everything else is read from the state whenever somebody asks.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use atoll_api::ids::NodeId;
+use atoll_api::sandbox::Phase;
+use atoll_certs::identity::NodeIdentity;
+use atoll_certs::public_tls::PublicCertificates;
+use atoll_common::config::Layout;
+use atoll_consensus::state::outbox::{Mailbox, Outbox};
+use atoll_consensus::state::region::{NodeHealth, RegionState, SandboxRecord};
+use atoll_consensus::{Consensus, RegionGroup};
+use atoll_edge::Traffic;
+use atoll_reconciler::RunnerHandle;
+use atoll_store::bucket::Bucket;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::{Registry, Unit};
+use rustix::process::{Resource, getrlimit};
+use rustix::time::{ClockId, clock_gettime};
+
+const GIB: f64 = (1_u64 << 30) as f64;
+
+/// What is read when somebody asks.
+pub struct Vitals {
+    pub me: NodeId,
+    pub started_at: SystemTime,
+    pub version: &'static str,
+    pub layout: Layout,
+    pub consensus: Consensus,
+    pub region: RegionGroup,
+    pub runner: RunnerHandle,
+    pub bucket: Option<Bucket>,
+    pub public: Arc<PublicCertificates>,
+    /// Each component, and whether it works.
+    pub components: Box<dyn Fn() -> Vec<(String, bool)> + Send + Sync>,
+}
+
+pub struct Metrics(Registry);
+
+impl Metrics {
+    pub fn new(vitals: Vitals, traffic: &Traffic) -> Metrics {
+        let mut registry = Registry::default();
+        traffic.register(&mut registry);
+        vitals.runner.durations().register(&mut registry);
+        registry.register_collector(Box::new(vitals));
+        Metrics(registry)
+    }
+
+    /// Reads files, so it must not run where other tasks wait.
+    pub fn text(&self) -> Result<String, fmt::Error> {
+        let mut text = String::new();
+        prometheus_text::encode(&mut text, &self.0)?;
+        Ok(text)
+    }
+}
+
+impl fmt::Debug for Vitals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Vitals").field("me", &self.me).finish_non_exhaustive()
+    }
+}
+
+impl Collector for Vitals {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut page = Page(encoder);
+        self.node(&mut page)?;
+        self.groups(&mut page)?;
+        self.region.read(|state| self.sandboxes(state, &mut page))?;
+        self.webhooks(&mut page)?;
+        self.machine(&mut page)?;
+        process(&mut page, self.started_at)
+    }
+}
+
+impl Vitals {
+    fn node(&self, page: &mut Page<'_>) -> fmt::Result {
+        // Its name and region are labels of all that is scraped here: see `/metrics/targets`.
+        let labels = [("version", self.version.to_owned()), ("node_id", self.me.to_string())];
+        page.gauge("atoll_node_info", "What this node is; always 1", None, [(labels, 1.0)])?;
+        let components = (self.components)().into_iter();
+        page.gauge(
+            "atoll_component_up",
+            "Whether a component of this node works, as /api/health/ready says",
+            None,
+            components.map(|(component, is_up)| ([("component", component)], f64::from(u8::from(is_up)))),
+        )?;
+        let fenced = f64::from(u8::from(self.runner.is_fenced()));
+        page.one(
+            "atoll_fenced",
+            "Whether this node has lost touch with its region and has frozen its sandboxes",
+            None,
+            fenced,
+        )
+    }
+
+    fn groups(&self, page: &mut Page<'_>) -> fmt::Result {
+        let groups = self.consensus.statuses();
+        let mut each =
+            |name: &str, help: &str, value: &dyn Fn(&atoll_consensus::group::GroupStatus) -> f64| {
+                let values = groups.iter().map(|group| ([("group", group.name.clone())], value(group)));
+                page.gauge(name, help, None, values)
+            };
+        each("atoll_raft_leader_known", "Whether this node knows a leader of the Raft group", &|group| {
+            f64::from(u8::from(group.leader.is_some()))
+        })?;
+        each("atoll_raft_leads", "Whether this node leads the Raft group", &|group| {
+            f64::from(u8::from(group.leader == Some(self.me)))
+        })?;
+        each("atoll_raft_term", "Term of the Raft group: it grows with each election", &|group| {
+            group.term as f64
+        })?;
+        each("atoll_raft_applied_index", "Last log entry that this node has applied", &|group| {
+            group.last_applied.unwrap_or_default() as f64
+        })?;
+        each("atoll_raft_voters", "Voters of the Raft group", &|group| group.voters.len() as f64)
+    }
+
+    fn sandboxes(&self, state: &RegionState, page: &mut Page<'_>) -> fmt::Result {
+        let mut health = BTreeMap::from(["ready", "cordoned", "down"].map(|health| (health, 0_u32)));
+        for node in state.nodes.values() {
+            *health.entry(health_name(node.health)).or_default() += 1;
+        }
+        let health = health.into_iter().map(|(health, nodes)| ([("health", health)], f64::from(nodes)));
+        page.gauge(
+            "atoll_region_nodes",
+            "Nodes of this node's region, as the region has judged them",
+            None,
+            health,
+        )?;
+
+        let mut phases = BTreeMap::from(PHASES.map(|phase| (phase, 0_u32)));
+        for (_, record) in state.assignments(self.me) {
+            *phases.entry(phase_name(&record.phase)).or_default() += 1;
+        }
+        let phases = phases.into_iter().map(|(phase, sandboxes)| ([("phase", phase)], f64::from(sandboxes)));
+        page.gauge("atoll_sandboxes", "Sandboxes of this node, by phase", None, phases)?;
+        let lone = if state.nodes.len() < 2 { 0 } else { state.lone_checkpoints(self.me).count() };
+        page.one(
+            "atoll_sandboxes_without_copy",
+            "Sandboxes of this node whose disk no other node has a copy of",
+            None,
+            lone as f64,
+        )?;
+
+        let bucket = self.bucket.as_ref();
+        page.one(
+            "atoll_bucket_up",
+            "Whether the bucket did as asked when it was last asked; 1 without a bucket",
+            None,
+            f64::from(u8::from(bucket.is_none_or(Bucket::is_up))),
+        )?;
+        let lacks =
+            |(_, record): &(_, &SandboxRecord)| record.last_disk().is_some_and(|disk| !disk.is_in_bucket());
+        let behind = bucket.map_or(0, |_| state.kept_by(self.me).filter(lacks).count());
+        page.one(
+            "atoll_bucket_sandboxes_behind",
+            "Sandboxes of this node whose last checkpoint is not in the bucket yet",
+            None,
+            behind as f64,
+        )?;
+
+        let (usage, total) = (state.usage(self.me), state.nodes.get(&self.me));
+        let places = total.map(|node| f64::from(node.sandboxes_max)).unwrap_or_default();
+        let total = total.map(|node| node.total);
+        let of_total =
+            |part: fn(&atoll_api::sandbox::Resources) -> u32| total.as_ref().map(part).map_or(0.0, f64::from);
+        let resources = [
+            ("atoll_node_cpus", "CPUs", None, usage.cpu as f64, of_total(|total| total.cpu)),
+            (
+                "atoll_node_memory",
+                "Memory",
+                Some(Unit::Bytes),
+                usage.memory_gib as f64 * GIB,
+                of_total(|total| total.memory_gib) * GIB,
+            ),
+            (
+                "atoll_node_disk",
+                "Disk",
+                Some(Unit::Bytes),
+                usage.disk_gib as f64 * GIB,
+                of_total(|total| total.disk_gib) * GIB,
+            ),
+            ("atoll_node_sandboxes", "Places", None, usage.sandboxes as f64, places),
+        ];
+        for (name, what, unit, given, total) in resources {
+            let help =
+                format!("{what} that this node has for sandboxes, and how much of it is given to them");
+            page.gauge(name, &help, unit, [([("kind", "given")], given), ([("kind", "total")], total)])?;
+        }
+        Ok(())
+    }
+
+    fn webhooks(&self, page: &mut Page<'_>) -> fmt::Result {
+        let region = self.region.status().name;
+        let groups = [
+            ("cluster".to_owned(), self.consensus.cluster().read(|state| messages(&state.outbox))),
+            (region, self.region.read(|state| messages(&state.outbox))),
+        ];
+        let values = groups.into_iter().flat_map(|(group, messages)| {
+            let labels = move |state: &str| [("group", group.clone()), ("state", state.to_owned())];
+            messages.map(|(state, count)| (labels(state), count as f64))
+        });
+        page.gauge(
+            "atoll_webhook_messages",
+            "Messages to webhooks that wait in a Raft group, were given up, or were dropped because too many waited",
+            None,
+            values,
+        )
+    }
+
+    fn machine(&self, page: &mut Page<'_>) -> fmt::Result {
+        let counts = self.runner.status().counts;
+        page.one(
+            "atoll_operations_running",
+            "Operations on sandboxes under way",
+            None,
+            counts.operations_running as f64,
+        )?;
+        page.one(
+            "atoll_operations_waiting",
+            "Operations on sandboxes that wait for others",
+            None,
+            counts.operations_waiting as f64,
+        )?;
+        if let Ok(files) = rustix::fs::statvfs(self.layout.root()) {
+            let kinds = [("available", files.f_bavail), ("total", files.f_blocks)];
+            let values = kinds.map(|(kind, blocks)| ([("kind", kind)], (blocks * files.f_frsize) as f64));
+            page.gauge(
+                "atoll_data_folder",
+                "The file system of this node's data folder",
+                Some(Unit::Bytes),
+                values,
+            )?;
+        }
+        if let Some(expires_at) = certificate_expires_at(&self.layout.identity_dir()) {
+            page.one(
+                "atoll_certificate_expiry_timestamp",
+                "When this node's certificate expires, in Unix time; it is renewed long before",
+                Some(Unit::Seconds),
+                seconds_of(expires_at),
+            )?;
+        }
+        if let Some(expires_at) = self.public.trusted_until() {
+            page.one(
+                "atoll_public_certificate_expiry_timestamp",
+                "When the certificate expires that this node shows to browsers, in Unix time",
+                Some(Unit::Seconds),
+                seconds_of(expires_at),
+            )?;
+        }
+        Ok(())
+    }
+}
+
+fn messages(outbox: &Outbox) -> [(&'static str, u64); 3] {
+    let sum = |count: fn(&Mailbox) -> u64| outbox.mailboxes.values().map(count).sum();
+    [
+        ("waiting", sum(|mailbox| mailbox.waiting.len() as u64)),
+        ("given_up", sum(|mailbox| mailbox.given_up.len() as u64)),
+        ("dropped", sum(|mailbox| mailbox.dropped)),
+    ]
+}
+
+const PHASES: [&str; 12] = [
+    "pending",
+    "starting",
+    "running",
+    "stopping",
+    "stopped",
+    "failed",
+    "lost",
+    "pausing",
+    "paused",
+    "resuming",
+    "archiving",
+    "archived",
+];
+
+fn phase_name(phase: &Phase) -> &'static str {
+    match phase {
+        Phase::Pending => "pending",
+        Phase::Starting => "starting",
+        Phase::Running => "running",
+        Phase::Stopping => "stopping",
+        Phase::Stopped => "stopped",
+        Phase::Failed { .. } => "failed",
+        Phase::Lost => "lost",
+        Phase::Pausing => "pausing",
+        Phase::Paused => "paused",
+        Phase::Resuming => "resuming",
+        Phase::Archiving => "archiving",
+        Phase::Archived => "archived",
+    }
+}
+
+fn health_name(health: NodeHealth) -> &'static str {
+    match health {
+        NodeHealth::Ready => "ready",
+        NodeHealth::Cordoned => "cordoned",
+        NodeHealth::Down => "down",
+    }
+}
+
+fn certificate_expires_at(folder: &Path) -> Option<SystemTime> {
+    Some(NodeIdentity::load(folder).ok()??.expires_at())
+}
+
+fn seconds_of(moment: SystemTime) -> f64 {
+    moment.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+}
+
+/// Under the names that every client of Prometheus uses.
+fn process(page: &mut Page<'_>, started_at: SystemTime) -> fmt::Result {
+    let start = "When this process started, in Unix time";
+    page.one("process_start_time", start, Some(Unit::Seconds), seconds_of(started_at))?;
+    let cpu = clock_gettime(ClockId::ProcessCPUTime);
+    let cpu = Duration::try_from(cpu).unwrap_or_default().as_secs_f64();
+    let name = "process_cpu";
+    let help = "CPU time of this process";
+    let seconds = Unit::Seconds;
+    let metric = page.0.encode_descriptor(name, help, Some(&seconds), MetricType::Counter)?;
+    ConstCounter::new(cpu).encode(metric)?;
+    let pages = std::fs::read_to_string("/proc/self/statm").ok();
+    let resident = pages.and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok());
+    if let Some(resident) = resident {
+        let bytes = resident * rustix::param::page_size() as u64;
+        page.one(
+            "process_resident_memory",
+            "Resident memory of this process",
+            Some(Unit::Bytes),
+            bytes as f64,
+        )?;
+    }
+    if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
+        page.one("process_open_fds", "Open file descriptors of this process", None, files.count() as f64)?;
+    }
+    if let Some(most) = getrlimit(Resource::Nofile).current {
+        page.one("process_max_fds", "Most file descriptors that this process may open", None, most as f64)?;
+    }
+    Ok(())
+}
+
+struct Page<'e>(DescriptorEncoder<'e>);
+
+impl Page<'_> {
+    fn gauge<const N: usize, V: prometheus_client::encoding::EncodeLabelValue>(
+        &mut self,
+        name: &str,
+        help: &str,
+        unit: Option<Unit>,
+        values: impl IntoIterator<Item = ([(&'static str, V); N], f64)>,
+    ) -> fmt::Result {
+        let mut metric = self.0.encode_descriptor(name, help, unit.as_ref(), MetricType::Gauge)?;
+        for (labels, value) in values {
+            ConstGauge::new(value).encode(metric.encode_family(&labels)?)?;
+        }
+        Ok(())
+    }
+
+    fn one(&mut self, name: &str, help: &str, unit: Option<Unit>, value: f64) -> fmt::Result {
+        let metric = self.0.encode_descriptor(name, help, unit.as_ref(), MetricType::Gauge)?;
+        ConstGauge::new(value).encode(metric)
+    }
+}

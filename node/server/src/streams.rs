@@ -1,0 +1,111 @@
+//! Serves the streams that peers open: looks at the header, hands the stream to whom it concerns.
+
+use std::sync::{Arc, OnceLock};
+
+use async_trait::async_trait;
+use atoll_api::ids::NodeId;
+use atoll_api::trace::SPANS;
+use atoll_cluster::membership::heartbeat::{serve_heartbeat, serve_last_uses, serve_news};
+use atoll_cluster::membership::peers::Peers;
+use atoll_cluster::owner::causes::serve_cause;
+use atoll_cluster::owner::claims::Claims;
+use atoll_cluster::owner::moves::{MovesHere, serve_drain};
+use atoll_cluster::owner::saving::Saving;
+use atoll_cluster::routing::directory::MeshDirectory;
+use atoll_cluster::routing::local::LocalSandboxes;
+use atoll_cluster::routing::tunnel::{Tunnels, serve_tunnel};
+use atoll_common::traces;
+use atoll_consensus::{Consensus, RegionGroup};
+use atoll_control::forward::{serve_forward, serve_status};
+use atoll_control::plane::ControlPlane;
+use atoll_images::store::Store;
+use atoll_mesh::dial::ByteStream;
+use atoll_mesh::link::StreamHandler;
+use atoll_mesh::stream::StreamHeader;
+use atoll_rest::events::remote::Told;
+use atoll_store::blobs::BlobServer;
+use atoll_store::build_logs::BuildLogs;
+use atoll_store::copies::serve_hold;
+use tracing::{Instrument, debug, info_span};
+
+/// Raft must be answered before the rest of the node exists, since the rest waits for the first replica.
+pub struct Streams {
+    pub consensus: Arc<Consensus>,
+    pub peers: Arc<Peers>,
+    pub region: RegionGroup,
+    pub moves: MovesHere,
+    pub tunnels: Tunnels,
+    pub services: OnceLock<Services>,
+}
+
+pub struct Services {
+    pub control: Arc<ControlPlane>,
+    pub directory: Arc<MeshDirectory>,
+    pub sandboxes: LocalSandboxes,
+    pub blobs: BlobServer,
+    pub store: Store,
+    pub build_logs: BuildLogs,
+    pub claims: Arc<Claims>,
+    pub saving: Arc<Saving>,
+    pub told: Told,
+}
+
+#[async_trait]
+impl StreamHandler for Streams {
+    async fn handle(&self, peer: NodeId, header: StreamHeader, stream: ByteStream) {
+        let span = info_span!("stream", node_id = %self.peers.me(), %peer);
+        let result = self.dispatch(peer, header, stream).instrument(span).await;
+        if let Err(error) = result {
+            debug!(%peer, %error, "stream ended with an error");
+        }
+    }
+}
+
+impl Streams {
+    async fn dispatch(&self, peer: NodeId, header: StreamHeader, stream: ByteStream) -> anyhow::Result<()> {
+        match header {
+            StreamHeader::Raft { .. } | StreamHeader::RaftSnapshot { .. } | StreamHeader::Propose { .. } => {
+                self.consensus.serve(peer, header, stream).await;
+                Ok(())
+            }
+            StreamHeader::Heartbeat => serve_heartbeat(&self.peers, &self.region, peer, stream).await,
+            StreamHeader::Tunnel { sandbox_id, generation, target, request_id, idle_timer, trace } => {
+                let sandboxes = self.services()?.sandboxes.clone();
+                let span = info_span!("tunnel", %sandbox_id, %generation, %request_id);
+                let traced = traces::continued(
+                    trace,
+                    || info_span!(target: SPANS, "tunnel", "otel.kind" = "server", "atoll.sandbox.id" = %sandbox_id),
+                );
+                let served = async move {
+                    serve_tunnel(&sandboxes, sandbox_id, generation, target, idle_timer, stream).await
+                };
+                self.tunnels.carry(served.instrument(span).instrument(traced)).await
+            }
+            StreamHeader::Forward { request_id, trace } => {
+                let span = info_span!("forward", %request_id);
+                serve_forward(&self.services()?.control, trace, stream).instrument(span).await
+            }
+            StreamHeader::Locate => self.services()?.directory.serve_locate(stream).await,
+            StreamHeader::Claim => self.services()?.claims.serve(stream).await,
+            StreamHeader::Activity => serve_news(&self.services()?.sandboxes.activity, stream).await,
+            StreamHeader::LastUses => serve_last_uses(&self.services()?.sandboxes.activity, stream).await,
+            StreamHeader::KeyUses => self.services()?.directory.key_uses.serve(stream).await,
+            StreamHeader::Status => serve_status(&self.services()?.control, stream).await,
+            StreamHeader::Blob => self.services()?.blobs.serve(stream).await,
+            StreamHeader::BuildLog => self.services()?.build_logs.serve(stream).await,
+            StreamHeader::Hold => {
+                let services = self.services()?;
+                serve_hold(&services.store, &services.sandboxes.runner, stream).await
+            }
+            StreamHeader::Backup => self.services()?.control.cluster_verbs.serve_backup(stream).await,
+            StreamHeader::Checkpoint => self.services()?.saving.serve(stream).await,
+            StreamHeader::Drain => serve_drain(&self.moves, stream).await,
+            StreamHeader::Events => self.services()?.told.serve(stream).await,
+            StreamHeader::Cause => serve_cause(self.services()?.sandboxes.runner.causes(), stream).await,
+        }
+    }
+
+    fn services(&self) -> anyhow::Result<&Services> {
+        self.services.get().ok_or_else(|| anyhow::anyhow!("this node is still starting"))
+    }
+}

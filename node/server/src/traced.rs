@@ -1,0 +1,42 @@
+//! Middleware around every API, if traces are collected: makes what handlers do part of the edge's span, and tells the edge their route.
+
+use atoll_api::trace::TraceParent;
+use atoll_common::traces::{context_of, continue_from, parent_of};
+use atoll_edge::ROUTE_HEADER;
+use axum::extract::{MatchedPath, Request};
+use axum::middleware::Next;
+use axum::response::Response;
+use http::HeaderValue;
+use opentelemetry::context::FutureExt;
+use opentelemetry::trace::TraceContextExt;
+use tracing::Span;
+use tracing_opentelemetry::OpenTelemetrySpanExt;
+
+pub async fn traced(request: Request, next: Next) -> Response {
+    let parent = request.headers().get(TraceParent::HEADER).and_then(|text| text.to_str().ok()?.parse().ok());
+    let Some(parent) = parent else { return next.run(request).await };
+    let route = request.extensions().get::<MatchedPath>().cloned();
+    let mut response = next.run(request).with_context(context_of(parent)).await;
+    if let Some(route) = route.and_then(|route| HeaderValue::from_str(route.as_str()).ok()) {
+        response.headers_mut().insert(ROUTE_HEADER, route);
+    }
+    response
+}
+
+/// For the edge, which knows nothing of OpenTelemetry.
+#[derive(Debug)]
+pub struct ForEdge;
+
+impl atoll_edge::Traces for ForEdge {
+    fn continue_from(&self, span: &Span, parent: TraceParent) {
+        continue_from(span, parent);
+    }
+
+    fn parent(&self, span: &Span) -> Option<TraceParent> {
+        if span.is_disabled() { None } else { parent_of(&span.context()) }
+    }
+
+    fn rename(&self, span: &Span, name: String) {
+        span.context().span().update_name(name);
+    }
+}

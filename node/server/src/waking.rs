@@ -1,0 +1,132 @@
+//! Starts sandboxes that wake when somebody wants to reach them. The doors dial through this; the API's own calls into a sandbox don't.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use atoll_api::access::{AuthorizedSandbox, Caller, SandboxFacts};
+use atoll_api::ids::{RequestId, SandboxId, UserId};
+use atoll_api::sandbox::{Desired, Phase};
+use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, Directory, IdleTimer};
+use atoll_ops::sandboxes::{Get, Start};
+use atoll_ops::{Ask, Control, VerbError};
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::{info, warn};
+use uuid::Uuid;
+
+/// In place of a key's name, for the log.
+const VISITOR: &str = "a visitor";
+/// What a sandbox runs by itself may listen only a while after its daemon does.
+const LISTENS_WITHIN: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// After a start that has failed, or visitors would start it again and again.
+const REST: Duration = Duration::from_secs(10);
+
+pub struct Waking {
+    dial: Arc<dyn Dial>,
+    directory: Arc<dyn Directory>,
+    control: Arc<dyn Control>,
+    turns: Mutex<HashMap<SandboxId, Arc<Turn>>>,
+}
+
+/// Who has it starts the sandbox; the others then find it running. Holds when that has failed.
+type Turn = tokio::sync::Mutex<Option<Instant>>;
+
+#[async_trait]
+impl Dial for Waking {
+    async fn dial(
+        &self,
+        sandbox: &AuthorizedSandbox,
+        request_id: &RequestId,
+        idle_timer: IdleTimer,
+    ) -> Result<ByteStream, DialError> {
+        let deadline = Instant::now() + Duration::from_millis(DIAL_DEADLINE_MS);
+        let dialled = self.dial.dial(sandbox, request_id, idle_timer).await;
+        // Who only watches wakes nobody.
+        if idle_timer == IdleTimer::Ignore || !matches!(dialled, Err(DialError::NotRunning { .. })) {
+            return dialled;
+        }
+        let facts = match self.directory.sandbox(sandbox.sandbox_id()).await {
+            Ok(facts) if facts.wakes => facts,
+            _ => return dialled,
+        };
+        let again = async {
+            match self.wake(&facts, request_id).await {
+                Ok(true) => {}
+                Ok(false) => return dialled,
+                Err(error) => return Err(DialError::Unreachable(format!("it does not wake: {error}"))),
+            }
+            let listens_by = Instant::now() + LISTENS_WITHIN;
+            loop {
+                match self.dial.dial(sandbox, request_id, idle_timer).await {
+                    Err(DialError::PortClosed { .. }) if Instant::now() < listens_by => {
+                        sleep(LOOK_EVERY).await;
+                    }
+                    dialled => return dialled,
+                }
+            }
+        };
+        let in_time = timeout_at(deadline, again).await;
+        in_time.unwrap_or_else(|_| Err(DialError::Unreachable("it is waking".to_owned())))
+    }
+}
+
+impl Waking {
+    pub fn new(dial: Arc<dyn Dial>, directory: Arc<dyn Directory>, control: Arc<dyn Control>) -> Waking {
+        Waking { dial, directory, control, turns: Mutex::default() }
+    }
+
+    /// Returns whether it runs now. `false`: it stays as it is.
+    async fn wake(&self, facts: &SandboxFacts, request_id: &RequestId) -> Result<bool, VerbError> {
+        let sandbox_id = facts.sandbox_id;
+        let caller = Caller {
+            organization_id: facts.organization_id,
+            user_id: UserId(Uuid::nil()),
+            key_name: VISITOR.to_owned(),
+            permissions: None,
+        };
+        let turn = self.turn(sandbox_id);
+        let mut failed_at = turn.lock().await;
+        if failed_at.is_some_and(|at| at.elapsed() < REST) {
+            return Ok(false);
+        }
+        loop {
+            let record = self.ask(&caller, request_id, Get { sandbox: sandbox_id.into() }).await?.record;
+            match record.phase {
+                _ if record.desired == Desired::Deleted => return Ok(false),
+                Phase::Running => return Ok(true),
+                Phase::Pending | Phase::Lost | Phase::Failed { .. } => return Ok(false),
+                // Whoever stops it is to see it stopped.
+                Phase::Stopping | Phase::Pausing | Phase::Archiving => sleep(LOOK_EVERY).await,
+                Phase::Starting | Phase::Resuming | Phase::Stopped | Phase::Paused | Phase::Archived => break,
+            }
+        }
+        info!(%sandbox_id, %request_id, "somebody wants to reach a sandbox, which wakes for that");
+        let started = self.ask(&caller, request_id, Start { sandbox: sandbox_id.into() }).await;
+        let runs = started.map(|started| started.record.phase == Phase::Running);
+        *failed_at = (runs != Ok(true)).then(Instant::now);
+        if let Err(error) = &runs {
+            warn!(%sandbox_id, %error, "a sandbox that somebody wants to reach does not start");
+        }
+        runs
+    }
+
+    async fn ask<A: Ask>(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        verb: A,
+    ) -> Result<A::Answer, VerbError> {
+        A::read(self.control.perform(caller, request_id, verb.into()).await?)
+    }
+
+    fn turn(&self, sandbox_id: SandboxId) -> Arc<Turn> {
+        let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_failed = |turn: &Turn| {
+            turn.try_lock().is_ok_and(|failed_at| failed_at.is_some_and(|at| at.elapsed() < REST))
+        };
+        turns.retain(|id, turn| *id == sandbox_id || Arc::strong_count(turn) > 1 || has_failed(turn));
+        turns.entry(sandbox_id).or_default().clone()
+    }
+}

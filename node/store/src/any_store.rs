@@ -1,0 +1,32 @@
+//! Blobs of this node or, through it, of any other.
+
+use async_trait::async_trait;
+use atoll_images::store::Store;
+use atoll_runtime::Digest;
+use tokio::io::AsyncRead;
+
+use crate::blobs::PeerStores;
+
+pub type Blob = Box<dyn AsyncRead + Send + Unpin>;
+
+#[async_trait]
+pub trait Blobs: Send + Sync + 'static {
+    /// Its length and its bytes. `None` if no node that answers has it.
+    async fn read(&self, digest: Digest) -> Option<(u64, Blob)>;
+}
+
+pub struct AnyStore {
+    pub store: Store,
+    pub peers: PeerStores,
+}
+
+#[async_trait]
+impl Blobs for AnyStore {
+    async fn read(&self, digest: Digest) -> Option<(u64, Blob)> {
+        if let Some((file, bytes)) = self.store.open_here(&digest) {
+            return Some((bytes, Box::new(tokio::fs::File::from_std(file))));
+        }
+        let (bytes, blob) = self.peers.read(digest, 0).await.ok()?;
+        Some((bytes, Box::new(blob)))
+    }
+}

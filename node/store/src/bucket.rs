@@ -1,0 +1,341 @@
+//! The region's bucket: an S3-compatible service that has copies of disks beside the nodes. Other regions and clusters may use the same one.
+//!
+//! ```text
+//! <prefix>/<cluster>/<region>-<founder>/blobs/sha256/<hex>     parts of images; a manifest is there only with all that it names
+//!                                       uploads/<hex>          manifests of images that are being uploaded
+//! ```
+//! A cluster that was restored from a backup has another founder, so it never removes what the original still needs.
+
+mod keep;
+mod sweep;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use async_trait::async_trait;
+use atoll_common::config::{BucketConfig, Config};
+use atoll_consensus::state::cluster::ClusterState;
+use atoll_images::store::{Named, PeerBlob, Peers, StoreError};
+use atoll_runtime::Digest;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
+use object_store::path::Path;
+use object_store::{
+    BackoffConfig, ClientOptions, GetOptions, GetRange, ObjectStore, ObjectStoreExt, RetryConfig,
+    StaticCredentialProvider, WriteMultipart,
+};
+use thiserror::Error;
+use tokio::io::AsyncReadExt;
+use tokio::time::Instant;
+use tokio_util::io::StreamReader;
+use tracing::{info, warn};
+
+use crate::blobs::PeerStores;
+
+pub use sweep::Sweep;
+
+const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
+/// Without a byte of an answer, the upload of a part included.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+const RETRIES_MAX: usize = 3;
+const RETRY_WITHIN: Duration = Duration::from_secs(60);
+/// How long somebody who looks for a blob waits for the beginning of an answer.
+const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
+/// How long nobody looks for blobs there after it did not answer.
+const SHUNNED_FOR: Duration = Duration::from_secs(10);
+/// Also the size of the parts of larger blobs, of which the service takes 10,000.
+const PART_BYTES: usize = 8 << 20;
+/// Per blob, so this many times [`PART_BYTES`] are in memory.
+const PARTS_AT_ONCE: usize = 3;
+const CHECK_DEADLINE: Duration = Duration::from_secs(30);
+const ERROR_CHARS_MAX: usize = 600;
+
+#[derive(Debug, Error)]
+pub enum BucketError {
+    #[error("the bucket does not answer: {0}")]
+    Unreachable(String),
+    #[error("the bucket refuses this key: {0}")]
+    Refused(String),
+    #[error("there is no bucket of this name")]
+    NoBucket,
+    #[error("the bucket does not have it: {0}")]
+    Missing(String),
+    /// What is to be uploaded cannot be read here, or another upload is in the way.
+    #[error("{0}")]
+    NotNow(String),
+}
+
+impl From<object_store::Error> for BucketError {
+    fn from(error: object_store::Error) -> BucketError {
+        // Services add whole documents.
+        let text: Vec<String> = error.to_string().split_whitespace().map(str::to_owned).collect();
+        let text: String = text.join(" ").chars().take(ERROR_CHARS_MAX).collect();
+        match error {
+            object_store::Error::NotFound { .. } if text.contains("NoSuchBucket") => BucketError::NoBucket,
+            object_store::Error::NotFound { .. } => BucketError::Missing(text),
+            object_store::Error::PermissionDenied { .. } | object_store::Error::Unauthenticated { .. } => {
+                BucketError::Refused(text)
+            }
+            _ => BucketError::Unreachable(text),
+        }
+    }
+}
+
+/// A handle that is cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Bucket(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    service: AmazonS3,
+    root: Path,
+    /// Since when it does not answer, or refuses.
+    useless_since: Mutex<Option<Instant>>,
+    /// So that the same blob is uploaded once by this node: see [`Bucket::keep`].
+    turns: [tokio::sync::Mutex<()>; 16],
+}
+
+impl Bucket {
+    /// `None`: the configuration has none. The cluster's identity and this node's region must be known.
+    pub fn of_region(config: &Config, cluster: &ClusterState) -> Result<Option<Bucket>> {
+        let Some(bucket) = &config.bucket else { return Ok(None) };
+        let identity = cluster.identity.as_ref().context("the cluster is not known yet")?;
+        let region = cluster.regions.get(&config.region).context("this node's region is not known yet")?;
+        let folder = format!("{}/{}-{}", identity.cluster_id, config.region, region.founder);
+        Ok(Some(Bucket::open(bucket, &folder)?))
+    }
+
+    /// Connects to nobody yet.
+    pub fn open(config: &BucketConfig, folder: &str) -> Result<Bucket> {
+        let file = &config.secret_key_file;
+        let secret = std::fs::read_to_string(file)
+            .with_context(|| format!("read the bucket's key in {}", file.display()))?;
+        let secret_key = secret.trim().to_owned();
+        ensure!(!secret_key.is_empty(), "the bucket's key in {} is empty", file.display());
+        let path_style = config.path_style.unwrap_or(config.endpoint.is_some());
+        // Given explicitly in any case: without credentials, the library would ask the machine's cloud for some.
+        let credential = AwsCredential { key_id: config.access_key_id.clone(), secret_key, token: None };
+        let builder = AmazonS3Builder::new()
+            .with_credentials(Arc::new(StaticCredentialProvider::new(credential)))
+            .with_bucket_name(&config.name)
+            .with_region(&config.region)
+            .with_virtual_hosted_style_request(!path_style)
+            .with_client_options(client_options().with_allow_http(
+                config.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://")),
+            ))
+            .with_retry(RetryConfig {
+                backoff: BackoffConfig::default(),
+                max_retries: RETRIES_MAX,
+                retry_timeout: RETRY_WITHIN,
+            });
+        let builder = match endpoint(config, path_style) {
+            Some(endpoint) => builder.with_endpoint(endpoint),
+            None => builder,
+        };
+        let parts = config.prefix.split('/').chain(folder.split('/')).filter(|part| !part.is_empty());
+        Ok(Bucket(Arc::new(Inner {
+            service: builder.build().context("set up the client of the bucket")?,
+            root: parts.collect(),
+            useless_since: Mutex::default(),
+            turns: Default::default(),
+        })))
+    }
+
+    /// Does there what a node does, with a file of its own.
+    pub async fn check(&self) -> Result<(), BucketError> {
+        let path = self.0.root.clone().join("check");
+        let checked = async {
+            self.0.service.put(&path, Bytes::from_static(b"atoll doctor").into()).await?;
+            self.0.service.get(&path).await?.bytes().await?;
+            self.0.service.list(Some(&self.0.root)).try_next().await?;
+            self.0.service.delete(&path).await?;
+            Ok::<_, object_store::Error>(())
+        };
+        match tokio::time::timeout(CHECK_DEADLINE, checked).await {
+            Ok(checked) => Ok(checked?),
+            Err(_) => Err(BucketError::Unreachable(format!("nothing came within {CHECK_DEADLINE:?}"))),
+        }
+    }
+
+    /// Whether it did as asked when it was last asked.
+    pub fn is_up(&self) -> bool {
+        self.useless_since().is_none()
+    }
+
+    fn blob_path(&self, digest: &Digest) -> Path {
+        self.0.root.clone().join("blobs").join("sha256").join(digest.hex())
+    }
+
+    fn upload_path(&self, digest: &Digest) -> Path {
+        self.0.root.clone().join("uploads").join(digest.hex())
+    }
+
+    fn useless_since(&self) -> Option<Instant> {
+        *self.0.useless_since.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Remembers whether it answers.
+    fn heard<T>(&self, answer: Result<T, BucketError>) -> Result<T, BucketError> {
+        let is_useless = matches!(
+            answer,
+            Err(BucketError::Unreachable(_) | BucketError::Refused(_) | BucketError::NoBucket)
+        );
+        let mut useless_since = self.0.useless_since.lock().unwrap_or_else(PoisonError::into_inner);
+        *useless_since = is_useless.then(Instant::now);
+        answer
+    }
+
+    /// Whether it has a blob or manifest.
+    pub async fn has(&self, digest: &Digest) -> Result<bool, BucketError> {
+        match self.heard(self.0.service.head(&self.blob_path(digest)).await.map_err(BucketError::from)) {
+            Ok(_) => Ok(true),
+            Err(BucketError::Missing(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn small(&self, path: &Path) -> Result<Bytes, BucketError> {
+        let read = async { self.0.service.get(path).await?.bytes().await };
+        self.heard(read.await.map_err(BucketError::from))
+    }
+
+    async fn put_small(&self, path: &Path, bytes: Bytes) -> Result<(), BucketError> {
+        self.heard(self.0.service.put(path, bytes.into()).await.map(drop).map_err(BucketError::from))
+    }
+
+    async fn delete(&self, path: &Path) -> Result<(), BucketError> {
+        match self.heard(self.0.service.delete(path).await.map_err(BucketError::from)) {
+            Err(BucketError::Missing(_)) => Ok(()),
+            deleted => deleted,
+        }
+    }
+
+    /// Appears there complete or not at all. What is left of a broken upload is the service's to remove.
+    async fn put(&self, digest: &Digest, file: File, bytes: u64) -> Result<(), BucketError> {
+        let path = self.blob_path(digest);
+        let mut file = tokio::fs::File::from_std(file);
+        let unreadable = |error: std::io::Error| BucketError::NotNow(format!("read {digest}: {error}"));
+        if bytes <= PART_BYTES as u64 {
+            let mut content = Vec::with_capacity(bytes as usize);
+            file.read_to_end(&mut content).await.map_err(unreadable)?;
+            return self.put_small(&path, content.into()).await;
+        }
+        let upload = self.heard(self.0.service.put_multipart(&path).await.map_err(BucketError::from))?;
+        let mut parts = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
+        let sent = async {
+            loop {
+                parts.wait_for_capacity(PARTS_AT_ONCE).await?;
+                let mut part = Vec::with_capacity(PART_BYTES);
+                (&mut file).take(PART_BYTES as u64).read_to_end(&mut part).await.map_err(unreadable)?;
+                if part.is_empty() {
+                    return Ok(());
+                }
+                parts.put(part.into());
+            }
+        };
+        match sent.await {
+            Ok(()) => self.heard(parts.finish().await.map(drop).map_err(BucketError::from)),
+            Err(error) => {
+                let _ = parts.abort().await;
+                self.heard(Err(error))
+            }
+        }
+    }
+
+    /// Its content is not verified yet.
+    async fn get(&self, digest: &Digest, from: u64) -> Result<PeerBlob, BucketError> {
+        let path = self.blob_path(digest);
+        let opened = async {
+            let bytes = self.0.service.head(&path).await?.size;
+            let from = if from < bytes { from } else { 0 };
+            let range = (from > 0).then_some(GetRange::Offset(from));
+            let found = self.0.service.get_opts(&path, GetOptions { range, ..GetOptions::default() }).await?;
+            let content = StreamReader::new(found.into_stream().map_err(std::io::Error::other));
+            Ok::<_, object_store::Error>(PeerBlob { bytes, from, content: Box::new(content) })
+        };
+        let opened = match tokio::time::timeout(ANSWER_DEADLINE, opened).await {
+            Ok(opened) => opened.map_err(BucketError::from),
+            Err(_) => Err(BucketError::Unreachable(format!("nothing came within {ANSWER_DEADLINE:?}"))),
+        };
+        self.heard(opened)
+    }
+
+    /// Every blob that it has, by its digest.
+    async fn blobs(&self) -> Result<BTreeMap<Digest, Path>, BucketError> {
+        let folder = self.0.root.clone().join("blobs");
+        let listed = self.0.service.list(Some(&folder)).try_filter_map(|found| async move {
+            let digest = found.location.filename().and_then(|hex| format!("sha256:{hex}").parse().ok());
+            Ok(digest.map(|digest| (digest, found.location)))
+        });
+        self.heard(listed.try_collect().await.map_err(BucketError::from))
+    }
+
+    async fn delete_blobs(&self, paths: Vec<Path>) -> Result<(), BucketError> {
+        let paths = futures_util::stream::iter(paths.into_iter().map(Ok)).boxed();
+        let deleted = self.0.service.delete_stream(paths).try_for_each(|_| async { Ok(()) });
+        self.heard(deleted.await.map_err(BucketError::from))
+    }
+}
+
+fn client_options() -> ClientOptions {
+    ClientOptions::new()
+        .with_connect_timeout(CONNECT_DEADLINE)
+        // That would be for a whole blob.
+        .with_timeout_disabled()
+        .with_read_timeout(SILENCE_MAX)
+}
+
+/// As the library wants it: with the bucket's name, unless that is in the path.
+fn endpoint(config: &BucketConfig, path_style: bool) -> Option<String> {
+    let endpoint = config.endpoint.as_ref()?;
+    match endpoint.split_once("://") {
+        Some((scheme, host)) if !path_style => Some(format!("{scheme}://{}.{host}", config.name)),
+        _ => Some(endpoint.clone()),
+    }
+}
+
+/// Where the store looks for what is not on this machine: at the other nodes, then in the bucket.
+pub struct Elsewhere {
+    pub nodes: PeerStores,
+    pub bucket: Option<Bucket>,
+}
+
+#[async_trait]
+impl Peers for Elsewhere {
+    async fn blob(&self, digest: &Digest, from: u64) -> Option<PeerBlob> {
+        Peers::blob(&self.nodes, digest, from).await
+    }
+
+    async fn kept_blob(&self, digest: &Digest, from: u64) -> Result<Option<PeerBlob>, StoreError> {
+        let Some(bucket) = &self.bucket else { return Ok(None) };
+        if bucket.useless_since().is_some_and(|since| since.elapsed() < SHUNNED_FOR) {
+            return Err(StoreError::Unreachable(format!(
+                "no node has {digest}, and the bucket does not answer"
+            )));
+        }
+        match bucket.get(digest, from).await {
+            Ok(found) => {
+                info!(%digest, bytes = found.bytes, "no node has it, so it comes from the bucket");
+                Ok(Some(found))
+            }
+            Err(BucketError::Missing(_)) => Ok(None),
+            Err(error) => {
+                // Users see what this returns, and the service may have said whose key it was.
+                warn!(%digest, %error, "no node has it, and the bucket does not give it");
+                let why = format!("no node has {digest}, and the bucket does not give it now");
+                Err(StoreError::Unreachable(why))
+            }
+        }
+    }
+
+    async fn name(&self, name: &str) -> Option<Named> {
+        self.nodes.name(name).await
+    }
+}
+
+#[cfg(test)]
+mod tests;

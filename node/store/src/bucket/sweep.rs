@@ -1,0 +1,168 @@
+//! Removes from the region's folder in the bucket what no sandbox needs any more. Only the region's leader does that, and each round does bounded
+//! work.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use atoll_common::clock::now_ms;
+use atoll_consensus::RegionGroup;
+use atoll_runtime::Digest;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryStreamExt};
+use object_store::path::Path;
+use object_store::{ObjectMeta, ObjectStore};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+use super::keep::{REMOVED_WITHIN, digest_of, parts};
+use super::{Bucket, BucketError};
+
+const SWEEP_EVERY: Duration = Duration::from_secs(600);
+/// As many as the service deletes in one request.
+const REMOVED_AT_ONCE: usize = 1000;
+const REMOVALS_PER_ROUND: usize = 20;
+/// An upload whose node is gone. Far longer than an upload may take, as the service has a clock of its own.
+const ABANDONED_AFTER_MS: u64 = 24 * 3600 * 1000;
+
+/// Asks for the images that the region's records say are in the bucket, as of now.
+type AskForCopies = dyn Fn() -> BoxFuture<'static, Result<BTreeSet<String>, BucketError>> + Send + Sync;
+
+pub struct Sweep {
+    bucket: Bucket,
+    copies: Box<AskForCopies>,
+    /// What each manifest names, for those that were needed in the last round.
+    manifests: BTreeMap<Digest, BTreeSet<Digest>>,
+}
+
+/// What must stay.
+#[derive(Default)]
+struct Needed {
+    /// Images that the region's records say are there, with their parts.
+    images: BTreeMap<Digest, BTreeSet<Digest>>,
+    blobs: BTreeSet<Digest>,
+}
+
+impl Sweep {
+    pub(super) fn of(bucket: Bucket, copies: Box<AskForCopies>) -> Sweep {
+        Sweep { bucket, copies, manifests: BTreeMap::new() }
+    }
+
+    pub async fn run(bucket: Bucket, region: RegionGroup, cancel: CancellationToken) {
+        let asked = region.clone();
+        let copies = move || copies_of(asked.clone()).boxed();
+        let mut sweep = Sweep::of(bucket, Box::new(copies));
+        let mut tick = tokio::time::interval(SWEEP_EVERY);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        while cancel.run_until_cancelled(tick.tick()).await.is_some() {
+            if !region.is_leader() {
+                sweep.manifests.clear();
+                continue;
+            }
+            match cancel.run_until_cancelled(sweep.round()).await {
+                Some(Ok(0)) | None => {}
+                Some(Ok(blobs)) => info!(blobs, "removed from the bucket what no sandbox needs"),
+                Some(Err(error)) => warn!(%error, "the bucket is not cleaned up now"),
+            }
+        }
+    }
+
+    pub(super) async fn round(&mut self) -> Result<usize, BucketError> {
+        // Reads the manifests, so that there is little left to do when it counts.
+        let before = self.needed().await?;
+        let there = self.bucket.blobs().await?;
+        for (manifest, parts) in &before.images {
+            if there.contains_key(manifest) && !parts.iter().all(|part| there.contains_key(part)) {
+                warn!(%manifest, "parts of an image are gone from the bucket, so it will be uploaded again");
+                self.bucket.delete(&self.bucket.blob_path(manifest)).await?;
+            }
+        }
+        let mut left: Vec<(Digest, Path)> = there.into_iter().collect();
+        let mut removed = 0;
+        for _ in 0..REMOVALS_PER_ROUND {
+            let batch = async {
+                let needed = self.needed().await?;
+                left.retain(|(digest, _)| !needed.blobs.contains(digest));
+                let batch = left.split_off(left.len().saturating_sub(REMOVED_AT_ONCE));
+                let count = batch.len();
+                if count > 0 {
+                    self.bucket.delete_blobs(batch.into_iter().map(|(_, path)| path).collect()).await?;
+                }
+                Ok::<_, BucketError>(count)
+            };
+            match tokio::time::timeout(REMOVED_WITHIN, batch).await {
+                Ok(Ok(0)) => break,
+                Ok(count) => removed += count?,
+                Err(_) => {
+                    return Err(BucketError::Unreachable("it is too slow to remove anything".to_owned()));
+                }
+            }
+        }
+        Ok(removed)
+    }
+
+    /// Looks at uploads first: one that ends meanwhile is in the region's records by then.
+    async fn needed(&mut self) -> Result<Needed, BucketError> {
+        let mut needed = Needed::default();
+        let mut manifests = BTreeMap::new();
+        for (digest, path) in self.uploads().await? {
+            let parts = match self.manifests.get(&digest) {
+                Some(parts) => parts.clone(),
+                None => match self.bucket.small(&path).await {
+                    Ok(json) if Digest::of(&json) == digest => parts(&json)?,
+                    Ok(_) => continue,
+                    Err(BucketError::Missing(_)) => continue,
+                    Err(error) => return Err(error),
+                },
+            };
+            manifests.insert(digest, parts);
+        }
+        for image in (self.copies)().await? {
+            let digest = digest_of(&image)?;
+            let known = self.manifests.get(&digest).cloned();
+            let parts = match known {
+                Some(parts) => parts,
+                None => match self.bucket.parts_of(&digest).await? {
+                    Some(parts) => parts,
+                    // Its owner will notice.
+                    None => {
+                        debug!(image, "not in the bucket any more");
+                        continue;
+                    }
+                },
+            };
+            needed.images.insert(digest, parts.clone());
+            manifests.insert(digest, parts);
+        }
+        needed.blobs =
+            manifests.iter().flat_map(|(digest, parts)| parts.iter().chain([digest])).copied().collect();
+        self.manifests = manifests;
+        Ok(needed)
+    }
+
+    async fn uploads(&self) -> Result<Vec<(Digest, Path)>, BucketError> {
+        let folder = self.bucket.0.root.clone().join("uploads");
+        let listed: Vec<ObjectMeta> = self.bucket.0.service.list(Some(&folder)).try_collect().await?;
+        let mut uploads = Vec::new();
+        for found in listed {
+            let Some(digest) = found.location.filename().and_then(|hex| format!("sha256:{hex}").parse().ok())
+            else {
+                continue;
+            };
+            let began_at_ms = u64::try_from(found.last_modified.timestamp_millis()).unwrap_or_default();
+            if began_at_ms.saturating_add(ABANDONED_AFTER_MS) < now_ms() {
+                self.bucket.delete(&found.location).await?;
+            } else {
+                uploads.push((digest, found.location));
+            }
+        }
+        Ok(uploads)
+    }
+}
+
+async fn copies_of(region: RegionGroup) -> Result<BTreeSet<String>, BucketError> {
+    region.linearize().await.map_err(|error| BucketError::NotNow(error.to_string()))?;
+    Ok(region.read(|state| {
+        let copies = state.sandboxes.values().flat_map(|record| record.bucket_copies());
+        copies.map(|copy| copy.image.clone()).collect()
+    }))
+}

@@ -1,0 +1,225 @@
+//! Prepares snapshots: claims those assigned to this node, pulls or builds their images, reports the results.
+//!
+//! ```text
+//! replicas ─▶ plan ─▶ claim (decided by the log) ─▶ pull or build ─▶ report (decided by the log)
+//!               ├─ cancelled if another attempt replaces it, or the snapshot is deleted
+//!               └─ a build without a name is given up when nobody waits for it any more
+//! ```
+//! Progress is neither reported nor in any Raft log.
+
+mod build;
+mod plan;
+mod pull;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::ids::{NodeId, RegionName};
+use atoll_common::clock::now_ms;
+use atoll_consensus::group::{ClusterGroup, RegionGroup};
+use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, SnapshotReport, SnapshotSource};
+pub use build::Builder;
+use plan::{Task, Working};
+pub use pull::Puller;
+use tokio::task::{AbortHandle, Id, JoinSet};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+/// Snapshots prepared at the same time on one node. More wait.
+const PARALLEL_MAX: usize = 4;
+/// The catalogue is also checked on this tick, in case a change notification was missed. Changes of node health are
+/// only noticed here: they are rare, while the region's replica changes all the time.
+const TICK: Duration = Duration::from_secs(2);
+/// A snapshot that keeps crashing its nodes fails after this many attempts.
+const ATTEMPTS_MAX: u64 = 8;
+/// Limit for the reason of a failure, which includes the last lines of a build. Some of them are long.
+const REASON_CHARS_MAX: usize = 5_000;
+/// If a result cannot be reported within this time, the snapshot is prepared again.
+const REPORT_DEADLINE: Duration = Duration::from_secs(120);
+const REPORT_RETRY_EVERY: Duration = Duration::from_secs(1);
+
+/// How long a build without a name goes on when nobody waits for it. A client that lost its sandbox may ask again at
+/// once, and this node may not know yet of a sandbox that another one has just created.
+const ALONE_MAX: Duration = Duration::from_secs(20);
+/// The reason of a build that was given up. It starts again when somebody requests it again.
+pub const GIVEN_UP: &str = "nobody waited for this build any more; create again to have it done";
+
+pub struct Catalogue {
+    pub me: NodeId,
+    pub home: RegionName,
+    pub cluster: ClusterGroup,
+    pub region: RegionGroup,
+    pub puller: Puller,
+    pub builder: Builder,
+}
+
+impl Catalogue {
+    pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
+        let mut changes = self.cluster.changes();
+        let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut jobs = Jobs::default();
+        loop {
+            self.break_off_unwanted(&jobs);
+            self.give_up_unawaited(&mut jobs);
+            self.begin(&mut jobs);
+            tokio::select! {
+                _ = cancel.cancelled() => break,
+                _ = tick.tick() => {}
+                changed = changes.changed() => if changed.is_err() { break },
+                Some(ended) = jobs.set.join_next_with_id() => jobs.forget(ended),
+            }
+            changes.borrow_and_update();
+        }
+        jobs.set.shutdown().await;
+    }
+
+    fn break_off_unwanted(&self, jobs: &Jobs) {
+        self.cluster.read(|state| {
+            for job in jobs.running.values() {
+                let snapshot = state.snapshot_by_key(&job.task.key);
+                if !plan::is_wanted(self.me, snapshot, job.task.attempt) {
+                    job.handle.abort();
+                }
+            }
+        });
+    }
+
+    fn give_up_unawaited(&self, jobs: &mut Jobs) {
+        let now = Instant::now();
+        self.cluster.read(|cluster| {
+            self.region.read(|region| {
+                for job in jobs.running.values_mut() {
+                    let Task { key, attempt, .. } = &job.task;
+                    let is_awaited = plan::is_awaited(cluster.snapshot_by_key(key), region)
+                        || self.builder.has_viewers(key, *attempt);
+                    if is_awaited {
+                        job.awaited_at = now;
+                    } else if now.duration_since(job.awaited_at) > ALONE_MAX {
+                        job.give_up.cancel();
+                    }
+                }
+            });
+        });
+    }
+
+    fn begin(self: &Arc<Self>, jobs: &mut Jobs) {
+        let working = jobs.working();
+        let tasks = self.cluster.read(|cluster| {
+            self.region.read(|region| plan::tasks(self.me, &self.home, cluster, region, &working))
+        });
+        for task in tasks.into_iter().take(PARALLEL_MAX.saturating_sub(working.len())) {
+            let give_up = CancellationToken::new();
+            let handle = jobs.set.spawn(self.clone().work(task.clone(), give_up.clone()));
+            jobs.running.insert(handle.id(), Job { task, handle, give_up, awaited_at: Instant::now() });
+        }
+    }
+
+    async fn work(self: Arc<Self>, task: Task, give_up: CancellationToken) {
+        let Task { key, attempt, .. } = task.clone();
+        let claim =
+            ClusterCommand::ClaimSnapshot { key: key.clone(), attempt, node_id: self.me, now_ms: now_ms() };
+        match self.cluster.propose(claim).await {
+            Ok(ClusterOutcome::Applied) => {}
+            Ok(ClusterOutcome::Rejected(rejection)) => {
+                debug!(snapshot = key.name, attempt, %rejection, "a snapshot is somebody else's");
+                return;
+            }
+            Err(error) => {
+                warn!(snapshot = key.name, attempt, %error, "cannot claim a snapshot yet");
+                return tokio::time::sleep(REPORT_RETRY_EVERY).await;
+            }
+        }
+        info!(snapshot = key.name, snapshot_id = %key.id, attempt, "making a snapshot ready");
+        let report = tokio::select! {
+            report = self.make(&task) => report,
+            () = give_up.cancelled() => failed(GIVEN_UP),
+        };
+        match &report {
+            SnapshotReport::Ready { image, size_bytes, .. } => {
+                info!(snapshot = key.name, snapshot_id = %key.id, image, size_bytes, "snapshot ready");
+            }
+            SnapshotReport::Failed { reason } => {
+                info!(snapshot = key.name, snapshot_id = %key.id, reason, "snapshot failed");
+            }
+        }
+        let command = ClusterCommand::ReportSnapshot { key, attempt, report, now_ms: now_ms() };
+        if tokio::time::timeout(REPORT_DEADLINE, self.insist(command)).await.is_err() {
+            warn!(attempt, "what became of a snapshot could not be reported; it is made again");
+        }
+    }
+
+    /// Dropping the future cancels the work.
+    async fn make(&self, task: &Task) -> SnapshotReport {
+        let Task { key, attempt, tries, source } = task;
+        match (source, key.organization_id) {
+            _ if *tries > ATTEMPTS_MAX => SnapshotReport::Failed {
+                reason: format!("{ATTEMPTS_MAX} attempts in a row were not brought to an end by their nodes"),
+            },
+            (SnapshotSource::Image { name }, Some(organization_id)) => {
+                self.puller.pull(organization_id, name).await
+            }
+            (SnapshotSource::Build { dockerfile, context_hashes }, Some(organization_id)) => {
+                self.builder.build(key, *attempt, organization_id, dockerfile, context_hashes).await
+            }
+            (SnapshotSource::Given | SnapshotSource::Sandbox { .. }, _) | (_, None) => {
+                failed("nothing has to be made ready for it")
+            }
+        }
+    }
+
+    /// Retries until the command is decided. A rejection is a decision, too.
+    async fn insist(&self, command: ClusterCommand) {
+        loop {
+            match self.cluster.propose(command.clone()).await {
+                Ok(ClusterOutcome::Applied) => return,
+                Ok(ClusterOutcome::Rejected(rejection)) => {
+                    return info!(%rejection, "a snapshot's report was not taken");
+                }
+                Err(error) => {
+                    debug!(%error, "a snapshot's report is not decided yet");
+                    tokio::time::sleep(REPORT_RETRY_EVERY).await;
+                }
+            }
+        }
+    }
+}
+
+fn failed(reason: &str) -> SnapshotReport {
+    SnapshotReport::Failed { reason: reason.chars().take(REASON_CHARS_MAX).collect() }
+}
+
+#[derive(Default)]
+struct Jobs {
+    set: JoinSet<()>,
+    running: HashMap<Id, Job>,
+}
+
+struct Job {
+    task: Task,
+    handle: AbortHandle,
+    give_up: CancellationToken,
+    /// When somebody was last known to wait for it.
+    awaited_at: Instant,
+}
+
+impl Jobs {
+    fn working(&self) -> Working {
+        self.running.values().map(|job| (job.task.key.id, job.task.attempt)).collect()
+    }
+
+    fn forget(&mut self, ended: Result<(Id, ()), tokio::task::JoinError>) {
+        let id = match ended {
+            Ok((id, ())) => id,
+            Err(error) => {
+                if error.is_panic() {
+                    warn!(%error, "making a snapshot ready panicked");
+                }
+                error.id()
+            }
+        };
+        self.running.remove(&id);
+    }
+}

@@ -1,0 +1,177 @@
+//! Builds a snapshot from a Dockerfile, with its organization's access to base images.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use atoll_api::ids::OrganizationId;
+use atoll_consensus::group::ClusterGroup;
+use atoll_consensus::state::cluster::{SnapshotKey, SnapshotReport, SnapshotState};
+use atoll_images::build::{Admitted, BaseAccess, BuildRequest, BuildState, Builds};
+use atoll_images::store::{Origin, Reference, Store, StoreError, Version};
+use atoll_runtime::{Digest, Image, ImageConfig};
+use tracing::warn;
+
+use super::failed;
+use crate::build_logs::BuildId;
+use crate::copies::Copies;
+use crate::credentials::RegistryPasswords;
+use crate::names;
+use crate::s3::Contexts;
+
+pub struct Builder {
+    /// `None` with the Docker runtime, which keeps its own images.
+    pub builds: Option<Builds>,
+    pub store: Store,
+    pub contexts: Contexts,
+    pub copies: Copies,
+    pub cluster: ClusterGroup,
+    pub passwords: RegistryPasswords,
+    pub own: names::OwnImages,
+}
+
+impl Builder {
+    /// Whether somebody follows the build's log.
+    pub fn has_viewers(&self, key: &SnapshotKey, attempt: u64) -> bool {
+        let id = BuildId { snapshot_id: key.id, attempt }.to_string();
+        self.builds.as_ref().and_then(|builds| builds.log(&id)).is_some_and(|log| log.followers() > 0)
+    }
+
+    /// Dropping the future cancels the build.
+    pub async fn build(
+        &self,
+        key: &SnapshotKey,
+        attempt: u64,
+        organization_id: OrganizationId,
+        dockerfile: &str,
+        context_hashes: &[String],
+    ) -> SnapshotReport {
+        let Some(builds) = &self.builds else {
+            return failed(
+                "this node makes sandboxes by Docker: images are built for the embedded runtime only",
+            );
+        };
+        let id = BuildId { snapshot_id: key.id, attempt }.to_string();
+        let request = match self.request(organization_id, dockerfile, context_hashes).await {
+            Ok(request) => request,
+            Err(reason) => return failed(&reason),
+        };
+        let mut states = match builds.start(&id, request) {
+            Ok(states) => states,
+            Err(error) => return failed(&error.to_string()),
+        };
+        let mut unfinished = Unfinished { builds, id: Some(id) };
+        let ended = states.wait_for(BuildState::is_final).await.map(|state| state.clone());
+        unfinished.id = None;
+        match ended {
+            Ok(BuildState::Built(image)) => match self.keep(key, organization_id, &image).await {
+                Ok(report) => report,
+                Err(error) => failed(&error.to_string()),
+            },
+            Ok(BuildState::Failed(reason)) => failed(&reason),
+            Ok(BuildState::Waiting | BuildState::Running) | Err(_) => failed("the build broke off"),
+        }
+    }
+
+    async fn request(
+        &self,
+        organization_id: OrganizationId,
+        dockerfile: &str,
+        context_hashes: &[String],
+    ) -> Result<BuildRequest, String> {
+        let mut contexts = Vec::with_capacity(context_hashes.len());
+        for hash in context_hashes {
+            let hash = hash.parse().map_err(|error| format!("contextHashes: {error}"))?;
+            contexts
+                .push(self.contexts.open(organization_id, &hash).await.map_err(|error| error.to_string())?);
+        }
+        let access = OrganizationImages {
+            organization_id,
+            cluster: self.cluster.clone(),
+            passwords: self.passwords.clone(),
+            store: self.store.clone(),
+            own: self.own.clone(),
+        };
+        Ok(BuildRequest {
+            dockerfile: dockerfile.to_owned(),
+            build_args: Default::default(),
+            contexts,
+            owner: organization_id.to_string(),
+            isolation: self.cluster.read(|state| state.required_isolation(organization_id)),
+            access: Arc::new(access),
+        })
+    }
+
+    /// Names the image first, or the store would collect it as garbage, and then copies it to another node.
+    async fn keep(
+        &self,
+        key: &SnapshotKey,
+        organization_id: OrganizationId,
+        image: &Image,
+    ) -> Result<SnapshotReport, StoreError> {
+        let digest: Digest = image.reference.parse().map_err(|_| StoreError::Bad("no digest".to_owned()))?;
+        let repository = format!("build-{}", key.id);
+        let name = Reference::local(&organization_id.to_string(), &repository, Version::Digest(digest))?;
+        self.store.set_name(&name, digest, Origin::Given)?;
+        let pinned = name.to_string();
+        if self.copies.copy(&pinned, 1).await.is_empty() {
+            warn!(image = pinned, "what was built is on this node only");
+        }
+        let ImageConfig { entrypoint, cmd, user, .. } = image.config.clone();
+        Ok(SnapshotReport::Ready {
+            image: pinned,
+            size_bytes: image.layers.iter().map(|layer| layer.blob_bytes).sum(),
+            user: user.unwrap_or_else(|| "root".to_owned()),
+            entrypoint: [entrypoint, cmd].concat(),
+        })
+    }
+}
+
+/// Cancels the build when dropped, unless `id` was cleared.
+struct Unfinished<'a> {
+    builds: &'a Builds,
+    id: Option<String>,
+}
+
+impl Drop for Unfinished<'_> {
+    fn drop(&mut self) {
+        if let Some(id) = &self.id {
+            self.builds.cancel(id);
+        }
+    }
+}
+
+/// Base images that an organization's Dockerfiles may use: snapshots by name, its own images, and external ones.
+#[derive(Clone)]
+struct OrganizationImages {
+    organization_id: OrganizationId,
+    cluster: ClusterGroup,
+    passwords: RegistryPasswords,
+    store: Store,
+    own: names::OwnImages,
+}
+
+impl std::fmt::Debug for OrganizationImages {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "OrganizationImages({})", self.organization_id)
+    }
+}
+
+#[async_trait]
+impl BaseAccess for OrganizationImages {
+    async fn admit(&self, reference: &str) -> Result<Admitted, String> {
+        let of_snapshot = self.cluster.read(|state| {
+            let snapshot = state.snapshot_named(self.organization_id, reference)?;
+            (snapshot.state == SnapshotState::Active).then(|| snapshot.image.clone())
+        });
+        if let Some(reference) = of_snapshot {
+            return Ok(Admitted { reference, identities: Vec::new() });
+        }
+        let image = self.cluster.read(|state| names::of(state, self.organization_id, reference))?;
+        self.own.check(self.organization_id, &image).await.map_err(|error| error.to_string())?;
+        if let Some(imported) = names::imported(&self.store, self.organization_id, &image).await {
+            return Ok(Admitted { reference: imported.to_string(), identities: Vec::new() });
+        }
+        let identities = self.passwords.of(self.organization_id, &image);
+        Ok(Admitted { reference: image.to_string(), identities })
+    }
+}

@@ -1,0 +1,113 @@
+//! The node's image store: pulls, builds, replication, garbage collection, and the OCI registry and S3 endpoints.
+
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
+
+pub mod any_store;
+pub mod blobs;
+pub mod bucket;
+pub mod build_logs;
+pub mod catalogue;
+pub mod copies;
+pub mod credentials;
+pub mod gc;
+pub mod names;
+pub mod registry;
+pub mod s3;
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use atoll_common::config::{Config, RuntimeKind};
+use atoll_images::build::{BuildLimits, Builds};
+use atoll_images::store::{Credentials, Reach, Registries, Store, StoreConfig};
+use atoll_images::{EngineImages, ImageSource};
+use atoll_reconciler::RunnerHandle;
+use atoll_reconciler::build_host::{SandboxBuildConfig, SandboxBuildHost};
+use atoll_runtime::Runtime;
+use bytes::Bytes;
+use tracing::{info, warn};
+
+/// Blocks on the disk for a moment. Must run as the node's user, to whom everything in the store belongs.
+pub fn open_store(config: &Config) -> Result<Store> {
+    let dir = config.layout().store_dir();
+    std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+    let private = &config.runtime.private_registries;
+    let reach = match private.contains("*") {
+        true => Reach::Anywhere,
+        false => Reach::PublicBut(private.clone()),
+    };
+    let registries = Registries { reach, ..registries(config)? };
+    let store = StoreConfig { dir, seeds: config.runtime.seeds.clone(), registries };
+    Store::open(store).context("open the store of images")
+}
+
+fn registries(config: &Config) -> Result<Registries> {
+    let mut known = Registries::default();
+    for (host, registry) in &config.runtime.registries {
+        if !registry.mirrors.is_empty() {
+            known.mirrors.insert(host.clone(), registry.mirrors()?);
+        }
+        if let (Some(username), Some(path)) = (&registry.username, &registry.password_file) {
+            let password = std::fs::read_to_string(path)
+                .with_context(|| format!("read the password of {host} in {}", path.display()))?;
+            let password = password.trim_end_matches(['\r', '\n']).to_owned();
+            known.credentials.insert(host.clone(), Credentials { username: username.clone(), password });
+        }
+    }
+    Ok(known)
+}
+
+/// Unpacks the image of the default snapshot, so that the first create does not wait for it. An image that is not on
+/// this machine is not fetched: the node works without.
+pub async fn unpack_base(config: &Config, store: &Store, runner: &RunnerHandle) {
+    let image = &config.runtime.image;
+    let is_here = image.parse().is_ok_and(|name| store.name_here(&name).is_some());
+    if config.runtime.kind == RuntimeKind::Docker || !is_here {
+        return;
+    }
+    match runner.provide(image).await {
+        Ok(()) => info!(%image, "the base image is unpacked"),
+        Err(error) => warn!(%image, %error, "the base image is not unpacked, a create will try again"),
+    }
+}
+
+/// Where the runner's images come from.
+pub fn source(config: &Config, store: &Store) -> Arc<dyn ImageSource> {
+    match config.runtime.kind {
+        RuntimeKind::Embedded | RuntimeKind::Gvisor => Arc::new(store.clone()),
+        RuntimeKind::Docker => Arc::new(EngineImages { store: Some(store.clone()) }),
+    }
+}
+
+/// Builds images on this node. Shut down `builds` before `host`.
+#[derive(Clone)]
+pub struct ImageBuilds {
+    pub builds: Builds,
+    pub host: SandboxBuildHost,
+}
+
+impl ImageBuilds {
+    /// Removes what builds of an earlier process have left. `None` with the Docker runtime, which keeps its own images.
+    pub async fn open(
+        config: &Config,
+        runtime: Arc<dyn Runtime>,
+        store: &Store,
+        daemon: Bytes,
+    ) -> Result<Option<ImageBuilds>> {
+        if config.runtime.kind == RuntimeKind::Docker {
+            return Ok(None);
+        }
+        let layout = config.layout();
+        let mut steps = SandboxBuildConfig::new(layout.build_steps_dir(), daemon);
+        steps.cache.bytes_max = u64::from(config.runtime.builds_budget_gib) << 30;
+        let host = SandboxBuildHost::open(runtime, store.clone(), steps).await.context("open the builds")?;
+        let builds = Builds::open(Arc::new(host.clone()), layout.builds_dir(), BuildLimits::default());
+        Ok(Some(ImageBuilds { builds: builds.context("open the builds' logs")?, host }))
+    }
+
+    /// Cancels running builds, and returns when nothing is left of them.
+    pub async fn shutdown(&self) {
+        self.builds.shutdown().await;
+        self.host.close().await;
+    }
+}

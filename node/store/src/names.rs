@@ -1,0 +1,128 @@
+//! What an image's name means to an organization: one of its own images, pushed to any node, or one of an external
+//! registry. It cannot see other organizations' images.
+
+use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_consensus::state::cluster::ClusterState;
+use atoll_images::store::{LOCAL_HOST, Named, Reference, Store, StoreError};
+
+use crate::blobs::{PeerStores, names_of};
+
+#[derive(Clone)]
+pub struct OwnImages {
+    pub store: Store,
+    pub peers: PeerStores,
+}
+
+impl OwnImages {
+    /// The store finds any blob by its digest, under any name. So one in a name of the organization's must be that of an image which it has named.
+    pub async fn check(&self, organization_id: OrganizationId, name: &Reference) -> Result<(), StoreError> {
+        let Some(digest) = name.digest().filter(|_| name.is_local()) else { return Ok(()) };
+        let has = |names: Vec<Named>| names.iter().any(|named| named.digest == digest && !named.is_removed());
+        let own = names_of(organization_id);
+        let is_own = self.store.latest_name(name).await.is_some()
+            || has(self.store.words_below(&own)?)
+            || has(self.peers.words_below(&own).await.0);
+        is_own
+            .then_some(())
+            .ok_or_else(|| StoreError::NotFound(format!("no node knows the image {name}: push it first")))
+    }
+}
+
+/// # Errors
+/// The reason, for whoever wrote the name. It does not reveal whether another organization has such an image.
+pub fn of(state: &ClusterState, organization_id: OrganizationId, name: &str) -> Result<Reference, String> {
+    let reference: Reference = name.parse().map_err(|error| format!("{error}"))?;
+    let is_ours = is_a_door_of_ours(state, &reference.host);
+    if !(is_ours || reference.is_local()) {
+        return Ok(reference);
+    }
+    let own = format!("{organization_id}/");
+    let image = match reference.repository.strip_prefix(&own) {
+        Some(image) => image,
+        None if is_ours && !begins_with_an_id(&reference.repository) => reference.repository.as_str(),
+        None => {
+            return Err(format!(
+                "{} holds no image of your organization named {}",
+                reference.host, reference.repository
+            ));
+        }
+    };
+    Reference::local(&organization_id.to_string(), image, reference.version.clone())
+        .map_err(|error| error.to_string())
+}
+
+/// The repository in which an organization keeps an image that it imported under an external name, such as
+/// `docker.io/library/python`. A `_` replaces the colon before a port, as no host name contains one.
+pub fn imported_path(name: &Reference) -> Result<String, StoreError> {
+    let path = match name.is_local() {
+        true => name.repository.clone(),
+        false => format!("{}/{}", name.host.to_lowercase().replace(':', "_"), name.repository),
+    };
+    // This refuses IPv6 hosts, which are not valid in a path.
+    format!("{LOCAL_HOST}/{path}").parse::<Reference>().map(|_| path)
+}
+
+/// The inverse of [`imported_path`]. The path may begin with the organization's id.
+pub fn of_imported_path(path: &str) -> String {
+    let below = path.split_once('/').filter(|(first, _)| first.parse::<uuid::Uuid>().is_ok());
+    let rest = below.map_or(path, |(_, rest)| rest);
+    match rest.split_once('/') {
+        Some((host, repository)) if host.contains(['.', '_']) || host == "localhost" => {
+            format!("{}/{repository}", host.replace('_', ":"))
+        }
+        _ => format!("{LOCAL_HOST}/{path}"),
+    }
+}
+
+/// The organization's own import of an external image, on any node. It takes precedence over the registry.
+pub async fn imported(store: &Store, organization_id: OrganizationId, name: &Reference) -> Option<Reference> {
+    if name.is_local() {
+        return None;
+    }
+    let path = imported_path(name).ok()?;
+    let own = Reference::local(&organization_id.to_string(), &path, name.version.clone()).ok()?;
+    store.latest_name(&own).await.map(|_| own)
+}
+
+fn is_a_door_of_ours(state: &ClusterState, host: &str) -> bool {
+    let mut doors = state.nodes.values().flat_map(|node| {
+        let addresses = &node.addresses;
+        std::iter::once(&addresses.http).chain(&addresses.https)
+    });
+    doors.any(|door| door.split_once("://").is_some_and(|(_, at)| at == host))
+}
+
+fn begins_with_an_id(repository: &str) -> bool {
+    repository.split('/').next().is_some_and(|first| first.parse::<uuid::Uuid>().is_ok())
+}
+
+/// Name of the image of a sandbox's disk, without a version.
+pub fn image_name(organization_id: OrganizationId, sandbox_id: SandboxId) -> String {
+    format!("{LOCAL_HOST}/{organization_id}/sandbox-{sandbox_id}")
+}
+
+/// Whose disks are in a repository of ours. See [`image_name`].
+pub fn sandbox_of(repository: &str) -> Option<SandboxId> {
+    repository.split_once('/')?.1.strip_prefix("sandbox-")?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_imported_images_place_says_its_name() {
+        let organization = uuid::Uuid::nil();
+        for (written, path, shown) in [
+            ("python:3.12", "docker.io/library/python", "docker.io/library/python"),
+            ("Registry.lan:5000/a/b:1", "registry.lan_5000/a/b", "registry.lan:5000/a/b"),
+            ("localhost/a", "localhost/a", "localhost/a"),
+        ] {
+            assert_eq!(imported_path(&written.parse().unwrap()).unwrap(), path, "{written}");
+            assert_eq!(of_imported_path(&format!("{organization}/{path}")), shown);
+        }
+        assert!(imported_path(&"[::1]:5000/a:1".parse().unwrap()).is_err());
+        let own = format!("{organization}/team/app");
+        assert_eq!(of_imported_path(&own), format!("{LOCAL_HOST}/{own}"));
+    }
+}
