@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use atoll_process::runtimes::LoadDaemon;
 use atoll_process::signals;
 use clap::CommandFactory;
+use futures_util::future::LocalBoxFuture;
 
 use crate::args::{Cli, ClusterCommand, Command, NodeCommand, TokenCommand};
 use crate::client;
@@ -14,69 +15,73 @@ use crate::host::{dev, doctor};
 
 /// # Panics
 /// On the commands that `main` runs itself.
-pub async fn run(command: Command, daemon: LoadDaemon) -> Result<ExitCode> {
-    match command {
-        Command::Cluster(ClusterCommand::Token(TokenCommand::Create { ttl_s, uses, api })) => {
-            client::Client::new(&api)?.create_token(ttl_s, uses).await?;
+pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Result<ExitCode>> {
+    Box::pin(async move {
+        match command {
+            Command::Cluster(ClusterCommand::Token(TokenCommand::Create { ttl_s, uses, api })) => {
+                client::Client::new(&api)?.create_token(ttl_s, uses).await?;
+            }
+            Command::Cluster(ClusterCommand::Status(show)) => commands::nodes::status(show).await?,
+            Command::Cluster(ClusterCommand::RemoveNode { node, force }) => {
+                commands::nodes::remove(&node, force).await?;
+            }
+            Command::Cluster(ClusterCommand::Rotate { what, dry_run, api }) => {
+                commands::rotate::run(what, dry_run, &api).await?;
+            }
+            Command::Cluster(ClusterCommand::Quota { quota, show }) => {
+                commands::organizations::quota(quota, show).await?;
+            }
+            Command::Cluster(ClusterCommand::UpgradeStatus(show)) => {
+                commands::nodes::upgrade_status(show).await?;
+            }
+            Command::Cluster(ClusterCommand::UpgradeHold(api)) => commands::nodes::hold(&api, true).await?,
+            Command::Cluster(ClusterCommand::UpgradeFinish(api)) => {
+                commands::nodes::hold(&api, false).await?
+            }
+            Command::Cluster(ClusterCommand::Backup { disks, dry_run: true, api, .. }) => {
+                backup::rehearse(disks, &api).await?
+            }
+            Command::Cluster(ClusterCommand::Backup { file, passphrase_file, disks, api, .. }) => {
+                backup::run(&file, &passphrase_file, disks, &api).await?;
+            }
+            Command::Node(NodeCommand::Leave { node, force }) => commands::nodes::leave(&node, force).await?,
+            Command::Node(NodeCommand::Cordon(node)) => commands::nodes::cordon(&node, true).await?,
+            Command::Node(NodeCommand::Uncordon(node)) => commands::nodes::cordon(&node, false).await?,
+            Command::Node(NodeCommand::Drain(node)) => commands::nodes::drain(&node).await?,
+            Command::Dev(args) => dev::run(args, daemon, signals::stop_requested()?).await?,
+            Command::Doctor(args) => return doctor::run(args, daemon).await,
+            Command::Sandbox(command) => return commands::sandboxes::run(command).await,
+            Command::Snapshot(command) => commands::resources::snapshots(command).await?,
+            Command::Volume(command) => commands::resources::volumes(command).await?,
+            Command::Secret(command) => commands::resources::secrets(command).await?,
+            Command::Login(api) => commands::login::login(&api).await?,
+            Command::Logout { profile } => commands::login::logout(profile.as_ref())?,
+            Command::Profiles { output } => commands::login::list(output)?,
+            Command::Docs(api) => commands::manual::run(&api)?,
+            Command::Top(args) => commands::top::run(args).await?,
+            Command::Mcp(api) => {
+                let cluster = client::Client::without_deadline(&api)?.into_cluster();
+                atoll_mcp::serve_stdio(cluster).await.context("speak to the agent")?;
+            }
+            Command::Completion { shell } => {
+                clap_complete::generate(shell, &mut Cli::command(), "atoll", &mut std::io::stdout());
+            }
+            Command::Key(command) => commands::keys::run(command).await?,
+            Command::Organization(command) => commands::organizations::run(command).await?,
+            Command::Domain(command) => commands::domains::run(command).await?,
+            Command::User(command) => commands::users::run(command).await?,
+            Command::Image(command) => commands::images::run(command).await?,
+            Command::Node(NodeCommand::Start(_) | NodeCommand::Join(_))
+            | Command::Runner(_)
+            | Command::Zygote { .. }
+            | Command::BucketClient { .. }
+            | Command::ControlGroup { .. }
+            | Command::Cluster(
+                ClusterCommand::Init { .. } | ClusterCommand::Restore { .. } | ClusterCommand::Recover { .. },
+            ) => {
+                unreachable!("main runs these commands")
+            }
         }
-        Command::Cluster(ClusterCommand::Status(show)) => commands::nodes::status(show).await?,
-        Command::Cluster(ClusterCommand::RemoveNode { node, force }) => {
-            commands::nodes::remove(&node, force).await?;
-        }
-        Command::Cluster(ClusterCommand::Rotate { what, dry_run, api }) => {
-            commands::rotate::run(what, dry_run, &api).await?;
-        }
-        Command::Cluster(ClusterCommand::Quota { quota, show }) => {
-            commands::organizations::quota(quota, show).await?;
-        }
-        Command::Cluster(ClusterCommand::UpgradeStatus(show)) => {
-            commands::nodes::upgrade_status(show).await?;
-        }
-        Command::Cluster(ClusterCommand::UpgradeHold(api)) => commands::nodes::hold(&api, true).await?,
-        Command::Cluster(ClusterCommand::UpgradeFinish(api)) => commands::nodes::hold(&api, false).await?,
-        Command::Cluster(ClusterCommand::Backup { disks, dry_run: true, api, .. }) => {
-            backup::rehearse(disks, &api).await?
-        }
-        Command::Cluster(ClusterCommand::Backup { file, passphrase_file, disks, api, .. }) => {
-            backup::run(&file, &passphrase_file, disks, &api).await?;
-        }
-        Command::Node(NodeCommand::Leave { node, force }) => commands::nodes::leave(&node, force).await?,
-        Command::Node(NodeCommand::Cordon(node)) => commands::nodes::cordon(&node, true).await?,
-        Command::Node(NodeCommand::Uncordon(node)) => commands::nodes::cordon(&node, false).await?,
-        Command::Node(NodeCommand::Drain(node)) => commands::nodes::drain(&node).await?,
-        Command::Dev(args) => dev::run(args, daemon, signals::stop_requested()?).await?,
-        Command::Doctor(args) => return doctor::run(args, daemon).await,
-        Command::Sandbox(command) => return commands::sandboxes::run(command).await,
-        Command::Snapshot(command) => commands::resources::snapshots(command).await?,
-        Command::Volume(command) => commands::resources::volumes(command).await?,
-        Command::Secret(command) => commands::resources::secrets(command).await?,
-        Command::Login(api) => commands::login::login(&api).await?,
-        Command::Logout { profile } => commands::login::logout(profile.as_ref())?,
-        Command::Profiles { output } => commands::login::list(output)?,
-        Command::Docs(api) => commands::manual::run(&api)?,
-        Command::Top(args) => commands::top::run(args).await?,
-        Command::Mcp(api) => {
-            let cluster = client::Client::without_deadline(&api)?.into_cluster();
-            atoll_mcp::serve_stdio(cluster).await.context("speak to the agent")?;
-        }
-        Command::Completion { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "atoll", &mut std::io::stdout());
-        }
-        Command::Key(command) => commands::keys::run(command).await?,
-        Command::Organization(command) => commands::organizations::run(command).await?,
-        Command::Domain(command) => commands::domains::run(command).await?,
-        Command::User(command) => commands::users::run(command).await?,
-        Command::Image(command) => commands::images::run(command).await?,
-        Command::Node(NodeCommand::Start(_) | NodeCommand::Join(_))
-        | Command::Runner(_)
-        | Command::Zygote { .. }
-        | Command::BucketClient { .. }
-        | Command::ControlGroup { .. }
-        | Command::Cluster(
-            ClusterCommand::Init { .. } | ClusterCommand::Restore { .. } | ClusterCommand::Recover { .. },
-        ) => {
-            unreachable!("main runs these commands")
-        }
-    }
-    Ok(ExitCode::SUCCESS)
+        Ok(ExitCode::SUCCESS)
+    })
 }

@@ -25,6 +25,7 @@ use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::{NodeHealth, RegionCommand, RegionOutcome, SandboxRecord};
 use atoll_reconciler::{Report, ReportKind, RunnerHandle};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -60,105 +61,116 @@ pub struct Owner {
 
 impl Owner {
     /// Keeps the last uses of deleted sandboxes from adding up.
-    pub async fn forget_gone(self: Arc<Self>, cancel: CancellationToken) {
-        while cancel.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
-            self.activity.forget(|mut known| {
-                self.region.read(|state| known.retain(|sandbox_id| state.is_gone(*sandbox_id)));
-                known
-            });
-        }
+    pub fn forget_gone(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            while cancel.run_until_cancelled(tokio::time::sleep(FORGET_EVERY)).await.is_some() {
+                self.activity.forget(|mut known| {
+                    self.region.read(|state| known.retain(|sandbox_id| state.is_gone(*sandbox_id)));
+                    known
+                });
+            }
+        })
     }
 
     /// Pauses, stops, archives or deletes sandboxes that have been idle for the interval set for that.
-    pub async fn retire_idle(self: Arc<Self>, cancel: CancellationToken) {
-        let began_at_ms = now_ms();
-        let mut tick = tokio::time::interval(IDLE_TICK);
-        loop {
-            tokio::select! {
-                _ = cancel.cancelled() => return,
-                _ = tick.tick() => {}
-            }
-            // Earlier uses are unknown, so the intervals of what runs count from then.
-            let known_since_ms = self.activity.known_since_ms();
-            let archives_lost = self.cluster.supports(Feature::LostNodeArchives);
-            let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
-                let wish = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
-                    let unknown = (record.phase == Phase::Running).then_some(known_since_ms);
-                    let used_at_ms = self.activity.last_ms(sandbox_id).or(unknown);
-                    // It may have been used while no other node could hear of that.
-                    let alone = unknown.filter(|_| assignments::is_spared(record)).map(|_| began_at_ms);
-                    let used_at_ms = used_at_ms.max(alone);
-                    Some((sandbox_id, idle_wish(record, used_at_ms, now_ms())?))
-                };
-                let mut idle: Vec<_> = state.assignments(self.me).filter_map(wish).collect();
-                // Archived sandboxes have no owner, and that of a lost one is away, so the region's leader handles them.
-                if self.region.is_leader() {
-                    let is_nobodys =
-                        |record: &SandboxRecord| record.is_archived() || record.phase == Phase::Lost;
-                    let nobodys = state.sandboxes.iter().filter(|(_, record)| is_nobodys(record));
-                    idle.extend(
-                        nobodys.filter_map(|(id, record)| Some((*id, idle_wish(record, None, now_ms())?))),
-                    );
+    pub fn retire_idle(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let began_at_ms = now_ms();
+            let mut tick = tokio::time::interval(IDLE_TICK);
+            loop {
+                tokio::select! {
+                    _ = cancel.cancelled() => return,
+                    _ = tick.tick() => {}
                 }
-                idle.retain(|(id, desired)| match (desired, state.sandboxes.get(id)) {
-                    // As for users, a sandbox with forks cannot be deleted.
-                    (Desired::Deleted, _) => state.forks(*id).next().is_none(),
-                    (Desired::Archived, Some(record)) if record.phase == Phase::Lost => {
-                        // Not from the bucket, whose copy may be older.
-                        let is_up = |holder| {
-                            state.nodes.get(holder).is_some_and(|node| node.health != NodeHealth::Down)
-                        };
-                        let is_held = record.checkpoint.iter().flat_map(|last| &last.holders).any(is_up);
-                        archives_lost && is_held && state.may_restart(record)
+                // Earlier uses are unknown, so the intervals of what runs count from then.
+                let known_since_ms = self.activity.known_since_ms();
+                let archives_lost = self.cluster.supports(Feature::LostNodeArchives);
+                let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
+                    let wish = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
+                        let unknown = (record.phase == Phase::Running).then_some(known_since_ms);
+                        let used_at_ms = self.activity.last_ms(sandbox_id).or(unknown);
+                        // It may have been used while no other node could hear of that.
+                        let alone = unknown.filter(|_| assignments::is_spared(record)).map(|_| began_at_ms);
+                        let used_at_ms = used_at_ms.max(alone);
+                        Some((sandbox_id, idle_wish(record, used_at_ms, now_ms())?))
+                    };
+                    let mut idle: Vec<_> = state.assignments(self.me).filter_map(wish).collect();
+                    // Archived sandboxes have no owner, and that of a lost one is away, so the region's leader handles them.
+                    if self.region.is_leader() {
+                        let is_nobodys =
+                            |record: &SandboxRecord| record.is_archived() || record.phase == Phase::Lost;
+                        let nobodys = state.sandboxes.iter().filter(|(_, record)| is_nobodys(record));
+                        idle.extend(
+                            nobodys
+                                .filter_map(|(id, record)| Some((*id, idle_wish(record, None, now_ms())?))),
+                        );
                     }
-                    _ => true,
+                    idle.retain(|(id, desired)| match (desired, state.sandboxes.get(id)) {
+                        // As for users, a sandbox with forks cannot be deleted.
+                        (Desired::Deleted, _) => state.forks(*id).next().is_none(),
+                        (Desired::Archived, Some(record)) if record.phase == Phase::Lost => {
+                            // Not from the bucket, whose copy may be older.
+                            let is_up = |holder| {
+                                state.nodes.get(holder).is_some_and(|node| node.health != NodeHealth::Down)
+                            };
+                            let is_held = record.checkpoint.iter().flat_map(|last| &last.holders).any(is_up);
+                            archives_lost && is_held && state.may_restart(record)
+                        }
+                        _ => true,
+                    });
+                    idle
                 });
-                idle
-            });
-            let region = &self.region;
-            let propose = |(sandbox_id, desired): (SandboxId, Desired)| async move {
-                info!(%sandbox_id, ?desired, "it is time for that");
-                let is_lost = |record: &SandboxRecord| record.phase == Phase::Lost;
-                let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));
-                let wish = match desired {
-                    Desired::Archived if is_lost && archives_lost => {
-                        RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }
+                let region = &self.region;
+                let propose = |(sandbox_id, desired): (SandboxId, Desired)| async move {
+                    info!(%sandbox_id, ?desired, "it is time for that");
+                    let is_lost = |record: &SandboxRecord| record.phase == Phase::Lost;
+                    let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));
+                    let wish = match desired {
+                        Desired::Archived if is_lost && archives_lost => {
+                            RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }
+                        }
+                        _ => {
+                            RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }
+                        }
+                    };
+                    if let Err(error) = region.propose(wish).await {
+                        warn!(%sandbox_id, %error, "not proposed, it will be looked at again");
                     }
-                    _ => RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None },
                 };
-                if let Err(error) = region.propose(wish).await {
-                    warn!(%sandbox_id, %error, "not proposed, it will be looked at again");
-                }
-            };
-            futures_util::stream::iter(idle).for_each_concurrent(WISHES_IN_FLIGHT_MAX, propose).await;
-        }
+                futures_util::stream::iter(idle).for_each_concurrent(WISHES_IN_FLIGHT_MAX, propose).await;
+            }
+        })
     }
 
     /// Lets no checkpoint stay on this node alone for long.
-    pub async fn restore_copies(self: Arc<Self>, cancel: CancellationToken) {
-        let mut tick = tokio::time::interval(COPIES_TICK);
-        while cancel.run_until_cancelled(tick.tick()).await.is_some() {
-            cancel.run_until_cancelled(self.captures.restore_copies()).await;
-        }
+    pub fn restore_copies(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut tick = tokio::time::interval(COPIES_TICK);
+            while cancel.run_until_cancelled(tick.tick()).await.is_some() {
+                cancel.run_until_cancelled(self.captures.restore_copies()).await;
+            }
+        })
     }
 
     /// Proposes what the runner reports. What cannot be decided now is reported again on the runner's tick.
-    pub async fn propose_reports(
+    pub fn propose_reports(
         self: Arc<Self>,
         mut reports: mpsc::Receiver<Report>,
         cancel: CancellationToken,
-    ) {
-        let mut in_flight = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                _ = cancel.cancelled() => return,
-                Some(()) = in_flight.next() => {}
-                report = reports.recv(), if in_flight.len() < REPORTS_IN_FLIGHT_MAX => match report {
-                    Some(report) => in_flight.push(self.propose(report)),
-                    None => return,
-                },
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut in_flight = FuturesUnordered::new();
+            loop {
+                tokio::select! {
+                    _ = cancel.cancelled() => return,
+                    Some(()) = in_flight.next() => {}
+                    report = reports.recv(), if in_flight.len() < REPORTS_IN_FLIGHT_MAX => match report {
+                        Some(report) => in_flight.push(self.propose(report)),
+                        None => return,
+                    },
+                }
             }
-        }
+        })
     }
 
     async fn propose(&self, report: Report) {

@@ -5,27 +5,32 @@ use atoll_cluster::routing::forward::{FORWARD_BYTES_MAX, ForwardAnswer, ForwardR
 use atoll_common::traces;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{answer, read_message};
+use futures_util::future::BoxFuture;
 use tracing::{Instrument, info_span};
 
 use crate::plane::ControlPlane;
 
 /// Answers one forwarded verb.
-pub async fn serve_forward(
+pub fn serve_forward(
     control: &ControlPlane,
     trace: Option<TraceParent>,
     mut stream: ByteStream,
-) -> anyhow::Result<()> {
-    let ForwardRequest { caller, verb } = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
-    let span = traces::continued(
-        trace,
-        || info_span!(target: SPANS, "verb", "otel.name" = verb.name(), "otel.kind" = "server"),
-    );
-    let outcome: ForwardAnswer = control.perform_forwarded(&caller, verb).instrument(span).await;
-    Ok(answer(&mut stream, &outcome).await?)
+) -> BoxFuture<'_, anyhow::Result<()>> {
+    Box::pin(async move {
+        let ForwardRequest { caller, verb } = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
+        let span = traces::continued(
+            trace,
+            || info_span!(target: SPANS, "verb", "otel.name" = verb.name(), "otel.kind" = "server"),
+        );
+        let outcome: ForwardAnswer = control.perform_forwarded(&caller, verb).instrument(span).await;
+        Ok(answer(&mut stream, &outcome).await?)
+    })
 }
 
 /// Sends the status of this node's region.
-pub async fn serve_status(control: &ControlPlane, mut stream: ByteStream) -> anyhow::Result<()> {
-    let () = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
-    Ok(answer(&mut stream, &control.cluster_verbs.own_status()).await?)
+pub fn serve_status(control: &ControlPlane, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+    Box::pin(async move {
+        let () = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
+        Ok(answer(&mut stream, &control.cluster_verbs.own_status()).await?)
+    })
 }

@@ -17,6 +17,7 @@ use atoll_common::config::Config;
 use atoll_runtime::Runtime;
 use atoll_runtime::remote::{ServeConfig, bind, serve};
 use clap::Args;
+use futures_util::future::LocalBoxFuture;
 use rustix::process::geteuid;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
@@ -47,22 +48,28 @@ pub struct RunnerArgs {
     pub remove_with_parent: bool,
 }
 
-pub async fn run(args: RunnerArgs, daemon: LoadDaemon, cancel: CancellationToken) -> Result<()> {
-    let config = Config::load(&args.config)?;
-    let (node, state_dir) = (node_ids(&config)?, config.state_dir());
-    if !geteuid().is_root() {
-        bail!("atoll runner makes and owns sandboxes: start it as root");
-    }
-    ensure_roots_own(&args.config, node)?;
-    let parent_ended = parent::follow(args.parent, &cancel)?;
-    make_state_dir(&state_dir, node)?;
-    let _lock = lock(&state_dir)?;
-    let pid_file = state_dir.join("runner.pid");
-    std::fs::write(&pid_file, std::process::id().to_string()).context("write the pid file")?;
+pub fn run(
+    args: RunnerArgs,
+    daemon: LoadDaemon,
+    cancel: CancellationToken,
+) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(async move {
+        let config = Config::load(&args.config)?;
+        let (node, state_dir) = (node_ids(&config)?, config.state_dir());
+        if !geteuid().is_root() {
+            bail!("atoll runner makes and owns sandboxes: start it as root");
+        }
+        ensure_roots_own(&args.config, node)?;
+        let parent_ended = parent::follow(args.parent, &cancel)?;
+        make_state_dir(&state_dir, node)?;
+        let _lock = lock(&state_dir)?;
+        let pid_file = state_dir.join("runner.pid");
+        std::fs::write(&pid_file, std::process::id().to_string()).context("write the pid file")?;
 
-    let served = serve_node(&config, node, &cancel, &parent_ended, &args, daemon).await;
-    let _ = std::fs::remove_file(pid_file);
-    served
+        let served = serve_node(&config, node, &cancel, &parent_ended, &args, daemon).await;
+        let _ = std::fs::remove_file(pid_file);
+        served
+    })
 }
 
 async fn serve_node(

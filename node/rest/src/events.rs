@@ -16,7 +16,7 @@ use atoll_consensus::state::region::{RegionState, Seen};
 use atoll_ops::SandboxView;
 use atoll_ops::builds::build_of;
 use atoll_ops::public_state::state_of;
-use futures_util::future::select_all;
+use futures_util::future::{BoxFuture, select_all};
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -38,28 +38,32 @@ const LOOK_FOR_LISTENERS_EVERY: Duration = Duration::from_millis(200);
 /// After the last listener has gone. Clients come and go, and a new beginning looks at everything.
 const FOLLOWED_FOR: Duration = Duration::from_secs(60);
 
-pub async fn publish_sandboxes(
+pub fn publish_sandboxes(
     home: RegionName,
     region: RegionGroup,
     cluster: ClusterGroup,
     events: broadcast::Sender<Event>,
     cancel: CancellationToken,
-) {
-    // The progress of a sandbox's build is in the catalogue.
-    let changes = [region.changes(), cluster.changes()];
-    publish(changes, events, cancel, |said| compare(&home, &region, &cluster, said)).await;
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        // The progress of a sandbox's build is in the catalogue.
+        let changes = [region.changes(), cluster.changes()];
+        publish(changes, events, cancel, |said| compare(&home, &region, &cluster, said)).await;
+    })
 }
 
 /// The catalogue belongs to the whole cluster, so every node publishes all snapshots to its own listeners.
-pub async fn publish_snapshots(
+pub fn publish_snapshots(
     cluster: ClusterGroup,
     events: broadcast::Sender<Event>,
     cancel: CancellationToken,
-) {
-    publish([cluster.changes()], events, cancel, |said: Option<SaidOfSnapshots>| {
-        compare_snapshots(&cluster, said.as_ref())
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        publish([cluster.changes()], events, cancel, |said: Option<SaidOfSnapshots>| {
+            compare_snapshots(&cluster, said.as_ref())
+        })
+        .await;
     })
-    .await;
 }
 
 async fn publish<S, const N: usize>(

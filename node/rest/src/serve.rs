@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use atoll_ops::VERB_DEADLINE_MS;
 use axum::Router;
+use futures_util::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
@@ -24,27 +25,29 @@ const DRAIN_DEADLINE_MS: u64 = VERB_DEADLINE_MS + 2_000;
 const ACCEPT_BACKOFF_MS: u64 = 50;
 
 /// Serves until `cancel`. Then nothing new is accepted, and requests in flight are finished within a deadline.
-pub async fn serve(listener: UnixListener, router: Router, cancel: CancellationToken) {
-    let connections = TaskTracker::new();
-    let abandon = CancellationToken::new();
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    while let Some((stream, permit)) = next_connection(&listener, &room, &cancel).await {
-        let (router, cancel, abandon) = (router.clone(), cancel.clone(), abandon.clone());
-        connections.spawn(async move {
-            tokio::select! {
-                () = connection(stream, router, cancel) => {}
-                () = abandon.cancelled() => {}
-            }
-            drop(permit);
-        });
-    }
-    drop(listener);
-    connections.close();
-    if tokio::time::timeout(Duration::from_millis(DRAIN_DEADLINE_MS), connections.wait()).await.is_err() {
-        tracing::warn!(connections = connections.len(), "requests in flight are abandoned");
-        abandon.cancel();
-        connections.wait().await;
-    }
+pub fn serve(listener: UnixListener, router: Router, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let connections = TaskTracker::new();
+        let abandon = CancellationToken::new();
+        let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        while let Some((stream, permit)) = next_connection(&listener, &room, &cancel).await {
+            let (router, cancel, abandon) = (router.clone(), cancel.clone(), abandon.clone());
+            connections.spawn(async move {
+                tokio::select! {
+                    () = connection(stream, router, cancel) => {}
+                    () = abandon.cancelled() => {}
+                }
+                drop(permit);
+            });
+        }
+        drop(listener);
+        connections.close();
+        if tokio::time::timeout(Duration::from_millis(DRAIN_DEADLINE_MS), connections.wait()).await.is_err() {
+            tracing::warn!(connections = connections.len(), "requests in flight are abandoned");
+            abandon.cancel();
+            connections.wait().await;
+        }
+    })
 }
 
 async fn next_connection(

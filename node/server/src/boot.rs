@@ -17,12 +17,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use atoll_common::config::{Config, Layout};
 use atoll_common::files::private_dir;
-use listeners::Doors;
+use futures_util::future::LocalBoxFuture;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::info;
 
 use control::Control;
+use listeners::Doors;
 use replicas::Replicas;
 use sandboxes::Sandboxes;
 
@@ -47,52 +48,59 @@ struct Process {
 }
 
 /// Runs the node until `stop`, or until one of its replicas has failed for good. Calls `on_ready` once the node serves.
-pub async fn run(config: Config, assets: Assets, on_ready: fn(), stop: CancellationToken) -> Result<()> {
-    let cancel = CancellationToken::new();
-    // A start is broken off. A node that serves has something to say first.
-    let starting = tokio::spawn({
-        let (stop, cancel) = (stop.clone(), cancel.clone());
-        async move {
-            stop.cancelled().await;
-            cancel.cancel();
+pub fn run(
+    config: Config,
+    assets: Assets,
+    on_ready: fn(),
+    stop: CancellationToken,
+) -> LocalBoxFuture<'static, Result<()>> {
+    Box::pin(async move {
+        let cancel = CancellationToken::new();
+        // A start is broken off. A node that serves has something to say first.
+        let starting = tokio::spawn({
+            let (stop, cancel) = (stop.clone(), cancel.clone());
+            async move {
+                stop.cancelled().await;
+                cancel.cancel();
+            }
+        });
+        let process = Process { layout: config.layout(), config, tasks: TaskTracker::new(), cancel };
+        let Process { config, layout, tasks, cancel } = &process;
+        private_dir(&config.data_dir).context("make the data folder private")?;
+        let _lock = lock(layout)?;
+        std::fs::write(layout.pid_file(), std::process::id().to_string()).context("write the pid file")?;
+
+        let (replicas, sandboxes, control, doors) = match start(&process, assets).await {
+            Ok(started) => started,
+            // Asked for, so the service manager is not to count it as a failure.
+            Err(error) if stop.is_cancelled() => {
+                info!("told to stop before it served: {error:#}");
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        };
+        starting.abort();
+        on_ready();
+        info!(http = %config.listen.http, ssh = %config.listen.ssh, mesh = %config.listen.mesh, "node serves");
+
+        let died = tokio::select! {
+            _ = stop.cancelled() => None,
+            cause = replicas.consensus.stopped() => Some(cause),
+        };
+
+        control.leave().await;
+        doors.close(&control).await;
+        cancel.cancel();
+        sandboxes.stop().await;
+        tasks.close();
+        let _ = tokio::time::timeout(DRAIN_DEADLINE, tasks.wait()).await;
+        replicas.stop().await;
+        let _ = std::fs::remove_file(layout.pid_file());
+        match died {
+            Some(cause) => bail!("a replica has stopped for good: {cause}"),
+            None => Ok(()),
         }
-    });
-    let process = Process { layout: config.layout(), config, tasks: TaskTracker::new(), cancel };
-    let Process { config, layout, tasks, cancel } = &process;
-    private_dir(&config.data_dir).context("make the data folder private")?;
-    let _lock = lock(layout)?;
-    std::fs::write(layout.pid_file(), std::process::id().to_string()).context("write the pid file")?;
-
-    let (replicas, sandboxes, control, doors) = match start(&process, assets).await {
-        Ok(started) => started,
-        // Asked for, so the service manager is not to count it as a failure.
-        Err(error) if stop.is_cancelled() => {
-            info!("told to stop before it served: {error:#}");
-            return Ok(());
-        }
-        Err(error) => return Err(error),
-    };
-    starting.abort();
-    on_ready();
-    info!(http = %config.listen.http, ssh = %config.listen.ssh, mesh = %config.listen.mesh, "node serves");
-
-    let died = tokio::select! {
-        _ = stop.cancelled() => None,
-        cause = replicas.consensus.stopped() => Some(cause),
-    };
-
-    control.leave().await;
-    doors.close(&control).await;
-    cancel.cancel();
-    sandboxes.stop().await;
-    tasks.close();
-    let _ = tokio::time::timeout(DRAIN_DEADLINE, tasks.wait()).await;
-    replicas.stop().await;
-    let _ = std::fs::remove_file(layout.pid_file());
-    match died {
-        Some(cause) => bail!("a replica has stopped for good: {cause}"),
-        None => Ok(()),
-    }
+    })
 }
 
 async fn start(process: &Process, assets: Assets) -> Result<(Replicas, Sandboxes, Control, Doors)> {

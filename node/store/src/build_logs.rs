@@ -8,10 +8,9 @@
 //! A build never waits for a viewer. A build without a name is given up when nobody waits for it (see `catalogue`), so
 //! a viewer that leaves must be noticed even while there is no output to send.
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use anyhow::Context;
 use atoll_api::ids::NodeId;
@@ -22,6 +21,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, read_message, write_message};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -106,24 +106,28 @@ impl BuildLogSource for BuildLogs {
 
 impl BuildLogs {
     /// The answering side of a `BuildLog` stream.
-    pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
-        let question = timeout(ANSWER_DEADLINE, read_message(&mut stream, MESSAGE_BYTES_MAX));
-        let Question { build, from, reading } = question.await.context("no question came")??;
-        let Some(mut chunks) = self.here(build, from, reading) else {
-            return Ok(atoll_mesh::stream::answer(&mut stream, &Answer::Unknown).await?);
-        };
-        write_message(&mut stream, &Answer::Known).await?;
-        loop {
-            let chunk = tokio::select! {
-                chunk = chunks.next() => chunk,
-                // A viewer sends nothing after its question, so this is the end of the stream.
-                _ = stream.read_u8() => return Ok(()),
+    pub fn serve(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async move {
+            let question = timeout(ANSWER_DEADLINE, read_message(&mut stream, MESSAGE_BYTES_MAX));
+            let Question { build, from, reading } = question.await.context("no question came")??;
+            let Some(mut chunks) = self.here(build, from, reading) else {
+                return Ok(atoll_mesh::stream::answer(&mut stream, &Answer::Unknown).await?);
             };
-            let Some(chunk) = chunk else { break };
-            timeout(STALL_MAX, write_piece(&mut stream, &chunk?)).await.context("a peer takes no more")??;
-        }
-        write_piece(&mut stream, &[]).await?;
-        Ok(stream.shutdown().await?)
+            write_message(&mut stream, &Answer::Known).await?;
+            loop {
+                let chunk = tokio::select! {
+                    chunk = chunks.next() => chunk,
+                    // A viewer sends nothing after its question, so this is the end of the stream.
+                    _ = stream.read_u8() => return Ok(()),
+                };
+                let Some(chunk) = chunk else { break };
+                timeout(STALL_MAX, write_piece(&mut stream, &chunk?))
+                    .await
+                    .context("a peer takes no more")??;
+            }
+            write_piece(&mut stream, &[]).await?;
+            Ok(stream.shutdown().await?)
+        })
     }
 
     fn here(&self, build: BuildId, from: u64, reading: Reading) -> Option<Chunks> {

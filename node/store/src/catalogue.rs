@@ -20,6 +20,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, SnapshotReport, SnapshotSource};
 pub use build::Builder;
+use futures_util::future::BoxFuture;
 use plan::{Task, Working};
 pub use pull::Puller;
 use tokio::task::{AbortHandle, Id, JoinSet};
@@ -56,24 +57,26 @@ pub struct Catalogue {
 }
 
 impl Catalogue {
-    pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
-        let mut changes = self.cluster.changes();
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut jobs = Jobs::default();
-        loop {
-            self.break_off_unwanted(&jobs);
-            self.give_up_unawaited(&mut jobs);
-            self.begin(&mut jobs);
-            tokio::select! {
-                _ = cancel.cancelled() => break,
-                _ = tick.tick() => {}
-                changed = changes.changed() => if changed.is_err() { break },
-                Some(ended) = jobs.set.join_next_with_id() => jobs.forget(ended),
+    pub fn run(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut changes = self.cluster.changes();
+            let mut tick = tokio::time::interval(TICK);
+            tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            let mut jobs = Jobs::default();
+            loop {
+                self.break_off_unwanted(&jobs);
+                self.give_up_unawaited(&mut jobs);
+                self.begin(&mut jobs);
+                tokio::select! {
+                    _ = cancel.cancelled() => break,
+                    _ = tick.tick() => {}
+                    changed = changes.changed() => if changed.is_err() { break },
+                    Some(ended) = jobs.set.join_next_with_id() => jobs.forget(ended),
+                }
+                changes.borrow_and_update();
             }
-            changes.borrow_and_update();
-        }
-        jobs.set.shutdown().await;
+            jobs.set.shutdown().await;
+        })
     }
 
     fn break_off_unwanted(&self, jobs: &Jobs) {

@@ -17,6 +17,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, answer, read_message, write_message};
 use atoll_reconciler::RunnerHandle;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
@@ -149,26 +150,32 @@ struct HoldRequest {
 type HoldAnswer = Result<(), String>;
 
 /// Fetches an image that a peer wants copied to this node, from any node that has it.
-pub async fn serve_hold(store: &Store, runner: &RunnerHandle, mut stream: ByteStream) -> anyhow::Result<()> {
-    let HoldRequest { reference, old, is_unnamed, is_unpacked } =
-        read_message(&mut stream, MESSAGE_BYTES_MAX).await?;
-    let holding = async {
-        hold(store, &reference, is_unnamed).await?;
-        supersede(store, old.as_deref());
-        if is_unpacked {
-            runner.provide(&reference).await.map_err(|error| error.to_string())?;
+pub fn serve_hold<'a>(
+    store: &'a Store,
+    runner: &'a RunnerHandle,
+    mut stream: ByteStream,
+) -> BoxFuture<'a, anyhow::Result<()>> {
+    Box::pin(async move {
+        let HoldRequest { reference, old, is_unnamed, is_unpacked } =
+            read_message(&mut stream, MESSAGE_BYTES_MAX).await?;
+        let holding = async {
+            hold(store, &reference, is_unnamed).await?;
+            supersede(store, old.as_deref());
+            if is_unpacked {
+                runner.provide(&reference).await.map_err(|error| error.to_string())?;
+            }
+            Ok(())
+        };
+        let held: HoldAnswer = match tokio::time::timeout(COPY_DEADLINE, holding).await {
+            Ok(held) => held,
+            Err(_) => Err("took too long".to_owned()),
+        };
+        match &held {
+            Ok(()) => debug!(reference, "holds a copy of an image"),
+            Err(reason) => info!(reference, reason, "holds no copy of an image"),
         }
-        Ok(())
-    };
-    let held: HoldAnswer = match tokio::time::timeout(COPY_DEADLINE, holding).await {
-        Ok(held) => held,
-        Err(_) => Err("took too long".to_owned()),
-    };
-    match &held {
-        Ok(()) => debug!(reference, "holds a copy of an image"),
-        Err(reason) => info!(reference, reason, "holds no copy of an image"),
-    }
-    Ok(answer(&mut stream, &held).await?)
+        Ok(answer(&mut stream, &held).await?)
+    })
 }
 
 /// Lets the store drop the older of a sandbox's checkpoints when room is short. One that writes much has a new one every minute.

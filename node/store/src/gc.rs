@@ -11,6 +11,7 @@ use atoll_consensus::state::cluster::SnapshotRecord;
 use atoll_images::store::{LOCAL_HOST, Reference, Store, StoreError};
 use atoll_reconciler::build_host::SandboxBuildHost;
 use atoll_runtime::Digest;
+use futures_util::future::BoxFuture;
 use tokio::time::Interval;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -41,23 +42,26 @@ pub struct Upkeep {
 }
 
 impl Upkeep {
-    pub async fn run(mut self, cancel: CancellationToken) {
-        let mut tick = tokio::time::interval_at(tokio::time::Instant::now() + COLLECT_EVERY, COLLECT_EVERY);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        for round in 0u32.. {
-            if cancel.run_until_cancelled(self.collect_early_until(&mut tick)).await.is_none() {
-                return;
-            }
-            self.registry.uploads.expire(Instant::now());
-            self.forget_deleted_organizations().await;
-            if round % RECONCILE_EVERY == 0 {
-                tokio::select! {
-                    _ = cancel.cancelled() => return,
-                    () = self.reconcile() => {}
+    pub fn run(mut self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut tick =
+                tokio::time::interval_at(tokio::time::Instant::now() + COLLECT_EVERY, COLLECT_EVERY);
+            tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            for round in 0u32.. {
+                if cancel.run_until_cancelled(self.collect_early_until(&mut tick)).await.is_none() {
+                    return;
                 }
+                self.registry.uploads.expire(Instant::now());
+                self.forget_deleted_organizations().await;
+                if round % RECONCILE_EVERY == 0 {
+                    tokio::select! {
+                        _ = cancel.cancelled() => return,
+                        () = self.reconcile() => {}
+                    }
+                }
+                self.collect().await;
             }
-            self.collect().await;
-        }
+        })
     }
 
     async fn collect_early_until(&mut self, tick: &mut Interval) {

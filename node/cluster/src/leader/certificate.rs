@@ -23,6 +23,7 @@ use atoll_consensus::state::cluster::{
     AcmeAccountRecord, AcmeCommand, ClusterCommand, ClusterOutcome, PublicCertificateRecord,
 };
 use atoll_consensus::{ClusterGroup, Feature};
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -49,35 +50,37 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    pub async fn run(self, cancel: CancellationToken) {
-        let (mut failures, mut next) = (0, Instant::now());
-        let mut orders = domains::Orders::default();
-        let renewing = async {
-            loop {
-                if Instant::now() >= next && self.is_mine() && self.is_due(SystemTime::now()) {
-                    let issued = tokio::time::timeout(ISSUED_WITHIN, self.renew()).await;
-                    match issued.context("it took too long").flatten() {
-                        Ok(()) => failures = 0,
-                        Err(error) => {
-                            failures += 1;
-                            let pause = pause_after(failures);
-                            next = Instant::now() + pause;
-                            warn!(
-                                error = format!("{error:#}"),
-                                names = self.config.names.join(" "),
-                                "no public certificate, trying again in {} s or when this node restarts",
-                                pause.as_secs()
-                            );
+    pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (mut failures, mut next) = (0, Instant::now());
+            let mut orders = domains::Orders::default();
+            let renewing = async {
+                loop {
+                    if Instant::now() >= next && self.is_mine() && self.is_due(SystemTime::now()) {
+                        let issued = tokio::time::timeout(ISSUED_WITHIN, self.renew()).await;
+                        match issued.context("it took too long").flatten() {
+                            Ok(()) => failures = 0,
+                            Err(error) => {
+                                failures += 1;
+                                let pause = pause_after(failures);
+                                next = Instant::now() + pause;
+                                warn!(
+                                    error = format!("{error:#}"),
+                                    names = self.config.names.join(" "),
+                                    "no public certificate, trying again in {} s or when this node restarts",
+                                    pause.as_secs()
+                                );
+                            }
                         }
                     }
+                    if self.is_mine() {
+                        self.certify_next_domain(&mut orders).await;
+                    }
+                    tokio::time::sleep(LOOK_EVERY).await;
                 }
-                if self.is_mine() {
-                    self.certify_next_domain(&mut orders).await;
-                }
-                tokio::time::sleep(LOOK_EVERY).await;
-            }
-        };
-        let _: Option<()> = cancel.run_until_cancelled(renewing).await;
+            };
+            let _: Option<()> = cancel.run_until_cancelled(renewing).await;
+        })
     }
 
     fn is_mine(&self) -> bool {

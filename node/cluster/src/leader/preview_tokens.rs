@@ -11,6 +11,7 @@ use atoll_certs::seal::ClusterSecret;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::state::region::{RegionCommand, RegionState};
 use atoll_consensus::{ClusterGroup, RegionGroup};
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
@@ -26,40 +27,42 @@ pub struct PreviewTokens {
 }
 
 impl PreviewTokens {
-    pub async fn run(self, cancel: CancellationToken) {
-        let mut changes = self.cluster.changes();
-        // How many secrets there were when all was well, for the second time.
-        let mut settled = 0;
-        loop {
-            changes.borrow_and_update();
-            let replaced = self.cluster.read(|state| state.new_secrets.len());
-            let is_due = replaced != settled && self.region.leader_since().is_some();
-            let pause = match is_due {
-                true => match self.replace_all().await {
-                    Ok(()) => {
-                        tokio::select! {
-                            _ = cancel.cancelled() => return,
-                            _ = tokio::time::sleep(LOOK_ONCE_MORE_AFTER) => {}
+    pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut changes = self.cluster.changes();
+            // How many secrets there were when all was well, for the second time.
+            let mut settled = 0;
+            loop {
+                changes.borrow_and_update();
+                let replaced = self.cluster.read(|state| state.new_secrets.len());
+                let is_due = replaced != settled && self.region.leader_since().is_some();
+                let pause = match is_due {
+                    true => match self.replace_all().await {
+                        Ok(()) => {
+                            tokio::select! {
+                                _ = cancel.cancelled() => return,
+                                _ = tokio::time::sleep(LOOK_ONCE_MORE_AFTER) => {}
+                            }
+                            if self.replace_all().await.is_ok() {
+                                settled = replaced;
+                            }
+                            continue;
                         }
-                        if self.replace_all().await.is_ok() {
-                            settled = replaced;
+                        Err(error) => {
+                            debug!(error, "preview tokens not replaced yet");
+                            AGAIN_AFTER_FAILURE
                         }
-                        continue;
-                    }
-                    Err(error) => {
-                        debug!(error, "preview tokens not replaced yet");
-                        AGAIN_AFTER_FAILURE
-                    }
-                },
-                // This node may become the leader.
-                false => LOOK_ONCE_MORE_AFTER,
-            };
-            tokio::select! {
-                _ = cancel.cancelled() => return,
-                _ = tokio::time::sleep(pause) => {}
-                changed = changes.changed() => if changed.is_err() { return },
+                    },
+                    // This node may become the leader.
+                    false => LOOK_ONCE_MORE_AFTER,
+                };
+                tokio::select! {
+                    _ = cancel.cancelled() => return,
+                    _ = tokio::time::sleep(pause) => {}
+                    changed = changes.changed() => if changed.is_err() { return },
+                }
             }
-        }
+        })
     }
 
     async fn replace_all(&self) -> Result<(), String> {

@@ -19,7 +19,7 @@ use atoll_consensus::state::region::{
 };
 use atoll_consensus::warm::{RetireCause, WantedPool, WarmPlan, WarmStep, plan_warm};
 use atoll_ops::spec::{AUTO_ARCHIVE_MINUTES, spec_of_default};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -66,27 +66,29 @@ impl Failures {
 }
 
 impl Refill {
-    pub async fn run(self: Arc<Self>, cancel: CancellationToken) {
-        let (mut here, mut everywhere) = (self.region.changes(), self.cluster.changes());
-        let mut memory = Memory::default();
-        loop {
-            tokio::select! {
-                _ = cancel.cancelled() => return,
-                changed = here.changed() => if changed.is_err() { return },
-                changed = everywhere.changed() => if changed.is_err() { return },
-                _ = tokio::time::sleep(LOOK_EVERY) => {}
+    pub fn run(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (mut here, mut everywhere) = (self.region.changes(), self.cluster.changes());
+            let mut memory = Memory::default();
+            loop {
+                tokio::select! {
+                    _ = cancel.cancelled() => return,
+                    changed = here.changed() => if changed.is_err() { return },
+                    changed = everywhere.changed() => if changed.is_err() { return },
+                    _ = tokio::time::sleep(LOOK_EVERY) => {}
+                }
+                tokio::time::sleep(GATHER).await;
+                here.borrow_and_update();
+                everywhere.borrow_and_update();
+                // A new leader has no heartbeats yet, and would conclude that no node has room.
+                let listened = Duration::from_millis(SILENT_AFTER_MS);
+                if self.region.leader_since().is_some_and(|since| since.elapsed() > listened) {
+                    self.look(&mut memory).await;
+                } else {
+                    memory = Memory::default();
+                }
             }
-            tokio::time::sleep(GATHER).await;
-            here.borrow_and_update();
-            everywhere.borrow_and_update();
-            // A new leader has no heartbeats yet, and would conclude that no node has room.
-            let listened = Duration::from_millis(SILENT_AFTER_MS);
-            if self.region.leader_since().is_some_and(|since| since.elapsed() > listened) {
-                self.look(&mut memory).await;
-            } else {
-                memory = Memory::default();
-            }
-        }
+        })
     }
 
     async fn look(&self, memory: &mut Memory) {

@@ -16,6 +16,7 @@ use atoll_consensus::state::outbox::OutboxCommand;
 use atoll_consensus::state::region::{FencePromise, Issuer, NodeHealth, RegionCommand, SandboxRecord};
 use atoll_consensus::{Consensus, Feature, GroupError};
 use atoll_mesh::stream::GroupName;
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
@@ -41,60 +42,64 @@ pub struct Duties {
 
 impl Duties {
     /// Returns once the cluster knows this node's addresses and the region its capacity. Only then may the node serve.
-    pub async fn settle_in(&self, cancel: &CancellationToken) -> anyhow::Result<()> {
-        let settled = async {
-            self.until_region_is_known().await;
-            let update = ClusterCommand::UpdateNode {
-                node_id: self.me,
-                addresses: self.addresses.clone(),
-                capacity: self.capacity,
-                command_version: COMMAND_VERSION,
+    pub fn settle_in<'a>(&'a self, cancel: &'a CancellationToken) -> BoxFuture<'a, anyhow::Result<()>> {
+        Box::pin(async move {
+            let settled = async {
+                self.until_region_is_known().await;
+                let update = ClusterCommand::UpdateNode {
+                    node_id: self.me,
+                    addresses: self.addresses.clone(),
+                    capacity: self.capacity,
+                    command_version: COMMAND_VERSION,
+                };
+                insist("announce this node's addresses", || self.cluster.propose(update.clone())).await;
+                // The runner may still have the long lease that the process before this one left it, and the region must go on knowing that.
+                insist("read what this node has promised", || self.region.linearize()).await;
+                let known = self.region.read(|state| state.nodes.get(&self.me).cloned());
+                let promised = known.filter(|node| node.fences);
+                let offer = RegionCommand::OfferNode {
+                    node_id: self.me,
+                    total: self.capacity.total,
+                    sandboxes_max: self.capacity.sandboxes_max,
+                    now_ms: now_ms(),
+                    fence: promised.map(|node| FencePromise { fences: true, away_ms: node.away_ms }),
+                    isolation: Some(self.isolation),
+                };
+                insist("offer this node's room", || self.region.propose(offer.clone())).await;
+                // The region's decisions about this node must be in its replica before it reports that it is ready.
+                insist("read the region", || self.region.linearize()).await;
+                Ok(())
             };
-            insist("announce this node's addresses", || self.cluster.propose(update.clone())).await;
-            // The runner may still have the long lease that the process before this one left it, and the region must go on knowing that.
-            insist("read what this node has promised", || self.region.linearize()).await;
-            let known = self.region.read(|state| state.nodes.get(&self.me).cloned());
-            let promised = known.filter(|node| node.fences);
+            tokio::select! {
+                _ = cancel.cancelled() => anyhow::bail!("stopped while starting"),
+                settled = settled => settled,
+            }
+        })
+    }
+
+    /// Says once more what this node can give sandboxes when every node understands it: replicas of earlier releases have dropped it.
+    pub fn offer_again(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let is_understood = || self.cluster.supports(Feature::Isolation);
+            let mut changes = self.cluster.changes();
+            if self.isolation.is_default() || is_understood() {
+                return;
+            }
+            while !is_understood() {
+                if changes.changed().await.is_err() {
+                    return;
+                }
+            }
             let offer = RegionCommand::OfferNode {
                 node_id: self.me,
                 total: self.capacity.total,
                 sandboxes_max: self.capacity.sandboxes_max,
                 now_ms: now_ms(),
-                fence: promised.map(|node| FencePromise { fences: true, away_ms: node.away_ms }),
+                fence: None,
                 isolation: Some(self.isolation),
             };
-            insist("offer this node's room", || self.region.propose(offer.clone())).await;
-            // The region's decisions about this node must be in its replica before it reports that it is ready.
-            insist("read the region", || self.region.linearize()).await;
-            Ok(())
-        };
-        tokio::select! {
-            _ = cancel.cancelled() => anyhow::bail!("stopped while starting"),
-            settled = settled => settled,
-        }
-    }
-
-    /// Says once more what this node can give sandboxes when every node understands it: replicas of earlier releases have dropped it.
-    pub async fn offer_again(&self) {
-        let is_understood = || self.cluster.supports(Feature::Isolation);
-        let mut changes = self.cluster.changes();
-        if self.isolation.is_default() || is_understood() {
-            return;
-        }
-        while !is_understood() {
-            if changes.changed().await.is_err() {
-                return;
-            }
-        }
-        let offer = RegionCommand::OfferNode {
-            node_id: self.me,
-            total: self.capacity.total,
-            sandboxes_max: self.capacity.sandboxes_max,
-            now_ms: now_ms(),
-            fence: None,
-            isolation: Some(self.isolation),
-        };
-        insist("offer gVisor", || self.region.propose(offer.clone())).await;
+            insist("offer gVisor", || self.region.propose(offer.clone())).await;
+        })
     }
 
     /// The region's founder creates its Raft group. Its leader adds all other nodes.
@@ -126,58 +131,61 @@ impl Duties {
 
     /// While this node leads its region: marks silent nodes as down and returned ones as ready, carries out cordons, drops
     /// expired tokens, and proposes whatever else [`plan`] finds due.
-    pub async fn judge(self: Arc<Self>, cancel: CancellationToken) {
-        let mut tick = tokio::time::interval(JUDGE_EVERY);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                _ = cancel.cancelled() => return,
-                _ = tick.tick() => {}
-            }
-            let Some(leader_since) = self.region.leader_since() else { continue };
-            let silence: BTreeMap<NodeId, Option<u64>> = {
-                let heard = self.peers.silence_ms();
-                self.region.read(|state| state.nodes.keys().map(|id| (*id, heard.get(id).copied())).collect())
-            };
-            let now_ms = now_ms();
-            let config = PlanConfig {
-                node_down_after_ms: self.node_down_after_ms,
-                leader_since_ms: now_ms.saturating_sub(leader_since.elapsed().as_millis() as u64),
-            };
-            let cordoned: Cordoned = self.cluster.read(|state| {
-                let cordoned = state.nodes.iter().filter(|(_, node)| node.cordoned);
-                cordoned.map(|(node_id, _)| *node_id).collect()
-            });
-            let barred = barred(&self.cluster, &self.region, &self.peers);
-            let mut decisions =
-                self.region.read(|state| plan(state, &silence, &cordoned, &barred, now_ms, &config));
-            decisions.extend(self.withdrawals());
-            decisions.extend(self.left_behind(now_ms));
-            decisions.extend(self.suspended(now_ms));
-            decisions.extend(self.metering(now_ms));
-            decisions.extend(self.itemizing(now_ms));
-            decisions.extend(self.default_quota());
-            decisions.extend(self.served(now_ms));
-            for decision in decisions {
-                info!(?decision, region = %self.home, "proposing");
-                if let Err(error) = self.region.propose(decision).await {
-                    debug!(%error, "decision not taken, it will be looked at again");
-                    break;
+    pub fn judge(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut tick = tokio::time::interval(JUDGE_EVERY);
+            tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            loop {
+                tokio::select! {
+                    _ = cancel.cancelled() => return,
+                    _ = tick.tick() => {}
+                }
+                let Some(leader_since) = self.region.leader_since() else { continue };
+                let silence: BTreeMap<NodeId, Option<u64>> = {
+                    let heard = self.peers.silence_ms();
+                    self.region
+                        .read(|state| state.nodes.keys().map(|id| (*id, heard.get(id).copied())).collect())
+                };
+                let now_ms = now_ms();
+                let config = PlanConfig {
+                    node_down_after_ms: self.node_down_after_ms,
+                    leader_since_ms: now_ms.saturating_sub(leader_since.elapsed().as_millis() as u64),
+                };
+                let cordoned: Cordoned = self.cluster.read(|state| {
+                    let cordoned = state.nodes.iter().filter(|(_, node)| node.cordoned);
+                    cordoned.map(|(node_id, _)| *node_id).collect()
+                });
+                let barred = barred(&self.cluster, &self.region, &self.peers);
+                let mut decisions =
+                    self.region.read(|state| plan(state, &silence, &cordoned, &barred, now_ms, &config));
+                decisions.extend(self.withdrawals());
+                decisions.extend(self.left_behind(now_ms));
+                decisions.extend(self.suspended(now_ms));
+                decisions.extend(self.metering(now_ms));
+                decisions.extend(self.itemizing(now_ms));
+                decisions.extend(self.default_quota());
+                decisions.extend(self.served(now_ms));
+                for decision in decisions {
+                    info!(?decision, region = %self.home, "proposing");
+                    if let Err(error) = self.region.propose(decision).await {
+                        debug!(%error, "decision not taken, it will be looked at again");
+                        break;
+                    }
+                }
+                // Last, as it may wait for the cluster's leader.
+                for command in self.watching().await {
+                    if let Err(error) = self.region.propose(command).await {
+                        debug!(%error, "not noted who has webhooks");
+                        break;
+                    }
+                }
+                if let Some(command) = self.access_of_former_members(now_ms).await
+                    && let Err(error) = self.region.propose(command).await
+                {
+                    debug!(%error, "tokens of former members are not ended yet");
                 }
             }
-            // Last, as it may wait for the cluster's leader.
-            for command in self.watching().await {
-                if let Err(error) = self.region.propose(command).await {
-                    debug!(%error, "not noted who has webhooks");
-                    break;
-                }
-            }
-            if let Some(command) = self.access_of_former_members(now_ms).await
-                && let Err(error) = self.region.propose(command).await
-            {
-                debug!(%error, "tokens of former members are not ended yet");
-            }
-        }
+        })
     }
 }
 

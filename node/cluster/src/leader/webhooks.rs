@@ -23,7 +23,7 @@ use atoll_common::secrets::Secrets;
 use atoll_consensus::replicated::HasOutbox;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterState, WebhookCommand, WebhookRecord};
 use atoll_consensus::state::outbox::{OutboxCommand, Report};
-use atoll_consensus::{ClusterGroup, Group, GroupError};
+use atoll_consensus::{ClusterGroup, Group, GroupError, RegionGroup};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -48,11 +48,30 @@ const GONE: &str = "it answered 410 Gone";
 /// Everybody's endpoints, as this node's replica of the cluster has them.
 pub type Endpoints = BTreeMap<OrganizationId, BTreeMap<Uuid, Arc<WebhookRecord>>>;
 
-pub struct Courier<S: HasOutbox> {
-    pub group: Group<S>,
-    pub cluster: ClusterGroup,
-    pub secrets: Arc<Secrets>,
-    pub sender: Arc<Sender>,
+/// Returns the delivery tasks of the cluster's and the region's outbox. Each works only while this node leads its group.
+pub fn couriers(
+    cluster: &ClusterGroup,
+    region: &RegionGroup,
+    secrets: &Arc<Secrets>,
+    sender: Arc<Sender>,
+    cancel: &CancellationToken,
+) -> [BoxFuture<'static, ()>; 2] {
+    let of_cluster = Courier {
+        group: cluster.clone(),
+        cluster: cluster.clone(),
+        secrets: secrets.clone(),
+        sender: sender.clone(),
+    };
+    let of_region =
+        Courier { group: region.clone(), cluster: cluster.clone(), secrets: secrets.clone(), sender };
+    [Box::pin(of_cluster.run(cancel.clone())), Box::pin(of_region.run(cancel.clone()))]
+}
+
+struct Courier<S: HasOutbox> {
+    group: Group<S>,
+    cluster: ClusterGroup,
+    secrets: Arc<Secrets>,
+    sender: Arc<Sender>,
 }
 
 enum Cause {
@@ -90,7 +109,7 @@ struct Known {
 }
 
 impl<S: HasOutbox> Courier<S> {
-    pub async fn run(self, cancel: CancellationToken) {
+    async fn run(self, cancel: CancellationToken) {
         let mut changes = self.group.changes();
         let mut known = Known { changes: self.cluster.changes(), endpoints: self.endpoints(), until: 0 };
         let mut work = Work::new();

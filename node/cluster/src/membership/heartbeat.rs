@@ -12,6 +12,7 @@ use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, answer, call, read_message};
 use atoll_runtime::uptime;
+use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::trace;
@@ -40,8 +41,10 @@ pub struct Heartbeats {
 }
 
 impl Heartbeats {
-    pub async fn run(self, cancel: CancellationToken) {
-        tokio::join!(self.beat(&cancel), cancel.run_until_cancelled(self.recall()));
+    pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(self.beat(&cancel), cancel.run_until_cancelled(self.recall()));
+        })
     }
 
     /// Asks neighbours what was used while this node could not hear of it: before it started, and while it was cut off. Else a restart would begin idle

@@ -11,44 +11,51 @@ use atoll_common::config::Config;
 use atoll_common::files::write_private;
 use atoll_consensus::feature::COMMAND_VERSION;
 use atoll_mesh::join::{JoinRequest, NodeAddresses, NodeCapacity, join};
+use futures_util::future::BoxFuture;
 
 use crate::membership::bootstrap::prepare_data_dir;
 
-pub async fn join_cluster(config: &Config, peer: &str, token: &JoinToken) -> Result<NodeId> {
-    let layout = config.layout();
-    prepare_data_dir(config)?;
-    let key = NodeKey::load_or_generate(&layout.identity_dir()).context("make the node's key")?;
-    let (addresses, capacity) = (config.addresses(), config.capacity());
-    let request = JoinRequest {
-        token_secret: token.secret().clone(),
-        csr_der: key.csr(),
-        name: config.name.clone(),
-        region: config.region.clone(),
-        zone: config.zone.clone().unwrap_or_default(),
-        addresses: NodeAddresses {
-            mesh: addresses.mesh,
-            http: addresses.http,
-            https: addresses.https,
-            ssh: addresses.ssh,
-        },
-        capacity: NodeCapacity { total: capacity.total, sandboxes_max: capacity.sandboxes_max },
-        command_version: COMMAND_VERSION,
-        software_version: env!("CARGO_PKG_VERSION").to_owned(),
-    };
-    let response = join(peer, token, &request).await.with_context(|| format!("join through {peer}"))?;
+pub fn join_cluster<'a>(
+    config: &'a Config,
+    peer: &'a str,
+    token: &'a JoinToken,
+) -> BoxFuture<'a, Result<NodeId>> {
+    Box::pin(async move {
+        let layout = config.layout();
+        prepare_data_dir(config)?;
+        let key = NodeKey::load_or_generate(&layout.identity_dir()).context("make the node's key")?;
+        let (addresses, capacity) = (config.addresses(), config.capacity());
+        let request = JoinRequest {
+            token_secret: token.secret().clone(),
+            csr_der: key.csr(),
+            name: config.name.clone(),
+            region: config.region.clone(),
+            zone: config.zone.clone().unwrap_or_default(),
+            addresses: NodeAddresses {
+                mesh: addresses.mesh,
+                http: addresses.http,
+                https: addresses.https,
+                ssh: addresses.ssh,
+            },
+            capacity: NodeCapacity { total: capacity.total, sandboxes_max: capacity.sandboxes_max },
+            command_version: COMMAND_VERSION,
+            software_version: env!("CARGO_PKG_VERSION").to_owned(),
+        };
+        let response = join(peer, token, &request).await.with_context(|| format!("join through {peer}"))?;
 
-    let node_id = key.node_id();
-    response.cluster_secret.save(&layout.cluster_secret()).context("save the cluster secret")?;
-    std::fs::write(layout.ca_certificate(), &response.ca_pem).context("write the CA certificate")?;
-    let peers: BTreeMap<NodeId, String> =
-        response.peers.iter().map(|peer| (peer.node_id, peer.mesh.clone())).collect();
-    write_private(&layout.first_peers(), &serde_json::to_vec_pretty(&peers)?)
-        .context("write the first peers")?;
-    // The identity is saved last: it makes the node complete, and without it the join can be repeated.
-    response
-        .identity(key, SystemTime::now())
-        .context("read the node's certificate")?
-        .save(&layout.identity_dir())
-        .context("save the identity")?;
-    Ok(node_id)
+        let node_id = key.node_id();
+        response.cluster_secret.save(&layout.cluster_secret()).context("save the cluster secret")?;
+        std::fs::write(layout.ca_certificate(), &response.ca_pem).context("write the CA certificate")?;
+        let peers: BTreeMap<NodeId, String> =
+            response.peers.iter().map(|peer| (peer.node_id, peer.mesh.clone())).collect();
+        write_private(&layout.first_peers(), &serde_json::to_vec_pretty(&peers)?)
+            .context("write the first peers")?;
+        // The identity is saved last: it makes the node complete, and without it the join can be repeated.
+        response
+            .identity(key, SystemTime::now())
+            .context("read the node's certificate")?
+            .save(&layout.identity_dir())
+            .context("save the identity")?;
+        Ok(node_id)
+    })
 }

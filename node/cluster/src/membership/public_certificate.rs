@@ -13,6 +13,7 @@ use atoll_common::config::CertificateSource;
 use atoll_common::secrets::Secrets;
 use atoll_consensus::ClusterGroup;
 use atoll_consensus::state::cluster::PublicCertificateRecord;
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
@@ -29,20 +30,22 @@ pub fn issued(record: &PublicCertificateRecord, secret: &ClusterSecret) -> Resul
     Ok(PublicCertificate::from_pem(&record.chain_pem, &RequestKey::from_pkcs8(key))?)
 }
 
-pub async fn keep_showing(
+pub fn keep_showing(
     source: CertificateSource,
     cluster: ClusterGroup,
     secrets: Arc<Secrets>,
     public: Arc<PublicCertificates>,
     cancel: CancellationToken,
-) {
-    let showing = async {
-        match source {
-            CertificateSource::Files { chain, key } => follow_files(chain, key, &public).await,
-            CertificateSource::Acme(_) => follow_cluster(&cluster, &secrets, &public).await,
-        }
-    };
-    cancel.run_until_cancelled(showing).await;
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let showing = async {
+            match source {
+                CertificateSource::Files { chain, key } => follow_files(chain, key, &public).await,
+                CertificateSource::Acme(_) => follow_cluster(&cluster, &secrets, &public).await,
+            }
+        };
+        cancel.run_until_cancelled(showing).await;
+    })
 }
 
 async fn follow_files(chain: PathBuf, key: PathBuf, public: &PublicCertificates) {

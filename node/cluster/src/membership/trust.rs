@@ -22,6 +22,7 @@ use atoll_edge::{CookieKey, EdgeKeys};
 use atoll_mesh::endpoint::MeshEndpoint;
 use atoll_ssh::HostKey;
 use atoll_store::s3::Issuer;
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -140,27 +141,29 @@ struct Done {
 }
 
 impl Trust {
-    pub async fn run(self, cancel: CancellationToken) {
-        let mut changes = self.cluster.changes();
-        let mut done = None;
-        loop {
-            changes.borrow_and_update();
-            let pause = match self.keep(&mut done).await {
-                Ok(()) => LOOK_EVERY,
-                Err(error) => {
-                    warn!(
-                        error = format!("{error:#}"),
-                        "certificates and keys are not up to date, trying again"
-                    );
-                    AGAIN_AFTER_FAILURE
+    pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut changes = self.cluster.changes();
+            let mut done = None;
+            loop {
+                changes.borrow_and_update();
+                let pause = match self.keep(&mut done).await {
+                    Ok(()) => LOOK_EVERY,
+                    Err(error) => {
+                        warn!(
+                            error = format!("{error:#}"),
+                            "certificates and keys are not up to date, trying again"
+                        );
+                        AGAIN_AFTER_FAILURE
+                    }
+                };
+                tokio::select! {
+                    _ = cancel.cancelled() => return,
+                    _ = tokio::time::sleep(pause) => {}
+                    changed = changes.changed() => if changed.is_err() { return },
                 }
-            };
-            tokio::select! {
-                _ = cancel.cancelled() => return,
-                _ = tokio::time::sleep(pause) => {}
-                changed = changes.changed() => if changed.is_err() { return },
             }
-        }
+        })
     }
 
     async fn keep(&self, done: &mut Option<Done>) -> Result<()> {

@@ -12,6 +12,7 @@ use atoll_consensus::state::region::{Checkpoint, RegionState, SandboxRecord, See
 use atoll_reconciler::{Assignment, CaptureWish, CheckpointTaken, CheckpointWish, Origin};
 use atoll_runtime::Kept;
 use atoll_store::names::image_name;
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::Owner;
@@ -30,24 +31,26 @@ struct Followed {
 }
 
 impl Owner {
-    pub async fn follow_placements(self: Arc<Self>, cancel: CancellationToken) {
-        let mut changes = self.region.changes();
-        let mut news_of_secrets = self.secrets.changes();
-        let mut tick = tokio::time::interval(TICK);
-        let mut followed = Followed::default();
-        loop {
-            tokio::select! {
-                _ = cancel.cancelled() => return,
-                _ = tick.tick() => followed = Followed::default(),
-                changed = changes.changed() => if changed.is_err() { return },
-                changed = news_of_secrets.changed(), if self.secrets.is_awaited() => if changed.is_err() { return },
+    pub fn follow_placements(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut changes = self.region.changes();
+            let mut news_of_secrets = self.secrets.changes();
+            let mut tick = tokio::time::interval(TICK);
+            let mut followed = Followed::default();
+            loop {
+                tokio::select! {
+                    _ = cancel.cancelled() => return,
+                    _ = tick.tick() => followed = Followed::default(),
+                    changed = changes.changed() => if changed.is_err() { return },
+                    changed = news_of_secrets.changed(), if self.secrets.is_awaited() => if changed.is_err() { return },
+                }
+                news_of_secrets.borrow_and_update();
+                changes.borrow_and_update();
+                if self.catch_up(&mut followed) == Some(true) {
+                    self.runner.set_wanted(followed.assignments.values().cloned().collect());
+                }
             }
-            news_of_secrets.borrow_and_update();
-            changes.borrow_and_update();
-            if self.catch_up(&mut followed) == Some(true) {
-                self.runner.set_wanted(followed.assignments.values().cloned().collect());
-            }
-        }
+        })
     }
 
     /// `None` until the replica has its region's first entry: an empty list would make the runner remove everything.

@@ -11,6 +11,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::region::{Checkpoint, SandboxRecord};
 use atoll_runtime::Incarnation;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use tokio_util::sync::CancellationToken;
 
@@ -23,42 +24,44 @@ const ASKED_AT_ONCE: usize = 4;
 type Version = (u64, u64);
 
 impl Owner {
-    pub async fn confirm_checkpoints(self: Arc<Self>, cancel: CancellationToken) {
-        let mut tick = tokio::time::interval(TICK);
-        // Of these a new checkpoint is on its way.
-        let mut changed: HashMap<SandboxId, Version> = HashMap::new();
-        while cancel.run_until_cancelled(tick.tick()).await.is_some() {
-            if !self.cluster.supports(Feature::LostNodeArchives) {
-                continue;
-            }
-            let began_at_ms = now_ms();
-            let doubtful: Vec<_> = self.region.read(|state| {
-                let doubtful = state.assignments(self.me).filter_map(|(sandbox_id, record)| {
-                    let last = unconfirmed(record, began_at_ms)?.clone();
-                    let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
-                    Some((incarnation, (record.updated_at_ms, last.mark), last))
-                });
-                doubtful.collect()
-            });
-            let (owner, known) = (&self, &changed);
-            let confirm = |(incarnation, version, last): (Incarnation, Version, Checkpoint)| async move {
-                let Incarnation { sandbox_id, generation } = incarnation;
-                // A runner that cannot say is asked again.
-                if known.get(&sandbox_id) == Some(&version)
-                    || owner.runner.has_changed(incarnation, last.mark).await.ok()?
-                {
-                    return Some((sandbox_id, version));
+    pub fn confirm_checkpoints(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut tick = tokio::time::interval(TICK);
+            // Of these a new checkpoint is on its way.
+            let mut changed: HashMap<SandboxId, Version> = HashMap::new();
+            while cancel.run_until_cancelled(tick.tick()).await.is_some() {
+                if !self.cluster.supports(Feature::LostNodeArchives) {
+                    continue;
                 }
-                // Whatever is written after the look is in a checkpoint of a later time.
-                let confirmed = Checkpoint { taken_at_ms: began_at_ms, ..last };
-                owner.captures.report_checkpoint(sandbox_id, generation, confirmed).await;
-                None
-            };
-            let asked =
-                stream::iter(doubtful).map(confirm).buffer_unordered(ASKED_AT_ONCE).collect::<Vec<_>>();
-            let Some(asked) = cancel.run_until_cancelled(asked).await else { return };
-            changed = asked.into_iter().flatten().collect();
-        }
+                let began_at_ms = now_ms();
+                let doubtful: Vec<_> = self.region.read(|state| {
+                    let doubtful = state.assignments(self.me).filter_map(|(sandbox_id, record)| {
+                        let last = unconfirmed(record, began_at_ms)?.clone();
+                        let incarnation = Incarnation { sandbox_id, generation: record.placement.generation };
+                        Some((incarnation, (record.updated_at_ms, last.mark), last))
+                    });
+                    doubtful.collect()
+                });
+                let (owner, known) = (&self, &changed);
+                let confirm = |(incarnation, version, last): (Incarnation, Version, Checkpoint)| async move {
+                    let Incarnation { sandbox_id, generation } = incarnation;
+                    // A runner that cannot say is asked again.
+                    if known.get(&sandbox_id) == Some(&version)
+                        || owner.runner.has_changed(incarnation, last.mark).await.ok()?
+                    {
+                        return Some((sandbox_id, version));
+                    }
+                    // Whatever is written after the look is in a checkpoint of a later time.
+                    let confirmed = Checkpoint { taken_at_ms: began_at_ms, ..last };
+                    owner.captures.report_checkpoint(sandbox_id, generation, confirmed).await;
+                    None
+                };
+                let asked =
+                    stream::iter(doubtful).map(confirm).buffer_unordered(ASKED_AT_ONCE).collect::<Vec<_>>();
+                let Some(asked) = cancel.run_until_cancelled(asked).await else { return };
+                changed = asked.into_iter().flatten().collect();
+            }
+        })
     }
 }
 

@@ -14,6 +14,7 @@ use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::lease::{Grant, Grants, Tenant, renew};
 use atoll_consensus::state::region::{FencePromise, NodeHealth, RegionCommand, RegionNode, RegionOutcome};
 use atoll_runtime::{Incarnation, RuntimeError, uptime};
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
@@ -48,55 +49,57 @@ impl Leasing {
     }
 
     /// Until `leaving`, which is before anything of this node ends.
-    pub async fn run(self, leaving: CancellationToken) {
-        let runner = &self.owner.runner;
-        let mut tick = tokio::time::interval(LOOK_EVERY);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // While no process of this node was there, its sandboxes may have been frozen and given to others.
-        let mut is_fenced = self.has_promised();
-        runner.set_fenced(is_fenced);
-        let mut may_have_lease = true;
-        // Or has, and the answer is still on its way.
-        let mut may_have_promised = is_fenced;
-        while leaving.run_until_cancelled(tick.tick()).await.is_some() {
-            if let Some(grant) = Grant::now(&self.owner.region) {
-                self.grants.take(grant, uptime());
+    pub fn run(self, leaving: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let runner = &self.owner.runner;
+            let mut tick = tokio::time::interval(LOOK_EVERY);
+            tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            // While no process of this node was there, its sandboxes may have been frozen and given to others.
+            let mut is_fenced = self.has_promised();
+            runner.set_fenced(is_fenced);
+            let mut may_have_lease = true;
+            // Or has, and the answer is still on its way.
+            let mut may_have_promised = is_fenced;
+            while leaving.run_until_cancelled(tick.tick()).await.is_some() {
+                if let Some(grant) = Grant::now(&self.owner.region) {
+                    self.grants.take(grant, uptime());
+                }
+                let has_promised = self.has_promised();
+                may_have_promised |= has_promised;
+                match (self.is_to_promise(), may_have_promised) {
+                    (true, true) => {
+                        may_have_lease = true;
+                        is_fenced = renew(&self, is_fenced).await;
+                        // Only now is it sure that the runner has no longer lease from before.
+                        let is_expected_back = self.has_told.load(Ordering::Relaxed) && self.is_away();
+                        if !is_fenced && (!has_promised || is_expected_back) {
+                            self.promise(true, Duration::ZERO).await;
+                        }
+                    }
+                    // An older runner cannot keep the promise.
+                    (true, false) => {
+                        if let Some(left) = self.grants.left(uptime())
+                            && self.tell_runner(Some(left)).await.is_ok()
+                        {
+                            (may_have_lease, may_have_promised) = (true, true);
+                            self.promise(true, Duration::ZERO).await;
+                        }
+                    }
+                    (false, true) => may_have_promised = !self.promise(false, Duration::ZERO).await,
+                    (false, false) => {
+                        if may_have_lease {
+                            may_have_lease = self.tell_runner(None).await.is_err();
+                        }
+                        if std::mem::take(&mut is_fenced) {
+                            runner.set_fenced(false);
+                        }
+                    }
+                }
             }
-            let has_promised = self.has_promised();
-            may_have_promised |= has_promised;
-            match (self.is_to_promise(), may_have_promised) {
-                (true, true) => {
-                    may_have_lease = true;
-                    is_fenced = renew(&self, is_fenced).await;
-                    // Only now is it sure that the runner has no longer lease from before.
-                    let is_expected_back = self.has_told.load(Ordering::Relaxed) && self.is_away();
-                    if !is_fenced && (!has_promised || is_expected_back) {
-                        self.promise(true, Duration::ZERO).await;
-                    }
-                }
-                // An older runner cannot keep the promise.
-                (true, false) => {
-                    if let Some(left) = self.grants.left(uptime())
-                        && self.tell_runner(Some(left)).await.is_ok()
-                    {
-                        (may_have_lease, may_have_promised) = (true, true);
-                        self.promise(true, Duration::ZERO).await;
-                    }
-                }
-                (false, true) => may_have_promised = !self.promise(false, Duration::ZERO).await,
-                (false, false) => {
-                    if may_have_lease {
-                        may_have_lease = self.tell_runner(None).await.is_err();
-                    }
-                    if std::mem::take(&mut is_fenced) {
-                        runner.set_fenced(false);
-                    }
-                }
+            if !is_fenced {
+                self.say_farewell().await;
             }
-        }
-        if !is_fenced {
-            self.say_farewell().await;
-        }
+        })
     }
 
     async fn tell_runner(&self, until_over: Option<Duration>) -> Result<bool, RuntimeError> {

@@ -27,6 +27,7 @@ use atoll_ops::{DrainStep, MovedSandbox};
 use atoll_reconciler::{Carried, Released};
 use atoll_runtime::{Incarnation, Kept};
 use atoll_store::copies::Copies;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tracing::{info, warn};
@@ -67,24 +68,26 @@ pub struct Moves {
 }
 
 /// Moves the next sandbox of a node, which may be this one. The error is for the operator.
-pub async fn move_next(
-    here: &MovesHere,
-    link: &dyn Link,
+pub fn move_next<'a>(
+    here: &'a MovesHere,
+    link: &'a dyn Link,
     node_id: NodeId,
     dry_run: bool,
-) -> Result<DrainStep, String> {
-    ask(here, link, node_id, Question { dry_run, only: None }).await
+) -> BoxFuture<'a, Result<DrainStep, String>> {
+    Box::pin(async move { ask(here, link, node_id, Question { dry_run, only: None }).await })
 }
 
 /// Moves a volume that nobody mounts. The error is for its user.
-pub async fn move_volume(
-    here: &MovesHere,
-    link: &dyn Link,
+pub fn move_volume<'a>(
+    here: &'a MovesHere,
+    link: &'a dyn Link,
     volume: SandboxId,
     from: NodeId,
     to: NodeId,
-) -> Result<(), String> {
-    ask(here, link, from, Question { dry_run: false, only: Some((volume, to)) }).await.map(drop)
+) -> BoxFuture<'a, Result<(), String>> {
+    Box::pin(async move {
+        ask(here, link, from, Question { dry_run: false, only: Some((volume, to)) }).await.map(drop)
+    })
 }
 
 async fn ask(
@@ -106,9 +109,11 @@ fn next_after(last: Option<SandboxId>, movable: &BTreeMap<SandboxId, SandboxReco
     after.or(movable.first_key_value()).map(|(sandbox_id, _)| *sandbox_id)
 }
 
-pub async fn serve_drain(here: &MovesHere, mut stream: ByteStream) -> anyhow::Result<()> {
-    let question = read_message(&mut stream, QUESTION_BYTES_MAX).await?;
-    Ok(answer(&mut stream, &Moves::step(here, question).await).await?)
+pub fn serve_drain(here: &MovesHere, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+    Box::pin(async move {
+        let question = read_message(&mut stream, QUESTION_BYTES_MAX).await?;
+        Ok(answer(&mut stream, &Moves::step(here, question).await).await?)
+    })
 }
 
 impl Moves {

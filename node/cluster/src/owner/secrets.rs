@@ -18,6 +18,7 @@ use atoll_consensus::state::cluster::SecretRecord;
 use atoll_egress::{Guest, Proxy, Secret};
 use atoll_reconciler::RunnerHandle;
 use atoll_runtime::{Incarnation, Outgoing};
+use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -140,27 +141,34 @@ impl SandboxSecrets {
     }
 
     /// Carries the connections that sandboxes open to the hosts of their secrets.
-    pub async fn carry(self: Arc<Self>, runner: RunnerHandle, roots: WorldRoots, cancel: CancellationToken) {
-        let (proxy, connections) = (Arc::new(Proxy::new(roots.store)), TaskTracker::new());
-        let take = async || {
-            loop {
-                match runner.outgoing().await {
-                    Ok(outgoing) => {
-                        let carried = self.clone().carry_one(proxy.clone(), outgoing);
-                        let stop = cancel.clone();
-                        connections.spawn(async move { stop.run_until_cancelled(carried).await });
-                    }
-                    Err(error) => {
-                        debug!(%error, "no connection is intercepted now");
-                        tokio::time::sleep(ASK_AGAIN_AFTER).await;
+    pub fn carry(
+        self: Arc<Self>,
+        runner: RunnerHandle,
+        roots: WorldRoots,
+        cancel: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (proxy, connections) = (Arc::new(Proxy::new(roots.store)), TaskTracker::new());
+            let take = async || {
+                loop {
+                    match runner.outgoing().await {
+                        Ok(outgoing) => {
+                            let carried = self.clone().carry_one(proxy.clone(), outgoing);
+                            let stop = cancel.clone();
+                            connections.spawn(async move { stop.run_until_cancelled(carried).await });
+                        }
+                        Err(error) => {
+                            debug!(%error, "no connection is intercepted now");
+                            tokio::time::sleep(ASK_AGAIN_AFTER).await;
+                        }
                     }
                 }
-            }
-        };
-        let taking = futures_util::future::join_all((0..TAKEN_AT_ONCE).map(|_| take()));
-        cancel.run_until_cancelled(taking).await;
-        connections.close();
-        connections.wait().await;
+            };
+            let taking = futures_util::future::join_all((0..TAKEN_AT_ONCE).map(|_| take()));
+            cancel.run_until_cancelled(taking).await;
+            connections.close();
+            connections.wait().await;
+        })
     }
 
     async fn carry_one(self: Arc<Self>, proxy: Arc<Proxy>, outgoing: Outgoing) {

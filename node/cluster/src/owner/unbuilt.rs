@@ -15,6 +15,7 @@ use atoll_consensus::state::region::{BuildOutcome, RegionCommand, RegionOutcome,
 use atoll_store::build_logs::{BuildLogSource, BuildLogs, Reading};
 use atoll_store::catalogue::GIVEN_UP;
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -38,24 +39,26 @@ struct Followed {
 }
 
 impl Unbuilt {
-    pub async fn run(self, cancel: CancellationToken) {
-        let (mut builds, mut sandboxes) = (self.cluster.changes(), self.region.changes());
-        let mut tick = tokio::time::interval(TICK);
-        let mut followed = Followed::default();
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            builds.borrow_and_update();
-            sandboxes.borrow_and_update();
-            self.report().await;
-            self.ask_again().await;
-            self.follow(&mut followed);
-            tokio::select! {
-                _ = cancel.cancelled() => return,
-                _ = tick.tick() => {}
-                changed = builds.changed() => if changed.is_err() { return },
-                changed = sandboxes.changed() => if changed.is_err() { return },
+    pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (mut builds, mut sandboxes) = (self.cluster.changes(), self.region.changes());
+            let mut tick = tokio::time::interval(TICK);
+            let mut followed = Followed::default();
+            tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            loop {
+                builds.borrow_and_update();
+                sandboxes.borrow_and_update();
+                self.report().await;
+                self.ask_again().await;
+                self.follow(&mut followed);
+                tokio::select! {
+                    _ = cancel.cancelled() => return,
+                    _ = tick.tick() => {}
+                    changed = builds.changed() => if changed.is_err() { return },
+                    changed = sandboxes.changed() => if changed.is_err() { return },
+                }
             }
-        }
+        })
     }
 
     async fn report(&self) {

@@ -11,6 +11,7 @@ use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::{BucketNews, Checkpoint, RegionCommand, RegionOutcome, RegionState};
 use atoll_images::store::Store;
 use atoll_store::bucket::{Bucket, BucketError};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -43,8 +44,10 @@ struct Upload {
 }
 
 impl Uploads {
-    pub async fn run(self, cancel: CancellationToken) {
-        tokio::join!(self.upload(&cancel), self.verify(&cancel));
+    pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            tokio::join!(self.upload(&cancel), self.verify(&cancel));
+        })
     }
 
     async fn upload(&self, cancel: &CancellationToken) {

@@ -17,6 +17,7 @@ use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::RegionState;
 use atoll_mesh::dial::{ByteStream, DialError, Directory, DirectoryError, no_logins};
 use atoll_mesh::stream::{StreamHeader, answer, read_message};
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use crate::routing::forward::Forwarder;
@@ -277,9 +278,11 @@ impl MeshDirectory {
     }
 
     /// The receiving side of a `Locate` stream. Reads linearizably: the asking region has no replica of this one.
-    pub async fn serve_locate(&self, mut stream: ByteStream) -> anyhow::Result<()> {
-        let question: LocateQuestion = read_message(&mut stream, LOCATE_BYTES_MAX).await?;
-        Ok(answer(&mut stream, &self.answer(question, Freshness::Linearizable).await).await?)
+    pub fn serve_locate(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async move {
+            let question: LocateQuestion = read_message(&mut stream, LOCATE_BYTES_MAX).await?;
+            Ok(answer(&mut stream, &self.answer(question, Freshness::Linearizable).await).await?)
+        })
     }
 
     async fn ssh_token_revoked(&self, grant: &SshGrant) {

@@ -13,6 +13,7 @@ use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamError, StreamHeader, read_message, write_message};
 use atoll_ops::sandboxes::SandboxVerb;
 use atoll_ops::{VERB_DEADLINE_MS, VerbAnswer, VerbError};
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tracing::{Instrument, info_span, warn};
@@ -37,43 +38,51 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    pub async fn forward(
-        &self,
-        region: &RegionName,
-        caller: &Caller,
-        request_id: &RequestId,
+    pub fn forward<'a>(
+        &'a self,
+        region: &'a RegionName,
+        caller: &'a Caller,
+        request_id: &'a RequestId,
         verb: SandboxVerb,
-    ) -> ForwardAnswer {
-        let span = info_span!(target: SPANS, "forward", "otel.kind" = "client", "atoll.region" = %region);
-        let request = ForwardRequest { caller: caller.clone(), verb };
-        let asking = async {
-            let header = StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
-            self.ask_region(region, header, &request, Duration::from_millis(VERB_DEADLINE_MS)).await
-        };
-        let answered: Option<ForwardAnswer> = asking
-            .instrument(span)
-            .await
-            .map_err(|error| VerbError::Unavailable { message: error, retry_after_s: 1 })?;
-        answered.unwrap_or_else(|| {
-            Err(VerbError::Unavailable {
-                message: format!("no node of region {region} can be reached"),
-                retry_after_s: 1,
+    ) -> BoxFuture<'a, ForwardAnswer> {
+        Box::pin(async move {
+            let span = info_span!(target: SPANS, "forward", "otel.kind" = "client", "atoll.region" = %region);
+            let request = ForwardRequest { caller: caller.clone(), verb };
+            let asking = async {
+                let header =
+                    StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
+                self.ask_region(region, header, &request, Duration::from_millis(VERB_DEADLINE_MS)).await
+            };
+            let answered: Option<ForwardAnswer> = asking
+                .instrument(span)
+                .await
+                .map_err(|error| VerbError::Unavailable { message: error, retry_after_s: 1 })?;
+            answered.unwrap_or_else(|| {
+                Err(VerbError::Unavailable {
+                    message: format!("no node of region {region} can be reached"),
+                    retry_after_s: 1,
+                })
             })
         })
     }
 
     /// Asks one particular node; `None` if it did not answer.
-    pub async fn ask_node(
-        &self,
+    pub fn ask_node<'a>(
+        &'a self,
         node_id: NodeId,
-        caller: &Caller,
-        request_id: &RequestId,
+        caller: &'a Caller,
+        request_id: &'a RequestId,
         verb: SandboxVerb,
-    ) -> Option<ForwardAnswer> {
-        let request = ForwardRequest { caller: caller.clone(), verb };
-        let header = StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
-        let mut stream = self.link.open(node_id, header, CONNECT_DEADLINE).await.ok()?;
-        tokio::time::timeout(CONNECT_DEADLINE, ask(&mut stream, &request, FORWARD_BYTES_MAX)).await.ok()?.ok()
+    ) -> BoxFuture<'a, Option<ForwardAnswer>> {
+        Box::pin(async move {
+            let request = ForwardRequest { caller: caller.clone(), verb };
+            let header = StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
+            let mut stream = self.link.open(node_id, header, CONNECT_DEADLINE).await.ok()?;
+            tokio::time::timeout(CONNECT_DEADLINE, ask(&mut stream, &request, FORWARD_BYTES_MAX))
+                .await
+                .ok()?
+                .ok()
+        })
     }
 
     /// Tries the nodes of a region in turn until one accepts the stream; `None` if none did. After an `Err` it is

@@ -11,6 +11,7 @@ use atoll_consensus::state::region::RegionState;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{StreamHeader, answer, read_message};
 use atoll_ops::{Backup, VerbError};
+use futures_util::future::BoxFuture;
 
 use super::ClusterVerbs;
 use crate::region::unavailable;
@@ -42,10 +43,12 @@ impl ClusterVerbs {
     }
 
     /// Sends the state of this node's region.
-    pub async fn serve_backup(&self, mut stream: ByteStream) -> anyhow::Result<()> {
-        let () = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
-        self.region.linearize().await?;
-        let state = self.region.read(RegionState::clone);
-        Ok(answer(&mut stream, &state).await?)
+    pub fn serve_backup(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async move {
+            let () = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
+            self.region.linearize().await?;
+            let state = self.region.read(RegionState::clone);
+            Ok(answer(&mut stream, &state).await?)
+        })
     }
 }

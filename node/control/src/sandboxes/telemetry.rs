@@ -14,6 +14,7 @@ use atoll_cluster::leader::webhooks::reach::Reach;
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::cluster::Collector;
 use atoll_ops::{Metrics, Password};
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::Url;
@@ -57,23 +58,25 @@ impl Telemetry {
         Ok(Telemetry { me, plane, reach, http })
     }
 
-    pub async fn run(self, cancel: CancellationToken) {
-        let mut rounds = interval(SENT_EVERY);
-        rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let this = &self;
-        let send = |(organization_id, (collector, sandboxes))| async move {
-            let sent = timeout(SENT_WITHIN, this.send(organization_id, collector, sandboxes)).await;
-            if let Err(error) = sent.context("it took too long").flatten() {
-                info!(%organization_id, error = format!("{error:#}"), "metrics have not reached their collector");
-            }
-        };
-        let sending = async {
-            loop {
-                rounds.tick().await;
-                stream::iter(self.watched()).for_each_concurrent(ORGANIZATIONS_AT_ONCE, send).await;
-            }
-        };
-        let _: Option<()> = cancel.run_until_cancelled(sending).await;
+    pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut rounds = interval(SENT_EVERY);
+            rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            let this = &self;
+            let send = |(organization_id, (collector, sandboxes))| async move {
+                let sent = timeout(SENT_WITHIN, this.send(organization_id, collector, sandboxes)).await;
+                if let Err(error) = sent.context("it took too long").flatten() {
+                    info!(%organization_id, error = format!("{error:#}"), "metrics have not reached their collector");
+                }
+            };
+            let sending = async {
+                loop {
+                    rounds.tick().await;
+                    stream::iter(self.watched()).for_each_concurrent(ORGANIZATIONS_AT_ONCE, send).await;
+                }
+            };
+            let _: Option<()> = cancel.run_until_cancelled(sending).await;
+        })
     }
 
     fn watched(&self) -> BTreeMap<OrganizationId, (Collector, Vec<Sandbox>)> {

@@ -19,7 +19,7 @@ use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, read_message, write_message};
 use atoll_ops::SandboxView;
 use futures_util::FutureExt;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{broadcast, watch};
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout};
@@ -98,24 +98,27 @@ pub struct Told {
 }
 
 impl Told {
-    pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
-        let organizations: BTreeSet<OrganizationId> = read_message(&mut stream, QUESTION_BYTES_MAX).await?;
-        let mut events = self.events.subscribe();
-        let mut pulse = interval(PULSE_EVERY);
-        loop {
-            let news = tokio::select! {
-                event = events.recv() => match event {
-                    Ok(event) => match self.news_of(event, &organizations) {
-                        Some(news) => news,
-                        None => continue,
+    pub fn serve(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async move {
+            let organizations: BTreeSet<OrganizationId> =
+                read_message(&mut stream, QUESTION_BYTES_MAX).await?;
+            let mut events = self.events.subscribe();
+            let mut pulse = interval(PULSE_EVERY);
+            loop {
+                let news = tokio::select! {
+                    event = events.recv() => match event {
+                        Ok(event) => match self.news_of(event, &organizations) {
+                            Some(news) => news,
+                            None => continue,
+                        },
+                        // Some were missed, or this node stops. The other one asks again.
+                        Err(_) => return Ok(()),
                     },
-                    // Some were missed, or this node stops. The other one asks again.
-                    Err(_) => return Ok(()),
-                },
-                _ = pulse.tick() => News::Pulse,
-            };
-            timeout(SEND_DEADLINE, write_message(&mut stream, &news)).await??;
-        }
+                    _ = pulse.tick() => News::Pulse,
+                };
+                timeout(SEND_DEADLINE, write_message(&mut stream, &news)).await??;
+            }
+        })
     }
 
     /// Not what this node has itself heard from others.
@@ -140,8 +143,10 @@ pub struct Afar {
 }
 
 impl Afar {
-    pub async fn run(self, cancel: CancellationToken) {
-        cancel.run_until_cancelled(self.follow_all()).await;
+    pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            cancel.run_until_cancelled(self.follow_all()).await;
+        })
     }
 
     async fn follow_all(&self) {

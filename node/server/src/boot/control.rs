@@ -10,7 +10,7 @@ use atoll_cluster::audit::AuditLog;
 use atoll_cluster::leader::preview_tokens::PreviewTokens;
 use atoll_cluster::leader::refill::Refill;
 use atoll_cluster::leader::region::Duties;
-use atoll_cluster::leader::webhooks::Courier;
+use atoll_cluster::leader::webhooks::couriers;
 use atoll_cluster::leader::webhooks::reach::Reach;
 use atoll_cluster::leader::webhooks::sender::Sender;
 use atoll_cluster::mail::Mailer;
@@ -396,16 +396,9 @@ fn send_webhooks(process: &Process, replicas: &Replicas) -> Result<()> {
     let Process { config, tasks, cancel, .. } = process;
     let Replicas { cluster, region, secrets, .. } = replicas;
     let sender = Arc::new(Sender::new(webhooks_reach(config)?)?);
-    let of_cluster = Courier {
-        group: cluster.clone(),
-        cluster: cluster.clone(),
-        secrets: secrets.clone(),
-        sender: sender.clone(),
-    };
-    let of_region =
-        Courier { group: region.clone(), cluster: cluster.clone(), secrets: secrets.clone(), sender };
-    tasks.spawn(of_cluster.run(cancel.clone()));
-    tasks.spawn(of_region.run(cancel.clone()));
+    for courier in couriers(cluster, region, secrets, sender, cancel) {
+        tasks.spawn(courier);
+    }
     Ok(())
 }
 

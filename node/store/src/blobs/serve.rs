@@ -10,6 +10,7 @@ use atoll_images::store::{BlobCheck, Store};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{answer, read_message, write_message};
 use atoll_runtime::Digest;
+use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -39,30 +40,34 @@ impl BlobServer {
         BlobServer { store, reach, sending: Semaphore::new(SENDING_MAX) }
     }
 
-    pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
-        let question = read_message(&mut stream, MESSAGE_BYTES_MAX);
-        let said = match timeout(QUESTION_DEADLINE, question).await.context("no question came")?? {
-            Question::Blob { digest } => return self.offer(digest, stream).await,
-            Question::Word { name } => {
-                let name = name.parse().context("a peer asks for no image's name")?;
-                Answer::Words(self.store.word_here(&name).into_iter().collect())
-            }
-            Question::Words { prefix } => {
-                let store = self.store.clone();
-                let mut words = tokio::task::spawn_blocking(move || store.words_below(&prefix)).await??;
-                words.truncate(WORDS_MAX);
-                Answer::Words(words)
-            }
-            Question::Reaches { organization_id, digest } => {
-                Answer::Reaches(self.reach.here(organization_id, digest).await?)
-            }
-            Question::Announce(named) => {
-                self.store.adopt_name(&named)?;
-                Answer::Nothing
-            }
-        };
-        timeout(STALL_MAX, answer(&mut stream, &said)).await.context("a peer does not take the answer")??;
-        Ok(())
+    pub fn serve(&self, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async move {
+            let question = read_message(&mut stream, MESSAGE_BYTES_MAX);
+            let said = match timeout(QUESTION_DEADLINE, question).await.context("no question came")?? {
+                Question::Blob { digest } => return self.offer(digest, stream).await,
+                Question::Word { name } => {
+                    let name = name.parse().context("a peer asks for no image's name")?;
+                    Answer::Words(self.store.word_here(&name).into_iter().collect())
+                }
+                Question::Words { prefix } => {
+                    let store = self.store.clone();
+                    let mut words = tokio::task::spawn_blocking(move || store.words_below(&prefix)).await??;
+                    words.truncate(WORDS_MAX);
+                    Answer::Words(words)
+                }
+                Question::Reaches { organization_id, digest } => {
+                    Answer::Reaches(self.reach.here(organization_id, digest).await?)
+                }
+                Question::Announce(named) => {
+                    self.store.adopt_name(&named)?;
+                    Answer::Nothing
+                }
+            };
+            timeout(STALL_MAX, answer(&mut stream, &said))
+                .await
+                .context("a peer does not take the answer")??;
+            Ok(())
+        })
     }
 
     async fn offer(&self, digest: Digest, mut stream: ByteStream) -> anyhow::Result<()> {

@@ -47,23 +47,25 @@ impl Sweep {
         Sweep { bucket, copies, manifests: BTreeMap::new() }
     }
 
-    pub async fn run(bucket: Bucket, region: RegionGroup, cancel: CancellationToken) {
-        let asked = region.clone();
-        let copies = move || copies_of(asked.clone()).boxed();
-        let mut sweep = Sweep::of(bucket, Box::new(copies));
-        let mut tick = tokio::time::interval(SWEEP_EVERY);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        while cancel.run_until_cancelled(tick.tick()).await.is_some() {
-            if !region.is_leader() {
-                sweep.manifests.clear();
-                continue;
+    pub fn run(bucket: Bucket, region: RegionGroup, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let asked = region.clone();
+            let copies = move || copies_of(asked.clone()).boxed();
+            let mut sweep = Sweep::of(bucket, Box::new(copies));
+            let mut tick = tokio::time::interval(SWEEP_EVERY);
+            tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+            while cancel.run_until_cancelled(tick.tick()).await.is_some() {
+                if !region.is_leader() {
+                    sweep.manifests.clear();
+                    continue;
+                }
+                match cancel.run_until_cancelled(sweep.round()).await {
+                    Some(Ok(0)) | None => {}
+                    Some(Ok(blobs)) => info!(blobs, "removed from the bucket what no sandbox needs"),
+                    Some(Err(error)) => warn!(%error, "the bucket is not cleaned up now"),
+                }
             }
-            match cancel.run_until_cancelled(sweep.round()).await {
-                Some(Ok(0)) | None => {}
-                Some(Ok(blobs)) => info!(blobs, "removed from the bucket what no sandbox needs"),
-                Some(Err(error)) => warn!(%error, "the bucket is not cleaned up now"),
-            }
-        }
+        })
     }
 
     pub(super) async fn round(&mut self) -> Result<usize, BucketError> {

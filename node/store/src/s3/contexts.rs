@@ -10,6 +10,7 @@ use atoll_api::ids::OrganizationId;
 use atoll_images::store::{Artifact, BlobWriter, Reference, Store, StoreError};
 use atoll_runtime::Digest;
 use atoll_runtime::layer_tar::{EntryPath, Kind, LayerError, TarReader};
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::operation::{FILE, Key};
@@ -162,23 +163,25 @@ impl Contexts {
     }
 
     /// Deletes expired contexts once an hour, until cancelled.
-    pub async fn expire(self, cancel: CancellationToken) {
-        loop {
-            let store = self.store.clone();
-            let expiring = tokio::task::spawn_blocking(move || {
-                store.expire_artifacts(&format!("{HOST}/"), CONTEXT_KEPT)
-            });
-            match expiring.await {
-                Ok(Ok(0)) => {}
-                Ok(Ok(expired)) => tracing::info!(expired, "build contexts have expired"),
-                Ok(Err(error)) => tracing::warn!(%error, "cannot look for expired build contexts"),
-                Err(error) => tracing::error!(%error, "looking for expired build contexts broke off"),
+    pub fn expire(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            loop {
+                let store = self.store.clone();
+                let expiring = tokio::task::spawn_blocking(move || {
+                    store.expire_artifacts(&format!("{HOST}/"), CONTEXT_KEPT)
+                });
+                match expiring.await {
+                    Ok(Ok(0)) => {}
+                    Ok(Ok(expired)) => tracing::info!(expired, "build contexts have expired"),
+                    Ok(Err(error)) => tracing::warn!(%error, "cannot look for expired build contexts"),
+                    Err(error) => tracing::error!(%error, "looking for expired build contexts broke off"),
+                }
+                tokio::select! {
+                    () = cancel.cancelled() => return,
+                    () = tokio::time::sleep(EXPIRE_EVERY) => {}
+                }
             }
-            tokio::select! {
-                () = cancel.cancelled() => return,
-                () = tokio::time::sleep(EXPIRE_EVERY) => {}
-            }
-        }
+        })
     }
 }
 
