@@ -67,10 +67,10 @@ fn begin_other(command: Command) -> Result<ExitCode> {
         Command::Cluster(ClusterCommand::Init { region, config, make }) => {
             let (mut config, path) = make_config::given_or_made(config.as_deref(), &make, &region)?;
             privileges::take_on_node_user(&mut config)?;
-            let founded = bootstrap::found(&config)?;
+            let bootstrapped = bootstrap::init_cluster(&config)?;
             eprintln!("The cluster's first API key, shown only now:");
-            println!("{}", founded.api_key.reveal());
-            eprintln!("organization {}, node {}", founded.organization_id, founded.node_id);
+            println!("{}", bootstrapped.api_key.reveal());
+            eprintln!("organization {}, node {}", bootstrapped.organization_id, bootstrapped.node_id);
             let path = path.display();
             eprintln!(
                 "Next, as root: atoll runner --config {path}\nand beside it: atoll node start --config {path}"

@@ -37,7 +37,7 @@ pub use member::{
     AuditLog, AuditScenarios, AuditTargetScenario, AvailableSandboxClass, CreateOrganizationInvitation,
     DayOfUse, InvitationToken, NewOrganizationInvitation, OrganizationInvitation, OrganizationRole,
     OrganizationSuspension, OrganizationUsageOverview, OrganizationUser, PaginatedAuditLogs,
-    RedeemInvitation, RedeemedInvitation, RegionUsageOverview, RoleWish,
+    RedeemInvitation, RedeemedInvitation, RegionUsageOverview, RoleRequest,
     UpdateOrganizationDefaultQueueTimeout, UpdateOrganizationDefaultRegion, UpdateOrganizationInvitation,
     UpdateOrganizationMemberAccess, UpdateOrganizationQuota, UpdateOrganizationRegionQuota,
 };

@@ -43,7 +43,7 @@ pub struct OrganizationRole {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = CreateOrganizationRole)]
-pub struct RoleWish {
+pub struct RoleRequest {
     pub name: String,
     #[serde(default)]
     pub description: String,

@@ -706,7 +706,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_wish_and_phase_has_a_public_state() {
+    fn every_desired_state_and_phase_has_a_public_state() {
         use SandboxState::*;
         let failed = Phase::Failed { reason: "x".into() };
         // phase, then desired Running (first start, again), Stopped, Paused, Archived, Deleted.

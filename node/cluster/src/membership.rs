@@ -1,4 +1,4 @@
-//! The nodes of a cluster: founding and joining it, who is admitted, and who is alive.
+//! The nodes of a cluster: bootstrapping and joining it, who is admitted, and who is alive.
 
 pub mod admission;
 pub mod bootstrap;

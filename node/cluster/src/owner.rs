@@ -33,7 +33,7 @@ use tracing::{debug, info, warn};
 
 use crate::owner::buckets::SandboxBuckets;
 use crate::owner::captures::Captures;
-use crate::owner::idle::idle_wish;
+use crate::owner::idle::idle_target;
 use crate::owner::secrets::SandboxSecrets;
 use crate::owner::specs::Specs;
 use crate::routing::activity::Activity;
@@ -41,7 +41,7 @@ use crate::routing::activity::Activity;
 /// How often idle sandboxes are looked for. With the 5 s that programs get to end, a stop is done within 10 s of being due.
 const IDLE_TICK: Duration = Duration::from_secs(3);
 const FORGET_EVERY: Duration = Duration::from_secs(60);
-const WISHES_IN_FLIGHT_MAX: usize = 64;
+const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
 const COPIES_TICK: Duration = Duration::from_secs(30);
 /// Reports proposed at the same time. More wait in the runner's bounded channel.
 const REPORTS_IN_FLIGHT_MAX: usize = 256;
@@ -86,15 +86,15 @@ impl Owner {
                 let known_since_ms = self.activity.known_since_ms();
                 let archives_lost = self.cluster.supports(Feature::LostNodeArchives);
                 let idle: Vec<(SandboxId, Desired)> = self.region.read(|state| {
-                    let wish = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
+                    let spec = |(sandbox_id, record): (SandboxId, &SandboxRecord)| {
                         let unknown = (record.phase == Phase::Running).then_some(known_since_ms);
                         let used_at_ms = self.activity.last_ms(sandbox_id).or(unknown);
                         // It may have been used while no other node could hear of that.
                         let alone = unknown.filter(|_| assignments::is_spared(record)).map(|_| began_at_ms);
                         let used_at_ms = used_at_ms.max(alone);
-                        Some((sandbox_id, idle_wish(record, used_at_ms, now_ms())?))
+                        Some((sandbox_id, idle_target(record, used_at_ms, now_ms())?))
                     };
-                    let mut idle: Vec<_> = state.assignments(self.me).filter_map(wish).collect();
+                    let mut idle: Vec<_> = state.assignments(self.me).filter_map(spec).collect();
                     // Archived sandboxes have no owner, and that of a lost one is away, so the region's leader handles them.
                     if self.region.is_leader() {
                         let is_nobodys =
@@ -102,7 +102,7 @@ impl Owner {
                         let nobodys = state.sandboxes.iter().filter(|(_, record)| is_nobodys(record));
                         idle.extend(
                             nobodys
-                                .filter_map(|(id, record)| Some((*id, idle_wish(record, None, now_ms())?))),
+                                .filter_map(|(id, record)| Some((*id, idle_target(record, None, now_ms())?))),
                         );
                     }
                     idle.retain(|(id, desired)| match (desired, state.sandboxes.get(id)) {
@@ -125,7 +125,7 @@ impl Owner {
                     info!(%sandbox_id, ?desired, "it is time for that");
                     let is_lost = |record: &SandboxRecord| record.phase == Phase::Lost;
                     let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));
-                    let wish = match desired {
+                    let spec = match desired {
                         Desired::Archived if is_lost && archives_lost => {
                             RegionCommand::ArchiveLost { sandbox_id, now_ms: now_ms() }
                         }
@@ -133,11 +133,11 @@ impl Owner {
                             RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }
                         }
                     };
-                    if let Err(error) = region.propose(wish).await {
+                    if let Err(error) = region.propose(spec).await {
                         warn!(%sandbox_id, %error, "not proposed, it will be looked at again");
                     }
                 };
-                futures_util::stream::iter(idle).for_each_concurrent(WISHES_IN_FLIGHT_MAX, propose).await;
+                futures_util::stream::iter(idle).for_each_concurrent(PROPOSALS_IN_FLIGHT_MAX, propose).await;
             }
         })
     }

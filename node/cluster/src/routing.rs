@@ -1,6 +1,6 @@
 //! Connects to a sandbox, given an id or a token: on this node, or through one tunnel to another.
 //!
-//!   door ─▶ dialer ─┬─ this node ───▶ local ─▶ runner
+//!   edge ─▶ dialer ─┬─ this node ───▶ local ─▶ runner
 //!                   └─ another one ─▶ its tunnel ─▶ its local
 
 pub mod activity;

@@ -451,7 +451,7 @@ impl Layout {
         self.root.join("identity/cluster.secret")
     }
     /// What the founding node proposes at its first start; gone afterwards.
-    pub fn founding(&self) -> PathBuf {
+    pub fn bootstrap_file(&self) -> PathBuf {
         self.root.join("founding.bin")
     }
     /// Whom to talk to before the first replica of the cluster state has arrived.

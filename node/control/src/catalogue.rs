@@ -1,4 +1,4 @@
-//! Verbs on the catalogue: an organization's snapshots, and the registries that it pulls from. The pulls themselves are
+//! Operations on the catalogue: an organization's snapshots, and the registries that it pulls from. The pulls themselves are
 //! in `atoll_store::catalogue`.
 
 mod build;
@@ -20,7 +20,7 @@ use atoll_consensus::state::cluster::{
 use atoll_images::store::Version;
 use atoll_ops::builds::is_build;
 use atoll_ops::callers::may_administer;
-use atoll_ops::catalogue::{self as ask, CatalogueVerb};
+use atoll_ops::catalogue::{self as ask, CatalogueOp};
 use atoll_ops::*;
 use atoll_store::credentials::password_of;
 use atoll_store::names;
@@ -31,63 +31,63 @@ use crate::catalogue::build::again;
 use crate::region::unavailable;
 use crate::requirements::{known_region, not_suspended};
 
-pub struct CatalogueVerbs {
+pub struct CatalogueHandler {
     pub home: RegionName,
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,
 }
 
-impl CatalogueVerbs {
-    pub async fn perform(&self, caller: &Caller, verb: CatalogueVerb) -> Result<VerbAnswer, VerbError> {
-        Ok(match verb {
-            CatalogueVerb::ListSnapshots(_) => ask::ListSnapshots::reply(self.snapshots(caller).await?),
-            CatalogueVerb::GetSnapshot(ask::GetSnapshot { id_or_name }) => {
+impl CatalogueHandler {
+    pub async fn perform(&self, caller: &Caller, op: CatalogueOp) -> Result<OpResponse, OpError> {
+        Ok(match op {
+            CatalogueOp::ListSnapshots(_) => ask::ListSnapshots::reply(self.snapshots(caller).await?),
+            CatalogueOp::GetSnapshot(ask::GetSnapshot { id_or_name }) => {
                 self.linearize().await?;
                 ask::GetSnapshot::reply(self.snapshot(caller, &id_or_name)?)
             }
-            CatalogueVerb::CreateSnapshot(ask::CreateSnapshot(new)) => {
+            CatalogueOp::CreateSnapshot(ask::CreateSnapshot(new)) => {
                 ask::CreateSnapshot::reply(self.create_snapshot(caller, new).await?)
             }
-            CatalogueVerb::ActivateSnapshot(ask::ActivateSnapshot { id_or_name, activation }) => {
+            CatalogueOp::ActivateSnapshot(ask::ActivateSnapshot { id_or_name, activation }) => {
                 ask::ActivateSnapshot::reply(self.activate_snapshot(caller, &id_or_name, activation).await?)
             }
-            CatalogueVerb::RetrySnapshot(ask::RetrySnapshot { id_or_name }) => {
+            CatalogueOp::RetrySnapshot(ask::RetrySnapshot { id_or_name }) => {
                 ask::RetrySnapshot::reply(self.retry_snapshot(caller, &id_or_name).await?)
             }
-            CatalogueVerb::DeleteSnapshot(ask::DeleteSnapshot { id_or_name }) => {
+            CatalogueOp::DeleteSnapshot(ask::DeleteSnapshot { id_or_name }) => {
                 ask::DeleteSnapshot::reply(self.delete_snapshot(caller, &id_or_name).await?)
             }
-            CatalogueVerb::ListRegistries(_) => ask::ListRegistries::reply(self.registries(caller).await?),
-            CatalogueVerb::GetRegistry(ask::GetRegistry { registry_id }) => {
+            CatalogueOp::ListRegistries(_) => ask::ListRegistries::reply(self.registries(caller).await?),
+            CatalogueOp::GetRegistry(ask::GetRegistry { registry_id }) => {
                 self.linearize().await?;
                 ask::GetRegistry::reply((registry_id, self.registry(caller, registry_id)?))
             }
-            CatalogueVerb::CreateRegistry(ask::CreateRegistry(wish)) => {
-                ask::CreateRegistry::reply(self.create_registry(caller, wish).await?)
+            CatalogueOp::CreateRegistry(ask::CreateRegistry(spec)) => {
+                ask::CreateRegistry::reply(self.create_registry(caller, spec).await?)
             }
-            CatalogueVerb::UpdateRegistry(ask::UpdateRegistry { registry_id, registry }) => {
+            CatalogueOp::UpdateRegistry(ask::UpdateRegistry { registry_id, registry }) => {
                 ask::UpdateRegistry::reply(self.update_registry(caller, registry_id, registry).await?)
             }
-            CatalogueVerb::DeleteRegistry(ask::DeleteRegistry { registry_id }) => {
+            CatalogueOp::DeleteRegistry(ask::DeleteRegistry { registry_id }) => {
                 ask::DeleteRegistry::reply(self.delete_registry(caller, registry_id).await?)
             }
-            CatalogueVerb::ListSecrets(_) => ask::ListSecrets::reply(self.list_secrets(caller).await?),
-            CatalogueVerb::GetSecret(ask::GetSecret { secret_id }) => {
+            CatalogueOp::ListSecrets(_) => ask::ListSecrets::reply(self.list_secrets(caller).await?),
+            CatalogueOp::GetSecret(ask::GetSecret { secret_id }) => {
                 ask::GetSecret::reply(self.secret(caller, secret_id).await?)
             }
-            CatalogueVerb::CreateSecret(ask::CreateSecret { name, secret }) => {
+            CatalogueOp::CreateSecret(ask::CreateSecret { name, secret }) => {
                 ask::CreateSecret::reply(self.create_secret(caller, name, secret).await?)
             }
-            CatalogueVerb::UpdateSecret(ask::UpdateSecret { secret_id, secret }) => {
+            CatalogueOp::UpdateSecret(ask::UpdateSecret { secret_id, secret }) => {
                 ask::UpdateSecret::reply(self.update_secret(caller, secret_id, secret).await?)
             }
-            CatalogueVerb::DeleteSecret(ask::DeleteSecret { secret_id }) => {
+            CatalogueOp::DeleteSecret(ask::DeleteSecret { secret_id }) => {
                 ask::DeleteSecret::reply(self.delete_secret(caller, secret_id).await?)
             }
         })
     }
 
-    async fn snapshots(&self, caller: &Caller) -> Result<Vec<(String, SnapshotRecord)>, VerbError> {
+    async fn snapshots(&self, caller: &Caller) -> Result<Vec<(String, SnapshotRecord)>, OpError> {
         self.linearize().await?;
         Ok(self.cluster.read(|state| {
             let all = state.snapshots_of(caller.organization_id);
@@ -96,7 +96,7 @@ impl CatalogueVerbs {
         }))
     }
 
-    async fn registries(&self, caller: &Caller) -> Result<Vec<(Uuid, RegistryRecord)>, VerbError> {
+    async fn registries(&self, caller: &Caller) -> Result<Vec<(Uuid, RegistryRecord)>, OpError> {
         self.linearize().await?;
         Ok(self.cluster.read(|state| {
             let own = state.registries_of(caller.organization_id);
@@ -104,7 +104,7 @@ impl CatalogueVerbs {
         }))
     }
 
-    async fn delete_registry(&self, caller: &Caller, registry_id: Uuid) -> Result<(), VerbError> {
+    async fn delete_registry(&self, caller: &Caller, registry_id: Uuid) -> Result<(), OpError> {
         self.linearize().await?;
         self.registry(caller, registry_id)?;
         let organization_id = caller.organization_id;
@@ -115,7 +115,7 @@ impl CatalogueVerbs {
         &self,
         caller: &Caller,
         new: NewSnapshot,
-    ) -> Result<(String, SnapshotRecord), VerbError> {
+    ) -> Result<(String, SnapshotRecord), OpError> {
         let NewSnapshot { name, source, entrypoint, cpu, memory_gib, disk_gib, region, isolation } = new;
         not_suspended(&self.cluster, caller)?;
         if !isolation.is_default() {
@@ -151,11 +151,11 @@ impl CatalogueVerbs {
     }
 
     /// Resolves a name to an image of an external registry, or to one that the caller's organization has pushed.
-    fn image_name(&self, caller: &Caller, name: &str) -> Result<String, VerbError> {
+    fn image_name(&self, caller: &Caller, name: &str) -> Result<String, OpError> {
         let image = self.cluster.read(|state| names::of(state, caller.organization_id, name));
-        let image = image.map_err(|error| VerbError::BadRequest(format!("imageName: {error}")))?;
+        let image = image.map_err(|error| OpError::BadRequest(format!("imageName: {error}")))?;
         if !image.is_local() && is_floating(&image.version) {
-            return Err(VerbError::BadRequest(format!(
+            return Err(OpError::BadRequest(format!(
                 "imageName: give {name} a tag that stays, or a digest: not latest, lts or stable"
             )));
         }
@@ -167,7 +167,7 @@ impl CatalogueVerbs {
         caller: &Caller,
         id_or_name: &str,
         activation: Activation,
-    ) -> Result<(String, SnapshotRecord), VerbError> {
+    ) -> Result<(String, SnapshotRecord), OpError> {
         self.linearize().await?;
         let (name, snapshot) = self.snapshot_to_change(caller, id_or_name)?;
         let wanted = match activation {
@@ -175,7 +175,7 @@ impl CatalogueVerbs {
             Activation::Inactive => SnapshotState::Inactive,
         };
         if activation == Activation::Active && snapshot.state == wanted {
-            return Err(VerbError::BadRequest(format!("Snapshot {name} is already active")));
+            return Err(OpError::BadRequest(format!("Snapshot {name} is already active")));
         }
         let key = snapshot.key(&name);
         self.propose(ClusterCommand::ActivateSnapshot { key, activation, now_ms: now_ms() }).await?;
@@ -187,7 +187,7 @@ impl CatalogueVerbs {
         &self,
         caller: &Caller,
         id_or_name: &str,
-    ) -> Result<(String, SnapshotRecord), VerbError> {
+    ) -> Result<(String, SnapshotRecord), OpError> {
         not_suspended(&self.cluster, caller)?;
         self.linearize().await?;
         let (name, snapshot) = self.snapshot_to_change(caller, id_or_name)?;
@@ -197,7 +197,7 @@ impl CatalogueVerbs {
         self.snapshot(caller, &name)
     }
 
-    async fn delete_snapshot(&self, caller: &Caller, id_or_name: &str) -> Result<(), VerbError> {
+    async fn delete_snapshot(&self, caller: &Caller, id_or_name: &str) -> Result<(), OpError> {
         self.linearize().await?;
         let (name, snapshot) = self.snapshot_to_change(caller, id_or_name)?;
         let key = snapshot.key(&name);
@@ -209,10 +209,10 @@ impl CatalogueVerbs {
     async fn create_registry(
         &self,
         caller: &Caller,
-        wish: RegistryWish,
-    ) -> Result<(Uuid, RegistryRecord), VerbError> {
-        let RegistryWish { name, url, host, username, password, project } = wish;
-        let password = password.ok_or_else(|| VerbError::BadRequest("password is required".into()))?;
+        spec: RegistrySpec,
+    ) -> Result<(Uuid, RegistryRecord), OpError> {
+        let RegistrySpec { name, url, host, username, password, project } = spec;
+        let password = password.ok_or_else(|| OpError::BadRequest("password is required".into()))?;
         let (registry_id, now_ms) = (Uuid::new_v4(), now_ms());
         let registry = RegistryRecord {
             organization_id: caller.organization_id,
@@ -232,16 +232,16 @@ impl CatalogueVerbs {
         &self,
         caller: &Caller,
         registry_id: Uuid,
-        wish: RegistryWish,
-    ) -> Result<(Uuid, RegistryRecord), VerbError> {
+        spec: RegistrySpec,
+    ) -> Result<(Uuid, RegistryRecord), OpError> {
         self.linearize().await?;
         let before = self.registry(caller, registry_id)?;
-        let RegistryWish { name, url, host, username, password, project } = wish;
+        let RegistrySpec { name, url, host, username, password, project } = spec;
         let password = match password {
             Some(password) => Some(password.0.into_bytes()),
             // Otherwise anybody who may change a registry could have its password sent to a host of their own.
             None if host != before.host => {
-                return Err(VerbError::BadRequest(
+                return Err(OpError::BadRequest(
                     "give the password again when the registry's url changes".into(),
                 ));
             }
@@ -265,7 +265,7 @@ impl CatalogueVerbs {
         registry_id: Uuid,
         mut registry: RegistryRecord,
         password: Option<Vec<u8>>,
-    ) -> Result<(Uuid, RegistryRecord), VerbError> {
+    ) -> Result<(Uuid, RegistryRecord), OpError> {
         loop {
             let secret = self.secrets.now();
             if let Some(password) = &password {
@@ -279,18 +279,18 @@ impl CatalogueVerbs {
         }
     }
 
-    fn registry(&self, caller: &Caller, registry_id: Uuid) -> Result<RegistryRecord, VerbError> {
+    fn registry(&self, caller: &Caller, registry_id: Uuid) -> Result<RegistryRecord, OpError> {
         let own = |registry: &&RegistryRecord| registry.organization_id == caller.organization_id;
         let found = self.cluster.read(|state| state.registries.get(&registry_id).filter(own).cloned());
-        found.ok_or_else(|| VerbError::NotFound(format!("Registry {registry_id} not found")))
+        found.ok_or_else(|| OpError::NotFound(format!("Registry {registry_id} not found")))
     }
 
-    fn snapshot(&self, caller: &Caller, id_or_name: &str) -> Result<(String, SnapshotRecord), VerbError> {
+    fn snapshot(&self, caller: &Caller, id_or_name: &str) -> Result<(String, SnapshotRecord), OpError> {
         let found = self.cluster.read(|state| {
             let (name, snapshot) = state.snapshot(caller.organization_id, id_or_name)?;
             Some((name.clone(), snapshot.clone()))
         });
-        found.ok_or_else(|| VerbError::NotFound(format!("Snapshot {id_or_name} not found")))
+        found.ok_or_else(|| OpError::NotFound(format!("Snapshot {id_or_name} not found")))
     }
 
     /// Only administrators may change general snapshots.
@@ -298,17 +298,17 @@ impl CatalogueVerbs {
         &self,
         caller: &Caller,
         id_or_name: &str,
-    ) -> Result<(String, SnapshotRecord), VerbError> {
+    ) -> Result<(String, SnapshotRecord), OpError> {
         let (name, snapshot) = self.snapshot(caller, id_or_name)?;
         if snapshot.organization_id.is_none() && !self.cluster.read(|state| may_administer(state, caller)) {
-            return Err(VerbError::Forbidden(format!(
+            return Err(OpError::Forbidden(format!(
                 "Snapshot {name} is general: only a key that may administer the cluster changes it"
             )));
         }
         Ok((name, snapshot))
     }
 
-    pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), VerbError> {
+    pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), OpError> {
         self.cluster.require(Feature::Catalogue, "does not know this")?;
         match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
@@ -316,7 +316,7 @@ impl CatalogueVerbs {
         }
     }
 
-    pub(crate) async fn linearize(&self) -> Result<(), VerbError> {
+    pub(crate) async fn linearize(&self) -> Result<(), OpError> {
         self.cluster.linearize().await.map_err(unavailable)
     }
 }
@@ -326,18 +326,18 @@ fn is_floating(version: &Version) -> bool {
     matches!(version, Version::Tag(tag) if matches!(tag.as_str(), "latest" | "lts" | "stable"))
 }
 
-pub(crate) fn rejected(rejection: ClusterRejection) -> VerbError {
+pub(crate) fn rejected(rejection: ClusterRejection) -> OpError {
     let message = rejection.to_string();
     match rejection {
-        ClusterRejection::NotFound => VerbError::NotFound(message),
+        ClusterRejection::NotFound => OpError::NotFound(message),
         ClusterRejection::SnapshotNameTaken(_)
         | ClusterRejection::SecretNameTaken(_)
-        | ClusterRejection::BucketNameTaken(_) => VerbError::Conflict(message),
+        | ClusterRejection::BucketNameTaken(_) => OpError::Conflict(message),
         ClusterRejection::SnapshotIs(_)
         | ClusterRejection::TooManySnapshots(_)
         | ClusterRejection::TooManyRegistries(_)
         | ClusterRejection::TooManySecrets(_)
-        | ClusterRejection::TooManyBuckets(_) => VerbError::BadRequest(message),
-        other => VerbError::Internal(other.to_string()),
+        | ClusterRejection::TooManyBuckets(_) => OpError::BadRequest(message),
+        other => OpError::Internal(other.to_string()),
     }
 }

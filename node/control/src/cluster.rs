@@ -1,4 +1,4 @@
-//! Verbs on the cluster itself: nodes, join tokens and credentials for pushes.
+//! Operations on the cluster itself: nodes, join tokens and credentials for pushes.
 
 mod backup;
 mod status;
@@ -30,7 +30,7 @@ use atoll_consensus::state::region::NodeHealth;
 use atoll_consensus::{Consensus, Feature, RegionGroup};
 use atoll_mesh::link::Link;
 use atoll_ops::callers::{PUSH_GRANT_NAME, may_administer};
-use atoll_ops::cluster::{self as ask, ClusterVerb};
+use atoll_ops::cluster::{self as ask, ClusterOp};
 use atoll_ops::*;
 
 use crate::region::unavailable;
@@ -49,7 +49,7 @@ const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(50);
 const VOTE_HANDED_WITHIN: Duration = Duration::from_secs(10);
 const VOTE_LOOK_EVERY: Duration = Duration::from_millis(250);
 
-pub struct ClusterVerbs {
+pub struct ClusterHandler {
     pub home: RegionName,
     pub cluster: ClusterGroup,
     pub region: RegionGroup,
@@ -64,10 +64,10 @@ pub struct ClusterVerbs {
     pub reach: Arc<Reach>,
 }
 
-impl ClusterVerbs {
-    pub async fn perform(&self, caller: &Caller, verb: ClusterVerb) -> Result<VerbAnswer, VerbError> {
-        Ok(match verb {
-            ClusterVerb::ClusterStatus(_) => {
+impl ClusterHandler {
+    pub async fn perform(&self, caller: &Caller, op: ClusterOp) -> Result<OpResponse, OpError> {
+        Ok(match op {
+            ClusterOp::ClusterStatus(_) => {
                 let mut view = self.status().await?;
                 // It would tell of what other organizations do.
                 if self.administrator(caller).is_err() {
@@ -75,101 +75,95 @@ impl ClusterVerbs {
                 }
                 ask::ClusterStatus::reply(view)
             }
-            ClusterVerb::GrantPush(_) => ask::GrantPush::reply(self.grant_push(caller).await?),
-            ClusterVerb::CreateJoinToken(ask::CreateJoinToken { ttl_s, uses }) => {
+            ClusterOp::GrantPush(_) => ask::GrantPush::reply(self.grant_push(caller).await?),
+            ClusterOp::CreateJoinToken(ask::CreateJoinToken { ttl_s, uses }) => {
                 self.administrator(caller)?;
                 ask::CreateJoinToken::reply(self.create_join_token(ttl_s, uses).await?)
             }
-            ClusterVerb::RemoveNode(ask::RemoveNode { node_id }) => {
+            ClusterOp::RemoveNode(ask::RemoveNode { node_id }) => {
                 self.administrator(caller)?;
                 ask::RemoveNode::reply(self.remove(node_id).await?)
             }
-            ClusterVerb::CordonNode(ask::CordonNode { node_id, cordoned }) => {
+            ClusterOp::CordonNode(ask::CordonNode { node_id, cordoned }) => {
                 self.administrator(caller)?;
                 ask::CordonNode::reply(self.cordon(node_id, cordoned).await?)
             }
-            ClusterVerb::HoldVersion(ask::HoldVersion { held }) => {
+            ClusterOp::HoldVersion(ask::HoldVersion { held }) => {
                 self.administrator(caller)?;
                 self.cluster.require(Feature::Cordons, "cannot be held back")?;
                 let now = self.cluster.read(ClusterState::command_version);
                 let hold = ClusterCommand::HoldVersion { command_version: held.then_some(now) };
                 ask::HoldVersion::reply(self.propose(hold).await?)
             }
-            ClusterVerb::DrainNode(ask::DrainNode { node_id, dry_run }) => {
+            ClusterOp::DrainNode(ask::DrainNode { node_id, dry_run }) => {
                 self.administrator(caller)?;
                 ask::DrainNode::reply(self.drain(node_id, dry_run).await?)
             }
-            ClusterVerb::Rotate(ask::Rotate { what }) => {
+            ClusterOp::Rotate(ask::Rotate { what }) => {
                 self.administrator(caller)?;
                 ask::Rotate::reply(self.rotate(what).await?)
             }
-            ClusterVerb::DefaultQuota(ask::DefaultQuota { change }) => {
+            ClusterOp::DefaultQuota(ask::DefaultQuota { change }) => {
                 self.administrator(caller)?;
                 ask::DefaultQuota::reply(self.default_quota(change).await?)
             }
-            ClusterVerb::BackUp(_) => {
+            ClusterOp::BackUp(_) => {
                 self.administrator(caller)?;
                 ask::BackUp::reply(self.back_up().await?)
             }
-            ClusterVerb::CreateOrganization(create) => {
+            ClusterOp::CreateOrganization(create) => {
                 ask::CreateOrganization::reply(self.create_organization(caller, create).await?)
             }
-            ClusterVerb::CreateUser(create) => {
-                ask::CreateUser::reply(self.create_user(caller, create).await?)
-            }
-            ClusterVerb::DeleteOrganization(ask::DeleteOrganization { organization_id }) => {
+            ClusterOp::CreateUser(create) => ask::CreateUser::reply(self.create_user(caller, create).await?),
+            ClusterOp::DeleteOrganization(ask::DeleteOrganization { organization_id }) => {
                 ask::DeleteOrganization::reply(self.delete_organization(caller, organization_id).await?)
             }
-            ClusterVerb::SetDefaultRegion(ask::SetDefaultRegion { organization_id, region }) => {
+            ClusterOp::SetDefaultRegion(ask::SetDefaultRegion { organization_id, region }) => {
                 ask::SetDefaultRegion::reply(self.set_default_region(caller, organization_id, region).await?)
             }
-            ClusterVerb::SetDefaultQueue(ask::SetDefaultQueue { organization_id, minutes }) => {
+            ClusterOp::SetDefaultQueue(ask::SetDefaultQueue { organization_id, minutes }) => {
                 ask::SetDefaultQueue::reply(self.set_default_queue(caller, organization_id, minutes).await?)
             }
-            ClusterVerb::SetCollector(set) => {
-                ask::SetCollector::reply(self.set_collector(caller, set).await?)
-            }
-            ClusterVerb::RequireIsolation(set) => {
+            ClusterOp::SetCollector(set) => ask::SetCollector::reply(self.set_collector(caller, set).await?),
+            ClusterOp::RequireIsolation(set) => {
                 ask::RequireIsolation::reply(self.require_isolation(caller, set).await?)
             }
-            ClusterVerb::SetSshAuthorities(set) => {
+            ClusterOp::SetSshAuthorities(set) => {
                 ask::SetSshAuthorities::reply(self.set_ssh_authorities(caller, set).await?)
             }
-            ClusterVerb::GiveDomains(set) => ask::GiveDomains::reply(self.give_domains(caller, set).await?),
-            ClusterVerb::PointDomain(set) => ask::PointDomain::reply(self.point_domain(caller, set).await?),
-            ClusterVerb::DeleteDomain(set) => {
-                ask::DeleteDomain::reply(self.delete_domain(caller, set).await?)
-            }
-            ClusterVerb::Suspend(ask::Suspend { organization_id, suspension }) => {
+            ClusterOp::GiveDomains(set) => ask::GiveDomains::reply(self.give_domains(caller, set).await?),
+            ClusterOp::PointDomain(set) => ask::PointDomain::reply(self.point_domain(caller, set).await?),
+            ClusterOp::DeleteDomain(set) => ask::DeleteDomain::reply(self.delete_domain(caller, set).await?),
+            ClusterOp::Suspend(ask::Suspend { organization_id, suspension }) => {
                 self.administrator(caller)?;
                 ask::Suspend::reply(self.suspend(organization_id, suspension).await?)
             }
-            ClusterVerb::ListApiKeys(_) => ask::ListApiKeys::reply(self.list_api_keys(caller).await),
-            ClusterVerb::CreateApiKey(create) => {
+            ClusterOp::ListApiKeys(_) => ask::ListApiKeys::reply(self.list_api_keys(caller).await),
+            ClusterOp::CreateApiKey(create) => {
                 ask::CreateApiKey::reply(self.create_api_key(caller, create).await?)
             }
-            ClusterVerb::DeleteApiKey(ask::DeleteApiKey { user_id, name }) => {
+            ClusterOp::DeleteApiKey(ask::DeleteApiKey { user_id, name }) => {
                 ask::DeleteApiKey::reply(self.delete_api_key(caller, user_id, &name).await?)
             }
-            ClusterVerb::ListWarmPools(_) => ask::ListWarmPools::reply(self.list_warm_pools(caller).await?),
-            ClusterVerb::CreateWarmPool(create) => {
+            ClusterOp::ListWarmPools(_) => ask::ListWarmPools::reply(self.list_warm_pools(caller).await?),
+            ClusterOp::CreateWarmPool(create) => {
                 ask::CreateWarmPool::reply(self.create_warm_pool(caller, create).await?)
             }
-            ClusterVerb::ResizeWarmPool(ask::ResizeWarmPool { pool_id, size }) => {
+            ClusterOp::ResizeWarmPool(ask::ResizeWarmPool { pool_id, size }) => {
                 ask::ResizeWarmPool::reply(self.resize_warm_pool(caller, pool_id, size).await?)
             }
-            ClusterVerb::DeleteWarmPool(ask::DeleteWarmPool { pool_id }) => {
+            ClusterOp::DeleteWarmPool(ask::DeleteWarmPool { pool_id }) => {
                 ask::DeleteWarmPool::reply(self.delete_warm_pool(caller, pool_id).await?)
             }
         })
     }
 
     /// Waits for a cordoned node to hand its vote over.
-    async fn remove(&self, node_id: NodeId) -> Result<(), VerbError> {
+    async fn remove(&self, node_id: NodeId) -> Result<(), OpError> {
         let asked_at = Instant::now();
         while let Some(group) = self.depends_on(node_id).await? {
             if asked_at.elapsed() > VOTE_HANDED_WITHIN {
-                return Err(VerbError::Conflict(format!(
+                return Err(OpError::Conflict(format!(
                     "the node is the only voter of the group {group}, where nothing could be decided without it. If it runs, cordon it and \
                      try again; if it is lost for good, use `atoll cluster recover` on another one"
                 )));
@@ -180,13 +174,13 @@ impl ClusterVerbs {
     }
 
     /// A group that has other members, but no other voter.
-    async fn depends_on(&self, node_id: NodeId) -> Result<Option<String>, VerbError> {
+    async fn depends_on(&self, node_id: NodeId) -> Result<Option<String>, OpError> {
         let mut groups = self.status().await?.groups.into_iter();
         let depends = |group: &GroupStatusView| group.voters == [node_id] && !group.learners.is_empty();
         Ok(groups.find(depends).map(|group| group.name))
     }
 
-    async fn cordon(&self, node_id: NodeId, cordoned: bool) -> Result<(), VerbError> {
+    async fn cordon(&self, node_id: NodeId, cordoned: bool) -> Result<(), OpError> {
         self.cluster.require(Feature::Cordons, "cannot be cordoned")?;
         self.propose(ClusterCommand::CordonNode { node_id, cordoned }).await?;
         let is_done = async {
@@ -200,7 +194,7 @@ impl ClusterVerbs {
             }
         };
         let done = tokio::time::timeout(CORDON_DEADLINE, is_done).await;
-        done.map_err(|_| VerbError::Unavailable {
+        done.map_err(|_| OpError::Unavailable {
             message: "the node's region has not taken this over yet, and will do so once it has a leader"
                 .into(),
             retry_after_s: 5,
@@ -208,16 +202,16 @@ impl ClusterVerbs {
     }
 
     /// Moves one sandbox. The node must take no new ones, or it would never be done.
-    async fn drain(&self, node_id: NodeId, dry_run: bool) -> Result<DrainStep, VerbError> {
+    async fn drain(&self, node_id: NodeId, dry_run: bool) -> Result<DrainStep, OpError> {
         self.cluster.require(Feature::Checkpoints, "cannot be drained")?;
         let is_cordoned = self.cluster.read(|state| state.nodes.get(&node_id).map(|node| node.cordoned));
         let is_cordoned =
-            is_cordoned.ok_or_else(|| VerbError::NotFound("no such node in the cluster".into()))?;
+            is_cordoned.ok_or_else(|| OpError::NotFound("no such node in the cluster".into()))?;
         if !is_cordoned && !dry_run {
-            return Err(VerbError::Conflict("cordon the node first".into()));
+            return Err(OpError::Conflict("cordon the node first".into()));
         }
         let step = move_next(&self.moves, self.link.as_ref(), node_id, dry_run).await;
-        step.map_err(|message| VerbError::Unavailable { message, retry_after_s: 1 })
+        step.map_err(|message| OpError::Unavailable { message, retry_after_s: 1 })
     }
 
     /// As its region has it; `None` if that cannot be asked.
@@ -227,14 +221,14 @@ impl ClusterVerbs {
         status.health.get(&node_id).copied()
     }
 
-    async fn create_join_token(&self, ttl_s: u64, uses: u32) -> Result<Invitation, VerbError> {
+    async fn create_join_token(&self, ttl_s: u64, uses: u32) -> Result<Invitation, OpError> {
         if !(1..=JOIN_TTL_S_MAX).contains(&ttl_s) || !(1..=JOIN_USES_MAX).contains(&uses) {
             let message = format!("ttlSeconds must be 1 to {JOIN_TTL_S_MAX} and uses 1 to {JOIN_USES_MAX}");
-            return Err(VerbError::BadRequest(message));
+            return Err(OpError::BadRequest(message));
         }
         let ca = self.cluster.read(|state| Some(state.identity.as_ref()?.ca_certificate_pem.clone()));
         let ca = CaCertificate::from_pem(&ca.unwrap_or_default());
-        let ca = ca.map_err(|error| VerbError::Internal(error.to_string()))?;
+        let ca = ca.map_err(|error| OpError::Internal(error.to_string()))?;
         let token = JoinToken::generate(ca.fingerprint());
         let expires_at_ms = now_ms() + ttl_s * 1000;
         let token_hash: TokenHash = token.hash();
@@ -244,7 +238,7 @@ impl ClusterVerbs {
     }
 
     /// The registry accepts API keys as passwords, so this creates one that expires soon.
-    async fn grant_push(&self, caller: &Caller) -> Result<PushGrant, VerbError> {
+    async fn grant_push(&self, caller: &Caller) -> Result<PushGrant, OpError> {
         let now_ms = now_ms();
         let live = self.cluster.read(|state| {
             let is_live = |key: &&ApiKeyRecord| {
@@ -255,7 +249,7 @@ impl ClusterVerbs {
             state.api_keys.values().filter(is_live).count()
         });
         if live >= PUSH_GRANTS_MAX {
-            return Err(VerbError::Conflict(format!(
+            return Err(OpError::Conflict(format!(
                 "the organization holds {live} credentials for pushes: use one of them until it expires"
             )));
         }
@@ -276,22 +270,22 @@ impl ClusterVerbs {
         Ok(PushGrant { secret: key.reveal().to_owned(), expires_at_ms })
     }
 
-    pub(crate) fn administrator(&self, caller: &Caller) -> Result<(), VerbError> {
+    pub(crate) fn administrator(&self, caller: &Caller) -> Result<(), OpError> {
         let may = self.cluster.read(|state| may_administer(state, caller));
         if may {
             Ok(())
         } else {
-            Err(VerbError::Forbidden("that takes an API key that may administer the cluster".into()))
+            Err(OpError::Forbidden("that takes an API key that may administer the cluster".into()))
         }
     }
 
-    pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), VerbError> {
+    pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), OpError> {
         match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
             ClusterOutcome::Rejected(ClusterRejection::NodeUnknown) => {
-                Err(VerbError::NotFound("no such node in the cluster".into()))
+                Err(OpError::NotFound("no such node in the cluster".into()))
             }
-            ClusterOutcome::Rejected(rejection) => Err(VerbError::Conflict(rejection.to_string())),
+            ClusterOutcome::Rejected(rejection) => Err(OpError::Conflict(rejection.to_string())),
         }
     }
 }

@@ -17,12 +17,12 @@ pub fn serve_forward(
     mut stream: ByteStream,
 ) -> BoxFuture<'_, anyhow::Result<()>> {
     Box::pin(async move {
-        let ForwardRequest { caller, verb } = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
+        let ForwardRequest { caller, op } = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
         let span = traces::continued(
             trace,
-            || info_span!(target: SPANS, "verb", "otel.name" = verb.name(), "otel.kind" = "server"),
+            || info_span!(target: SPANS, "verb", "otel.name" = op.name(), "otel.kind" = "server"),
         );
-        let outcome: ForwardAnswer = control.perform_forwarded(&caller, verb).instrument(span).await;
+        let outcome: ForwardAnswer = control.perform_forwarded(&caller, op).instrument(span).await;
         Ok(answer(&mut stream, &outcome).await?)
     })
 }
@@ -31,6 +31,6 @@ pub fn serve_forward(
 pub fn serve_status(control: &ControlPlane, mut stream: ByteStream) -> BoxFuture<'_, anyhow::Result<()>> {
     Box::pin(async move {
         let () = read_message(&mut stream, FORWARD_BYTES_MAX).await?;
-        Ok(answer(&mut stream, &control.cluster_verbs.own_status()).await?)
+        Ok(answer(&mut stream, &control.cluster_handler.own_status()).await?)
     })
 }

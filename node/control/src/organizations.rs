@@ -1,4 +1,4 @@
-//! Verbs on organizations. Administrators make them, and give each its first key.
+//! Operations on organizations. Administrators make them, and give each its first key.
 
 mod audit;
 mod domains;
@@ -17,12 +17,12 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{ClusterCommand, OrganizationChange, OrganizationRecord, Suspension};
-use atoll_ops::VerbError;
+use atoll_ops::OpError;
 use atoll_ops::cluster::CreateOrganization;
 use tracing::info;
 use uuid::Uuid;
 
-use crate::cluster::ClusterVerbs;
+use crate::cluster::ClusterHandler;
 use crate::region::unavailable;
 use crate::requirements::known_region;
 
@@ -36,12 +36,12 @@ pub(crate) fn default_region(cluster: &ClusterGroup, home: &RegionName, caller: 
     own.unwrap_or_else(|| home.clone())
 }
 
-impl ClusterVerbs {
+impl ClusterHandler {
     pub(crate) async fn create_organization(
         &self,
         caller: &Caller,
         create: CreateOrganization,
-    ) -> Result<(OrganizationId, OrganizationRecord), VerbError> {
+    ) -> Result<(OrganizationId, OrganizationRecord), OpError> {
         let CreateOrganization { name, default_region } = create;
         self.administrator(caller)?;
         self.cluster.require(Feature::Organizations, "knows one organization only")?;
@@ -69,12 +69,12 @@ impl ClusterVerbs {
         &self,
         caller: &Caller,
         organization_id: OrganizationId,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         self.administrator(caller)?;
         self.cluster.require(Feature::Organizations, "knows one organization only")?;
         if organization_id == caller.organization_id {
             let why = "your API key belongs to this organization: use a key of another one to delete it";
-            return Err(VerbError::BadRequest(why.into()));
+            return Err(OpError::BadRequest(why.into()));
         }
         self.must_be_there(organization_id).await?;
         self.propose(ClusterCommand::DeleteOrganization { organization_id, now_ms: now_ms() }).await?;
@@ -87,7 +87,7 @@ impl ClusterVerbs {
         caller: &Caller,
         organization_id: OrganizationId,
         region: RegionName,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         self.owner(caller, organization_id)?;
         known_region(&self.cluster, &region)?;
         self.revise(organization_id, OrganizationChange::DefaultRegion(Some(region))).await
@@ -98,13 +98,13 @@ impl ClusterVerbs {
         caller: &Caller,
         organization_id: OrganizationId,
         minutes: Option<u32>,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         self.owner(caller, organization_id)?;
         self.cluster.require(Feature::CreateQueue, "knows no queue for creates")?;
         self.revise(organization_id, OrganizationChange::DefaultQueueMinutes(minutes)).await
     }
 
-    pub(crate) fn owner(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), VerbError> {
+    pub(crate) fn owner(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), OpError> {
         let is_owner = caller.organization_id == organization_id && caller.permissions.is_none();
         if is_owner { Ok(()) } else { self.administrator(caller) }
     }
@@ -113,7 +113,7 @@ impl ClusterVerbs {
         &self,
         organization_id: OrganizationId,
         suspension: Option<Suspension>,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         info!(%organization_id, ?suspension, "suspension");
         self.revise(organization_id, OrganizationChange::Suspension(suspension)).await
     }
@@ -122,13 +122,13 @@ impl ClusterVerbs {
         &self,
         organization_id: OrganizationId,
         change: OrganizationChange,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         self.cluster.require(Feature::Members, "cannot change organizations")?;
         self.must_be_there(organization_id).await?;
         self.propose(ClusterCommand::ReviseOrganization { organization_id, change }).await
     }
 
-    pub(crate) async fn must_be_there(&self, organization_id: OrganizationId) -> Result<(), VerbError> {
+    pub(crate) async fn must_be_there(&self, organization_id: OrganizationId) -> Result<(), OpError> {
         let is_there = || self.cluster.read(|state| state.organizations.contains_key(&organization_id));
         if is_there() {
             return Ok(());
@@ -137,7 +137,7 @@ impl ClusterVerbs {
         self.cluster.linearize().await.map_err(unavailable)?;
         match is_there() {
             true => Ok(()),
-            false => Err(VerbError::NotFound(format!("Organization {organization_id} not found"))),
+            false => Err(OpError::NotFound(format!("Organization {organization_id} not found"))),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The verbs on sandboxes of this node's own region: propose, then wait for the owner's report in the local replica.
+//! Executes operations on sandboxes of this node's own region: propose, then wait for the owner's report in the local replica.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use atoll_consensus::state::region::{
     Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
 };
 use atoll_mesh::dial::{ByteStream, Dial, DialError, IdleTimer};
-use atoll_ops::sandboxes::{self as ask, SandboxVerb};
+use atoll_ops::sandboxes::{self as ask, SandboxOp};
 use atoll_ops::*;
 use tokio_util::sync::CancellationToken;
 
@@ -32,7 +32,7 @@ use crate::sandboxes::claim::Claiming;
 /// The public API's limit: a create or start returns after this, whatever state the sandbox is in.
 pub(crate) const SETTLE_DEADLINE: Duration = Duration::from_secs(30);
 
-pub struct RegionVerbs {
+pub struct RegionHandler {
     pub region: RegionName,
     pub group: RegionGroup,
     pub cluster: ClusterGroup,
@@ -51,128 +51,118 @@ pub struct RegionVerbs {
     pub moves: MovesHere,
 }
 
-impl RegionVerbs {
-    pub async fn perform(&self, caller: &Caller, verb: SandboxVerb) -> Result<VerbAnswer, VerbError> {
-        Ok(match verb {
-            SandboxVerb::Create(ask::Create(create)) => {
+impl RegionHandler {
+    pub async fn perform(&self, caller: &Caller, op: SandboxOp) -> Result<OpResponse, OpError> {
+        Ok(match op {
+            SandboxOp::Create(ask::Create(create)) => {
                 ask::Create::reply(Box::pin(self.create(caller, create)).await?)
             }
-            SandboxVerb::Get(ask::Get { sandbox }) => ask::Get::reply(self.seen(caller, &sandbox).await?),
-            SandboxVerb::List(ask::List(list)) => ask::List::reply(self.list(caller, list).await?),
-            SandboxVerb::Order(ask::Order(list)) => ask::Order::reply(self.order(caller, &list).await?),
-            SandboxVerb::Listed(ask::Listed { list, sandbox_ids }) => {
+            SandboxOp::Get(ask::Get { sandbox }) => ask::Get::reply(self.seen(caller, &sandbox).await?),
+            SandboxOp::List(ask::List(list)) => ask::List::reply(self.list(caller, list).await?),
+            SandboxOp::Order(ask::Order(list)) => ask::Order::reply(self.order(caller, &list).await?),
+            SandboxOp::Listed(ask::Listed { list, sandbox_ids }) => {
                 ask::Listed::reply(self.listed(caller, &list, &sandbox_ids).await?)
             }
-            SandboxVerb::KeptOrder(ask::KeptOrder { number }) => {
+            SandboxOp::KeptOrder(ask::KeptOrder { number }) => {
                 ask::KeptOrder::reply(self.kept_order(caller, number))
             }
-            SandboxVerb::Resize(resize) => ask::Resize::reply(self.resize(caller, resize).await?),
-            SandboxVerb::Recover(ask::Recover { sandbox, skip_start }) => {
+            SandboxOp::Resize(resize) => ask::Resize::reply(self.resize(caller, resize).await?),
+            SandboxOp::Recover(ask::Recover { sandbox, skip_start }) => {
                 ask::Recover::reply(self.recover(caller, sandbox, skip_start).await?)
             }
-            SandboxVerb::Metrics(ask::Metrics { sandbox }) => {
+            SandboxOp::Metrics(ask::Metrics { sandbox }) => {
                 ask::Metrics::reply(self.metrics(caller, &sandbox).await?)
             }
-            SandboxVerb::SetTtl(ask::SetTtl { sandbox, minutes }) => {
+            SandboxOp::SetTtl(ask::SetTtl { sandbox, minutes }) => {
                 ask::SetTtl::reply(self.set_ttl(caller, sandbox, minutes).await?)
             }
-            SandboxVerb::Start(ask::Start { sandbox }) => {
-                ask::Start::reply(self.start(caller, sandbox).await?)
-            }
-            SandboxVerb::Stop(ask::Stop { sandbox, force: _ }) => {
+            SandboxOp::Start(ask::Start { sandbox }) => ask::Start::reply(self.start(caller, sandbox).await?),
+            SandboxOp::Stop(ask::Stop { sandbox, force: _ }) => {
                 ask::Stop::reply(self.stop(caller, sandbox).await?)
             }
-            SandboxVerb::Delete(ask::Delete { sandbox }) => {
+            SandboxOp::Delete(ask::Delete { sandbox }) => {
                 ask::Delete::reply(self.delete(caller, sandbox).await?)
             }
-            SandboxVerb::Pause(ask::Pause { sandbox }) => {
-                ask::Pause::reply(self.pause(caller, sandbox).await?)
-            }
-            SandboxVerb::SetEgress(set) => ask::SetEgress::reply(self.set_egress(caller, set).await?),
-            SandboxVerb::SetSecrets(set) => ask::SetSecrets::reply(self.set_secrets(caller, set).await?),
-            SandboxVerb::SetLabels(set) => ask::SetLabels::reply(self.set_labels(caller, set).await?),
-            SandboxVerb::SetPublic(set) => ask::SetPublic::reply(self.set_public(caller, set).await?),
-            SandboxVerb::SetPublicPort(set) => {
+            SandboxOp::Pause(ask::Pause { sandbox }) => ask::Pause::reply(self.pause(caller, sandbox).await?),
+            SandboxOp::SetEgress(set) => ask::SetEgress::reply(self.set_egress(caller, set).await?),
+            SandboxOp::SetSecrets(set) => ask::SetSecrets::reply(self.set_secrets(caller, set).await?),
+            SandboxOp::SetLabels(set) => ask::SetLabels::reply(self.set_labels(caller, set).await?),
+            SandboxOp::SetPublic(set) => ask::SetPublic::reply(self.set_public(caller, set).await?),
+            SandboxOp::SetPublicPort(set) => {
                 ask::SetPublicPort::reply(self.set_public_port(caller, set).await?)
             }
-            SandboxVerb::SetIntervals(set) => {
-                ask::SetIntervals::reply(self.set_intervals(caller, set).await?)
-            }
-            SandboxVerb::PreviewToken(ask::PreviewToken { sandbox, port }) => {
+            SandboxOp::SetIntervals(set) => ask::SetIntervals::reply(self.set_intervals(caller, set).await?),
+            SandboxOp::PreviewToken(ask::PreviewToken { sandbox, port }) => {
                 ask::PreviewToken::reply(self.preview_token(caller, &sandbox, port).await?)
             }
-            SandboxVerb::SignPreview(ask::SignPreview { sandbox, port, expires_in_s }) => {
+            SandboxOp::SignPreview(ask::SignPreview { sandbox, port, expires_in_s }) => {
                 ask::SignPreview::reply(self.sign_preview(caller, sandbox, port, expires_in_s).await?)
             }
-            SandboxVerb::ExpirePreview(ask::ExpirePreview { sandbox, port, token }) => {
+            SandboxOp::ExpirePreview(ask::ExpirePreview { sandbox, port, token }) => {
                 ask::ExpirePreview::reply(self.expire_preview(caller, &sandbox, port, &token).await?)
             }
-            SandboxVerb::ExpirePreviews(ask::ExpirePreviews { sandbox }) => {
+            SandboxOp::ExpirePreviews(ask::ExpirePreviews { sandbox }) => {
                 ask::ExpirePreviews::reply(self.expire_previews(caller, &sandbox).await?)
             }
-            SandboxVerb::EntrypointLogs(ask::EntrypointLogs { sandbox }) => {
+            SandboxOp::EntrypointLogs(ask::EntrypointLogs { sandbox }) => {
                 ask::EntrypointLogs::reply(self.entrypoint_logs(caller, &sandbox).await?)
             }
-            SandboxVerb::SigningKey(ask::SigningKey { sandbox }) => {
+            SandboxOp::SigningKey(ask::SigningKey { sandbox }) => {
                 ask::SigningKey::reply(self.signing_key(caller, &sandbox).await?)
             }
-            SandboxVerb::GrantAccess(grant) => {
-                ask::GrantAccess::reply(self.grant_access(caller, grant).await?)
-            }
-            SandboxVerb::RotateSigningKey(ask::RotateSigningKey { sandbox }) => {
+            SandboxOp::GrantAccess(grant) => ask::GrantAccess::reply(self.grant_access(caller, grant).await?),
+            SandboxOp::RotateSigningKey(ask::RotateSigningKey { sandbox }) => {
                 ask::RotateSigningKey::reply(self.rotate_signing_key(caller, &sandbox).await?)
             }
-            SandboxVerb::IssueSsh(ask::IssueSsh { sandbox, expires_in_minutes }) => {
+            SandboxOp::IssueSsh(ask::IssueSsh { sandbox, expires_in_minutes }) => {
                 ask::IssueSsh::reply(self.issue_ssh(caller, sandbox, expires_in_minutes).await?)
             }
-            SandboxVerb::RevokeSsh(ask::RevokeSsh { sandbox, token }) => {
+            SandboxOp::RevokeSsh(ask::RevokeSsh { sandbox, token }) => {
                 ask::RevokeSsh::reply(self.revoke_ssh(caller, sandbox, token.as_deref()).await?)
             }
-            SandboxVerb::ValidateSsh(ask::ValidateSsh { token }) => {
+            SandboxOp::ValidateSsh(ask::ValidateSsh { token }) => {
                 ask::ValidateSsh::reply(self.validate_ssh(caller, &token).await?)
             }
-            SandboxVerb::Touch(ask::Touch { sandbox }) => {
-                ask::Touch::reply(self.touch(caller, sandbox).await?)
-            }
-            SandboxVerb::Snapshot(ask::Snapshot { sandbox, name, memory }) => {
+            SandboxOp::Touch(ask::Touch { sandbox }) => ask::Touch::reply(self.touch(caller, sandbox).await?),
+            SandboxOp::Snapshot(ask::Snapshot { sandbox, name, memory }) => {
                 ask::Snapshot::reply(self.snapshot_of(caller, &sandbox, name, memory).await?)
             }
-            SandboxVerb::Fork(fork) => ask::Fork::reply(self.fork(caller, fork).await?),
-            SandboxVerb::Forks(ask::Forks { sandbox }) => {
+            SandboxOp::Fork(fork) => ask::Fork::reply(self.fork(caller, fork).await?),
+            SandboxOp::Forks(ask::Forks { sandbox }) => {
                 ask::Forks::reply(self.forks(caller, &sandbox).await?)
             }
-            SandboxVerb::Ancestors(ask::Ancestors { sandbox }) => {
+            SandboxOp::Ancestors(ask::Ancestors { sandbox }) => {
                 ask::Ancestors::reply(self.ancestors(caller, &sandbox).await?)
             }
-            SandboxVerb::CreateVolume(create) => {
+            SandboxOp::CreateVolume(create) => {
                 ask::CreateVolume::reply(self.create_volume(caller, create).await?)
             }
-            SandboxVerb::Volume(ask::Volume { volume }) => {
+            SandboxOp::Volume(ask::Volume { volume }) => {
                 ask::Volume::reply(self.volume(caller, &volume).await?)
             }
-            SandboxVerb::UsersOfBucket(ask::UsersOfBucket { bucket_id }) => {
+            SandboxOp::UsersOfBucket(ask::UsersOfBucket { bucket_id }) => {
                 ask::UsersOfBucket::reply(self.users_of_bucket(caller, bucket_id).await?)
             }
-            SandboxVerb::CreateBucket(_) | SandboxVerb::FindVolume(_) | SandboxVerb::ListVolumes(_) => {
-                return Err(VerbError::Internal("the node that is asked carries this out".into()));
+            SandboxOp::CreateBucket(_) | SandboxOp::FindVolume(_) | SandboxOp::ListVolumes(_) => {
+                return Err(OpError::Internal("the node that is asked carries this out".into()));
             }
-            SandboxVerb::VolumesOfRegion(ask::VolumesOfRegion {}) => {
+            SandboxOp::VolumesOfRegion(ask::VolumesOfRegion {}) => {
                 ask::VolumesOfRegion::reply(self.volumes(caller).await?)
             }
-            SandboxVerb::DeleteVolume(ask::DeleteVolume { volume }) => {
+            SandboxOp::DeleteVolume(ask::DeleteVolume { volume }) => {
                 ask::DeleteVolume::reply(self.delete_volume(caller, &volume).await?)
             }
-            SandboxVerb::Usage(ask::Usage { organization_id }) => {
+            SandboxOp::Usage(ask::Usage { organization_id }) => {
                 ask::Usage::reply(self.usage(caller, organization_id).await?)
             }
-            SandboxVerb::UsageOfRegion(ask::UsageOfRegion { organization_id }) => {
+            SandboxOp::UsageOfRegion(ask::UsageOfRegion { organization_id }) => {
                 ask::UsageOfRegion::reply(self.usage(caller, organization_id).await?)
             }
-            SandboxVerb::UseOfSandbox(wanted) => {
+            SandboxOp::UseOfSandbox(wanted) => {
                 ask::UseOfSandbox::reply(self.use_of_sandbox(caller, wanted).await?)
             }
-            SandboxVerb::UseBySandbox(ask::UseBySandbox { organization_id, from_ms, until_ms })
-            | SandboxVerb::UseBySandboxInRegion(ask::UseBySandboxInRegion {
+            SandboxOp::UseBySandbox(ask::UseBySandbox { organization_id, from_ms, until_ms })
+            | SandboxOp::UseBySandboxInRegion(ask::UseBySandboxInRegion {
                 organization_id,
                 from_ms,
                 until_ms,
@@ -180,28 +170,28 @@ impl RegionVerbs {
                 let used = self.use_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
                 ask::UseBySandboxInRegion::reply(used)
             }
-            SandboxVerb::WatchInRegion(ask::WatchInRegion { organization_id }) => {
+            SandboxOp::WatchInRegion(ask::WatchInRegion { organization_id }) => {
                 ask::WatchInRegion::reply(self.watch(caller, organization_id).await?)
             }
-            SandboxVerb::MessagesOfRegion(ask::MessagesOfRegion { organization_id, filter, limit }) => {
+            SandboxOp::MessagesOfRegion(ask::MessagesOfRegion { organization_id, filter, limit }) => {
                 ask::MessagesOfRegion::reply(self.messages(caller, organization_id, filter, limit).await?)
             }
-            SandboxVerb::ResendInRegion(resend) => {
+            SandboxOp::ResendInRegion(resend) => {
                 ask::ResendInRegion::reply(self.resend(caller, resend).await?)
             }
-            SandboxVerb::Audit(ask::Audit(query)) | SandboxVerb::AuditOfNode(ask::AuditOfNode(query)) => {
+            SandboxOp::Audit(ask::Audit(query)) | SandboxOp::AuditOfNode(ask::AuditOfNode(query)) => {
                 ask::AuditOfNode::reply(self.audit.search(query).await)
             }
-            SandboxVerb::SetQuota(set) => ask::SetQuota::reply(self.set_quota(caller, set).await?),
-            SandboxVerb::Save(ask::Save { sandbox }) => ask::Save::reply(self.save(caller, &sandbox).await?),
-            SandboxVerb::Archive(ask::Archive { sandbox }) => {
+            SandboxOp::SetQuota(set) => ask::SetQuota::reply(self.set_quota(caller, set).await?),
+            SandboxOp::Save(ask::Save { sandbox }) => ask::Save::reply(self.save(caller, &sandbox).await?),
+            SandboxOp::Archive(ask::Archive { sandbox }) => {
                 ask::Archive::reply(self.archive(caller, &sandbox).await?)
             }
         })
     }
 
     /// The command repeats the fields that are omitted here, so the record must be current.
-    async fn set_egress(&self, caller: &Caller, set: ask::SetEgress) -> Result<SandboxView, VerbError> {
+    async fn set_egress(&self, caller: &Caller, set: ask::SetEgress) -> Result<SandboxView, OpError> {
         let ask::SetEgress { sandbox, block_all, networks, domains, proxy } = set;
         let view = self.found(caller, &sandbox).await?;
         let sandbox_id = view.sandbox_id;
@@ -213,9 +203,9 @@ impl RegionVerbs {
         self.find(caller, &sandbox_id.into())
     }
 
-    async fn set_labels(&self, caller: &Caller, set: ask::SetLabels) -> Result<SandboxView, VerbError> {
+    async fn set_labels(&self, caller: &Caller, set: ask::SetLabels) -> Result<SandboxView, OpError> {
         let ask::SetLabels { sandbox, labels } = set;
-        let asked = Isolation::of_labels(&labels).map_err(VerbError::BadRequest)?;
+        let asked = Isolation::of_labels(&labels).map_err(OpError::BadRequest)?;
         let view = self.found_to_change(caller, &sandbox).await?;
         let spec = &view.record.spec;
         let changed = [
@@ -224,14 +214,14 @@ impl RegionVerbs {
         ];
         if let Some((label, _)) = changed.into_iter().find(|(_, is_changed)| *is_changed) {
             let message = format!("{label} is for new sandboxes: this one keeps what it was made with");
-            return Err(VerbError::BadRequest(message));
+            return Err(OpError::BadRequest(message));
         }
         let sandbox_id = view.sandbox_id;
         self.propose(RegionCommand::SetLabels { sandbox_id, labels, now_ms: now_ms() }).await?;
         self.find(caller, &sandbox_id.into())
     }
 
-    async fn set_public(&self, caller: &Caller, set: ask::SetPublic) -> Result<SandboxView, VerbError> {
+    async fn set_public(&self, caller: &Caller, set: ask::SetPublic) -> Result<SandboxView, OpError> {
         let ask::SetPublic { sandbox, public } = set;
         let command = |sandbox_id, _: &_| RegionCommand::SetPublic { sandbox_id, public, now_ms: now_ms() };
         self.change(caller, sandbox, command).await
@@ -241,7 +231,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         set: ask::SetPublicPort,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         self.cluster.require(Feature::SandboxTokens, "knows no single public ports")?;
         let ask::SetPublicPort { sandbox, port, public } = set;
         let command =
@@ -249,7 +239,7 @@ impl RegionVerbs {
         self.change(caller, sandbox, command).await
     }
 
-    async fn set_intervals(&self, caller: &Caller, set: ask::SetIntervals) -> Result<SandboxView, VerbError> {
+    async fn set_intervals(&self, caller: &Caller, set: ask::SetIntervals) -> Result<SandboxView, OpError> {
         // The command repeats the other intervals, so they must be current.
         self.linearize().await?;
         let ask::SetIntervals { sandbox, change } = set;
@@ -267,14 +257,14 @@ impl RegionVerbs {
         caller: &Caller,
         sandbox: SandboxReference,
         command: impl FnOnce(SandboxId, &SandboxRecord) -> RegionCommand,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let view = self.found_to_change(caller, &sandbox).await?;
         self.propose(command(view.sandbox_id, &view.record)).await?;
         self.find(caller, &view.sandbox_id.into())
     }
 
     /// Also opens a connection, as only that resets the idle timer, which the owner keeps.
-    async fn touch(&self, caller: &Caller, sandbox: SandboxReference) -> Result<(), VerbError> {
+    async fn touch(&self, caller: &Caller, sandbox: SandboxReference) -> Result<(), OpError> {
         let view = self.found(caller, &sandbox).await?;
         self.activity.touch_for_all(view.sandbox_id).await;
         self.daemon(caller, &view.record.facts_of(view.sandbox_id), IdleTimer::Reset).await.map(drop)
@@ -286,25 +276,25 @@ impl RegionVerbs {
         caller: &Caller,
         facts: &SandboxFacts,
         idle_timer: IdleTimer,
-    ) -> Result<Option<ByteStream>, VerbError> {
+    ) -> Result<Option<ByteStream>, OpError> {
         let credential = Credential::Caller(caller.clone());
         let authorized = authorize(&credential, facts, Target::Daemon, now_ms())
             .map_err(|_| not_found(&facts.sandbox_id))?;
         match self.dial.dial(&authorized, &RequestId::from_random(rand::random()), idle_timer).await {
             Ok(stream) => Ok(Some(stream)),
             Err(DialError::NotRunning { .. }) => Ok(None),
-            Err(error) => Err(VerbError::Unavailable { message: error.to_string(), retry_after_s: 1 }),
+            Err(error) => Err(OpError::Unavailable { message: error.to_string(), retry_after_s: 1 }),
         }
     }
 
-    pub(crate) async fn propose(&self, command: RegionCommand) -> Result<(), VerbError> {
+    pub(crate) async fn propose(&self, command: RegionCommand) -> Result<(), OpError> {
         match self.group.propose(command).await.map_err(unavailable)? {
             RegionOutcome::Applied => Ok(()),
             RegionOutcome::Rejected(rejection) => Err(rejected(rejection)),
         }
     }
 
-    pub(crate) async fn linearize(&self) -> Result<(), VerbError> {
+    pub(crate) async fn linearize(&self) -> Result<(), OpError> {
         self.group.linearize().await.map_err(unavailable)
     }
 }
@@ -325,36 +315,34 @@ fn changed_intervals(record: &SandboxRecord, change: IntervalChange) -> Interval
     intervals
 }
 
-pub(crate) fn bad_request(error: impl std::fmt::Display) -> VerbError {
-    VerbError::BadRequest(error.to_string())
+pub(crate) fn bad_request(error: impl std::fmt::Display) -> OpError {
+    OpError::BadRequest(error.to_string())
 }
 
-pub fn unavailable(error: GroupError) -> VerbError {
+pub fn unavailable(error: GroupError) -> OpError {
     let message = error.to_string();
     match error {
         // A retry cannot help: the command will never fit.
-        GroupError::TooLarge { .. } => VerbError::BadRequest(message),
+        GroupError::TooLarge { .. } => OpError::BadRequest(message),
         GroupError::NoLeader { .. } | GroupError::Overloaded { .. } | GroupError::Stopped { .. } => {
-            VerbError::Unavailable { message, retry_after_s: 1 }
+            OpError::Unavailable { message, retry_after_s: 1 }
         }
     }
 }
 
-pub(crate) fn rejected(rejection: RegionRejection) -> VerbError {
+pub(crate) fn rejected(rejection: RegionRejection) -> OpError {
     let message = rejection.to_string();
     match rejection {
         RegionRejection::NotFound | RegionRejection::NoVolume(_) | RegionRejection::MessageUnknown => {
-            VerbError::NotFound(message)
+            OpError::NotFound(message)
         }
-        RegionRejection::VolumeInUse(_) => VerbError::Conflict(message),
-        RegionRejection::TooManyVolumes(_) | RegionRejection::TooManyPorts(_) => {
-            VerbError::BadRequest(message)
-        }
-        RegionRejection::VolumeElsewhere(_) => VerbError::Unavailable { message, retry_after_s: 1 },
+        RegionRejection::VolumeInUse(_) => OpError::Conflict(message),
+        RegionRejection::TooManyVolumes(_) | RegionRejection::TooManyPorts(_) => OpError::BadRequest(message),
+        RegionRejection::VolumeElsewhere(_) => OpError::Unavailable { message, retry_after_s: 1 },
         RegionRejection::NameTaken(_)
         | RegionRejection::Repeated(_)
         | RegionRejection::Deleting
-        | RegionRejection::TooManyTokens(_) => VerbError::Conflict(message),
+        | RegionRejection::TooManyTokens(_) => OpError::Conflict(message),
         RegionRejection::NotRunning
         | RegionRejection::NotStopped
         | RegionRejection::Ephemeral
@@ -369,15 +357,15 @@ pub(crate) fn rejected(rejection: RegionRejection) -> VerbError {
         | RegionRejection::TooManyLinked(_)
         | RegionRejection::OverQuota { .. }
         | RegionRejection::TooLarge { .. }
-        | RegionRejection::NoDisk => VerbError::BadRequest(message),
+        | RegionRejection::NoDisk => OpError::BadRequest(message),
         RegionRejection::InTransition
         | RegionRejection::NotArchived
         | RegionRejection::StaleSigningKey { .. }
         | RegionRejection::StillWaiting
-        | RegionRejection::TooManyCaptures(_) => VerbError::Conflict(message),
+        | RegionRejection::TooManyCaptures(_) => OpError::Conflict(message),
         RegionRejection::NoRoom | RegionRejection::NodeNotReady | RegionRejection::TooManyWaiting(_) => {
-            VerbError::NoRoom(message)
+            OpError::NoRoom(message)
         }
-        other => VerbError::Internal(other.to_string()),
+        other => OpError::Internal(other.to_string()),
     }
 }

@@ -1,29 +1,29 @@
-//! Preconditions that the cluster must meet before a verb can be carried out.
+//! Preconditions that the cluster must meet before an operation can be carried out.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::RegionName;
 use atoll_common::clock::now_ms;
 use atoll_consensus::group::ClusterGroup;
-use atoll_ops::VerbError;
+use atoll_ops::OpError;
 
 /// A suspended organization keeps what it has, and gets nothing new to run.
-pub(crate) fn not_suspended(cluster: &ClusterGroup, caller: &Caller) -> Result<(), VerbError> {
+pub(crate) fn not_suspended(cluster: &ClusterGroup, caller: &Caller) -> Result<(), OpError> {
     let suspended = cluster.read(|state| {
         state.organizations.get(&caller.organization_id)?.suspension(now_ms()).map(|it| it.reason.clone())
     });
     match suspended {
         None => Ok(()),
-        Some(reason) => Err(VerbError::Forbidden(format!("Organization is suspended: {reason}"))),
+        Some(reason) => Err(OpError::Forbidden(format!("Organization is suspended: {reason}"))),
     }
 }
 
-pub(crate) fn known_region(cluster: &ClusterGroup, region: &RegionName) -> Result<(), VerbError> {
+pub(crate) fn known_region(cluster: &ClusterGroup, region: &RegionName) -> Result<(), OpError> {
     cluster.read(|state| {
         if state.regions.contains_key(region) {
             return Ok(());
         }
         let known: Vec<&str> = state.regions.keys().map(RegionName::as_str).collect();
         let known = known.join(", ");
-        Err(VerbError::BadRequest(format!("there is no region {region}; regions are: {known}")))
+        Err(OpError::BadRequest(format!("there is no region {region}; regions are: {known}")))
     })
 }

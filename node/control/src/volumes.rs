@@ -23,7 +23,7 @@ use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 
 use crate::plane::ControlPlane;
-use crate::region::RegionVerbs;
+use crate::region::RegionHandler;
 use crate::sandboxes::create::Where;
 
 /// Its process only waits, so nothing else is reserved for it.
@@ -35,8 +35,8 @@ const DOCKER: &str =
     "its node runs sandboxes by Docker, which cannot share their files: use nodes with the embedded runtime";
 
 /// SDKs up to 0.120 look for these words before they create a volume.
-fn not_found(volume: &SandboxReference) -> VerbError {
-    VerbError::NotFound(match volume {
+fn not_found(volume: &SandboxReference) -> OpError {
+    OpError::NotFound(match volume {
         SandboxReference::Id(id) => format!("Volume {id} not found"),
         SandboxReference::Name(name) => format!("Volume with name {name} not found"),
     })
@@ -48,8 +48,8 @@ impl ControlPlane {
         &self,
         caller: &Caller,
         request_id: &RequestId,
-    ) -> Result<Vec<VolumeView>, VerbError> {
-        let mut volumes = self.region_verbs.volumes(caller).await?;
+    ) -> Result<Vec<VolumeView>, OpError> {
+        let mut volumes = self.region_handler.volumes(caller).await?;
         let others = self.other_regions();
         let asked = others
             .iter()
@@ -67,7 +67,7 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         create: &CreateSandbox,
-    ) -> Result<Option<RegionName>, VerbError> {
+    ) -> Result<Option<RegionName>, OpError> {
         let Some(first) = create.volumes.first() else { return Ok(None) };
         self.cluster.require(Feature::Volumes, "knows no volumes")?;
         let region = match &first.volume {
@@ -81,7 +81,7 @@ impl ControlPlane {
             }
         };
         match &create.target {
-            Some(target) if *target != region => Err(VerbError::BadRequest(format!(
+            Some(target) if *target != region => Err(OpError::BadRequest(format!(
                 "volume {} is in region {region}, and who mounts it must be there, too: target cannot be {target}",
                 first.volume
             ))),
@@ -90,8 +90,8 @@ impl ControlPlane {
     }
 }
 
-impl RegionVerbs {
-    pub(crate) async fn volumes(&self, caller: &Caller) -> Result<Vec<VolumeView>, VerbError> {
+impl RegionHandler {
+    pub(crate) async fn volumes(&self, caller: &Caller) -> Result<Vec<VolumeView>, OpError> {
         self.linearize().await?;
         let disks: Vec<SandboxView> = self.group.read(|state| {
             let volumes = state.volumes(caller.organization_id);
@@ -106,7 +106,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         volume: &SandboxReference,
-    ) -> Result<VolumeView, VerbError> {
+    ) -> Result<VolumeView, OpError> {
         let disk = self.disk_of(caller, volume).await?;
         Ok(self.with_usage(caller, disk).await)
     }
@@ -127,7 +127,7 @@ impl RegionVerbs {
         VolumeView { disk, used_bytes: usage.map(|usage| usage.disk_used) }
     }
 
-    async fn disk_of(&self, caller: &Caller, volume: &SandboxReference) -> Result<SandboxView, VerbError> {
+    async fn disk_of(&self, caller: &Caller, volume: &SandboxReference) -> Result<SandboxView, OpError> {
         self.linearize().await?;
         let found = self.group.read(|state| {
             let (sandbox_id, record) = match volume {
@@ -148,13 +148,13 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         create: CreateVolume,
-    ) -> Result<VolumeView, VerbError> {
+    ) -> Result<VolumeView, OpError> {
         let CreateVolume { name, disk_gib, labels } = create;
         self.cluster.require(Feature::Volumes, "knows no volumes")?;
         if self.peers.cannot_link(self.peers.me()) {
-            return Err(VerbError::BadRequest(format!("no volume can be made here: {DOCKER}")));
+            return Err(OpError::BadRequest(format!("no volume can be made here: {DOCKER}")));
         }
-        let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| VerbError::Unavailable {
+        let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
             message: format!("region {} is being founded", self.region),
             retry_after_s: 1,
         })?;
@@ -202,19 +202,19 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         volume: &SandboxReference,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         let view = self.disk_of(caller, volume).await?;
-        self.wish(view.sandbox_id, Desired::Deleted).await
+        self.set_desired(view.sandbox_id, Desired::Deleted).await
     }
 
     /// What a new sandbox mounts.
     pub(crate) async fn mounts(
         &self,
         caller: &Caller,
-        wanted: &[VolumeWish],
-    ) -> Result<Vec<VolumeMount>, VerbError> {
+        wanted: &[MountSpec],
+    ) -> Result<Vec<VolumeMount>, OpError> {
         let mut mounts = Vec::new();
-        for VolumeWish { volume, path, sub_path, read_only } in wanted {
+        for MountSpec { volume, path, sub_path, read_only } in wanted {
             let view = self.disk_of(caller, volume).await?;
             let name = volume_name(&view.record).to_owned();
             let (volume, path, sub_path) = (view.sandbox_id, path.clone(), sub_path.clone());
@@ -228,7 +228,7 @@ impl RegionVerbs {
         &self,
         mounts: &[VolumeMount],
         needs: Needs,
-    ) -> Result<Option<NodeId>, VerbError> {
+    ) -> Result<Option<NodeId>, OpError> {
         let look = |volume: SandboxId| {
             self.group.read(|state| {
                 let is_free = state.users_of(volume).next().is_none();
@@ -249,7 +249,7 @@ impl RegionVerbs {
                 continue;
             };
             if !is_free || !can_move {
-                return Err(VerbError::Conflict(format!(
+                return Err(OpError::Conflict(format!(
                     "volume {name} is on another node than the others, and a sandbox is on one: it follows them once no other sandbox mounts it"
                 )));
             }
@@ -258,20 +258,20 @@ impl RegionVerbs {
             if look(*volume).is_some_and(|(.., node_id)| node_id != home) {
                 let why = moved.err().unwrap_or_else(|| "it is busy".to_owned());
                 let message = format!("volume {name} is not on the node of the others yet: {why}");
-                return Err(VerbError::Unavailable { message, retry_after_s: 5 });
+                return Err(OpError::Unavailable { message, retry_after_s: 5 });
             }
         }
         Ok(Some(home))
     }
 
     /// Where a sandbox that exists may go: beside its volumes, or preferably to `near`.
-    pub(crate) fn beside_volumes(&self, view: &SandboxView, near: NodeId) -> Result<Where, VerbError> {
+    pub(crate) fn beside_volumes(&self, view: &SandboxView, near: NodeId) -> Result<Where, OpError> {
         match self.group.read(|state| state.tie(view.sandbox_id, &view.record)) {
             Tie::Free if !view.record.spec.buckets.is_empty() => Ok(Where::WithBuckets(near)),
             Tie::Free if !view.record.spec.secrets.is_empty() => Ok(Where::WithSecrets(near)),
             Tie::Free => Ok(Where::Near(near)),
             Tie::To(home) => Ok(Where::Beside(home, BESIDE_VOLUMES)),
-            Tie::Waits => Err(VerbError::Unavailable {
+            Tie::Waits => Err(OpError::Unavailable {
                 message: "a volume of the sandbox has no node now".into(),
                 retry_after_s: 5,
             }),
@@ -287,7 +287,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         view: SandboxView,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         if !self.is_left_behind(&view) {
             return Ok(view);
         }
@@ -299,7 +299,7 @@ impl RegionVerbs {
                 if view.record.is_archived() { Ok(view) } else { Err(moving()) }
             }
             Phase::Archiving => Err(moving()),
-            Phase::Lost => Err(VerbError::Unavailable {
+            Phase::Lost => Err(OpError::Unavailable {
                 message: "the sandbox's node is just coming back: try again".into(),
                 retry_after_s: 1,
             }),
@@ -308,9 +308,9 @@ impl RegionVerbs {
     }
 }
 
-fn moving() -> VerbError {
+fn moving() -> OpError {
     let message = "the sandbox is on its way to the node of its volumes: try again".into();
-    VerbError::Unavailable { message, retry_after_s: 5 }
+    OpError::Unavailable { message, retry_after_s: 5 }
 }
 
 pub(crate) const BESIDE_VOLUMES: &str = "its volumes";

@@ -1,4 +1,4 @@
-//! Verbs on webhooks. Endpoints are the cluster's; messages are in the region where something has happened, those about snapshots and tests
+//! Operations on webhooks. Endpoints are the cluster's; messages are in the region where something has happened, those about snapshots and tests
 //! with the cluster.
 
 pub mod endpoints;
@@ -13,7 +13,7 @@ use atoll_consensus::state::cluster::{ClusterCommand, WebhookCommand};
 use atoll_consensus::state::outbox::{Message, Next, OutboxCommand};
 use atoll_consensus::state::region::RegionCommand;
 use atoll_ops::sandboxes::{MessagesOfRegion, ResendInRegion, WatchInRegion};
-use atoll_ops::webhooks::{self as ask, WebhookVerb};
+use atoll_ops::webhooks::{self as ask, WebhookOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
 use tracing::debug;
@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use crate::organizations::members::{belongs, owns};
 use crate::plane::ControlPlane;
-use crate::region::{RegionVerbs, unavailable};
+use crate::region::{RegionHandler, unavailable};
 
 const LACKING: &str = "knows no webhooks";
 
@@ -30,30 +30,30 @@ impl ControlPlane {
         &self,
         caller: &Caller,
         request_id: &RequestId,
-        verb: WebhookVerb,
-    ) -> Result<VerbAnswer, VerbError> {
+        op: WebhookOp,
+    ) -> Result<OpResponse, OpError> {
         self.cluster.require(Feature::Webhooks, LACKING)?;
         // Whoever has just changed something through another node is to see it.
         self.cluster.linearize().await.map_err(unavailable)?;
-        Ok(match verb {
-            WebhookVerb::CreateWebhook(create) => {
+        Ok(match op {
+            WebhookOp::CreateWebhook(create) => {
                 let organization_id = create.organization_id;
-                let made = self.webhook_verbs.create(caller, create).await?;
+                let made = self.webhook_handler.create(caller, create).await?;
                 self.watch_everywhere(caller, request_id, organization_id).await;
                 ask::CreateWebhook::reply(made)
             }
-            WebhookVerb::RefreshWebhooks(ask::RefreshWebhooks { organization_id }) => {
+            WebhookOp::RefreshWebhooks(ask::RefreshWebhooks { organization_id }) => {
                 belongs(&self.cluster, caller, organization_id)?;
                 self.watch_everywhere(caller, request_id, organization_id).await;
                 ask::RefreshWebhooks::reply(())
             }
-            WebhookVerb::ListMessages(list) => {
+            WebhookOp::ListMessages(list) => {
                 ask::ListMessages::reply(self.list_messages(caller, request_id, list).await?)
             }
-            WebhookVerb::ResendMessage(resend) => {
+            WebhookOp::ResendMessage(resend) => {
                 ask::ResendMessage::reply(self.resend_message(caller, request_id, resend).await?)
             }
-            of_endpoints => self.webhook_verbs.perform(caller, of_endpoints).await?,
+            of_endpoints => self.webhook_handler.perform(caller, of_endpoints).await?,
         })
     }
 
@@ -80,7 +80,7 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         list: ask::ListMessages,
-    ) -> Result<MessagePage, VerbError> {
+    ) -> Result<MessagePage, OpError> {
         let ask::ListMessages { organization_id, filter, limit } = list;
         owns(&self.cluster, caller, organization_id)?;
         let mut all = self.cluster.read(|state| page(state, organization_id, filter, limit));
@@ -107,13 +107,13 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         resend: ask::ResendMessage,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         let ask::ResendMessage { organization_id, message_id, webhook_id } = resend;
         owns(&self.cluster, caller, organization_id)?;
         let Some(ordinal) = message_id.region else {
             let command =
                 self.cluster.read(|state| resend_command(state, organization_id, message_id, webhook_id))?;
-            return self.webhook_verbs.propose(WebhookCommand::Outbox(command)).await;
+            return self.webhook_handler.propose(WebhookCommand::Outbox(command)).await;
         };
         let region = self.region_by_ordinal(ordinal).ok_or_else(|| unknown(message_id))?;
         let ask = ResendInRegion { organization_id, message_id, webhook_id };
@@ -121,12 +121,12 @@ impl ControlPlane {
     }
 }
 
-impl RegionVerbs {
+impl RegionHandler {
     pub(crate) async fn watch(
         &self,
         caller: &Caller,
         organization_id: OrganizationId,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         belongs(&self.cluster, caller, organization_id)?;
         // This node may not have heard of it yet.
         self.cluster.linearize().await.map_err(unavailable)?;
@@ -144,13 +144,13 @@ impl RegionVerbs {
         organization_id: OrganizationId,
         filter: MessageFilter,
         limit: u32,
-    ) -> Result<MessagePage, VerbError> {
+    ) -> Result<MessagePage, OpError> {
         owns(&self.cluster, caller, organization_id)?;
         self.linearize().await?;
         Ok(self.group.read(|state| page(state, organization_id, filter, limit)))
     }
 
-    pub(crate) async fn resend(&self, caller: &Caller, resend: ResendInRegion) -> Result<(), VerbError> {
+    pub(crate) async fn resend(&self, caller: &Caller, resend: ResendInRegion) -> Result<(), OpError> {
         let ResendInRegion { organization_id, message_id, webhook_id } = resend;
         owns(&self.cluster, caller, organization_id)?;
         self.linearize().await?;
@@ -186,26 +186,26 @@ fn resend_command(
     organization_id: OrganizationId,
     message_id: MessageId,
     endpoint_id: Option<Uuid>,
-) -> Result<OutboxCommand, VerbError> {
+) -> Result<OutboxCommand, OpError> {
     let mailbox = state.outbox().mailboxes.get(&organization_id);
     let message = mailbox.and_then(|mailbox| mailbox.message(message_id.number));
     let message = message.filter(|message| message.at_ms == message_id.at_ms);
     let message = message.ok_or_else(|| unknown(message_id))?;
     if let Some(endpoint_id) = endpoint_id.filter(|id| !message.deliveries.contains_key(id)) {
         let why = format!("message {message_id} was never for endpoint {endpoint_id}");
-        return Err(VerbError::BadRequest(why));
+        return Err(OpError::BadRequest(why));
     }
     let mut deliveries = message.deliveries.values().peekable();
     let has_arrived = deliveries.peek().is_some() && deliveries.all(|it| it.next == Next::Delivered);
     if has_arrived && endpoint_id.is_none() {
         let why = "every endpoint has got this message: name the one to send it to again as endpointId";
-        return Err(VerbError::BadRequest(why.into()));
+        return Err(OpError::BadRequest(why.into()));
     }
     Ok(OutboxCommand::Resend { organization_id, number: message_id.number, endpoint_id, now_ms: now_ms() })
 }
 
-fn unknown(message_id: MessageId) -> VerbError {
-    VerbError::NotFound(format!("Message {message_id} not found: old ones are forgotten"))
+fn unknown(message_id: MessageId) -> OpError {
+    OpError::NotFound(format!("Message {message_id} not found: old ones are forgotten"))
 }
 
 /// What the verbs on endpoints propose.

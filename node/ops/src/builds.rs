@@ -4,7 +4,7 @@ use atoll_api_rest::BuildProgress;
 use atoll_consensus::state::cluster::{ClusterState, SnapshotRecord, SnapshotSource, SnapshotState};
 use atoll_consensus::state::region::SandboxRecord;
 
-use crate::{BuildView, BuildWish};
+use crate::{BuildSpec, BuildView};
 
 /// Names given by users cannot begin with this.
 const NAME_PREFIX: &str = "@build/";
@@ -15,9 +15,9 @@ pub fn is_build(snapshot: &str) -> bool {
 }
 
 /// Depends only on the content, so that a build has the same name in every region.
-pub fn name_of(wish: &BuildWish) -> String {
+pub fn name_of(params: &BuildSpec) -> String {
     let mut sha256 = ring::digest::Context::new(&ring::digest::SHA256);
-    for part in std::iter::once(&wish.dockerfile).chain(&wish.context_hashes) {
+    for part in std::iter::once(&params.dockerfile).chain(&params.context_hashes) {
         sha256.update(&(part.len() as u64).to_be_bytes());
         sha256.update(part.as_bytes());
     }
@@ -63,14 +63,14 @@ mod tests {
 
     #[test]
     fn a_build_is_named_by_all_that_it_is_made_of() {
-        let wish = |dockerfile: &str, hashes: &[&str]| BuildWish {
+        let params = |dockerfile: &str, hashes: &[&str]| BuildSpec {
             dockerfile: dockerfile.into(),
             context_hashes: hashes.iter().map(|hash| (*hash).into()).collect(),
         };
-        let name = name_of(&wish("FROM a", &["b", "c"]));
+        let name = name_of(&params("FROM a", &["b", "c"]));
 
-        assert_eq!(name, name_of(&wish("FROM a", &["b", "c"])));
-        for other in [wish("FROM a", &["c", "b"]), wish("FROM a", &["bc"]), wish("FROM ab", &["c"])] {
+        assert_eq!(name, name_of(&params("FROM a", &["b", "c"])));
+        for other in [params("FROM a", &["c", "b"]), params("FROM a", &["bc"]), params("FROM ab", &["c"])] {
             assert_ne!(name, name_of(&other));
         }
     }

@@ -1,12 +1,12 @@
-//! Verbs on the catalogue: snapshots, the registries that an organization pulls from, and its secrets. Any node can carry them out.
+//! Operations on the catalogue: snapshots, the registries that an organization pulls from, and its secrets. Any node can carry them out.
 
 use atoll_consensus::state::cluster::{Activation, RegistryRecord, SecretRecord, SnapshotRecord};
 use uuid::Uuid;
 
-use crate::{NewSnapshot, RegistryWish, SecretWish};
+use crate::{NewSnapshot, RegistrySpec, SecretSpec};
 
-verbs! {
-    CatalogueVerb in Catalogue {
+operations! {
+    CatalogueOp in Catalogue {
         /// The organization's own and the general snapshots, without unlisted ones.
         ListSnapshots {} -> Vec<(String, SnapshotRecord)>,
         GetSnapshot { id_or_name: String } -> (String, SnapshotRecord),
@@ -17,14 +17,14 @@ verbs! {
         /// Those of the caller's organization.
         ListRegistries {} -> Vec<(Uuid, RegistryRecord)>,
         GetRegistry { registry_id: Uuid } -> (Uuid, RegistryRecord),
-        CreateRegistry(RegistryWish) -> (Uuid, RegistryRecord),
-        UpdateRegistry { registry_id: Uuid, registry: RegistryWish } -> (Uuid, RegistryRecord),
+        CreateRegistry(RegistrySpec) -> (Uuid, RegistryRecord),
+        UpdateRegistry { registry_id: Uuid, registry: RegistrySpec } -> (Uuid, RegistryRecord),
         DeleteRegistry { registry_id: Uuid } -> (),
         /// Those of the caller's organization.
         ListSecrets {} -> Vec<(Uuid, SecretRecord)>,
         GetSecret { secret_id: Uuid } -> (Uuid, SecretRecord),
-        CreateSecret { name: String, secret: SecretWish } -> (Uuid, SecretRecord),
-        UpdateSecret { secret_id: Uuid, secret: SecretWish } -> (Uuid, SecretRecord),
+        CreateSecret { name: String, secret: SecretSpec } -> (Uuid, SecretRecord),
+        UpdateSecret { secret_id: Uuid, secret: SecretSpec } -> (Uuid, SecretRecord),
         DeleteSecret { secret_id: Uuid } -> (),
     }
 }

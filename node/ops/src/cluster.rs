@@ -1,4 +1,4 @@
-//! Verbs on the cluster itself: nodes, join tokens, push access, warm pools. Any node can carry them out.
+//! Operations on the cluster itself: nodes, join tokens, push access, warm pools. Any node can carry them out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +13,8 @@ use crate::{
     WarmPoolView, WarmPools,
 };
 
-verbs! {
-    ClusterVerb in Cluster {
+operations! {
+    ClusterOp in Cluster {
         ClusterStatus {} -> ClusterView,
         /// For administrators.
         CreateJoinToken { ttl_s: u64, uses: u32 } -> Invitation,

@@ -30,38 +30,33 @@ pub use model::*;
 
 #[async_trait]
 pub trait Control: Send + Sync + 'static {
-    /// Bounded: answers within [`VERB_DEADLINE_MS`], whatever happens to other nodes.
-    async fn perform(
-        &self,
-        caller: &Caller,
-        request_id: &RequestId,
-        verb: Verb,
-    ) -> Result<VerbAnswer, VerbError>;
+    /// Bounded: answers within [`OP_DEADLINE_MS`], whatever happens to other nodes.
+    async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError>;
 }
 
 /// Longer than a cold create may take (30 s, as the public API has it), shorter than SDK time-outs (60 s).
-pub const VERB_DEADLINE_MS: u64 = 40_000;
+pub const OP_DEADLINE_MS: u64 = 40_000;
 
 /// One verb, with the type of its answer.
-pub trait Ask: Into<Verb> + Send {
+pub trait Ask: Into<Op> + Send {
     type Answer: Reply;
 
     /// Wraps the answer. Code that carries out verbs calls this so that the compiler checks the answer's type.
-    fn reply(answer: Self::Answer) -> VerbAnswer {
+    fn reply(answer: Self::Answer) -> OpResponse {
         answer.wrap()
     }
 
     /// Unwraps the answer. Its type is checked at run time, as it may come from another node.
-    fn read(answer: VerbAnswer) -> Result<Self::Answer, VerbError> {
+    fn read(answer: OpResponse) -> Result<Self::Answer, OpError> {
         Self::Answer::unwrap(answer).ok_or_else(|| {
-            VerbError::Internal(format!("{} was answered with something else", std::any::type_name::<Self>()))
+            OpError::Internal(format!("{} was answered with something else", std::any::type_name::<Self>()))
         })
     }
 }
 
 /// Declares a group of verbs: a type for each, and an enum of them that can be sent between nodes.
-macro_rules! verbs {
-    ($(#[$about:meta])* $group:ident in $verb:ident { $($(#[$doc:meta])* $name:ident $fields:tt -> $answer:ty,)* }) => {
+macro_rules! operations {
+    ($(#[$about:meta])* $group:ident in $op:ident { $($(#[$doc:meta])* $name:ident $fields:tt -> $answer:ty,)* }) => {
         $(#[$about])*
         #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
         pub enum $group {
@@ -76,18 +71,18 @@ macro_rules! verbs {
             }
         }
         $(
-            verbs!(@declare $(#[$doc])* $name $fields);
+            operations!(@declare $(#[$doc])* $name $fields);
             impl $crate::Ask for $name {
                 type Answer = $answer;
             }
             impl From<$name> for $group {
-                fn from(verb: $name) -> $group {
-                    $group::$name(verb)
+                fn from(op: $name) -> $group {
+                    $group::$name(op)
                 }
             }
-            impl From<$name> for $crate::Verb {
-                fn from(verb: $name) -> Self {
-                    $crate::Verb::$verb(verb.into())
+            impl From<$name> for $crate::Op {
+                fn from(op: $name) -> Self {
+                    $crate::Op::$op(op.into())
                 }
             }
         )*
@@ -120,29 +115,29 @@ pub mod webhooks;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "one is moved a few times per request")]
-pub enum Verb {
-    Sandbox(sandboxes::SandboxVerb),
-    Catalogue(catalogue::CatalogueVerb),
-    Cluster(cluster::ClusterVerb),
-    Member(members::MemberVerb),
-    Webhook(webhooks::WebhookVerb),
+pub enum Op {
+    Sandbox(sandboxes::SandboxOp),
+    Catalogue(catalogue::CatalogueOp),
+    Cluster(cluster::ClusterOp),
+    Member(members::MemberOp),
+    Webhook(webhooks::WebhookOp),
 }
 
-impl Verb {
+impl Op {
     pub fn name(&self) -> &'static str {
         match self {
-            Verb::Sandbox(verb) => verb.name(),
-            Verb::Catalogue(verb) => verb.name(),
-            Verb::Cluster(verb) => verb.name(),
-            Verb::Member(verb) => verb.name(),
-            Verb::Webhook(verb) => verb.name(),
+            Op::Sandbox(op) => op.name(),
+            Op::Catalogue(op) => op.name(),
+            Op::Cluster(op) => op.name(),
+            Op::Member(op) => op.name(),
+            Op::Webhook(op) => op.name(),
         }
     }
 }
 
 /// The answer to any verb, in the form that is sent between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VerbAnswer {
+pub enum OpResponse {
     Sandbox(Box<SandboxView>),
     Sandboxes(Vec<SandboxView>),
     Volume(Box<VolumeView>),
@@ -197,22 +192,22 @@ pub enum VerbAnswer {
     Messages(MessagePage),
 }
 
-/// Converts the type of an answer to and from [`VerbAnswer`].
+/// Converts the type of an answer to and from [`OpResponse`].
 pub trait Reply: Sized {
-    fn wrap(self) -> VerbAnswer;
-    fn unwrap(answer: VerbAnswer) -> Option<Self>;
+    fn wrap(self) -> OpResponse;
+    fn unwrap(answer: OpResponse) -> Option<Self>;
 }
 
 macro_rules! replies {
     ($($type:ty = $variant:ident $(($boxed:ident))?,)*) => {$(
         impl Reply for $type {
-            fn wrap(self) -> VerbAnswer {
-                VerbAnswer::$variant($($boxed::new)?(self))
+            fn wrap(self) -> OpResponse {
+                OpResponse::$variant($($boxed::new)?(self))
             }
 
-            fn unwrap(answer: VerbAnswer) -> Option<Self> {
+            fn unwrap(answer: OpResponse) -> Option<Self> {
                 match answer {
-                    VerbAnswer::$variant(answer) => Some(replies!(@unboxed $($boxed)? answer)),
+                    OpResponse::$variant(answer) => Some(replies!(@unboxed $($boxed)? answer)),
                     _ => None,
                 }
             }
@@ -277,12 +272,12 @@ replies! {
 }
 
 impl Reply for () {
-    fn wrap(self) -> VerbAnswer {
-        VerbAnswer::Done
+    fn wrap(self) -> OpResponse {
+        OpResponse::Done
     }
 
-    fn unwrap(answer: VerbAnswer) -> Option<()> {
-        matches!(answer, VerbAnswer::Done).then_some(())
+    fn unwrap(answer: OpResponse) -> Option<()> {
+        matches!(answer, OpResponse::Done).then_some(())
     }
 }
 
@@ -316,7 +311,7 @@ impl From<SandboxId> for SandboxReference {
 
 /// The variants say who must act. Each door maps them to status codes in one file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum VerbError {
+pub enum OpError {
     #[error("{0}")]
     BadRequest(String),
     #[error("{0}")]
@@ -337,8 +332,8 @@ pub enum VerbError {
     Internal(String),
 }
 
-impl From<Unsupported> for VerbError {
+impl From<Unsupported> for OpError {
     fn from(unsupported: Unsupported) -> Self {
-        VerbError::Unavailable { message: unsupported.to_string(), retry_after_s: 60 }
+        OpError::Unavailable { message: unsupported.to_string(), retry_after_s: 60 }
     }
 }

@@ -1,4 +1,4 @@
-//! Verbs on who belongs to an organization, and what they may do there. Any node can carry them out.
+//! Operations on who belongs to an organization, and what they may do there. Any node can carry them out.
 
 use std::collections::BTreeSet;
 
@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use crate::{InvitationView, Invited, Joined, MemberView, Password, RoleView};
 
-verbs! {
-    MemberVerb in Member {
+operations! {
+    MemberOp in Member {
         /// Also those who have only keys.
         ListMembers { organization_id: OrganizationId } -> Vec<MemberView>,
         /// For owners.

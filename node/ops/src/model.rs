@@ -1,4 +1,4 @@
-//! Parameters and results of verbs.
+//! Parameters and results of operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ pub struct CreateSandbox {
     pub snapshot: Option<String>,
     /// An alternative to `snapshot`.
     #[serde(default)]
-    pub build: Option<BuildWish>,
+    pub build: Option<BuildSpec>,
     pub user: Option<String>,
     pub env: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
@@ -57,7 +57,7 @@ pub struct CreateSandbox {
     pub linked_to: Option<SandboxReference>,
     /// Place it on the node that has these.
     #[serde(default)]
-    pub volumes: Vec<VolumeWish>,
+    pub volumes: Vec<MountSpec>,
     /// Those of its volumes that turned out to be buckets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
@@ -73,7 +73,7 @@ pub struct CreateSandbox {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeWish {
+pub struct MountSpec {
     pub volume: SandboxReference,
     /// See [`atoll_api::sandbox::VolumeMount`].
     pub path: String,
@@ -84,7 +84,7 @@ pub struct VolumeWish {
 
 /// A bucket of an S3-compatible service, to be mounted like a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BucketWish {
+pub struct BucketSpec {
     /// As sandboxes are to know it.
     pub name: String,
     /// `None`: Amazon's.
@@ -112,7 +112,7 @@ pub enum BucketKeys {
 
 /// An image to build from a Dockerfile.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BuildWish {
+pub struct BuildSpec {
     pub dockerfile: String,
     /// Hashes by which the SDK names the uploaded build contexts.
     pub context_hashes: Vec<String>,
@@ -150,7 +150,7 @@ impl NewSnapshot {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RegistryWish {
+pub struct RegistrySpec {
     pub name: String,
     pub url: String,
     /// The registry's host as it appears in image names.
@@ -164,7 +164,7 @@ pub struct RegistryWish {
 
 /// What is `None` stays as it is, or is as good as nothing in a new secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SecretWish {
+pub struct SecretSpec {
     pub value: Option<Password>,
     pub description: Option<String>,
     pub hosts: Option<Vec<String>>,

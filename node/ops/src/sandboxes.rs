@@ -1,5 +1,5 @@
-//! Verbs on sandboxes. The sandbox's region carries them out, so they are sent between nodes, also of different
-//! versions: a verb only gains optional fields.
+//! Operations on sandboxes. The sandbox's region carries them out, so they are sent between nodes, also of different
+//! versions: an operation only gains optional fields.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use uuid::Uuid;
 
 use crate::audit::{AuditPage, AuditQuery};
 use crate::{
-    AnyVolume, BucketWish, CreateSandbox, IntervalChange, ItemizedUse, ListSandboxes, MessageFilter,
+    AnyVolume, BucketSpec, CreateSandbox, IntervalChange, ItemizedUse, ListSandboxes, MessageFilter,
     MessagePage, Metrics as MetricsReport, Order as KeptSandboxes, Password, PreviewAccess, QuotaChange,
     RegionUsage, SandboxPage, SandboxReference, SandboxView, SignedPreview, SortKey, SshAccess, SshValidity,
     VolumeView,
 };
 
-verbs! {
-    SandboxVerb in Sandbox {
+operations! {
+    SandboxOp in Sandbox {
         /// Returns when the sandbox runs or has failed, or after 30 s; at once if its image is still to be built.
         Create(CreateSandbox) -> SandboxView,
         Get { sandbox: SandboxReference } -> SandboxView,
@@ -108,7 +108,7 @@ verbs! {
         } -> VolumeView,
         Volume { volume: SandboxReference } -> VolumeView,
         /// Refused if it cannot be read with these keys.
-        CreateBucket(BucketWish) -> AnyVolume,
+        CreateBucket(BucketSpec) -> AnyVolume,
         /// A volume or a bucket.
         FindVolume { volume: SandboxReference } -> AnyVolume,
         /// Of all regions, and buckets.
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_the_first_release_read_the_verbs_and_write_them_alike() {
+    fn operations_are_encoded_as_in_command_version_1() {
         let sandbox = || SandboxReference::Name("s".into());
         let create = || CreateSandbox { name: Some("s".into()), ..Default::default() };
         for (first, now) in [
@@ -175,9 +175,9 @@ mod tests {
             ),
             (First::ValidateSsh { token: "t".into() }, ValidateSsh { token: "t".into() }.into()),
         ] {
-            let (written, now): (Vec<u8>, SandboxVerb) = (wire::encode(&first).unwrap(), now);
+            let (written, now): (Vec<u8>, SandboxOp) = (wire::encode(&first).unwrap(), now);
             assert_eq!(wire::encode(&now).unwrap(), written);
-            assert_eq!(wire::decode::<SandboxVerb>(&written).unwrap(), now);
+            assert_eq!(wire::decode::<SandboxOp>(&written).unwrap(), now);
         }
     }
 }

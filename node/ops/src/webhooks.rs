@@ -1,4 +1,4 @@
-//! Verbs on an organization's webhooks, for its owners. Any node can carry them out.
+//! Operations on an organization's webhooks, for its owners. Any node can carry them out.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use crate::{EndpointSecret, MessageFilter, MessagePage, NewWebhook};
 
-verbs! {
-    WebhookVerb in Webhook {
+operations! {
+    WebhookOp in Webhook {
         ListWebhooks { organization_id: OrganizationId } -> Vec<(Uuid, WebhookRecord)>,
         GetWebhook { organization_id: OrganizationId, webhook_id: Uuid } -> (Uuid, WebhookRecord),
         /// Answered when all regions that can be reached note events for it.

@@ -38,7 +38,7 @@ use crate::common::{errors, middleware};
 use crate::events::remote::Listened;
 use crate::v1::service;
 
-pub use common::base_url::Door;
+pub use common::base_url::BaseUrl;
 pub use common::facts::ClusterFacts;
 pub use common::present::snapshot_state;
 pub use common::throttle::Throttle;
@@ -90,9 +90,9 @@ pub struct RestSettings {
     pub version: String,
     pub node_id: NodeId,
     /// The node's own address, for links when the edge does not report which one the client used.
-    pub http_base: Door,
+    pub http_base: BaseUrl,
     /// The node's own address with TLS, if it listens for that.
-    pub https_base: Option<Door>,
+    pub https_base: Option<BaseUrl>,
     /// Without a port.
     pub preview_domain: String,
     /// Whether people see a page of ours before a preview.

@@ -9,14 +9,17 @@ use http::header::CONTENT_TYPE;
 use serde::Serialize;
 
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 
 /// The Prometheus text exposition format.
 const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-pub(crate) async fn metrics(State(state): State<RestState>, visitor: Visitor) -> Result<Response, ApiError> {
-    administrator(&state, &visitor)?;
+pub(crate) async fn metrics(
+    State(state): State<RestState>,
+    requester: Requester,
+) -> Result<Response, ApiError> {
+    administrator(&state, &requester)?;
     let metrics = state.metrics.clone();
     let written = tokio::task::spawn_blocking(move || metrics()).await;
     match written {
@@ -35,9 +38,9 @@ pub(crate) struct Target {
 /// Every node of the cluster, so that those that join later are scraped, too.
 pub(crate) async fn targets(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
 ) -> Result<Json<Vec<Target>>, ApiError> {
-    administrator(&state, &visitor)?;
+    administrator(&state, &requester)?;
     let target = |node: atoll_consensus::state::cluster::NodeRecord| {
         let (scheme, address) = node.addresses.http.split_once("://")?;
         let labels = [
@@ -51,8 +54,8 @@ pub(crate) async fn targets(
     Ok(Json(state.facts.nodes().into_iter().filter_map(target).collect()))
 }
 
-pub(crate) fn administrator(state: &RestState, visitor: &Visitor) -> Result<(), ApiError> {
-    if state.facts.may_administer(&visitor.caller) {
+pub(crate) fn administrator(state: &RestState, requester: &Requester) -> Result<(), ApiError> {
+    if state.facts.may_administer(&requester.caller) {
         return Ok(());
     }
     Err(ApiError::Forbidden("that takes an API key that may administer the cluster"))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use atoll_ops::VERB_DEADLINE_MS;
+use atoll_ops::OP_DEADLINE_MS;
 use axum::Router;
 use futures_util::future::BoxFuture;
 use hyper::server::conn::http1;
@@ -20,7 +20,7 @@ const CONNECTIONS_MAX: usize = 16_384;
 /// that the edge closes them first and never sends a request on a connection that is being closed.
 const HEAD_DEADLINE_MS: u64 = 75_000;
 /// How long requests in flight may take after `cancel`: a verb's deadline and a margin.
-const DRAIN_DEADLINE_MS: u64 = VERB_DEADLINE_MS + 2_000;
+const DRAIN_DEADLINE_MS: u64 = OP_DEADLINE_MS + 2_000;
 /// Pause after a failed accept, usually for lack of file descriptors, so that some can be closed.
 const ACCEPT_BACKOFF_MS: u64 = 50;
 

@@ -45,12 +45,12 @@ use atoll_consensus::state::region::{
 use atoll_images::store::{Store, StoreConfig};
 use atoll_mesh::dial::{Directory, DirectoryError};
 use atoll_ops::audit::{AuditPage, AuditQuery};
-use atoll_ops::catalogue::{self, CatalogueVerb};
-use atoll_ops::cluster::{self, ClusterVerb};
-use atoll_ops::members::{self, MemberVerb};
+use atoll_ops::catalogue::{self, CatalogueOp};
+use atoll_ops::cluster::{self, ClusterOp};
+use atoll_ops::members::{self, MemberOp};
 use atoll_ops::public_state::public_state;
-use atoll_ops::sandboxes::{self, SandboxVerb};
-use atoll_ops::webhooks::{self as hooks, WebhookVerb};
+use atoll_ops::sandboxes::{self, SandboxOp};
+use atoll_ops::webhooks::{self as hooks, WebhookOp};
 use atoll_ops::*;
 use atoll_store::build_logs::Reading;
 use atoll_store::s3::{Contexts, Issuer};

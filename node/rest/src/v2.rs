@@ -1,6 +1,6 @@
-//! The second interface of the public API, below `/api/v2`: other words and units for the same verbs, as SDK 2 speaks it.
+//! API v2, below `/api/v2`: other words and units for the same operations, as SDK 2 speaks it.
 //!
-//! Bodies are in `model`. Errors are the REST door's; where clients tell codes apart, a handler gives them by [`ApiError::Coded`].
+//! Bodies are in `model`. Errors are those of API v1; where clients tell codes apart, a handler gives them by [`ApiError::Coded`].
 
 mod access;
 mod account;

@@ -2,8 +2,8 @@
 //!
 //!   replicas    the mesh, this node's replicas of the Raft groups, the cluster's keys
 //!   sandboxes   the client of the runner, the store of images, builds
-//!   control     verbs, connections into sandboxes, and the loops that carry out decisions
-//!   doors       SSH, REST, registry and edge: they open last and close first
+//!   control     operations, connections into sandboxes, and the loops that carry out decisions
+//!   listeners   SSH, REST, registry and edge: they open last and close first
 
 mod control;
 mod listeners;
@@ -23,7 +23,7 @@ use tokio_util::task::TaskTracker;
 use tracing::info;
 
 use control::Control;
-use listeners::Doors;
+use listeners::Listeners;
 use replicas::Replicas;
 use sandboxes::Sandboxes;
 
@@ -70,7 +70,7 @@ pub fn run(
         let _lock = lock(layout)?;
         std::fs::write(layout.pid_file(), std::process::id().to_string()).context("write the pid file")?;
 
-        let (replicas, sandboxes, control, doors) = match start(&process, assets).await {
+        let (replicas, sandboxes, control, listeners) = match start(&process, assets).await {
             Ok(started) => started,
             // Asked for, so the service manager is not to count it as a failure.
             Err(error) if stop.is_cancelled() => {
@@ -89,7 +89,7 @@ pub fn run(
         };
 
         control.leave().await;
-        doors.close(&control).await;
+        listeners.close(&control).await;
         cancel.cancel();
         sandboxes.stop().await;
         tasks.close();
@@ -103,12 +103,12 @@ pub fn run(
     })
 }
 
-async fn start(process: &Process, assets: Assets) -> Result<(Replicas, Sandboxes, Control, Doors)> {
+async fn start(process: &Process, assets: Assets) -> Result<(Replicas, Sandboxes, Control, Listeners)> {
     let replicas = Replicas::start(process).await?;
     let (sandboxes, reports) = Sandboxes::start(process, &replicas, assets.daemon).await?;
     let control = Control::start(process, &replicas, &sandboxes, reports).await?;
-    let doors = Doors::open(process, &replicas, &sandboxes, &control, assets.pages).await?;
-    Ok((replicas, sandboxes, control, doors))
+    let listeners = Listeners::open(process, &replicas, &sandboxes, &control, assets.pages).await?;
+    Ok((replicas, sandboxes, control, listeners))
 }
 
 /// One process at a time: a second one would corrupt the log.

@@ -31,7 +31,7 @@ use rustix::time::{ClockId, clock_gettime};
 const GIB: f64 = (1_u64 << 30) as f64;
 
 /// What is read when somebody asks.
-pub struct Vitals {
+pub struct NodeCollector {
     pub me: NodeId,
     pub started_at: SystemTime,
     pub version: &'static str,
@@ -48,11 +48,11 @@ pub struct Vitals {
 pub struct Metrics(Registry);
 
 impl Metrics {
-    pub fn new(vitals: Vitals, traffic: &Traffic) -> Metrics {
+    pub fn new(collector: NodeCollector, traffic: &Traffic) -> Metrics {
         let mut registry = Registry::default();
         traffic.register(&mut registry);
-        vitals.runner.durations().register(&mut registry);
-        registry.register_collector(Box::new(vitals));
+        collector.runner.durations().register(&mut registry);
+        registry.register_collector(Box::new(collector));
         Metrics(registry)
     }
 
@@ -64,13 +64,13 @@ impl Metrics {
     }
 }
 
-impl fmt::Debug for Vitals {
+impl fmt::Debug for NodeCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Vitals").field("me", &self.me).finish_non_exhaustive()
     }
 }
 
-impl Collector for Vitals {
+impl Collector for NodeCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut page = Page(encoder);
         self.node(&mut page)?;
@@ -82,7 +82,7 @@ impl Collector for Vitals {
     }
 }
 
-impl Vitals {
+impl NodeCollector {
     fn node(&self, page: &mut Page<'_>) -> fmt::Result {
         // Its name and region are labels of all that is scraped here: see `/metrics/targets`.
         let labels = [("version", self.version.to_owned()), ("node_id", self.me.to_string())];

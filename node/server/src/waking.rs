@@ -1,4 +1,4 @@
-//! Starts sandboxes that wake when somebody wants to reach them. The doors dial through this; the API's own calls into a sandbox don't.
+//! Starts sandboxes that wake when somebody wants to reach them. The edge and SSH dial through this; the API's own calls into a sandbox don't.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,13 +10,13 @@ use atoll_api::ids::{RequestId, SandboxId, UserId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, Directory, IdleTimer};
 use atoll_ops::sandboxes::{Get, Start};
-use atoll_ops::{Ask, Control, VerbError};
+use atoll_ops::{Ask, Control, OpError};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 use uuid::Uuid;
 
 /// In place of a key's name, for the log.
-const VISITOR: &str = "a visitor";
+const WAKER_KEY_NAME: &str = "a visitor";
 /// What a sandbox runs by itself may listen only a while after its daemon does.
 const LISTENS_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -78,12 +78,12 @@ impl Waking {
     }
 
     /// Returns whether it runs now. `false`: it stays as it is.
-    async fn wake(&self, facts: &SandboxFacts, request_id: &RequestId) -> Result<bool, VerbError> {
+    async fn wake(&self, facts: &SandboxFacts, request_id: &RequestId) -> Result<bool, OpError> {
         let sandbox_id = facts.sandbox_id;
         let caller = Caller {
             organization_id: facts.organization_id,
             user_id: UserId(Uuid::nil()),
-            key_name: VISITOR.to_owned(),
+            key_name: WAKER_KEY_NAME.to_owned(),
             permissions: None,
         };
         let turn = self.turn(sandbox_id);
@@ -116,9 +116,9 @@ impl Waking {
         &self,
         caller: &Caller,
         request_id: &RequestId,
-        verb: A,
-    ) -> Result<A::Answer, VerbError> {
-        A::read(self.control.perform(caller, request_id, verb.into()).await?)
+        op: A,
+    ) -> Result<A::Answer, OpError> {
+        A::read(self.control.perform(caller, request_id, op.into()).await?)
     }
 
     fn turn(&self, sandbox_id: SandboxId) -> Arc<Turn> {

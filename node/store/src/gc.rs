@@ -28,7 +28,7 @@ const REST_TIMES: u32 = 100;
 /// After this many collections, the other nodes are asked for newer records of the names that are here.
 const RECONCILE_EVERY: u32 = 6;
 
-pub struct Upkeep {
+pub struct GarbageCollector {
     pub store: Store,
     pub peers: PeerStores,
     pub registry: Arc<Registry>,
@@ -41,7 +41,7 @@ pub struct Upkeep {
     pub surely_in_use: BTreeSet<String>,
 }
 
-impl Upkeep {
+impl GarbageCollector {
     pub fn run(mut self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut tick =
@@ -155,10 +155,10 @@ impl Upkeep {
         let (store, budget_bytes) = (self.store.clone(), self.budget_bytes);
         let builds = self.builds.clone();
         let collect = move || {
-            let wished = builds.iter().flat_map(SandboxBuildHost::cached_blobs).collect();
+            let cached = builds.iter().flat_map(SandboxBuildHost::cached_blobs).collect();
             let needed = needed(&store, &images);
             store.retire_all_of(&abandoned, &needed)?;
-            store.collect(&needed, &wished, budget_bytes)
+            store.collect(&needed, &cached, budget_bytes)
         };
         match tokio::task::spawn_blocking(collect).await {
             Ok(Ok(collected)) if collected.blobs > 0 => {

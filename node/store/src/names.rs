@@ -32,7 +32,7 @@ impl OwnImages {
 /// The reason, for whoever wrote the name. It does not reveal whether another organization has such an image.
 pub fn of(state: &ClusterState, organization_id: OrganizationId, name: &str) -> Result<Reference, String> {
     let reference: Reference = name.parse().map_err(|error| format!("{error}"))?;
-    let is_ours = is_a_door_of_ours(state, &reference.host);
+    let is_ours = is_cluster_host(state, &reference.host);
     if !(is_ours || reference.is_local()) {
         return Ok(reference);
     }
@@ -84,12 +84,12 @@ pub async fn imported(store: &Store, organization_id: OrganizationId, name: &Ref
     store.latest_name(&own).await.map(|_| own)
 }
 
-fn is_a_door_of_ours(state: &ClusterState, host: &str) -> bool {
-    let mut doors = state.nodes.values().flat_map(|node| {
+fn is_cluster_host(state: &ClusterState, host: &str) -> bool {
+    let mut urls = state.nodes.values().flat_map(|node| {
         let addresses = &node.addresses;
         std::iter::once(&addresses.http).chain(&addresses.https)
     });
-    doors.any(|door| door.split_once("://").is_some_and(|(_, at)| at == host))
+    urls.any(|url| url.split_once("://").is_some_and(|(_, at)| at == host))
 }
 
 fn begins_with_an_id(repository: &str) -> bool {

@@ -1,4 +1,4 @@
-//! The registry door: an OCI Distribution registry (v2) below `/v2/` on the API's own port, for `docker push`,
+//! An OCI Distribution registry (v2) below `/v2/` on the API's own port, for `docker push`,
 //! `skopeo copy` and `crane`. Every node serves the images of all nodes.
 //!
 //! **Authentication.** The user name is ignored, and the password is an API key:

@@ -1,8 +1,8 @@
-//! The S3 door: build contexts that SDKs upload before an image is built from them, one tar each, at
+//! The S3 endpoint for build contexts that SDKs upload before an image is built from them, one tar each, at
 //! `/<bucket>/<organization id>/<hash>/context.tar`. It is not a general object store; errors name what is unsupported.
 //!
-//!   edge ── Unix socket ──▶ door ─▶ signature (who? credentials) ─▶ operation (what?) ─▶ payload ─▶ contexts ─▶ store
-//!                             └──────────── errors: status and XML ◀──────────────────────┘
+//!   edge ── Unix socket ──▶ handlers ─▶ signature (who? credentials) ─▶ operation (what?) ─▶ payload ─▶ contexts ─▶ store
+//!                             └──────────────── errors: status and XML ◀──────────────────────┘
 //!
 //! No node stores credentials, uploads or parts as state. Credentials, upload ids and the tags of parts carry a proof
 //! made with the cluster's secret, so that each request may reach another node. Parts are blobs, which the node that

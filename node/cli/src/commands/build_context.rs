@@ -172,8 +172,8 @@ impl Write for Hashing {
 
 /// Returns the name by which builds know it.
 async fn send(client: &Client, Packed { tar, bytes, sha256 }: Packed) -> Result<String> {
-    let wish = json!({ "bytes": bytes, "sha256": sha256 });
-    let begun = client.send(Method::POST, "/v2/build-contexts", Some(wish)).await?;
+    let spec = json!({ "bytes": bytes, "sha256": sha256 });
+    let begun = client.send(Method::POST, "/v2/build-contexts", Some(spec)).await?;
     if begun["state"] == "ready" {
         return Ok(sha256);
     }

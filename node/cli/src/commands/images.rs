@@ -22,15 +22,17 @@ const PAGE: usize = 1_000;
 
 pub async fn run(command: ImageCommand) -> Result<()> {
     match command {
-        ImageCommand::Import { file, name, api } => import(&file, name.as_deref(), &Door::new(&api)?).await,
+        ImageCommand::Import { file, name, api } => {
+            import(&file, name.as_deref(), &RegistryClient::new(&api)?).await
+        }
         ImageCommand::Make { which, cache_dir } => {
             base_snapshot::make(&which, &cache_dir, &signals::stop_requested()?).await
         }
-        ImageCommand::List(ShowArgs { output, api }) => list(&Door::new(&api)?, output).await,
+        ImageCommand::List(ShowArgs { output, api }) => list(&RegistryClient::new(&api)?, output).await,
         ImageCommand::Remove { name, api } => {
             let name: Reference = name.parse()?;
             let path = format!("{}/manifests/{}", imported_path(&name)?, version(&name));
-            Door::new(&api)?
+            RegistryClient::new(&api)?
                 .ask(Method::DELETE, &path, None)
                 .await
                 .with_context(|| format!("remove {name}"))?;
@@ -39,7 +41,7 @@ pub async fn run(command: ImageCommand) -> Result<()> {
     }
 }
 
-async fn import(file: &Path, name: Option<&str>, door: &Door) -> Result<()> {
+async fn import(file: &Path, name: Option<&str>, registry: &RegistryClient) -> Result<()> {
     let name: Option<Reference> = name.map(str::parse).transpose()?;
     let scratch = tempfile::tempdir().context("make a folder for the image's parts")?;
     let config =
@@ -62,7 +64,7 @@ async fn import(file: &Path, name: Option<&str>, door: &Door) -> Result<()> {
         for name in names {
             let repository = imported_path(&name)?;
             let version = version(&name);
-            during(&format!("sending {name}"), door.push(&store, &repository, digest, &version))
+            during(&format!("sending {name}"), registry.push(&store, &repository, digest, &version))
                 .await
                 .with_context(|| format!("import {name}"))?;
             say(format_args!("{name}  {digest}"));
@@ -121,11 +123,11 @@ struct Shown {
     digest: String,
 }
 
-async fn list(door: &Door, output: Option<Output>) -> Result<()> {
+async fn list(registry: &RegistryClient, output: Option<Output>) -> Result<()> {
     let mut all = Vec::new();
-    for repository in door.all("_catalog", "repositories").await? {
-        for tag in door.all(&format!("{repository}/tags/list"), "tags").await? {
-            let manifest = door.ask(Method::HEAD, &format!("{repository}/manifests/{tag}"), None).await?;
+    for repository in registry.all("_catalog", "repositories").await? {
+        for tag in registry.all(&format!("{repository}/tags/list"), "tags").await? {
+            let manifest = registry.ask(Method::HEAD, &format!("{repository}/manifests/{tag}"), None).await?;
             let digest =
                 manifest.headers().get("docker-content-digest").and_then(|digest| digest.to_str().ok());
             let (repository, digest) = (of_imported_path(&repository), digest.unwrap_or_default());
@@ -151,18 +153,18 @@ fn version(name: &Reference) -> String {
 }
 
 /// The client of a node's registry, as the organization of the API key.
-struct Door {
+struct RegistryClient {
     client: Client,
     /// For example `http://node:9100/v2/`.
     base: String,
 }
 
-impl Door {
-    fn new(api: &ApiArgs) -> Result<Door> {
+impl RegistryClient {
+    fn new(api: &ApiArgs) -> Result<RegistryClient> {
         let client = Client::without_deadline(api)?;
         let api = client.url("");
         let base = format!("{}/v2/", api.strip_suffix("/api").unwrap_or(&api));
-        Ok(Door { client, base })
+        Ok(RegistryClient { client, base })
     }
 
     async fn push(&self, store: &Store, repository: &str, digest: Digest, version: &str) -> Result<()> {

@@ -97,10 +97,10 @@ async fn serve(
     for node in nodes.iter_mut() {
         node.start_runner()?;
     }
-    let founded = bootstrap::found(&nodes[0].config).context("found the cluster")?;
+    let bootstrapped = bootstrap::init_cluster(&nodes[0].config).context("found the cluster")?;
     let api = |node: &Member| ApiArgs {
         api_url: Some(format!("http://{}/api", node.config.listen.http)),
-        api_key: Some(founded.api_key.reveal().to_owned()),
+        api_key: Some(bootstrapped.api_key.reveal().to_owned()),
         ca_cert: None,
         profile: None,
     };
@@ -117,8 +117,8 @@ async fn serve(
     until_voters_settle(&first, nodes, cancel).await?;
 
     let ready = Ready {
-        api_key: founded.api_key.reveal(),
-        organization_id: founded.organization_id.to_string(),
+        api_key: bootstrapped.api_key.reveal(),
+        organization_id: bootstrapped.organization_id.to_string(),
         default_snapshot: nodes[0].config.default_snapshot.clone(),
         preview_domain: nodes[0].config.preview_domain.clone(),
         ca_cert: nodes[0].config.layout().ca_certificate(),

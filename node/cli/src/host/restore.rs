@@ -203,8 +203,9 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
     let (region, outcome) =
         region_anew(&mut file.backup, home, node_id, |manifest| store.open_here(manifest).is_some())?;
     let Backup { secret, cluster, .. } = file.backup;
-    let founded = cluster.identity.as_ref().context("the backup is of a cluster without identity")?;
-    let ca = cluster_ca(founded, &secret)?;
+    let cluster_identity =
+        cluster.identity.as_ref().context("the backup is of a cluster without identity")?;
+    let ca = cluster_ca(cluster_identity, &secret)?;
     let chain = ca.sign_node(&key.csr(), node_id, now).context("sign the node's certificate")?;
     let identity = key.certify(&chain, now).context("become the first node")?;
     secret.save(&layout.cluster_secret()).context("save the cluster secret")?;

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  due? ──▶ account ──▶ order ──▶ each name proved ──▶ certificate ──▶ the cluster's state
-//!   ▲                              │ by HTTP or TLS: any node answers (see `doors::acme`)
+//!   ▲                              │ by HTTP or TLS: any node answers (see `atoll_server::acme`)
 //!   └────── pause, longer ◀─failed─┤ by DNS: the operator's program (see `dns_hook`)
 //! ```
 

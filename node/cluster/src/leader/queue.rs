@@ -6,7 +6,7 @@ use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::queue::{Barred, Turn, turns};
 use atoll_consensus::state::region::RegionCommand;
 
-use super::region::Duties;
+use super::region::RegionController;
 use crate::membership::peers::Peers;
 
 /// Two heartbeats. Whoever waits can wait a little longer, and would lose their turn on a node that has just died, such as the leader before this one.
@@ -27,7 +27,7 @@ pub fn barred(cluster: &ClusterGroup, region: &RegionGroup, peers: &Peers) -> Ba
     Barred { organizations, without_secrets, without_buckets }
 }
 
-impl Duties {
+impl RegionController {
     pub(super) fn served(&self, now_ms: u64) -> Vec<RegionCommand> {
         if self.region.read(|state| state.queue().next().is_none()) {
             return Vec::new();

@@ -26,7 +26,7 @@ use crate::membership::peers::Peers;
 const RETRY_EVERY: Duration = Duration::from_millis(200);
 const JUDGE_EVERY: Duration = Duration::from_millis(500);
 
-pub struct Duties {
+pub struct RegionController {
     pub me: NodeId,
     pub home: RegionName,
     pub consensus: Arc<Consensus>,
@@ -40,7 +40,7 @@ pub struct Duties {
     pub node_down_after_ms: u64,
 }
 
-impl Duties {
+impl RegionController {
     /// Returns once the cluster knows this node's addresses and the region its capacity. Only then may the node serve.
     pub fn settle_in<'a>(&'a self, cancel: &'a CancellationToken) -> BoxFuture<'a, anyhow::Result<()>> {
         Box::pin(async move {
@@ -189,7 +189,7 @@ impl Duties {
     }
 }
 
-impl Duties {
+impl RegionController {
     /// Of removed nodes that are down: those without sandboxes, except some being deleted, are withdrawn, and the others given up.
     fn withdrawals(&self) -> Vec<RegionCommand> {
         let (removed, has_checkpoints) = self.cluster.read(|state| {

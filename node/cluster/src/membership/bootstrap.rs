@@ -1,4 +1,4 @@
-//! Founds a cluster: creates its CA, its secrets, the first node's identity and the first API key. Nothing is proposed
+//! Bootstraps a cluster: creates its CA, its secrets, the first node's identity and the first API key. Nothing is proposed
 //! yet: the node does that at its first start, from the file that this leaves behind.
 
 use std::time::SystemTime;
@@ -26,7 +26,7 @@ const FURTHER_RESOURCES: Resources = Resources { cpu: 2, memory_gib: 4, disk_gib
 const DEFAULT_USER: &str = "daytona";
 
 /// Shown once, to the person who founded the cluster.
-pub struct Founded {
+pub struct Bootstrapped {
     pub node_id: NodeId,
     pub api_key: ApiKey,
     pub organization_id: OrganizationId,
@@ -50,7 +50,7 @@ pub fn prepare_data_dir(config: &Config) -> Result<()> {
     std::fs::create_dir_all(identity_dir).context("make the identity folder")
 }
 
-pub fn found(config: &Config) -> Result<Founded> {
+pub fn init_cluster(config: &Config) -> Result<Bootstrapped> {
     let layout = config.layout();
     prepare_data_dir(config)?;
     let cluster_id = uuid::Uuid::new_v4();
@@ -127,15 +127,15 @@ pub fn found(config: &Config) -> Result<Founded> {
         }
     }
     let bytes = atoll_api::wire::encode(&commands).context("encode the founding commands")?;
-    write_private(&layout.founding(), &bytes).context("write the founding commands")?;
+    write_private(&layout.bootstrap_file(), &bytes).context("write the founding commands")?;
     // The identity is saved last: it makes the node complete, and without it the founding can be repeated.
     identity.save(&layout.identity_dir()).context("save the identity")?;
-    Ok(Founded { node_id, api_key, organization_id })
+    Ok(Bootstrapped { node_id, api_key, organization_id })
 }
 
 /// The founding commands, if this node has yet to propose them.
 pub fn pending(config: &Config) -> Result<Option<Vec<ClusterCommand>>> {
-    let path = config.layout().founding();
+    let path = config.layout().bootstrap_file();
     match std::fs::read(&path) {
         Ok(bytes) => {
             Ok(Some(atoll_api::wire::decode(&bytes).with_context(|| format!("read {}", path.display()))?))
@@ -146,7 +146,7 @@ pub fn pending(config: &Config) -> Result<Option<Vec<ClusterCommand>>> {
 }
 
 pub fn done(config: &Config) -> Result<()> {
-    std::fs::remove_file(config.layout().founding()).context("remove the founding commands")
+    std::fs::remove_file(config.layout().bootstrap_file()).context("remove the founding commands")
 }
 
 pub fn node_record(config: &Config, now_ms: u64) -> NodeRecord {

@@ -115,7 +115,7 @@ pub fn certify_if_due(
 }
 
 /// The doors that use what is derived from the cluster's secret, or sealed with it.
-pub struct KeyedDoors {
+pub struct ListenerKeys {
     pub edge: EdgeKeys,
     pub objects: Issuer,
     pub ssh: HostKey,
@@ -129,7 +129,7 @@ pub struct Trust {
     pub mesh: MeshEndpoint,
     pub public: Arc<PublicCertificates>,
     pub public_names: Vec<PublicName>,
-    pub doors: KeyedDoors,
+    pub keys: ListenerKeys,
 }
 
 /// What has been carried out.
@@ -176,10 +176,10 @@ impl Trust {
         }
         if done.as_ref().is_none_or(|done| done.secret != secret) {
             secret.save(&self.layout.cluster_secret()).context("save the cluster secret")?;
-            self.doors.edge.replace(cookie_key(&secret), signing_secret(&secret));
-            self.doors.objects.replace(objects_key(&secret));
+            self.keys.edge.replace(cookie_key(&secret), signing_secret(&secret));
+            self.keys.objects.replace(objects_key(&secret));
         }
-        self.doors.ssh.replace(ssh_host_key(&wanted.identity, &secret)?.reveal())?;
+        self.keys.ssh.replace(ssh_host_key(&wanted.identity, &secret)?.reveal())?;
         certify_if_due(&self.cluster, &secret, &self.layout, &self.mesh)?;
 
         let signer =

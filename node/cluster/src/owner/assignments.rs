@@ -139,7 +139,7 @@ impl Owner {
                 name: image_name(record.organization_id, sandbox_id),
                 with_memory: record.is_memory_wanted(),
             }),
-            checkpoint: self.checkpoint_wish(sandbox_id, record),
+            checkpoint: self.wanted_checkpoint(sandbox_id, record),
             resizing: record.resized_from.is_some(),
             memory: record.memory.clone(),
             is_spared: is_spared(record),
@@ -151,7 +151,7 @@ impl Owner {
     }
 
     /// `None` for sandboxes that no other node ever starts: members of warm pools, and those that end with another one or are archived.
-    pub(super) fn checkpoint_wish(
+    pub(super) fn wanted_checkpoint(
         &self,
         sandbox_id: SandboxId,
         record: &SandboxRecord,

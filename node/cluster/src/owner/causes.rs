@@ -17,7 +17,7 @@ use atoll_consensus::state::region::RegionCommand;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, read_message, write_message};
-use atoll_ops::VERB_DEADLINE_MS;
+use atoll_ops::OP_DEADLINE_MS;
 use atoll_reconciler::Causes;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
@@ -76,6 +76,6 @@ pub async fn serve_cause(causes: &Causes, mut stream: ByteStream) -> anyhow::Res
         let _noted = noted;
         let _ended = stream.read_u8().await;
     };
-    let _ = tokio::time::timeout(Duration::from_millis(VERB_DEADLINE_MS), made.instrument(span)).await;
+    let _ = tokio::time::timeout(Duration::from_millis(OP_DEADLINE_MS), made.instrument(span)).await;
     Ok(())
 }

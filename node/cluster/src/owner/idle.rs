@@ -12,7 +12,7 @@ const VOLUME_AGAIN_MS: u64 = 10_000;
 
 /// The desired state to propose now, if any. `used_at_ms` is the last use that this node knows of. A change of the
 /// record counts as use, too, but not the loss of its node or a move.
-pub fn idle_wish(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -> Option<Desired> {
+pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64) -> Option<Desired> {
     let used_at_ms = used_at_ms.unwrap_or(0).max(record.changed_by_use_at_ms());
     let idle_for = |minutes: u64| now_ms.saturating_sub(used_at_ms) >= minutes * MINUTE_MS;
     match (&record.phase, record.desired) {
@@ -135,31 +135,31 @@ mod tests {
     fn a_running_sandbox_stops_when_its_interval_has_passed_without_use() {
         let sandbox = record(Phase::Running, Desired::Running, 15, -1);
 
-        assert_eq!(idle_wish(&sandbox, None, 15 * MINUTE_MS - 1), None);
-        assert_eq!(idle_wish(&sandbox, None, 15 * MINUTE_MS), Some(Desired::Stopped));
-        assert_eq!(idle_wish(&sandbox, Some(MINUTE_MS), 15 * MINUTE_MS), None);
+        assert_eq!(idle_target(&sandbox, None, 15 * MINUTE_MS - 1), None);
+        assert_eq!(idle_target(&sandbox, None, 15 * MINUTE_MS), Some(Desired::Stopped));
+        assert_eq!(idle_target(&sandbox, Some(MINUTE_MS), 15 * MINUTE_MS), None);
     }
 
     #[test]
     fn an_interval_of_zero_never_stops() {
-        assert_eq!(idle_wish(&record(Phase::Running, Desired::Running, 0, -1), None, u64::MAX), None);
+        assert_eq!(idle_target(&record(Phase::Running, Desired::Running, 0, -1), None, u64::MAX), None);
     }
 
     #[test]
     fn a_stopped_sandbox_is_deleted_after_its_interval_and_never_when_that_is_negative() {
-        assert_eq!(idle_wish(&record(Phase::Stopped, Desired::Stopped, 0, -1), None, u64::MAX), None);
+        assert_eq!(idle_target(&record(Phase::Stopped, Desired::Stopped, 0, -1), None, u64::MAX), None);
         let sandbox = record(Phase::Stopped, Desired::Stopped, 0, 2);
-        assert_eq!(idle_wish(&sandbox, None, 2 * MINUTE_MS - 1), None);
-        assert_eq!(idle_wish(&sandbox, None, 2 * MINUTE_MS), Some(Desired::Deleted));
+        assert_eq!(idle_target(&sandbox, None, 2 * MINUTE_MS - 1), None);
+        assert_eq!(idle_target(&sandbox, None, 2 * MINUTE_MS), Some(Desired::Deleted));
     }
 
     #[test]
     fn a_stopped_sandbox_is_deleted_also_when_its_node_is_lost() {
         assert_eq!(
-            idle_wish(&record(Phase::Lost, Desired::Stopped, 0, 2), None, 2 * MINUTE_MS),
+            idle_target(&record(Phase::Lost, Desired::Stopped, 0, 2), None, 2 * MINUTE_MS),
             Some(Desired::Deleted)
         );
-        assert_eq!(idle_wish(&record(Phase::Lost, Desired::Running, 1, 2), None, u64::MAX), None);
+        assert_eq!(idle_target(&record(Phase::Lost, Desired::Running, 1, 2), None, u64::MAX), None);
     }
 
     #[test]
@@ -171,7 +171,7 @@ mod tests {
                 Some(Checkpoint { image, bytes: 1, taken_at_ms, holders, mark: 1, in_bucket: None });
             (sandbox.auto_archive_minutes, sandbox.untouched_since_ms, sandbox.updated_at_ms) =
                 (1, Some(10), lost_at_ms);
-            idle_wish(&sandbox, None, 10 + MINUTE_MS)
+            idle_target(&sandbox, None, 10 + MINUTE_MS)
         };
 
         assert_eq!(idle(11, 12), Some(Desired::Archived));
@@ -183,7 +183,7 @@ mod tests {
         let idle = |archive, delete, minutes: u64| {
             let mut sandbox = record(Phase::Stopped, Desired::Stopped, 0, delete);
             sandbox.auto_archive_minutes = archive;
-            idle_wish(&sandbox, None, minutes * MINUTE_MS)
+            idle_target(&sandbox, None, minutes * MINUTE_MS)
         };
 
         assert_eq!(idle(5, -1, 4), None);
@@ -193,8 +193,8 @@ mod tests {
         assert_eq!(idle(0, -1, 1_000_000), None);
         let mut archived = record(Phase::Archived, Desired::Archived, 0, 9);
         archived.auto_archive_minutes = 5;
-        assert_eq!(idle_wish(&archived, None, 8 * MINUTE_MS), None);
-        assert_eq!(idle_wish(&archived, None, 9 * MINUTE_MS), Some(Desired::Deleted));
+        assert_eq!(idle_target(&archived, None, 8 * MINUTE_MS), None);
+        assert_eq!(idle_target(&archived, None, 9 * MINUTE_MS), Some(Desired::Deleted));
     }
 
     #[test]
@@ -203,17 +203,17 @@ mod tests {
         let mut volume = sandbox.clone();
         volume.spec.volumes = Volumes::Itself;
 
-        assert_eq!(idle_wish(&sandbox, None, MINUTE_MS), None);
-        assert_eq!(idle_wish(&volume, None, VOLUME_AGAIN_MS - 1), None);
-        assert_eq!(idle_wish(&volume, None, VOLUME_AGAIN_MS), Some(Desired::Running));
+        assert_eq!(idle_target(&sandbox, None, MINUTE_MS), None);
+        assert_eq!(idle_target(&volume, None, VOLUME_AGAIN_MS - 1), None);
+        assert_eq!(idle_target(&volume, None, VOLUME_AGAIN_MS), Some(Desired::Running));
         volume.phase = Phase::Failed { reason: DISK_GONE.into() };
-        assert_eq!(idle_wish(&volume, None, VOLUME_AGAIN_MS), None);
+        assert_eq!(idle_target(&volume, None, VOLUME_AGAIN_MS), None);
     }
 
     #[test]
     fn a_sandbox_on_its_way_is_left_alone() {
-        assert_eq!(idle_wish(&record(Phase::Starting, Desired::Running, 1, 1), None, u64::MAX), None);
-        assert_eq!(idle_wish(&record(Phase::Stopped, Desired::Running, 1, 1), None, u64::MAX), None);
+        assert_eq!(idle_target(&record(Phase::Starting, Desired::Running, 1, 1), None, u64::MAX), None);
+        assert_eq!(idle_target(&record(Phase::Stopped, Desired::Running, 1, 1), None, u64::MAX), None);
     }
 
     #[test]
@@ -221,12 +221,12 @@ mod tests {
         let idle = |pause, stop| {
             let mut sandbox = record(Phase::Running, Desired::Running, stop, -1);
             sandbox.auto_pause_minutes = pause;
-            idle_wish(&sandbox, None, u64::MAX)
+            idle_target(&sandbox, None, u64::MAX)
         };
 
         assert_eq!(idle(5, 0), Some(Desired::Paused));
         assert_eq!(idle(5, 15), Some(Desired::Paused));
         assert_eq!(idle(15, 5), Some(Desired::Stopped));
-        assert_eq!(idle_wish(&record(Phase::Paused, Desired::Paused, 15, 0), None, u64::MAX), None);
+        assert_eq!(idle_target(&record(Phase::Paused, Desired::Paused, 15, 0), None, u64::MAX), None);
     }
 }

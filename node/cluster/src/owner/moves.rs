@@ -198,8 +198,8 @@ impl Moves {
         let barred = barred(&self.owner.cluster, &self.owner.region, &self.peers);
         let to = to.or_else(|| self.owner.region.read(|state| next_owner(state, &liveness, &barred, record)));
         let to = to.ok_or("no other node has room for it")?;
-        let wish = self.owner.checkpoint_wish(sandbox_id, record);
-        let wish = wish.ok_or("some nodes do not know checkpoints yet")?;
+        let spec = self.owner.wanted_checkpoint(sandbox_id, record);
+        let spec = spec.ok_or("some nodes do not know checkpoints yet")?;
         if let Some(checkpoint) = &record.checkpoint {
             self.copies.prepare(to, &checkpoint.image).await?;
         }
@@ -212,7 +212,7 @@ impl Moves {
         let began = Instant::now();
         let incarnation = Incarnation { sandbox_id, generation: from.generation };
         let handed = async {
-            let Released { disk, memory } = runner.release(incarnation, &wish, carried).await?;
+            let Released { disk, memory } = runner.release(incarnation, &spec, carried).await?;
             let memory = match memory {
                 Some(memory) => self.send_memory(sandbox_id, to, memory).await,
                 None => None,

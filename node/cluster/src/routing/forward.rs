@@ -1,4 +1,4 @@
-//! Forwards verbs to other regions. Any node there can carry them out, so the first that can be reached is used.
+//! Forwards operations to other regions. Any node there can carry them out, so the first that can be reached is used.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use atoll_consensus::group::ClusterGroup;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamError, StreamHeader, read_message, write_message};
-use atoll_ops::sandboxes::SandboxVerb;
-use atoll_ops::{VERB_DEADLINE_MS, VerbAnswer, VerbError};
+use atoll_ops::sandboxes::SandboxOp;
+use atoll_ops::{OP_DEADLINE_MS, OpError, OpResponse};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
@@ -27,10 +27,11 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ForwardRequest {
     pub caller: Caller,
-    pub verb: SandboxVerb,
+    #[serde(rename = "verb")]
+    pub op: SandboxOp,
 }
 
-pub type ForwardAnswer = Result<VerbAnswer, VerbError>;
+pub type ForwardAnswer = Result<OpResponse, OpError>;
 
 pub struct Forwarder {
     pub cluster: ClusterGroup,
@@ -43,22 +44,22 @@ impl Forwarder {
         region: &'a RegionName,
         caller: &'a Caller,
         request_id: &'a RequestId,
-        verb: SandboxVerb,
+        op: SandboxOp,
     ) -> BoxFuture<'a, ForwardAnswer> {
         Box::pin(async move {
             let span = info_span!(target: SPANS, "forward", "otel.kind" = "client", "atoll.region" = %region);
-            let request = ForwardRequest { caller: caller.clone(), verb };
+            let request = ForwardRequest { caller: caller.clone(), op };
             let asking = async {
                 let header =
                     StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
-                self.ask_region(region, header, &request, Duration::from_millis(VERB_DEADLINE_MS)).await
+                self.ask_region(region, header, &request, Duration::from_millis(OP_DEADLINE_MS)).await
             };
             let answered: Option<ForwardAnswer> = asking
                 .instrument(span)
                 .await
-                .map_err(|error| VerbError::Unavailable { message: error, retry_after_s: 1 })?;
+                .map_err(|error| OpError::Unavailable { message: error, retry_after_s: 1 })?;
             answered.unwrap_or_else(|| {
-                Err(VerbError::Unavailable {
+                Err(OpError::Unavailable {
                     message: format!("no node of region {region} can be reached"),
                     retry_after_s: 1,
                 })
@@ -72,10 +73,10 @@ impl Forwarder {
         node_id: NodeId,
         caller: &'a Caller,
         request_id: &'a RequestId,
-        verb: SandboxVerb,
+        op: SandboxOp,
     ) -> BoxFuture<'a, Option<ForwardAnswer>> {
         Box::pin(async move {
-            let request = ForwardRequest { caller: caller.clone(), verb };
+            let request = ForwardRequest { caller: caller.clone(), op };
             let header = StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
             let mut stream = self.link.open(node_id, header, CONNECT_DEADLINE).await.ok()?;
             tokio::time::timeout(CONNECT_DEADLINE, ask(&mut stream, &request, FORWARD_BYTES_MAX))

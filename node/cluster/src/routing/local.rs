@@ -1,5 +1,5 @@
 //! Connects to the sandboxes of this node, and records that they are used. Every connection ends here, whichever node
-//! and door it came through.
+//! and listener it came through.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -11,24 +11,24 @@ use atoll_consensus::state::cluster::{
     SnapshotState,
 };
 use atoll_ops::builds::{build_of, is_build, name_of};
-use atoll_ops::{BuildWish, SandboxView, VerbError};
+use atoll_ops::{BuildSpec, OpError, SandboxView};
 use tracing::info;
 
 use super::rejected;
-use crate::region::{RegionVerbs, unavailable};
+use crate::region::{RegionHandler, unavailable};
 
 /// Maximum attempts when other requests change the same build.
 const TRIES_MAX: usize = 4;
 
-impl RegionVerbs {
+impl RegionHandler {
     /// Finds the snapshot of this Dockerfile, or requests its build.
     pub(crate) async fn build(
         &self,
         caller: &Caller,
-        wish: &BuildWish,
-    ) -> Result<(String, SnapshotRecord), VerbError> {
+        params: &BuildSpec,
+    ) -> Result<(String, SnapshotRecord), OpError> {
         let organization_id = caller.organization_id;
-        let name = name_of(wish);
+        let name = name_of(params);
         let look =
             || self.cluster.read(|state| state.own_snapshots.get(&organization_id)?.get(&name).cloned());
         if let Some(snapshot) = look().filter(|snapshot| snapshot.state == SnapshotState::Active) {
@@ -38,7 +38,7 @@ impl RegionVerbs {
         self.cluster.require(Feature::Builds, "does not build images")?;
         for _ in 0..TRIES_MAX {
             let command = match look() {
-                None => self.first_build(organization_id, &name, wish),
+                None => self.first_build(organization_id, &name, params),
                 Some(snapshot) => match again(snapshot.key(&name), &snapshot) {
                     Some(command) => command,
                     None => return Ok((name, snapshot)),
@@ -55,13 +55,13 @@ impl RegionVerbs {
                 ClusterOutcome::Rejected(_) => {}
             }
         }
-        Err(VerbError::Conflict("others change this build all the time; try again".into()))
+        Err(OpError::Conflict("others change this build all the time; try again".into()))
     }
 
-    fn first_build(&self, organization_id: OrganizationId, name: &str, wish: &BuildWish) -> ClusterCommand {
+    fn first_build(&self, organization_id: OrganizationId, name: &str, params: &BuildSpec) -> ClusterCommand {
         let source = SnapshotSource::Build {
-            dockerfile: wish.dockerfile.clone(),
-            context_hashes: wish.context_hashes.clone(),
+            dockerfile: params.dockerfile.clone(),
+            context_hashes: params.context_hashes.clone(),
         };
         let id = uuid::Uuid::new_v4();
         let pending = SnapshotRecord::pending(id, organization_id, source, DEFAULT_RESOURCES, now_ms());

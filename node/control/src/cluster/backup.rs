@@ -10,17 +10,17 @@ use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::state::region::RegionState;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{StreamHeader, answer, read_message};
-use atoll_ops::{Backup, VerbError};
+use atoll_ops::{Backup, OpError};
 use futures_util::future::BoxFuture;
 
-use super::ClusterVerbs;
+use super::ClusterHandler;
 use crate::region::unavailable;
 
 /// For the state of a region with 100,000 sandboxes over a slow line.
 const REGION_DEADLINE: Duration = Duration::from_secs(20);
 
-impl ClusterVerbs {
-    pub(crate) async fn back_up(&self) -> Result<Backup, VerbError> {
+impl ClusterHandler {
+    pub(crate) async fn back_up(&self) -> Result<Backup, OpError> {
         let secret = self.secrets.now();
         self.cluster.linearize().await.map_err(unavailable)?;
         self.region.linearize().await.map_err(unavailable)?;
@@ -28,7 +28,7 @@ impl ClusterVerbs {
         let mut regions = BTreeMap::from([(self.home.clone(), self.region.read(RegionState::clone))]);
         for region in cluster.regions.keys().filter(|region| **region != self.home) {
             let asked = self.forwarder.ask_region(region, StreamHeader::Backup, &(), REGION_DEADLINE).await;
-            let missing = |cause: String| VerbError::Unavailable {
+            let missing = |cause: String| OpError::Unavailable {
                 message: format!("region {region} cannot be backed up now: {cause}"),
                 retry_after_s: 5,
             };

@@ -11,7 +11,7 @@ use atoll_mesh::stream::StreamHeader;
 use atoll_ops::*;
 use serde::{Deserialize, Serialize};
 
-use super::ClusterVerbs;
+use super::ClusterHandler;
 
 /// Nodes of a region that does not report its status within this are shown with unknown health.
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
@@ -32,15 +32,15 @@ pub struct RegionStatus {
     pub loads: BTreeMap<NodeId, NodeLoad>,
 }
 
-impl ClusterVerbs {
-    pub(crate) async fn status(&self) -> Result<ClusterView, VerbError> {
+impl ClusterHandler {
+    pub(crate) async fn status(&self) -> Result<ClusterView, OpError> {
         let (cluster_id, nodes, regions, command_version, is_held, ca_awaits) = self.cluster.read(|state| {
             let id = state.identity.as_ref().map(|identity| identity.cluster_id);
             let regions: Vec<RegionName> = state.regions.keys().cloned().collect();
             let (version, is_held) = (state.command_version(), state.held_version.is_some());
             (id, state.nodes.clone(), regions, version, is_held, state.ca_awaits())
         });
-        let cluster_id = cluster_id.ok_or_else(|| VerbError::Unavailable {
+        let cluster_id = cluster_id.ok_or_else(|| OpError::Unavailable {
             message: "the cluster is being founded".into(),
             retry_after_s: 1,
         })?;

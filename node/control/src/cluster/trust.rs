@@ -15,25 +15,24 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection, Resealed, Sealed,
 };
-use atoll_ops::{Rotated, VerbError};
+use atoll_ops::{OpError, Rotated};
 use atoll_store::credentials::password_of;
 use tracing::{info, warn};
 
-use super::ClusterVerbs;
+use super::ClusterHandler;
 use crate::region::unavailable;
 use crate::sandboxes::telemetry;
 
 /// Somebody else may change what is sealed at the same time.
 const TRIES_MAX: usize = 10;
 
-impl ClusterVerbs {
-    pub(crate) async fn rotate(&self, what: Rotated) -> Result<(), VerbError> {
+impl ClusterHandler {
+    pub(crate) async fn rotate(&self, what: Rotated) -> Result<(), OpError> {
         self.cluster.require(Feature::KeyRotation, "cannot replace its keys while it runs")?;
         for _ in 0..TRIES_MAX {
             self.cluster.linearize().await.map_err(unavailable)?;
             let identity = self.cluster.read(|state| state.identity.clone());
-            let identity =
-                identity.ok_or_else(|| VerbError::Internal("the cluster has no identity".into()))?;
+            let identity = identity.ok_or_else(|| OpError::Internal("the cluster has no identity".into()))?;
             let command = match what {
                 Rotated::Secret => self.new_secret(),
                 Rotated::Ca => self.new_ca(&identity),
@@ -49,11 +48,11 @@ impl ClusterVerbs {
                 }
                 ClusterOutcome::Rejected(ClusterRejection::SealedChanged) => {}
                 ClusterOutcome::Rejected(rejection) => {
-                    return Err(VerbError::Conflict(rejection.to_string()));
+                    return Err(OpError::Conflict(rejection.to_string()));
                 }
             }
         }
-        Err(VerbError::Conflict("others change the cluster's keys at the same time: try again".into()))
+        Err(OpError::Conflict("others change the cluster's keys at the same time: try again".into()))
     }
 
     fn new_ca(&self, identity: &ClusterIdentity) -> ClusterCommand {

@@ -1,4 +1,4 @@
-//! Verbs on warm pools. Each region manages the members itself: see `atoll_cluster::leader::refill`.
+//! Operations on warm pools. Each region manages the members itself: see `atoll_cluster::leader::refill`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +15,12 @@ use atoll_ops::*;
 use futures_util::future::join_all;
 use uuid::Uuid;
 
-use super::ClusterVerbs;
+use super::ClusterHandler;
 use crate::organizations::default_region;
 use crate::region::unavailable;
 
-impl ClusterVerbs {
-    pub(crate) async fn list_warm_pools(&self, caller: &Caller) -> Result<WarmPools, VerbError> {
+impl ClusterHandler {
+    pub(crate) async fn list_warm_pools(&self, caller: &Caller) -> Result<WarmPools, OpError> {
         self.cluster.linearize().await.map_err(unavailable)?;
         let own = |state: &ClusterState| -> Vec<(WarmPoolId, WarmPoolRecord)> {
             let pools = state.warm_pools.iter();
@@ -37,14 +37,14 @@ impl ClusterVerbs {
         &self,
         caller: &Caller,
         create: CreateWarmPool,
-    ) -> Result<WarmPoolView, VerbError> {
+    ) -> Result<WarmPoolView, OpError> {
         let CreateWarmPool { snapshot, size, target } = create;
         self.cluster.linearize().await.map_err(unavailable)?;
         self.cluster.require(Feature::WarmPools, "does not know warm pools")?;
         let found = self
             .cluster
             .read(|state| state.snapshot(caller.organization_id, &snapshot).map(|(name, _)| name.clone()));
-        let snapshot = found.ok_or_else(|| VerbError::NotFound(format!("Snapshot {snapshot} not found")))?;
+        let snapshot = found.ok_or_else(|| OpError::NotFound(format!("Snapshot {snapshot} not found")))?;
         let pool_id = WarmPoolId(Uuid::new_v4());
         let now_ms = now_ms();
         let pool = WarmPoolRecord {
@@ -65,29 +65,25 @@ impl ClusterVerbs {
         caller: &Caller,
         pool_id: WarmPoolId,
         size: u32,
-    ) -> Result<WarmPoolView, VerbError> {
+    ) -> Result<WarmPoolView, OpError> {
         self.own_record(caller, pool_id).await?;
         self.decide(ClusterCommand::ResizeWarmPool { pool_id, size, now_ms: now_ms() }).await?;
         self.own(caller, pool_id).await
     }
 
-    pub(crate) async fn delete_warm_pool(
-        &self,
-        caller: &Caller,
-        pool_id: WarmPoolId,
-    ) -> Result<(), VerbError> {
+    pub(crate) async fn delete_warm_pool(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<(), OpError> {
         self.own_record(caller, pool_id).await?;
         self.decide(ClusterCommand::DeleteWarmPool { pool_id }).await
     }
 
     /// Another organization's pool is reported as not found.
-    async fn own_record(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<WarmPoolRecord, VerbError> {
+    async fn own_record(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<WarmPoolRecord, OpError> {
         self.cluster.linearize().await.map_err(unavailable)?;
         let pool = self.cluster.read(|state| state.warm_pools.get(&pool_id).cloned());
         pool.filter(|pool| pool.organization_id == caller.organization_id).ok_or_else(|| not_found(pool_id))
     }
 
-    async fn own(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<WarmPoolView, VerbError> {
+    async fn own(&self, caller: &Caller, pool_id: WarmPoolId) -> Result<WarmPoolView, OpError> {
         let record = self.own_record(caller, pool_id).await?;
         let (mut pools, _) = self.views(vec![(pool_id, record)]).await;
         pools.pop().ok_or_else(|| not_found(pool_id))
@@ -125,25 +121,25 @@ impl ClusterVerbs {
         (views, unreachable)
     }
 
-    async fn decide(&self, command: ClusterCommand) -> Result<(), VerbError> {
+    async fn decide(&self, command: ClusterCommand) -> Result<(), OpError> {
         let rejection = match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => return Ok(()),
             ClusterOutcome::Rejected(rejection) => rejection,
         };
         let message = rejection.to_string();
         Err(match rejection {
-            ClusterRejection::NotFound => VerbError::NotFound("Warm pool or snapshot not found".into()),
+            ClusterRejection::NotFound => OpError::NotFound("Warm pool or snapshot not found".into()),
             ClusterRejection::RegionUnknown(_) | ClusterRejection::TooManyWarm(_) => {
-                VerbError::BadRequest(message)
+                OpError::BadRequest(message)
             }
             ClusterRejection::WarmPoolExists(_) => {
-                VerbError::Conflict(format!("{message}; change its size instead (PATCH)"))
+                OpError::Conflict(format!("{message}; change its size instead (PATCH)"))
             }
-            other => VerbError::Internal(other.to_string()),
+            other => OpError::Internal(other.to_string()),
         })
     }
 }
 
-fn not_found(pool_id: WarmPoolId) -> VerbError {
-    VerbError::NotFound(format!("Warm pool {pool_id} not found"))
+fn not_found(pool_id: WarmPoolId) -> OpError {
+    OpError::NotFound(format!("Warm pool {pool_id} not found"))
 }

@@ -12,7 +12,7 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
 use atoll_api::wire;
 use atoll_consensus::Feature;
-use atoll_ops::sandboxes::{self as ask, SandboxVerb};
+use atoll_ops::sandboxes::{self as ask, SandboxOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
 
@@ -32,7 +32,7 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         list: ListSandboxes,
-    ) -> Result<SandboxPage, VerbError> {
+    ) -> Result<SandboxPage, OpError> {
         for region in &list.regions {
             known_region(&self.cluster, region)?;
         }
@@ -58,7 +58,7 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         list: ListSandboxes,
-    ) -> Result<SandboxPage, VerbError> {
+    ) -> Result<SandboxPage, OpError> {
         let limit = list.limit as usize;
         let regions = self.regions_of(&list);
         let (pages, unreachable_regions) =
@@ -72,7 +72,7 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         list: ListSandboxes,
-    ) -> Result<SandboxPage, VerbError> {
+    ) -> Result<SandboxPage, OpError> {
         let limit = list.limit as usize;
         let (order, number, begin) = self.order(caller, request_id, &list).await?;
         let (mut place, mut items) = (begin, Vec::new());
@@ -103,34 +103,34 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         list: &ListSandboxes,
-    ) -> Result<(Arc<Order>, u64, usize), VerbError> {
+    ) -> Result<(Arc<Order>, u64, usize), OpError> {
         let (organization_id, now) = (caller.organization_id, Instant::now());
         let query = ListSandboxes { cursor: None, page: None, limit: 0, ..list.clone() };
         let query = wire::encode(&(organization_id, query))
-            .map_err(|error| VerbError::Internal(format!("encode a list: {error}")))?;
+            .map_err(|error| OpError::Internal(format!("encode a list: {error}")))?;
         let mut cursor = None;
         if let Some(text) = &list.cursor {
             let asked = text.parse::<OrderCursor>();
-            let asked = asked.map_err(|error| VerbError::BadRequest(error.to_string()))?;
-            if let Some(order) = self.region_verbs.orders.find(organization_id, asked.number, now) {
+            let asked = asked.map_err(|error| OpError::BadRequest(error.to_string()))?;
+            if let Some(order) = self.region_handler.orders.find(organization_id, asked.number, now) {
                 return Ok((order, asked.number, asked.place));
             }
             let kept_by = asked.node_id;
-            let verb = ask::KeptOrder { number: asked.number };
+            let op = ask::KeptOrder { number: asked.number };
             if kept_by != self.me()
                 && let Some(Ok(answer)) =
-                    self.forwarder.ask_node(kept_by, caller, request_id, verb.into()).await
+                    self.forwarder.ask_node(kept_by, caller, request_id, op.into()).await
                 && let Ok(Some(order)) = ask::KeptOrder::read(answer)
             {
                 let order = Arc::new(order);
-                self.region_verbs.orders.keep(asked.number, organization_id, query, order.clone(), now);
+                self.region_handler.orders.keep(asked.number, organization_id, query, order.clone(), now);
                 return Ok((order, asked.number, asked.place));
             }
             cursor = Some(asked);
         }
         let pages_before = list.page.map_or(0, |page| page.saturating_sub(1) as usize);
         let begin = pages_before.saturating_mul(list.limit as usize);
-        let continued = if pages_before > 0 { self.region_verbs.orders.latest(&query, now) } else { None };
+        let continued = if pages_before > 0 { self.region_handler.orders.latest(&query, now) } else { None };
         // The number is needed only for cursors, which clients of numbered pages never see.
         if let Some(order) = continued {
             return Ok((order, 0, begin));
@@ -139,7 +139,7 @@ impl ControlPlane {
         let begin = cursor.map_or(begin, |cursor| cursor.place_in(&order));
         let number = rand::random();
         if order.sandbox_ids.len() > list.limit as usize {
-            self.region_verbs.orders.keep(number, organization_id, query, order.clone(), now);
+            self.region_handler.orders.keep(number, organization_id, query, order.clone(), now);
         }
         Ok((order, number, begin))
     }
@@ -149,7 +149,7 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         list: &ListSandboxes,
-    ) -> Result<Order, VerbError> {
+    ) -> Result<Order, OpError> {
         let list = ListSandboxes { cursor: None, page: None, ..list.clone() };
         let regions = self.regions_of(&list);
         let (keys, unreachable_regions) =
@@ -171,7 +171,7 @@ impl ControlPlane {
         request_id: &RequestId,
         list: &ListSandboxes,
         sandbox_ids: &[SandboxId],
-    ) -> Result<Vec<SandboxView>, VerbError> {
+    ) -> Result<Vec<SandboxView>, OpError> {
         let list = ListSandboxes { cursor: None, page: None, ..list.clone() };
         let mut by_region: BTreeMap<RegionName, Vec<SandboxId>> = BTreeMap::new();
         for sandbox_id in sandbox_ids {
@@ -180,26 +180,26 @@ impl ControlPlane {
             }
         }
         let regions = by_region.keys().cloned().collect();
-        let verb = |region: &RegionName| {
+        let op = |region: &RegionName| {
             let sandbox_ids = by_region.get(region).cloned().unwrap_or_default();
             ask::Listed { list: list.clone(), sandbox_ids }
         };
-        let (answers, _) = self.ask_regions(caller, request_id, regions, verb).await?;
+        let (answers, _) = self.ask_regions(caller, request_id, regions, op).await?;
         let mut views: BTreeMap<SandboxId, SandboxView> =
             answers.into_iter().flatten().map(|view| (view.sandbox_id, view)).collect();
         Ok(sandbox_ids.iter().filter_map(|sandbox_id| views.remove(sandbox_id)).collect())
     }
 
     /// Asks all the regions at once. Returns their answers, and the regions that did not answer.
-    async fn ask_regions<A: Ask + Into<SandboxVerb>>(
+    async fn ask_regions<A: Ask + Into<SandboxOp>>(
         &self,
         caller: &Caller,
         request_id: &RequestId,
         regions: Vec<RegionName>,
-        verb: impl Fn(&RegionName) -> A,
-    ) -> Result<(Vec<A::Answer>, Vec<RegionName>), VerbError> {
+        op: impl Fn(&RegionName) -> A,
+    ) -> Result<(Vec<A::Answer>, Vec<RegionName>), OpError> {
         let asked = regions.iter().map(|region| {
-            let answer = self.perform_in(region, caller, request_id, verb(region).into());
+            let answer = self.perform_in(region, caller, request_id, op(region).into());
             async move { (region.clone(), tokio::time::timeout(LIST_DEADLINE, answer).await) }
         });
         let (mut answers, mut unreachable_regions) = (Vec::new(), Vec::new());
@@ -208,7 +208,7 @@ impl ControlPlane {
                 Ok(Ok(answer)) => answers.push(A::read(answer)?),
                 // An error of this region fails the request. Another region that is unavailable is only reported.
                 Ok(Err(error)) if region == self.home => return Err(error),
-                Ok(Err(VerbError::Unavailable { .. })) | Err(_) => unreachable_regions.push(region),
+                Ok(Err(OpError::Unavailable { .. })) | Err(_) => unreachable_regions.push(region),
                 Ok(Err(error)) => return Err(error),
             }
         }
@@ -221,6 +221,6 @@ impl ControlPlane {
     }
 
     fn me(&self) -> atoll_api::ids::NodeId {
-        self.region_verbs.peers.me()
+        self.region_handler.peers.me()
     }
 }

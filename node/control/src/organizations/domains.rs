@@ -1,25 +1,21 @@
-//! Verbs on custom domains.
+//! Operations on custom domains.
 
 use atoll_api::access::Caller;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRejection, ClusterState, DomainCommand,
 };
-use atoll_ops::{VerbError, cluster as ask};
+use atoll_ops::{OpError, cluster as ask};
 use reqwest::Url;
 
-use crate::cluster::ClusterVerbs;
+use crate::cluster::ClusterHandler;
 use crate::region::unavailable;
 
-impl ClusterVerbs {
-    pub(crate) async fn point_domain(
-        &self,
-        caller: &Caller,
-        point: ask::PointDomain,
-    ) -> Result<(), VerbError> {
+impl ClusterHandler {
+    pub(crate) async fn point_domain(&self, caller: &Caller, point: ask::PointDomain) -> Result<(), OpError> {
         let ask::PointDomain { name, sandbox_id, port } = point;
         if self.cluster.read(|state| is_the_clusters(state, &name)) {
-            return Err(VerbError::Conflict(format!("{name} is a name of the cluster itself")));
+            return Err(OpError::Conflict(format!("{name} is a name of the cluster itself")));
         }
         self.change_domain(DomainCommand::Point {
             name,
@@ -34,7 +30,7 @@ impl ClusterVerbs {
         &self,
         caller: &Caller,
         delete: ask::DeleteDomain,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         self.change_domain(DomainCommand::Delete {
             name: delete.name,
             organization_id: caller.organization_id,
@@ -42,15 +38,15 @@ impl ClusterVerbs {
         .await
     }
 
-    async fn change_domain(&self, command: DomainCommand) -> Result<(), VerbError> {
+    async fn change_domain(&self, command: DomainCommand) -> Result<(), OpError> {
         self.cluster.require(Feature::CustomDomains, "knows no custom domains")?;
         let outcome =
             self.cluster.propose(ClusterCommand::Domain(Box::new(command))).await.map_err(unavailable)?;
         let ClusterOutcome::Rejected(rejection) = outcome else { return Ok(()) };
         Err(match rejection {
-            ClusterRejection::NotFound => VerbError::NotFound("Domain not found".into()),
-            ClusterRejection::DomainNotGiven(_) => VerbError::Forbidden(rejection.to_string()),
-            _ => VerbError::Conflict(rejection.to_string()),
+            ClusterRejection::NotFound => OpError::NotFound("Domain not found".into()),
+            ClusterRejection::DomainNotGiven(_) => OpError::Forbidden(rejection.to_string()),
+            _ => OpError::Conflict(rejection.to_string()),
         })
     }
 }

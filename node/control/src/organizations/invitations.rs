@@ -1,4 +1,4 @@
-//! Verbs on invitations. Whoever has the link of one may take it; somebody who logs in also sees those for their address.
+//! Operations on invitations. Whoever has the link of one may take it; somebody who logs in also sees those for their address.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
@@ -12,13 +12,13 @@ use atoll_ops::*;
 use tracing::info;
 use uuid::Uuid;
 
-use super::members::{MemberVerbs, roles_by};
+use super::members::{MemberHandler, roles_by};
 use super::users::first_key;
 
 const VALID_FOR_MS: u64 = 7 * 24 * 3_600 * 1_000;
 const VALID_FOR_MS_MAX: u64 = 90 * 24 * 3_600 * 1_000;
 
-impl MemberVerbs {
+impl MemberHandler {
     pub(crate) fn invitations_to(&self, organization_id: OrganizationId) -> Vec<InvitationView> {
         self.open_invitations(|invitation| invitation.organization_id == organization_id)
     }
@@ -44,10 +44,10 @@ impl MemberVerbs {
         })
     }
 
-    pub(crate) async fn invite(&self, caller: &Caller, invite: ask::Invite) -> Result<Invited, VerbError> {
+    pub(crate) async fn invite(&self, caller: &Caller, invite: ask::Invite) -> Result<Invited, OpError> {
         let ask::Invite { organization_id, email, role, role_ids, expires_at_ms, dashboard } = invite;
         self.owns(caller, organization_id)?;
-        let email = address(&email).map_err(VerbError::BadRequest)?;
+        let email = address(&email).map_err(OpError::BadRequest)?;
         let now_ms = now_ms();
         let expires_at_ms = ends(expires_at_ms, now_ms)?.unwrap_or(now_ms + VALID_FOR_MS);
         let token = hex::encode(rand::random::<[u8; 32]>());
@@ -84,7 +84,7 @@ impl MemberVerbs {
         &self,
         caller: &Caller,
         revise: ask::ReviseInvitation,
-    ) -> Result<InvitationView, VerbError> {
+    ) -> Result<InvitationView, OpError> {
         let ask::ReviseInvitation { organization_id, invitation_id, role, role_ids, expires_at_ms } = revise;
         self.owns(caller, organization_id)?;
         let now_ms = now_ms();
@@ -104,7 +104,7 @@ impl MemberVerbs {
         &self,
         caller: &Caller,
         cancel: ask::CancelInvitation,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         let ask::CancelInvitation { organization_id, invitation_id } = cancel;
         self.owns(caller, organization_id)?;
         self.record(invitation_id, |known| known.organization_id == organization_id)?;
@@ -115,7 +115,7 @@ impl MemberVerbs {
         &self,
         caller: &Caller,
         invitation_id: Uuid,
-    ) -> Result<InvitationView, VerbError> {
+    ) -> Result<InvitationView, OpError> {
         let invitation = self.own_record(caller, invitation_id)?;
         let view = self.cluster.read(|state| view(state, invitation_id, &invitation));
         let joining = Joining { user_id: caller.user_id, user: None, key: None };
@@ -127,12 +127,12 @@ impl MemberVerbs {
         &self,
         caller: &Caller,
         invitation_id: Uuid,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         self.own_record(caller, invitation_id)?;
         self.propose(ClusterCommand::EndInvitation { invitation_id }).await
     }
 
-    pub(crate) fn invitation_by(&self, token: &Password) -> Result<InvitationView, VerbError> {
+    pub(crate) fn invitation_by(&self, token: &Password) -> Result<InvitationView, OpError> {
         let found = self.cluster.read(|state| {
             let (id, invitation) = state.invitation_by_token(TokenHash::of(&token.0), now_ms())?;
             Some(view(state, id, invitation))
@@ -145,13 +145,13 @@ impl MemberVerbs {
         &self,
         caller: &Caller,
         redeem: ask::RedeemInvitation,
-    ) -> Result<Joined, VerbError> {
+    ) -> Result<Joined, OpError> {
         let ask::RedeemInvitation { token, name } = redeem;
         let invitation = self.invitation_by(&token)?;
         let organization_id = invitation.organization_id;
         let now_ms = now_ms();
         let (user_id, user) = if caller.is_nobody() {
-            let name = name.ok_or_else(|| VerbError::BadRequest("name is required".into()))?;
+            let name = name.ok_or_else(|| OpError::BadRequest("name is required".into()))?;
             let user = UserRecord {
                 name,
                 // Whoever has the link may have got it from somebody else.
@@ -175,7 +175,7 @@ impl MemberVerbs {
         })
     }
 
-    async fn join(&self, invitation_id: Uuid, joining: Joining) -> Result<(), VerbError> {
+    async fn join(&self, invitation_id: Uuid, joining: Joining) -> Result<(), OpError> {
         let user_id = joining.user_id;
         let joining = Box::new(joining);
         self.propose(ClusterCommand::AcceptInvitation { invitation_id, joining, now_ms: now_ms() }).await?;
@@ -187,7 +187,7 @@ impl MemberVerbs {
         &self,
         invitation_id: Uuid,
         is_seen: impl Fn(&InvitationRecord) -> bool,
-    ) -> Result<InvitationRecord, VerbError> {
+    ) -> Result<InvitationRecord, OpError> {
         let known = self
             .cluster
             .read(|state| state.invitations.get(&invitation_id).filter(|known| is_seen(known)).cloned());
@@ -195,20 +195,20 @@ impl MemberVerbs {
     }
 
     /// Nobody learns of invitations for others.
-    fn own_record(&self, caller: &Caller, invitation_id: Uuid) -> Result<InvitationRecord, VerbError> {
+    fn own_record(&self, caller: &Caller, invitation_id: Uuid) -> Result<InvitationRecord, OpError> {
         let email = self.cluster.read(|state| verified_email(state, caller)).ok_or_else(ended)?;
         self.record(invitation_id, |known| known.email == email && now_ms() < known.expires_at_ms)
     }
 }
 
-fn ended() -> VerbError {
-    VerbError::NotFound("there is no such invitation, or it has ended: ask for a new one".into())
+fn ended() -> OpError {
+    OpError::NotFound("there is no such invitation, or it has ended: ask for a new one".into())
 }
 
-fn ends(asked: Option<u64>, now_ms: u64) -> Result<Option<u64>, VerbError> {
+fn ends(asked: Option<u64>, now_ms: u64) -> Result<Option<u64>, OpError> {
     match asked {
         Some(at_ms) if at_ms <= now_ms || at_ms > now_ms + VALID_FOR_MS_MAX => {
-            Err(VerbError::BadRequest("expiresAt must be within the next 90 days".into()))
+            Err(OpError::BadRequest("expiresAt must be within the next 90 days".into()))
         }
         asked => Ok(asked),
     }

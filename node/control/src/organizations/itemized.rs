@@ -10,7 +10,7 @@ use atoll_ops::*;
 use futures_util::future::join_all;
 
 use crate::plane::{ControlPlane, not_found};
-use crate::region::RegionVerbs;
+use crate::region::RegionHandler;
 
 impl ControlPlane {
     pub(crate) async fn use_of_sandbox(
@@ -18,7 +18,7 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         ask: UseOfSandbox,
-    ) -> Result<VerbAnswer, VerbError> {
+    ) -> Result<OpResponse, OpError> {
         self.can_itemize()?;
         let region = self.region_by_ordinal(ask.sandbox_id.region());
         let region = region.ok_or_else(|| not_found(&ask.sandbox_id))?;
@@ -31,9 +31,9 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         UseBySandbox { organization_id, from_ms, until_ms }: UseBySandbox,
-    ) -> Result<ItemizedUse, VerbError> {
+    ) -> Result<ItemizedUse, OpError> {
         self.can_itemize()?;
-        let mut all = self.region_verbs.use_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
+        let mut all = self.region_handler.use_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
         let others = self.other_regions();
         let ask = || UseBySandboxInRegion { organization_id, from_ms, until_ms }.into();
         let asked = others.iter().map(|region| self.forwarder.forward(region, caller, request_id, ask()));
@@ -43,17 +43,17 @@ impl ControlPlane {
         Ok(all)
     }
 
-    fn can_itemize(&self) -> Result<(), VerbError> {
+    fn can_itemize(&self) -> Result<(), OpError> {
         Ok(self.cluster.require(Feature::ItemizedUsage, "does not know what each sandbox has used")?)
     }
 }
 
-impl RegionVerbs {
+impl RegionHandler {
     pub(crate) async fn use_of_sandbox(
         &self,
         caller: &Caller,
         UseOfSandbox { organization_id, sandbox_id, from_ms, until_ms }: UseOfSandbox,
-    ) -> Result<Vec<Span>, VerbError> {
+    ) -> Result<Vec<Span>, OpError> {
         self.may_see_use(caller, organization_id)?;
         self.linearize().await?;
         let item = self.group.read(|state| state.item(sandbox_id, now_ms()));
@@ -67,7 +67,7 @@ impl RegionVerbs {
         organization_id: OrganizationId,
         from_ms: u64,
         until_ms: u64,
-    ) -> Result<ItemizedUse, VerbError> {
+    ) -> Result<ItemizedUse, OpError> {
         self.may_see_use(caller, organization_id)?;
         self.linearize().await?;
         Ok(self.group.read(|state| {

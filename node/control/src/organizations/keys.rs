@@ -1,4 +1,4 @@
-//! Verbs on API keys. Whoever may manage keys gives away no more than they have themselves.
+//! Operations on API keys. Whoever may manage keys gives away no more than they have themselves.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
@@ -9,12 +9,12 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, ClusterState};
 use atoll_ops::callers::{LOGIN_NAME, PUSH_GRANT_NAME, is_login, may_administer};
-use atoll_ops::{NewApiKey, Password, VerbError, cluster as ask};
+use atoll_ops::{NewApiKey, OpError, Password, cluster as ask};
 use tracing::info;
 
-use crate::cluster::ClusterVerbs;
+use crate::cluster::ClusterHandler;
 
-impl ClusterVerbs {
+impl ClusterHandler {
     pub(crate) async fn list_api_keys(&self, caller: &Caller) -> Vec<ApiKeyRecord> {
         let keys = self.cluster.read(|state| shown_keys(state, caller.organization_id));
         let hashes: Vec<TokenHash> = keys.iter().map(|(key_hash, _)| *key_hash).collect();
@@ -30,7 +30,7 @@ impl ClusterVerbs {
         &self,
         caller: &Caller,
         create: ask::CreateApiKey,
-    ) -> Result<NewApiKey, VerbError> {
+    ) -> Result<NewApiKey, OpError> {
         let ask::CreateApiKey {
             organization_id,
             name,
@@ -43,7 +43,7 @@ impl ClusterVerbs {
             Some(other) if other != caller.organization_id => match self.may_there(caller, other) {
                 Some(own) if !allow(&own, Permission::ManageApiKeys) => {
                     let why = format!("you need the permission {} there", Permission::ManageApiKeys);
-                    return Err(VerbError::Forbidden(why));
+                    return Err(OpError::Forbidden(why));
                 }
                 Some(own) => (other, caller.user_id, own),
                 None => {
@@ -57,19 +57,19 @@ impl ClusterVerbs {
         if let Some(reserved) =
             [PUSH_GRANT_NAME, LOGIN_NAME].iter().find(|reserved| name.starts_with(**reserved))
         {
-            return Err(VerbError::BadRequest(format!("a key's name must not begin with {reserved:?}")));
+            return Err(OpError::BadRequest(format!("a key's name must not begin with {reserved:?}")));
         }
         // Whoever asks for no permissions by name gets all that they have.
         let permissions = permissions.or_else(|| own.clone().filter(|_| is_login(caller)));
         if let Some(beyond) = beyond(&permissions, &own) {
-            return Err(VerbError::Forbidden(format!("you have no permission {beyond} to give away")));
+            return Err(OpError::Forbidden(format!("you have no permission {beyond} to give away")));
         }
         if administers && !self.cluster.read(|state| may_administer(state, caller)) {
-            return Err(VerbError::Forbidden("your API key may not administer the cluster itself".into()));
+            return Err(OpError::Forbidden("your API key may not administer the cluster itself".into()));
         }
         let now_ms = now_ms();
         if expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
-            return Err(VerbError::BadRequest("expiresAt must be in the future".into()));
+            return Err(OpError::BadRequest("expiresAt must be in the future".into()));
         }
         let own_end = self.cluster.read(|state| {
             if is_login(caller) {
@@ -79,7 +79,7 @@ impl ClusterVerbs {
             own.map_or(Some(now_ms), |(_, own)| own.expires_at_ms)
         });
         let expires_at_ms = end_of(expires_at_ms, own_end).ok_or_else(|| {
-            VerbError::Forbidden("your API key ends before that: choose an earlier expiresAt".into())
+            OpError::Forbidden("your API key ends before that: choose an earlier expiresAt".into())
         })?;
         let key = ApiKey::from_random(rand::random());
         let record = ApiKeyRecord {
@@ -109,23 +109,23 @@ impl ClusterVerbs {
         caller: &Caller,
         user_id: Option<UserId>,
         name: &str,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         self.cluster.require(Feature::ApiKeys, "knows no keys but the first")?;
         let user_id = user_id.unwrap_or(caller.user_id);
         let is_limited_member = caller.permissions.is_some()
             && self.cluster.read(|state| state.users.contains_key(&caller.user_id));
         if user_id != caller.user_id && is_limited_member {
-            return Err(VerbError::Forbidden("only owners delete the keys of others".into()));
+            return Err(OpError::Forbidden("only owners delete the keys of others".into()));
         }
         let found = self.cluster.read(|state| {
             let (key_hash, key) = state.api_key_named(caller.organization_id, user_id, name)?;
             Some((key_hash, key.may_administer, may_administer(state, caller)))
         });
         let (key_hash, administers, may_administer) =
-            found.ok_or_else(|| VerbError::NotFound(format!("API key {name} not found")))?;
+            found.ok_or_else(|| OpError::NotFound(format!("API key {name} not found")))?;
         if administers && !may_administer {
             let why = "only a key that may administer the cluster deletes another such key";
-            return Err(VerbError::Forbidden(why.into()));
+            return Err(OpError::Forbidden(why.into()));
         }
         self.propose(ClusterCommand::RemoveApiKey { key_hash }).await?;
         info!(name, by = caller.key_name, "API key deleted");

@@ -1,4 +1,4 @@
-//! Verbs on members and roles. Owners decide about others.
+//! Operations on members and roles. Owners decide about others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use atoll_consensus::state::cluster::{
     MemberRecord, RoleRecord, built_in_role,
 };
 use atoll_ops::callers::{is_login, may_administer};
-use atoll_ops::members::{self as ask, MemberVerb};
+use atoll_ops::members::{self as ask, MemberOp};
 use atoll_ops::*;
 use tracing::info;
 use uuid::Uuid;
@@ -23,70 +23,70 @@ use uuid::Uuid;
 use super::keys::shown_keys;
 use crate::region::unavailable;
 
-pub struct MemberVerbs {
+pub struct MemberHandler {
     pub cluster: ClusterGroup,
     pub mailer: Option<Arc<Mailer>>,
 }
 
-impl MemberVerbs {
-    pub async fn perform(&self, caller: &Caller, verb: MemberVerb) -> Result<VerbAnswer, VerbError> {
+impl MemberHandler {
+    pub async fn perform(&self, caller: &Caller, op: MemberOp) -> Result<OpResponse, OpError> {
         // Whoever has just changed something through another node is to see it.
         self.cluster.linearize().await.map_err(unavailable)?;
-        Ok(match verb {
-            MemberVerb::ListMembers(ask::ListMembers { organization_id }) => {
+        Ok(match op {
+            MemberOp::ListMembers(ask::ListMembers { organization_id }) => {
                 self.belongs(caller, organization_id)?;
                 ask::ListMembers::reply(self.cluster.read(|state| members_of(state, organization_id)))
             }
-            MemberVerb::SetAccess(set) => ask::SetAccess::reply(self.set_access(caller, set).await?),
-            MemberVerb::RemoveMember(remove) => {
+            MemberOp::SetAccess(set) => ask::SetAccess::reply(self.set_access(caller, set).await?),
+            MemberOp::RemoveMember(remove) => {
                 ask::RemoveMember::reply(self.remove_member(caller, remove).await?)
             }
-            MemberVerb::ListRoles(ask::ListRoles { organization_id }) => {
+            MemberOp::ListRoles(ask::ListRoles { organization_id }) => {
                 self.belongs(caller, organization_id)?;
                 ask::ListRoles::reply(self.cluster.read(|state| roles_of(state, organization_id)))
             }
-            MemberVerb::PutRole(put) => ask::PutRole::reply(self.put_role(caller, put).await?),
-            MemberVerb::DeleteRole(ask::DeleteRole { organization_id, role_id }) => {
+            MemberOp::PutRole(put) => ask::PutRole::reply(self.put_role(caller, put).await?),
+            MemberOp::DeleteRole(ask::DeleteRole { organization_id, role_id }) => {
                 self.owns(caller, organization_id)?;
                 if built_in_role(role_id).is_some() {
-                    return Err(VerbError::BadRequest("built-in roles stay as they are".into()));
+                    return Err(OpError::BadRequest("built-in roles stay as they are".into()));
                 }
                 self.propose(ClusterCommand::DeleteRole { role_id, organization_id }).await?;
                 info!(%organization_id, %role_id, by = caller.key_name, "role deleted");
                 ask::DeleteRole::reply(())
             }
-            MemberVerb::ListInvitations(ask::ListInvitations { organization_id }) => {
+            MemberOp::ListInvitations(ask::ListInvitations { organization_id }) => {
                 self.belongs(caller, organization_id)?;
                 ask::ListInvitations::reply(self.invitations_to(organization_id))
             }
-            MemberVerb::Invite(invite) => ask::Invite::reply(self.invite(caller, invite).await?),
-            MemberVerb::ReviseInvitation(revise) => {
+            MemberOp::Invite(invite) => ask::Invite::reply(self.invite(caller, invite).await?),
+            MemberOp::ReviseInvitation(revise) => {
                 ask::ReviseInvitation::reply(self.revise_invitation(caller, revise).await?)
             }
-            MemberVerb::CancelInvitation(cancel) => {
+            MemberOp::CancelInvitation(cancel) => {
                 ask::CancelInvitation::reply(self.cancel_invitation(caller, cancel).await?)
             }
-            MemberVerb::ListOwnInvitations(_) => ask::ListOwnInvitations::reply(self.invitations_for(caller)),
-            MemberVerb::AcceptInvitation(ask::AcceptInvitation { invitation_id }) => {
+            MemberOp::ListOwnInvitations(_) => ask::ListOwnInvitations::reply(self.invitations_for(caller)),
+            MemberOp::AcceptInvitation(ask::AcceptInvitation { invitation_id }) => {
                 ask::AcceptInvitation::reply(self.accept_invitation(caller, invitation_id).await?)
             }
-            MemberVerb::DeclineInvitation(ask::DeclineInvitation { invitation_id }) => {
+            MemberOp::DeclineInvitation(ask::DeclineInvitation { invitation_id }) => {
                 ask::DeclineInvitation::reply(self.decline_invitation(caller, invitation_id).await?)
             }
-            MemberVerb::ReadInvitation(ask::ReadInvitation { token }) => {
+            MemberOp::ReadInvitation(ask::ReadInvitation { token }) => {
                 ask::ReadInvitation::reply(self.invitation_by(&token)?)
             }
-            MemberVerb::RedeemInvitation(redeem) => {
+            MemberOp::RedeemInvitation(redeem) => {
                 ask::RedeemInvitation::reply(self.redeem_invitation(caller, redeem).await?)
             }
         })
     }
 
-    pub(crate) fn belongs(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), VerbError> {
+    pub(crate) fn belongs(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), OpError> {
         belongs(&self.cluster, caller, organization_id)
     }
 
-    pub(crate) fn owns(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), VerbError> {
+    pub(crate) fn owns(&self, caller: &Caller, organization_id: OrganizationId) -> Result<(), OpError> {
         owns(&self.cluster, caller, organization_id)
     }
 
@@ -96,7 +96,7 @@ impl MemberVerbs {
         caller: &Caller,
         organization_id: OrganizationId,
         user_id: UserId,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         self.owns(caller, organization_id)?;
         let is_above = self.cluster.read(|state| {
             let administers = state.api_keys.values().any(|key| {
@@ -106,13 +106,13 @@ impl MemberVerbs {
         });
         match is_above {
             false => Ok(()),
-            true => Err(VerbError::Forbidden(
+            true => Err(OpError::Forbidden(
                 "they administer the cluster, so only administrators may do that".into(),
             )),
         }
     }
 
-    async fn set_access(&self, caller: &Caller, set: ask::SetAccess) -> Result<MemberView, VerbError> {
+    async fn set_access(&self, caller: &Caller, set: ask::SetAccess) -> Result<MemberView, OpError> {
         let ask::SetAccess { organization_id, user_id, role, role_ids } = set;
         self.may_decide(caller, organization_id, user_id)?;
         let now_ms = now_ms();
@@ -124,7 +124,7 @@ impl MemberVerbs {
         members.find(|member| member.user_id == user_id).ok_or_else(no_member)
     }
 
-    async fn remove_member(&self, caller: &Caller, remove: ask::RemoveMember) -> Result<(), VerbError> {
+    async fn remove_member(&self, caller: &Caller, remove: ask::RemoveMember) -> Result<(), OpError> {
         let ask::RemoveMember { organization_id, user_id } = remove;
         let user_id = match user_id {
             Some(user_id) if user_id != caller.user_id => {
@@ -134,7 +134,7 @@ impl MemberVerbs {
             // A program's key must not end what its user has.
             _ if !is_login(caller) && !caller.may(Permission::ManageApiKeys) => {
                 let why = format!("the API key needs the permission {}", Permission::ManageApiKeys);
-                return Err(VerbError::Forbidden(why));
+                return Err(OpError::Forbidden(why));
             }
             _ => {
                 self.belongs(caller, organization_id)?;
@@ -147,21 +147,21 @@ impl MemberVerbs {
         Ok(())
     }
 
-    async fn put_role(&self, caller: &Caller, put: ask::PutRole) -> Result<RoleView, VerbError> {
+    async fn put_role(&self, caller: &Caller, put: ask::PutRole) -> Result<RoleView, OpError> {
         let ask::PutRole { organization_id, role_id, name, description, permissions } = put;
         self.owns(caller, organization_id)?;
         let now_ms = now_ms();
         let created_at_ms = match role_id {
             None => now_ms,
             Some(role_id) if built_in_role(role_id).is_some() => {
-                return Err(VerbError::BadRequest("built-in roles stay as they are".into()));
+                return Err(OpError::BadRequest("built-in roles stay as they are".into()));
             }
             Some(role_id) => {
                 let known = |role: &&RoleRecord| role.organization_id == organization_id;
                 let known = self
                     .cluster
                     .read(|state| state.roles.get(&role_id).filter(known).map(|role| role.created_at_ms));
-                known.ok_or_else(|| VerbError::NotFound(format!("Role {role_id} not found")))?
+                known.ok_or_else(|| OpError::NotFound(format!("Role {role_id} not found")))?
             }
         };
         let role_id = role_id.unwrap_or_else(Uuid::new_v4);
@@ -178,15 +178,15 @@ impl MemberVerbs {
         Ok(own_role(role_id, &role))
     }
 
-    pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), VerbError> {
+    pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), OpError> {
         self.cluster.require(Feature::Members, "knows no members")?;
         match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
             ClusterOutcome::Rejected(ClusterRejection::NotFound) => Err(no_member()),
             ClusterOutcome::Rejected(rejection @ ClusterRejection::RoleUnknown(_)) => {
-                Err(VerbError::BadRequest(rejection.to_string()))
+                Err(OpError::BadRequest(rejection.to_string()))
             }
-            ClusterOutcome::Rejected(rejection) => Err(VerbError::Conflict(rejection.to_string())),
+            ClusterOutcome::Rejected(rejection) => Err(OpError::Conflict(rejection.to_string())),
         }
     }
 }
@@ -196,14 +196,14 @@ pub(crate) fn belongs(
     cluster: &ClusterGroup,
     caller: &Caller,
     organization_id: OrganizationId,
-) -> Result<(), VerbError> {
+) -> Result<(), OpError> {
     let may_see = caller.organization_id == organization_id
         || cluster.read(|state| {
             may_administer(state, caller) && state.organizations.contains_key(&organization_id)
         });
     match may_see {
         true => Ok(()),
-        false => Err(VerbError::Forbidden(format!(
+        false => Err(OpError::Forbidden(format!(
             "Invalid authentication context: you act for another organization than {organization_id}"
         ))),
     }
@@ -214,16 +214,16 @@ pub(crate) fn owns(
     cluster: &ClusterGroup,
     caller: &Caller,
     organization_id: OrganizationId,
-) -> Result<(), VerbError> {
+) -> Result<(), OpError> {
     belongs(cluster, caller, organization_id)?;
     match caller.permissions.is_none() {
         true => Ok(()),
-        false => Err(VerbError::Forbidden("only owners of the organization may do that".into())),
+        false => Err(OpError::Forbidden("only owners of the organization may do that".into())),
     }
 }
 
-fn no_member() -> VerbError {
-    VerbError::NotFound("the organization has no such member, role or invitation".into())
+fn no_member() -> OpError {
+    OpError::NotFound("the organization has no such member, role or invitation".into())
 }
 
 /// Also those who have only keys, by the name of their first one.

@@ -11,9 +11,9 @@ use atoll_ops::sandboxes::{SetQuota, UsageOfRegion};
 use atoll_ops::*;
 use futures_util::future::join_all;
 
-use crate::cluster::ClusterVerbs;
+use crate::cluster::ClusterHandler;
 use crate::plane::ControlPlane;
-use crate::region::{RegionVerbs, unavailable};
+use crate::region::{RegionHandler, unavailable};
 use crate::requirements::known_region;
 
 const LACKING: &str = "knows no quotas";
@@ -25,9 +25,9 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         organization_id: OrganizationId,
-    ) -> Result<Vec<RegionUsage>, VerbError> {
+    ) -> Result<Vec<RegionUsage>, OpError> {
         self.cluster.require(Feature::Members, LACKING)?;
-        let mut all = self.region_verbs.usage(caller, organization_id).await?;
+        let mut all = self.region_handler.usage(caller, organization_id).await?;
         let others = self.other_regions();
         let ask = UsageOfRegion { organization_id };
         let asked = others
@@ -45,10 +45,10 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         set: SetQuota,
-    ) -> Result<Vec<RegionUsage>, VerbError> {
+    ) -> Result<Vec<RegionUsage>, OpError> {
         self.cluster.require(Feature::Members, LACKING)?;
-        self.cluster_verbs.administrator(caller)?;
-        self.cluster_verbs.must_be_there(set.organization_id).await?;
+        self.cluster_handler.administrator(caller)?;
+        self.cluster_handler.must_be_there(set.organization_id).await?;
         let regions = match &set.region {
             Some(region) => {
                 known_region(&self.cluster, region)?;
@@ -66,8 +66,8 @@ impl ControlPlane {
     }
 }
 
-impl ClusterVerbs {
-    pub(crate) async fn default_quota(&self, change: QuotaChange) -> Result<Quota, VerbError> {
+impl ClusterHandler {
+    pub(crate) async fn default_quota(&self, change: QuotaChange) -> Result<Quota, OpError> {
         if change != QuotaChange::default() {
             self.cluster.require(Feature::DefaultQuota, "knows no default quota")?;
             self.propose(ClusterCommand::ChangeDefaultQuota { change }).await?;
@@ -77,12 +77,12 @@ impl ClusterVerbs {
     }
 }
 
-impl RegionVerbs {
+impl RegionHandler {
     pub(crate) async fn usage(
         &self,
         caller: &Caller,
         organization_id: OrganizationId,
-    ) -> Result<Vec<RegionUsage>, VerbError> {
+    ) -> Result<Vec<RegionUsage>, OpError> {
         self.may_see_use(caller, organization_id)?;
         self.linearize().await?;
         Ok(vec![self.usage_now(&self.region, organization_id)])
@@ -92,12 +92,12 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         organization_id: OrganizationId,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         let is_theirs = caller.organization_id == organization_id;
         if is_theirs || self.cluster.read(|state| may_administer(state, caller)) {
             return Ok(());
         }
-        Err(VerbError::Forbidden("your API key belongs to another organization".into()))
+        Err(OpError::Forbidden("your API key belongs to another organization".into()))
     }
 
     fn usage_now(&self, region: &RegionName, organization_id: OrganizationId) -> RegionUsage {
@@ -114,9 +114,9 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         set: SetQuota,
-    ) -> Result<Vec<RegionUsage>, VerbError> {
+    ) -> Result<Vec<RegionUsage>, OpError> {
         if !self.cluster.read(|state| may_administer(state, caller)) {
-            return Err(VerbError::Forbidden("only administrators of the cluster set quotas".into()));
+            return Err(OpError::Forbidden("only administrators of the cluster set quotas".into()));
         }
         let SetQuota { organization_id, region: _, change } = set;
         let stays = self.cluster.supports(Feature::DefaultQuota);

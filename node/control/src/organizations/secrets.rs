@@ -1,4 +1,4 @@
-//! Verbs on secrets, and the ids of those that a sandbox is to use.
+//! Operations on secrets, and the ids of those that a sandbox is to use.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +12,19 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, SecretRecord};
 use atoll_consensus::state::region::RegionCommand;
 use atoll_ops::sandboxes::SetSecrets;
-use atoll_ops::{Password, SandboxView, SecretWish, VerbError};
+use atoll_ops::{OpError, Password, SandboxView, SecretSpec};
 use uuid::Uuid;
 
-use crate::catalogue::{CatalogueVerbs, rejected};
-use crate::region::{RegionVerbs, unavailable};
+use crate::catalogue::{CatalogueHandler, rejected};
+use crate::region::{RegionHandler, unavailable};
 
 /// Somebody else may change the same at the same time.
 const TRIES_MAX: usize = 10;
 const LINES: &str = "value has a line break or another control character, which no header can hold; for one that is only \
      sent in bodies, set everywhere to true";
 
-impl CatalogueVerbs {
-    pub(crate) async fn list_secrets(&self, caller: &Caller) -> Result<Vec<(Uuid, SecretRecord)>, VerbError> {
+impl CatalogueHandler {
+    pub(crate) async fn list_secrets(&self, caller: &Caller) -> Result<Vec<(Uuid, SecretRecord)>, OpError> {
         self.linearize().await?;
         Ok(self.cluster.read(|state| {
             state.secrets_of(caller.organization_id).map(|(id, secret)| (*id, secret.clone())).collect()
@@ -35,11 +35,11 @@ impl CatalogueVerbs {
         &self,
         caller: &Caller,
         secret_id: Uuid,
-    ) -> Result<(Uuid, SecretRecord), VerbError> {
+    ) -> Result<(Uuid, SecretRecord), OpError> {
         self.linearize().await?;
         let own = |secret: &&SecretRecord| secret.organization_id == caller.organization_id;
         let found = self.cluster.read(|state| state.secrets.get(&secret_id).filter(own).cloned());
-        let secret = found.ok_or_else(|| VerbError::NotFound(format!("Secret {secret_id} not found")))?;
+        let secret = found.ok_or_else(|| OpError::NotFound(format!("Secret {secret_id} not found")))?;
         Ok((secret_id, secret))
     }
 
@@ -47,10 +47,10 @@ impl CatalogueVerbs {
         &self,
         caller: &Caller,
         name: String,
-        wish: SecretWish,
-    ) -> Result<(Uuid, SecretRecord), VerbError> {
-        let SecretWish { value, description, hosts, everywhere } = wish;
-        let value = value.ok_or_else(|| VerbError::BadRequest("value is required".into()))?;
+        params: SecretSpec,
+    ) -> Result<(Uuid, SecretRecord), OpError> {
+        let SecretSpec { value, description, hosts, everywhere } = params;
+        let value = value.ok_or_else(|| OpError::BadRequest("value is required".into()))?;
         let (secret_id, now_ms) = (Uuid::new_v4(), now_ms());
         let secret = SecretRecord {
             organization_id: caller.organization_id,
@@ -65,18 +65,18 @@ impl CatalogueVerbs {
             updated_at_ms: now_ms,
         };
         let made = self.put_secret(secret_id, None, secret, Some(value)).await?;
-        made.ok_or_else(|| VerbError::Internal("a new secret's id is taken".into()))
+        made.ok_or_else(|| OpError::Internal("a new secret's id is taken".into()))
     }
 
     pub(crate) async fn update_secret(
         &self,
         caller: &Caller,
         secret_id: Uuid,
-        wish: SecretWish,
-    ) -> Result<(Uuid, SecretRecord), VerbError> {
+        params: SecretSpec,
+    ) -> Result<(Uuid, SecretRecord), OpError> {
         for _ in 0..TRIES_MAX {
             let (_, before) = self.secret(caller, secret_id).await?;
-            let SecretWish { value, description, hosts, everywhere } = wish.clone();
+            let SecretSpec { value, description, hosts, everywhere } = params.clone();
             let value = value.or_else(|| opened(&self.secrets.now(), secret_id, &before).map(Password));
             let key = Some(before.sealed_key.clone());
             let secret = SecretRecord {
@@ -90,7 +90,7 @@ impl CatalogueVerbs {
                 return Ok(updated);
             }
         }
-        Err(VerbError::Conflict("the secret is being changed by others, too: try again".into()))
+        Err(OpError::Conflict("the secret is being changed by others, too: try again".into()))
     }
 
     /// `value` is `None` if it is to stay as it is and cannot be read. Returns `None` if somebody else has changed the secret since it had the
@@ -101,11 +101,11 @@ impl CatalogueVerbs {
         mut before: Option<Vec<u8>>,
         mut secret: SecretRecord,
         value: Option<Password>,
-    ) -> Result<Option<(Uuid, SecretRecord)>, VerbError> {
+    ) -> Result<Option<(Uuid, SecretRecord)>, OpError> {
         self.cluster.require(Feature::Secrets, "knows no secrets")?;
         let has_lines = value.as_ref().is_some_and(|Password(value)| value.chars().any(char::is_control));
         if has_lines && !secret.everywhere {
-            return Err(VerbError::BadRequest(LINES.into()));
+            return Err(OpError::BadRequest(LINES.into()));
         }
         self.ensure_authority_seed().await?;
         loop {
@@ -132,7 +132,7 @@ impl CatalogueVerbs {
         }
     }
 
-    async fn ensure_authority_seed(&self) -> Result<(), VerbError> {
+    async fn ensure_authority_seed(&self) -> Result<(), OpError> {
         for _ in 0..TRIES_MAX {
             // In this order: a seed that was sealed anew in between is then not taken for one that nobody can open.
             let before = self.cluster.read(|state| state.authority_seed.clone());
@@ -146,26 +146,26 @@ impl CatalogueVerbs {
             put.map_err(unavailable)?;
             self.linearize().await?;
         }
-        Err(VerbError::Unavailable {
+        Err(OpError::Unavailable {
             message: "the cluster's secret is being replaced".into(),
             retry_after_s: 1,
         })
     }
 
-    pub(crate) async fn delete_secret(&self, caller: &Caller, secret_id: Uuid) -> Result<(), VerbError> {
+    pub(crate) async fn delete_secret(&self, caller: &Caller, secret_id: Uuid) -> Result<(), OpError> {
         self.secret(caller, secret_id).await?;
         let organization_id = caller.organization_id;
         self.propose(ClusterCommand::DeleteSecret { secret_id, organization_id }).await
     }
 }
 
-impl RegionVerbs {
+impl RegionHandler {
     /// The ids of secrets that are given by name, by the variables that stand for them.
     pub(crate) async fn secrets_named(
         &self,
         caller: &Caller,
         names: &BTreeMap<String, String>,
-    ) -> Result<BTreeMap<String, Uuid>, VerbError> {
+    ) -> Result<BTreeMap<String, Uuid>, OpError> {
         if names.is_empty() {
             return Ok(BTreeMap::new());
         }
@@ -187,7 +187,7 @@ impl RegionVerbs {
         }
         // It may have been made on another node a moment ago.
         self.cluster.linearize().await.map_err(unavailable)?;
-        look().map_err(|name| VerbError::BadRequest(format!("secrets: there is no secret named {name:?}")))
+        look().map_err(|name| OpError::BadRequest(format!("secrets: there is no secret named {name:?}")))
     }
 
     /// Whether these were made so long ago that every node has heard of them.
@@ -198,21 +198,17 @@ impl RegionVerbs {
     }
 
     /// What goes through somebody else's proxy never passes the node's own, which puts in the values.
-    pub(crate) fn can_have_proxy(&self, egress: &Egress, has_secrets: bool) -> Result<(), VerbError> {
+    pub(crate) fn can_have_proxy(&self, egress: &Egress, has_secrets: bool) -> Result<(), OpError> {
         match &egress.proxy {
             None => Ok(()),
-            Some(_) if has_secrets => Err(VerbError::BadRequest(
+            Some(_) if has_secrets => Err(OpError::BadRequest(
                 "outboundProxyUrl cannot be used with secrets: their values are put into requests that leave directly".into(),
             )),
             Some(_) => Ok(self.cluster.require(Feature::OutboundProxies, "knows no outbound proxies")?),
         }
     }
 
-    pub(crate) async fn set_secrets(
-        &self,
-        caller: &Caller,
-        set: SetSecrets,
-    ) -> Result<SandboxView, VerbError> {
+    pub(crate) async fn set_secrets(&self, caller: &Caller, set: SetSecrets) -> Result<SandboxView, OpError> {
         let SetSecrets { sandbox, secrets } = set;
         let secrets = self.secrets_named(caller, &secrets).await?;
         if !secrets.is_empty() {
@@ -220,7 +216,7 @@ impl RegionVerbs {
             let node_id = view.record.placement.node_id;
             self.can_have_proxy(&view.record.spec.egress, true)?;
             if view.record.has_node() && self.peers.cannot_link(node_id) {
-                return Err(VerbError::BadRequest(format!("this sandbox can have no secrets: {NO_PROXY}")));
+                return Err(OpError::BadRequest(format!("this sandbox can have no secrets: {NO_PROXY}")));
             }
         }
         let command = |sandbox_id, _: &_| RegionCommand::SetSecrets { sandbox_id, secrets, now_ms: now_ms() };

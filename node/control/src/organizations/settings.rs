@@ -1,34 +1,30 @@
-//! Verbs on the settings of an organization.
+//! Operations on the settings of an organization.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::OrganizationId;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::OrganizationChange;
-use atoll_ops::{VerbError, cluster as ask};
+use atoll_ops::{OpError, cluster as ask};
 
-use crate::cluster::ClusterVerbs;
+use crate::cluster::ClusterHandler;
 use crate::sandboxes::telemetry;
 
-impl ClusterVerbs {
-    pub(crate) async fn set_collector(
-        &self,
-        caller: &Caller,
-        set: ask::SetCollector,
-    ) -> Result<(), VerbError> {
+impl ClusterHandler {
+    pub(crate) async fn set_collector(&self, caller: &Caller, set: ask::SetCollector) -> Result<(), OpError> {
         let ask::SetCollector { organization_id, endpoint, headers } = set;
         self.owner(caller, organization_id)?;
         let Some(endpoint) = endpoint else {
             return self.set(organization_id, OrganizationChange::Collector(None)).await;
         };
         let endpoint =
-            self.reach.url(&endpoint).map_err(|why| VerbError::BadRequest(format!("endpoint: {why}")))?;
+            self.reach.url(&endpoint).map_err(|why| OpError::BadRequest(format!("endpoint: {why}")))?;
         let secret = self.secrets.now();
         let collector = telemetry::collector(&secret, organization_id, &endpoint, &headers)
-            .map_err(VerbError::BadRequest)?;
+            .map_err(OpError::BadRequest)?;
         self.set(organization_id, OrganizationChange::Collector(Some(collector))).await?;
         if self.secrets.now().reveal() != secret.reveal() {
             let message = "the cluster's secret was replaced meanwhile: say it again".into();
-            return Err(VerbError::Unavailable { message, retry_after_s: 1 });
+            return Err(OpError::Unavailable { message, retry_after_s: 1 });
         }
         Ok(())
     }
@@ -38,7 +34,7 @@ impl ClusterVerbs {
         &self,
         caller: &Caller,
         set: ask::RequireIsolation,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         self.administrator(caller)?;
         self.set(set.organization_id, OrganizationChange::Isolation(set.isolation)).await
     }
@@ -47,22 +43,18 @@ impl ClusterVerbs {
         &self,
         caller: &Caller,
         set: ask::SetSshAuthorities,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         self.owner(caller, set.organization_id)?;
         self.set(set.organization_id, OrganizationChange::SshAuthorities(set.keys)).await
     }
 
     /// Not for owners: whoever has a name gets the requests for it, also those with keys for the API.
-    pub(crate) async fn give_domains(&self, caller: &Caller, set: ask::GiveDomains) -> Result<(), VerbError> {
+    pub(crate) async fn give_domains(&self, caller: &Caller, set: ask::GiveDomains) -> Result<(), OpError> {
         self.administrator(caller)?;
         self.set(set.organization_id, OrganizationChange::Domains(set.domains)).await
     }
 
-    async fn set(
-        &self,
-        organization_id: OrganizationId,
-        change: OrganizationChange,
-    ) -> Result<(), VerbError> {
+    async fn set(&self, organization_id: OrganizationId, change: OrganizationChange) -> Result<(), OpError> {
         self.cluster.require(Feature::OrganizationSettings, "does not know this setting")?;
         self.revise(organization_id, change).await
     }

@@ -10,28 +10,28 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ApiKeyRecord, ClusterCommand, OrganizationRecord, UserRecord};
 use atoll_ops::cluster::CreateUser;
-use atoll_ops::{NewApiKey, Password, VerbError};
+use atoll_ops::{NewApiKey, OpError, Password};
 use tracing::info;
 use uuid::Uuid;
 
-use crate::cluster::ClusterVerbs;
+use crate::cluster::ClusterHandler;
 use crate::region::unavailable;
 
-impl ClusterVerbs {
+impl ClusterHandler {
     /// Ids follow from the address, so two such requests make one user, and one that broke off can be repeated.
     pub(crate) async fn create_user(
         &self,
         caller: &Caller,
         create: CreateUser,
-    ) -> Result<NewApiKey, VerbError> {
+    ) -> Result<NewApiKey, OpError> {
         self.administrator(caller)?;
         self.cluster.require(Feature::Members, "knows no users")?;
-        let email = address(&create.email).map_err(VerbError::BadRequest)?;
+        let email = address(&create.email).map_err(OpError::BadRequest)?;
         self.cluster.linearize().await.map_err(unavailable)?;
         let (user_id, organization_id) = self.ids_for(&email);
         let has_key = |key: &ApiKeyRecord| key.user_id == user_id && key.organization_id == organization_id;
         if self.cluster.read(|state| state.api_keys.values().any(has_key)) {
-            return Err(VerbError::Conflict(format!(
+            return Err(OpError::Conflict(format!(
                 "{email} is a user already: `atoll key create NAME --organization {organization_id}` makes another key"
             )));
         }

@@ -1,4 +1,4 @@
-//! Verbs on the credentials for a sandbox: preview tokens, signing keys, SSH tokens.
+//! Operations on the credentials for a sandbox: preview tokens, signing keys, SSH tokens.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::SandboxId;
@@ -11,17 +11,17 @@ use atoll_consensus::state::region::{Issuer, RegionCommand};
 use atoll_ops::sandboxes as ask;
 use atoll_ops::*;
 
-use crate::region::{RegionVerbs, bad_request};
+use crate::region::{RegionHandler, bad_request};
 
 const SSH_EXPIRY_MINUTES_MAX: u64 = 60 * 24 * 30;
 
-impl RegionVerbs {
+impl RegionHandler {
     pub(crate) async fn preview_token(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
         port: u16,
-    ) -> Result<PreviewAccess, VerbError> {
+    ) -> Result<PreviewAccess, OpError> {
         let sandbox_id = self.found(caller, sandbox).await?.sandbox_id;
         let token = PreviewToken::derive(self.secrets.now().reveal(), sandbox_id);
         Ok(PreviewAccess { sandbox_id, port, token: token.reveal().to_owned() })
@@ -33,7 +33,7 @@ impl RegionVerbs {
         sandbox: &SandboxReference,
         port: u16,
         token: &str,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         let sandbox_id = self.found(caller, sandbox).await?.sandbox_id;
         let token: SignedPreviewToken = token.parse().map_err(bad_request)?;
         self.propose(RegionCommand::RevokePreviewToken { sandbox_id, port, token_hash: token.hash() }).await
@@ -43,7 +43,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         self.cluster.require(Feature::SandboxTokens, "ends signed previews one by one only")?;
         let sandbox_id = self.found(caller, sandbox).await?.sandbox_id;
         self.propose(RegionCommand::RevokePreviewTokens { sandbox_id, now_ms: now_ms() }).await
@@ -54,7 +54,7 @@ impl RegionVerbs {
         caller: &Caller,
         sandbox: SandboxReference,
         token: Option<&str>,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let token = token.map(str::parse::<SshToken>).transpose().map_err(bad_request)?;
         let token_hash = token.map(|token| token.hash());
         let command = |sandbox_id, _: &_| RegionCommand::RevokeSshTokens { sandbox_id, token_hash };
@@ -67,7 +67,7 @@ impl RegionVerbs {
         sandbox: SandboxReference,
         port: u16,
         expires_in_s: u64,
-    ) -> Result<SignedPreview, VerbError> {
+    ) -> Result<SignedPreview, OpError> {
         let view = self.found_to_change(caller, &sandbox).await?;
         let token = SignedPreviewToken::from_random(view.sandbox_id.region(), rand::random());
         self.propose(RegionCommand::IssuePreviewToken {
@@ -87,7 +87,7 @@ impl RegionVerbs {
         Some(Issuer { organization_id: caller.organization_id, user_id: caller.user_id })
     }
 
-    fn all_know_signing_keys(&self) -> Result<(), VerbError> {
+    fn all_know_signing_keys(&self) -> Result<(), OpError> {
         Ok(self.cluster.require(Feature::SigningKeys, "knows no signed links to files")?)
     }
 
@@ -95,7 +95,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<Password, VerbError> {
+    ) -> Result<Password, OpError> {
         self.all_know_signing_keys()?;
         let view = self.found(caller, sandbox).await?;
         let version = view.record.signing_key_version.saturating_add(1);
@@ -112,7 +112,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<Password, VerbError> {
+    ) -> Result<Password, OpError> {
         self.all_know_signing_keys()?;
         let view = self.found(caller, sandbox).await?;
         Ok(self.key_of(view.sandbox_id, view.record.signing_key_version))
@@ -122,7 +122,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         grant: ask::GrantAccess,
-    ) -> Result<Password, VerbError> {
+    ) -> Result<Password, OpError> {
         self.cluster.require(Feature::SandboxTokens, "knows no sandbox tokens")?;
         let ask::GrantAccess { sandbox, operations, ports, expires_at_ms } = grant;
         let view = self.found(caller, &sandbox).await?;
@@ -135,7 +135,7 @@ impl RegionVerbs {
         };
         let secret = signing_secret(&self.secrets.now());
         let token = SandboxToken::sign(&secret, view.record.signing_key_version, &claims);
-        Ok(Password(token.map_err(|error| VerbError::Internal(error.to_string()))?.reveal().to_owned()))
+        Ok(Password(token.map_err(|error| OpError::Internal(error.to_string()))?.reveal().to_owned()))
     }
 
     fn key_of(&self, sandbox_id: SandboxId, version: u32) -> Password {
@@ -147,9 +147,9 @@ impl RegionVerbs {
         caller: &Caller,
         sandbox: SandboxReference,
         expires_in_minutes: u64,
-    ) -> Result<SshAccess, VerbError> {
+    ) -> Result<SshAccess, OpError> {
         if !(1..=SSH_EXPIRY_MINUTES_MAX).contains(&expires_in_minutes) {
-            return Err(VerbError::BadRequest(format!(
+            return Err(OpError::BadRequest(format!(
                 "expiresInMinutes must be 1 to {SSH_EXPIRY_MINUTES_MAX}"
             )));
         }
@@ -174,7 +174,7 @@ impl RegionVerbs {
         })
     }
 
-    pub(crate) async fn validate_ssh(&self, caller: &Caller, token: &str) -> Result<SshValidity, VerbError> {
+    pub(crate) async fn validate_ssh(&self, caller: &Caller, token: &str) -> Result<SshValidity, OpError> {
         let Ok(token) = token.parse::<SshToken>() else {
             return Ok(SshValidity { sandbox_id: None });
         };

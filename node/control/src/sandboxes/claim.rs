@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use tracing::{info, warn};
 use uuid::Uuid;
 
-use crate::region::{RegionVerbs, rejected, unavailable};
+use crate::region::{RegionHandler, rejected, unavailable};
 
 /// Maximum members tried when other creates claim them first.
 const CLAIM_ATTEMPTS_MAX: usize = 4;
@@ -50,14 +50,14 @@ impl Drop for Picked<'_> {
     }
 }
 
-impl RegionVerbs {
+impl RegionHandler {
     /// Claims a member for a create. `None` if none fits or the claim failed, so that a new sandbox must be created.
     pub(crate) async fn claim(
         &self,
         organization_id: OrganizationId,
         asked: &SandboxSpec,
         sandbox: &(dyn Fn(SandboxId) -> NewSandbox + Sync),
-    ) -> Result<Option<SandboxView>, VerbError> {
+    ) -> Result<Option<SandboxView>, OpError> {
         let pool = |state: &atoll_consensus::state::cluster::ClusterState| {
             state.warm_pool_for(organization_id, &asked.snapshot, &self.region)
         };
@@ -121,7 +121,7 @@ impl RegionVerbs {
                 }
                 ClaimAnswer::Failed(reason) => {
                     warn!(%sandbox_id, %node_id, reason, took_us, "claimed sandbox is not what was asked for, making one");
-                    self.wish(sandbox_id, Desired::Deleted).await?;
+                    self.set_desired(sandbox_id, Desired::Deleted).await?;
                     Ok(None)
                 }
             };

@@ -29,7 +29,7 @@ use super::queue::NotPlaced;
 use super::resources::ends_after;
 use crate::organizations::secrets::NO_PROXY;
 use crate::plane::not_found;
-use crate::region::{RegionVerbs, SETTLE_DEADLINE, rejected, unavailable};
+use crate::region::{RegionHandler, SETTLE_DEADLINE, rejected, unavailable};
 use crate::volumes::BESIDE_VOLUMES;
 use crate::volumes::buckets::NO_CLIENT;
 
@@ -42,12 +42,12 @@ pub(crate) const LOOKS_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 const AUTO_STOP_MINUTES: u32 = 15;
 
-impl RegionVerbs {
+impl RegionHandler {
     pub(crate) async fn create(
         &self,
         caller: &Caller,
         create: CreateSandbox,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         if let Some(request) = create.request {
             self.cluster.require(Feature::SandboxTokens, "does not recognize a repeated create")?;
             if let Some(sandbox_id) = self.created_by(caller, request) {
@@ -65,7 +65,7 @@ impl RegionVerbs {
             secrets: self.secrets_named(caller, &create.secrets).await?,
         };
         let (snapshot_name, snapshot) = match &create.build {
-            Some(wish) => self.build(caller, wish).await?,
+            Some(params) => self.build(caller, params).await?,
             None => self.snapshot(caller, create.snapshot.as_deref()).await?,
         };
         let used = snapshot.key(&snapshot_name);
@@ -79,7 +79,7 @@ impl RegionVerbs {
         };
         match (created, request) {
             // The same request may have been carried out through another node a moment ago.
-            (Err(error @ VerbError::Conflict(_)), Some(request)) => {
+            (Err(error @ OpError::Conflict(_)), Some(request)) => {
                 self.linearize().await?;
                 match self.created_by(caller, request) {
                     Some(sandbox_id) => self.made(sandbox_id).await,
@@ -101,9 +101,9 @@ impl RegionVerbs {
         with: Surroundings,
         snapshot_name: String,
         snapshot: SnapshotRecord,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let Surroundings { linked_to, mounts, secrets } = with;
-        let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| VerbError::Unavailable {
+        let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
             message: format!("region {} is being founded", self.region),
             retry_after_s: 1,
         })?;
@@ -119,7 +119,7 @@ impl RegionVerbs {
             .is_ok_and(|asked| asked.is_some_and(|asked| asked < snapshot.isolation))
         {
             let message = format!("sandboxes of {snapshot_name} run on gVisor: leave {ISOLATION} out");
-            return Err(VerbError::BadRequest(message));
+            return Err(OpError::BadRequest(message));
         }
         let patience = self.patience(caller, &create);
         let unbuilt = (snapshot.state != SnapshotState::Active).then_some(snapshot.id);
@@ -139,7 +139,7 @@ impl RegionVerbs {
         {
             let message =
                 format!("the node of {what} has no rclone, which mounts buckets (`apt install rclone`)");
-            return Err(VerbError::BadRequest(message));
+            return Err(OpError::BadRequest(message));
         }
         if !mounts.is_empty() {
             spec.volumes = Volumes::Mounted(mounts);
@@ -153,7 +153,7 @@ impl RegionVerbs {
             .map(|mount| &mount.path)
             .chain(create.buckets.iter().map(|bucket| &bucket.mount.path));
         if spec.docker && paths.any(|path| std::path::Path::new(path).starts_with(DOCKER_DATA)) {
-            return Err(VerbError::BadRequest(format!(
+            return Err(OpError::BadRequest(format!(
                 "{DOCKER_DATA} is Docker's own in this sandbox: mount it elsewhere"
             )));
         }
@@ -230,7 +230,7 @@ impl RegionVerbs {
         at: Where,
         patience: Option<u32>,
         sandbox: impl Fn(SandboxId) -> NewSandbox,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let sandbox_id = SandboxId::new(ordinal, rand::random());
         let new = NewSandbox { node_id: at.node_id(), ..sandbox(sandbox_id) };
         self.let_others_first().await;
@@ -256,7 +256,7 @@ impl RegionVerbs {
     }
 
     /// Waits for a new sandbox to run or fail.
-    pub(crate) async fn made(&self, sandbox_id: SandboxId) -> Result<SandboxView, VerbError> {
+    pub(crate) async fn made(&self, sandbox_id: SandboxId) -> Result<SandboxView, OpError> {
         let view = self.settled(sandbox_id, SETTLE_DEADLINE, |record| {
             // One that was stopped meanwhile, or long ago, gets no further.
             matches!(record.phase, Phase::Running | Phase::Failed { .. })
@@ -264,7 +264,7 @@ impl RegionVerbs {
         });
         let view = view
             .await?
-            .ok_or_else(|| VerbError::Conflict(format!("sandbox {sandbox_id} was deleted meanwhile")))?;
+            .ok_or_else(|| OpError::Conflict(format!("sandbox {sandbox_id} was deleted meanwhile")))?;
         info!(%sandbox_id, node_id = %view.record.placement.node_id, phase = ?view.record.phase, "created");
         Ok(view)
     }
@@ -290,9 +290,9 @@ impl RegionVerbs {
             match at {
                 Where::WithSecrets(_) => {
                     let message = format!("no sandbox can have secrets here: {NO_PROXY}");
-                    return Err(VerbError::BadRequest(message).into());
+                    return Err(OpError::BadRequest(message).into());
                 }
-                Where::WithBuckets(_) => return Err(VerbError::BadRequest(NO_CLIENT.into()).into()),
+                Where::WithBuckets(_) => return Err(OpError::BadRequest(NO_CLIENT.into()).into()),
                 Where::Near(_) | Where::Beside(..) => {}
             }
         }
@@ -321,7 +321,7 @@ impl RegionVerbs {
             }
         }
         let message = format!("{PLACE_ATTEMPTS_MAX} nodes refused the sandbox in turn; try again");
-        Err(NotPlaced::Full(VerbError::NoRoom(message)))
+        Err(NotPlaced::Full(OpError::NoRoom(message)))
     }
 
     /// The node to try next. This node, or another, may have been restarted a moment ago: then that is waited for.
@@ -352,7 +352,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         name: Option<&str>,
-    ) -> Result<(String, SnapshotRecord), VerbError> {
+    ) -> Result<(String, SnapshotRecord), OpError> {
         let name = name.unwrap_or(&self.default_snapshot);
         let look = || {
             self.cluster.read(|state| {
@@ -366,10 +366,10 @@ impl RegionVerbs {
         }
         // It may have been made or activated on another node a moment ago.
         self.cluster.linearize().await.map_err(unavailable)?;
-        let found = look().ok_or_else(|| VerbError::NotFound(format!("Snapshot {name} not found")))?;
+        let found = look().ok_or_else(|| OpError::NotFound(format!("Snapshot {name} not found")))?;
         match why_not(&found) {
             None => Ok(found),
-            Some(why_not) => Err(VerbError::BadRequest(why_not)),
+            Some(why_not) => Err(OpError::BadRequest(why_not)),
         }
     }
 
@@ -387,11 +387,11 @@ pub(crate) fn isolation_of(
     cluster: &ClusterGroup,
     caller: &Caller,
     create: &CreateSandbox,
-) -> Result<Isolation, VerbError> {
+) -> Result<Isolation, OpError> {
     let required = cluster.read(|state| state.required_isolation(caller.organization_id));
-    let isolation = Isolation::of_labels(&create.labels).map_err(VerbError::BadRequest)?.unwrap_or(required);
+    let isolation = Isolation::of_labels(&create.labels).map_err(OpError::BadRequest)?.unwrap_or(required);
     if isolation < required {
-        return Err(VerbError::Forbidden(format!(
+        return Err(OpError::Forbidden(format!(
             "your organization's sandboxes run on gVisor: leave {ISOLATION} out"
         )));
     }
@@ -449,10 +449,10 @@ impl Where {
             let message = format!(
                 "no node here has gVisor, which the label {ISOLATION} or {DOCKER}, the snapshot's class or the organization asks for"
             );
-            return VerbError::BadRequest(message).into();
+            return OpError::BadRequest(message).into();
         }
         let Some((PassedOver { name, reason, .. }, what)) = node else {
-            return NotPlaced::Full(VerbError::NoRoom(why_not.to_string()));
+            return NotPlaced::Full(OpError::NoRoom(why_not.to_string()));
         };
         let message =
             format!("the sandbox must run on {name}, beside {what}, and that node cannot take it: {reason}");
@@ -462,8 +462,8 @@ impl Where {
             | Reason::Memory { .. }
             | Reason::Disk { .. }
             | Reason::Full { .. }
-            | Reason::NoGvisor => VerbError::Conflict(message),
-            _ => VerbError::NoRoom(message),
+            | Reason::NoGvisor => OpError::Conflict(message),
+            _ => OpError::NoRoom(message),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Verbs on a sandbox's disk: snapshot, fork, archive and restore. The owner captures the disk; the verbs request that
+//! Operations on a sandbox's disk: snapshot, fork, archive and restore. The owner captures the disk; the operations request that
 //! and wait for the result in the local replica.
 
 use std::time::Duration;
@@ -12,11 +12,11 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::place::Needs;
 use atoll_consensus::state::region::{Disk, Intervals, MemoryWish, NewSandbox, RegionCommand, SandboxRecord};
-use atoll_ops::{SandboxReference, SandboxView, VerbError, sandboxes as ask};
+use atoll_ops::{OpError, SandboxReference, SandboxView, sandboxes as ask};
 use tracing::info;
 
 use crate::plane::not_found;
-use crate::region::{RegionVerbs, unavailable};
+use crate::region::{RegionHandler, unavailable};
 
 /// Requests return after this even if the disk is not captured yet, which the sandbox's state then shows.
 const TAKEN_DEADLINE: Duration = Duration::from_secs(30);
@@ -29,31 +29,31 @@ const NAMED_MAX: usize = 3;
 /// Maximum ancestors returned for one sandbox.
 const ANCESTORS_MAX: usize = 1_000;
 
-impl RegionVerbs {
+impl RegionHandler {
     pub(crate) async fn snapshot_of(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
         name: String,
         memory: Option<bool>,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let view = self.reachable(caller, sandbox).await?;
         // Whatever is mounted in it stays behind, and its programs would miss that.
         let mounts = !view.record.spec.volumes.mounted().is_empty() || !view.record.spec.buckets.is_empty();
         let memory = match memory {
-            Some(true) if !mounts => self.memory_wish(&view.record, None)?,
+            Some(true) if !mounts => self.memory_to_capture(&view.record, None)?,
             _ => MemoryWish::Nothing,
         };
         self.cluster.linearize().await.map_err(unavailable)?;
         if self.cluster.read(|state| snapshot_named(state, &view.record, &name)).is_some() {
-            return Err(VerbError::Conflict(format!("a snapshot named {name} exists already")));
+            return Err(OpError::Conflict(format!("a snapshot named {name} exists already")));
         }
         let (sandbox_id, id) = (view.sandbox_id, uuid::Uuid::new_v4());
         if let (Phase::Archived, Disk::Checkpoint(checkpoint)) = (&view.record.phase, &view.record.disk) {
             enter_snapshot(&self.cluster, sandbox_id, &view.record, id, &name, checkpoint, None)
                 .await
                 .map_err(unavailable)?
-                .map_err(VerbError::Conflict)?;
+                .map_err(OpError::Conflict)?;
             return Ok(view);
         }
         self.propose(RegionCommand::SnapshotSandbox { sandbox_id, id, name, now_ms: now_ms(), memory })
@@ -64,14 +64,14 @@ impl RegionVerbs {
         let view = settled.ok_or_else(|| not_found(sandbox))?;
         match is_ours(&view.record).and_then(|taken| taken.failure) {
             None => Ok(view),
-            Some(reason) => Err(VerbError::Unavailable {
+            Some(reason) => Err(OpError::Unavailable {
                 message: format!("the snapshot was not made: {reason}"),
                 retry_after_s: 1,
             }),
         }
     }
 
-    pub(crate) async fn fork(&self, caller: &Caller, fork: ask::Fork) -> Result<SandboxView, VerbError> {
+    pub(crate) async fn fork(&self, caller: &Caller, fork: ask::Fork) -> Result<SandboxView, OpError> {
         let ask::Fork { sandbox, name, request, memory } = fork;
         if let Some(request) = request {
             self.cluster.require(Feature::SandboxTokens, "does not recognize a repeated fork")?;
@@ -84,9 +84,9 @@ impl RegionVerbs {
             < self.cluster.read(|state| state.required_isolation(caller.organization_id))
         {
             let why = "your organization's new sandboxes run on gVisor, unlike this one: make a snapshot of it, and a sandbox of that";
-            return Err(VerbError::Forbidden(why.into()));
+            return Err(OpError::Forbidden(why.into()));
         }
-        let memory = self.memory_wish(&view.record, memory)?;
+        let memory = self.memory_to_capture(&view.record, memory)?;
         let near = self.beside_volumes(&view, view.record.placement.node_id);
         let (parent, record) = (view.sandbox_id, view.record);
         let sandbox_id = SandboxId::new(parent.region(), rand::random());
@@ -125,29 +125,29 @@ impl RegionVerbs {
             // Nobody could do anything with it but delete it.
             Phase::Failed { reason } if memory == MemoryWish::Everything && view.record.is_disk_awaited() => {
                 let message = format!("the sandbox was not forked: {reason}; {FORK_WITHOUT_MEMORY}");
-                self.wish(sandbox_id, Desired::Deleted).await?;
-                Err(VerbError::Conflict(message))
+                self.set_desired(sandbox_id, Desired::Deleted).await?;
+                Err(OpError::Conflict(message))
             }
             _ => Ok(view),
         }
     }
 
     /// What a fork or a snapshot is to get of a sandbox's memory. Only gVisor can copy that, and only the sandbox's node knows for sure whether it has that.
-    fn memory_wish(&self, parent: &SandboxRecord, asked: Option<bool>) -> Result<MemoryWish, VerbError> {
+    fn memory_to_capture(&self, parent: &SandboxRecord, asked: Option<bool>) -> Result<MemoryWish, OpError> {
         let has_memory = matches!(parent.phase, Phase::Running | Phase::Paused);
         if asked == Some(false) || !has_memory {
             return Ok(MemoryWish::Nothing);
         }
         if parent.spec.docker {
             let refusal = "the memory of a sandbox with Docker cannot be copied: leave memory out".to_owned();
-            return asked.map_or(Ok(MemoryWish::Nothing), |_| Err(VerbError::Conflict(refusal)));
+            return asked.map_or(Ok(MemoryWish::Nothing), |_| Err(OpError::Conflict(refusal)));
         }
         let is_known = self.cluster.require(Feature::MemoryForks, "copies no memory");
         let node = |node_id: &NodeId| self.group.read(|state| state.nodes.get(node_id).cloned());
         let has_gvisor = node(&parent.placement.node_id).is_some_and(|node| !node.isolation.is_default());
         match asked {
             Some(true) if has_gvisor => Ok(is_known.map(|()| MemoryWish::Everything)?),
-            Some(true) => Err(VerbError::Conflict(format!(
+            Some(true) => Err(OpError::Conflict(format!(
                 "the sandbox shares the kernel of its node, which cannot copy memory: {FORK_WITHOUT_MEMORY}"
             ))),
             _ if has_gvisor && is_known.is_ok() => Ok(MemoryWish::WhatCanBeHad),
@@ -159,7 +159,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<Vec<SandboxView>, VerbError> {
+    ) -> Result<Vec<SandboxView>, OpError> {
         let parent = self.found(caller, sandbox).await?.sandbox_id;
         let forks = self.group.read(|state| {
             let forks =
@@ -173,7 +173,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<Vec<SandboxView>, VerbError> {
+    ) -> Result<Vec<SandboxView>, OpError> {
         let mut parent = self.found(caller, sandbox).await?.record.parent;
         let mut ancestors = Vec::new();
         while let Some(sandbox_id) = parent.take()
@@ -190,12 +190,12 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let view = self.reachable(caller, sandbox).await?;
         if view.record.desired == Desired::Archived {
-            return Err(VerbError::BadRequest("the sandbox is archived already".to_owned()));
+            return Err(OpError::BadRequest("the sandbox is archived already".to_owned()));
         }
-        self.wish(view.sandbox_id, Desired::Archived).await?;
+        self.set_desired(view.sandbox_id, Desired::Archived).await?;
         let settled = self
             .settled(view.sandbox_id, TAKEN_DEADLINE, |record| {
                 record.is_archived() || record.desired != Desired::Archived
@@ -203,7 +203,7 @@ impl RegionVerbs {
             .await?;
         let view = settled.ok_or_else(|| not_found(sandbox))?;
         match &view.record.archive_failure {
-            Some(reason) if view.record.desired == Desired::Stopped => Err(VerbError::Unavailable {
+            Some(reason) if view.record.desired == Desired::Stopped => Err(OpError::Unavailable {
                 message: format!("the sandbox was not archived and is stopped as before: {reason}"),
                 retry_after_s: 5,
             }),
@@ -212,13 +212,13 @@ impl RegionVerbs {
     }
 
     /// Restores an archived sandbox on any node with room, preferably one that holds its disk.
-    pub(crate) async fn restore(&self, view: &SandboxView) -> Result<(), VerbError> {
+    pub(crate) async fn restore(&self, view: &SandboxView) -> Result<(), OpError> {
         let SandboxView { sandbox_id, record, .. } = view;
         let (sandbox_id, Disk::Checkpoint(checkpoint)) = (*sandbox_id, &record.disk) else {
-            return Err(VerbError::Conflict("the sandbox is being archived".to_owned()));
+            return Err(OpError::Conflict("the sandbox is being archived".to_owned()));
         };
         if !record.is_archived() {
-            return Err(VerbError::Conflict("the sandbox is being archived".to_owned()));
+            return Err(OpError::Conflict("the sandbox is being archived".to_owned()));
         }
         let generation = Generation(record.placement.generation.0.saturating_add(1));
         let loads = self.peers.loads();
@@ -238,7 +238,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let view = self.found(caller, sandbox).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
         self.cluster.require(Feature::Checkpoints, "take no checkpoints")?;
@@ -247,7 +247,7 @@ impl RegionVerbs {
         }
         let saved = tokio::time::timeout(SAVED_WITHIN, self.until_saved(sandbox_id, record.clone())).await;
         let saved = saved.unwrap_or_else(|_| Err("its disk is still being saved".to_owned()));
-        saved.map_err(|message| VerbError::Unavailable { message, retry_after_s: 5 })?;
+        saved.map_err(|message| OpError::Unavailable { message, retry_after_s: 5 })?;
         self.find(caller, sandbox)
     }
 
@@ -279,7 +279,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let view = self.found(caller, sandbox).await?;
         let forks: Vec<String> = self.group.read(|state| {
             state.forks(view.sandbox_id).map(|(_, fork)| fork.name.clone()).take(NAMED_MAX + 1).collect()
@@ -289,14 +289,14 @@ impl RegionVerbs {
         }
         let more = if forks.len() > NAMED_MAX { " and others" } else { "" };
         let named = forks[..forks.len().min(NAMED_MAX)].join(", ");
-        Err(VerbError::BadRequest(format!("the sandbox has forks: delete {named}{more} first")))
+        Err(OpError::BadRequest(format!("the sandbox has forks: delete {named}{more} first")))
     }
 
     /// Finds the sandbox, and fails if its node is lost, as only that has the disk.
-    async fn reachable(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<SandboxView, VerbError> {
+    async fn reachable(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<SandboxView, OpError> {
         let view = self.found(caller, sandbox).await?;
         match view.record.phase {
-            Phase::Lost => Err(VerbError::Unavailable {
+            Phase::Lost => Err(OpError::Unavailable {
                 message: "the sandbox's node cannot be reached; its disk is there when the node is back"
                     .into(),
                 retry_after_s: 5,

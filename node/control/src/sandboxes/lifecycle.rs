@@ -11,17 +11,17 @@ use atoll_ops::*;
 use tracing::info;
 
 use crate::plane::not_found;
-use crate::region::{RegionVerbs, SETTLE_DEADLINE};
+use crate::region::{RegionHandler, SETTLE_DEADLINE};
 
 /// Includes the grace period that the sandbox's processes get.
 const STOP_DEADLINE: Duration = Duration::from_secs(30);
 
-impl RegionVerbs {
+impl RegionHandler {
     pub(crate) async fn start(
         &self,
         caller: &Caller,
         sandbox: SandboxReference,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let mut view = self.found(caller, &sandbox).await?;
         loop {
             view = self.started(&sandbox, self.brought_to_volumes(caller, view).await?).await?;
@@ -32,10 +32,10 @@ impl RegionVerbs {
         }
     }
 
-    async fn started(&self, sandbox: &SandboxReference, view: SandboxView) -> Result<SandboxView, VerbError> {
+    async fn started(&self, sandbox: &SandboxReference, view: SandboxView) -> Result<SandboxView, OpError> {
         let was_lost = view.record.phase == Phase::Lost;
         if was_lost && !self.group.read(|state| state.may_restart(&view.record)) {
-            return Err(VerbError::Unavailable {
+            return Err(OpError::Unavailable {
                 message: "the sandbox's node cannot be reached; it can be started when the node is back"
                     .into(),
                 retry_after_s: 5,
@@ -44,11 +44,11 @@ impl RegionVerbs {
         if view.record.desired == Desired::Archived {
             self.restore(&view).await?;
         } else if !(view.record.phase == Phase::Running && view.record.desired == Desired::Running) {
-            match self.wish(view.sandbox_id, Desired::Running).await {
-                Err(VerbError::NoRoom(_)) if self.room_of_members_for(&view).await => {
-                    self.wish(view.sandbox_id, Desired::Running).await?;
+            match self.set_desired(view.sandbox_id, Desired::Running).await {
+                Err(OpError::NoRoom(_)) if self.room_of_members_for(&view).await => {
+                    self.set_desired(view.sandbox_id, Desired::Running).await?;
                 }
-                wished => wished?,
+                proposed => proposed?,
             }
         }
         let settled = self
@@ -65,9 +65,9 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: SandboxReference,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let view = self.found_to_change(caller, &sandbox).await?;
-        self.wish(view.sandbox_id, Desired::Stopped).await?;
+        self.set_desired(view.sandbox_id, Desired::Stopped).await?;
         let settled = self
             .settled(view.sandbox_id, STOP_DEADLINE, |record| {
                 // It may have been started again already.
@@ -83,9 +83,9 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: SandboxReference,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let view = self.found_to_change(caller, &sandbox).await?;
-        self.wish(view.sandbox_id, Desired::Paused).await?;
+        self.set_desired(view.sandbox_id, Desired::Paused).await?;
         let settled = self
             .settled(view.sandbox_id, STOP_DEADLINE, |record| {
                 // It may have been resumed already.
@@ -100,14 +100,14 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: SandboxReference,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let view = self.found_without_forks(caller, &sandbox).await?;
-        self.wish(view.sandbox_id, Desired::Deleted).await?;
+        self.set_desired(view.sandbox_id, Desired::Deleted).await?;
         info!(sandbox_id = %view.sandbox_id, "deleted");
         Ok(deleted(view))
     }
 
-    pub(crate) async fn wish(&self, sandbox_id: SandboxId, desired: Desired) -> Result<(), VerbError> {
+    pub(crate) async fn set_desired(&self, sandbox_id: SandboxId, desired: Desired) -> Result<(), OpError> {
         self.propose(RegionCommand::SetDesired { sandbox_id, desired, now_ms: now_ms(), reason: None }).await
     }
 }

@@ -9,7 +9,7 @@ use atoll_ops::*;
 
 use crate::organizations::default_region;
 use crate::plane::{ControlPlane, not_found};
-use crate::region::RegionVerbs;
+use crate::region::RegionHandler;
 use crate::requirements::known_region;
 
 impl ControlPlane {
@@ -19,7 +19,7 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         create: &CreateSandbox,
-    ) -> Result<RegionName, VerbError> {
+    ) -> Result<RegionName, OpError> {
         if let Some(region) = &create.target {
             known_region(&self.cluster, region)?;
         }
@@ -41,7 +41,7 @@ impl ControlPlane {
             }
         };
         match &create.target {
-            Some(target) if *target != region => Err(VerbError::BadRequest(format!(
+            Some(target) if *target != region => Err(OpError::BadRequest(format!(
                 "sandbox {sandbox} is in region {region}, and what is linked to it must be there, too: target cannot be {target}"
             ))),
             _ => Ok(region),
@@ -49,13 +49,13 @@ impl ControlPlane {
     }
 }
 
-impl RegionVerbs {
+impl RegionHandler {
     /// Finds the sandbox to link to, and fails if nothing can be linked to it.
     pub(crate) async fn linkable(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let view = self.found(caller, sandbox).await?;
         let record = &view.record;
         let why_not = if let Some(link) = &record.spec.link {
@@ -68,6 +68,6 @@ impl RegionVerbs {
         } else {
             return Ok(view);
         };
-        Err(VerbError::BadRequest(format!("nothing can be linked to sandbox {sandbox}: {why_not}")))
+        Err(OpError::BadRequest(format!("nothing can be linked to sandbox {sandbox}: {why_not}")))
     }
 }

@@ -11,14 +11,14 @@ use atoll_ops::*;
 
 use crate::listing::matching::{Wanted, order};
 use crate::plane::not_found;
-use crate::region::{RegionVerbs, bad_request};
+use crate::region::{RegionHandler, bad_request};
 
-impl RegionVerbs {
+impl RegionHandler {
     pub(crate) async fn found(
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         self.linearize().await?;
         self.find(caller, sandbox)
     }
@@ -29,7 +29,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         if let SandboxReference::Id(_) = sandbox
             && let Ok(view) = self.find(caller, sandbox)
         {
@@ -38,7 +38,7 @@ impl RegionVerbs {
         self.found(caller, sandbox).await
     }
 
-    pub(crate) fn find(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<SandboxView, VerbError> {
+    pub(crate) fn find(&self, caller: &Caller, sandbox: &SandboxReference) -> Result<SandboxView, OpError> {
         self.group
             .read(|state| {
                 let sandbox_id = match sandbox {
@@ -63,7 +63,7 @@ impl RegionVerbs {
         sandbox_id: SandboxId,
         deadline: Duration,
         settled: impl Fn(&SandboxRecord) -> bool,
-    ) -> Result<Option<SandboxView>, VerbError> {
+    ) -> Result<Option<SandboxView>, OpError> {
         let until = Instant::now() + deadline;
         let mut changes = self.group.changes();
         loop {
@@ -84,7 +84,7 @@ impl RegionVerbs {
                     match changed {
                         Ok(Ok(())) => {}
                         Ok(Err(_)) => {
-                            return Err(VerbError::Unavailable {
+                            return Err(OpError::Unavailable {
                                 message: "node is stopping".into(),
                                 retry_after_s: 1,
                             });
@@ -116,7 +116,7 @@ impl RegionVerbs {
         }
     }
 
-    pub(crate) async fn list(&self, caller: &Caller, list: ListSandboxes) -> Result<SandboxPage, VerbError> {
+    pub(crate) async fn list(&self, caller: &Caller, list: ListSandboxes) -> Result<SandboxPage, OpError> {
         self.linearize().await?;
         let after = list.cursor.as_deref().map(str::parse::<Cursor>).transpose().map_err(bad_request)?;
         let last_use = self.last_use();
@@ -142,7 +142,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         list: &ListSandboxes,
-    ) -> Result<Vec<(SortKey, SandboxId)>, VerbError> {
+    ) -> Result<Vec<(SortKey, SandboxId)>, OpError> {
         self.linearize().await?;
         let last_use = self.last_use();
         Ok(self.cluster.read(|cluster| {
@@ -156,7 +156,7 @@ impl RegionVerbs {
         caller: &Caller,
         list: &ListSandboxes,
         sandbox_ids: &[SandboxId],
-    ) -> Result<Vec<SandboxView>, VerbError> {
+    ) -> Result<Vec<SandboxView>, OpError> {
         self.linearize().await?;
         let last_use = self.last_use();
         let wanted = Wanted::new(list, &last_use);

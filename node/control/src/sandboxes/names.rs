@@ -11,7 +11,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, NameReservation};
 use atoll_consensus::state::region::CreateRequest;
-use atoll_ops::sandboxes::{self as ask, SandboxVerb};
+use atoll_ops::sandboxes::{self as ask, SandboxOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -33,15 +33,15 @@ impl ControlPlane {
         region: &RegionName,
         caller: &Caller,
         request_id: &RequestId,
-        verb: SandboxVerb,
-    ) -> Result<VerbAnswer, VerbError> {
+        op: SandboxOp,
+    ) -> Result<OpResponse, OpError> {
         let others: Vec<RegionName> = self.cluster.read(|state| {
             let has_nodes = |other: &&RegionName| state.nodes.values().any(|node| node.region == **other);
             state.regions.keys().filter(|other| *other != region).filter(has_nodes).cloned().collect()
         });
-        let Some((name, request)) = new_name(&verb).filter(|_| !others.is_empty() && !self.names_per_region)
+        let Some((name, request)) = new_name(&op).filter(|_| !others.is_empty() && !self.names_per_region)
         else {
-            return Box::pin(self.perform_in(region, caller, request_id, verb)).await;
+            return Box::pin(self.perform_in(region, caller, request_id, op)).await;
         };
         let reservation = self.reserve(region, caller, &name).await?;
         let is_repeated = |view: &SandboxView| {
@@ -50,16 +50,16 @@ impl ControlPlane {
         let region = match self.bearer(&others, caller, request_id, &name).await {
             None => Ok(region.clone()),
             Some(view) if is_repeated(&view) => Ok(view.region),
-            Some(view) => Err(VerbError::Conflict(format!(
+            Some(view) => Err(OpError::Conflict(format!(
                 "a sandbox named {name} exists already in region {}",
                 view.region
             ))),
         };
         let answer = match region {
-            Ok(region) => Box::pin(self.perform_in(&region, caller, request_id, verb)).await,
+            Ok(region) => Box::pin(self.perform_in(&region, caller, request_id, op)).await,
             Err(taken) => Err(taken),
         };
-        let may_yet_happen = matches!(answer, Err(VerbError::Unavailable { .. } | VerbError::TimedOut(_)));
+        let may_yet_happen = matches!(answer, Err(OpError::Unavailable { .. } | OpError::TimedOut(_)));
         if let Some(id) = reservation.filter(|_| !may_yet_happen) {
             self.release(id);
         }
@@ -72,7 +72,7 @@ impl ControlPlane {
         region: &RegionName,
         caller: &Caller,
         name: &str,
-    ) -> Result<Option<Uuid>, VerbError> {
+    ) -> Result<Option<Uuid>, OpError> {
         if !self.cluster.supports(Feature::GlobalNames) {
             return Ok(None);
         }
@@ -81,7 +81,7 @@ impl ControlPlane {
             organization_id: caller.organization_id,
             name: name.to_owned(),
             region: region.clone(),
-            until_ms: now_ms() + VERB_DEADLINE_MS,
+            until_ms: now_ms() + OP_DEADLINE_MS,
         };
         loop {
             let reserve =
@@ -92,7 +92,7 @@ impl ControlPlane {
                     sleep(ASK_AGAIN_AFTER).await
                 }
                 Ok(Ok(ClusterOutcome::Rejected(rejection))) => {
-                    return Err(VerbError::Unavailable { message: rejection.to_string(), retry_after_s: 1 });
+                    return Err(OpError::Unavailable { message: rejection.to_string(), retry_after_s: 1 });
                 }
                 Ok(Err(_)) | Err(_) => {
                     warn!(name, "the cluster does not answer, so the name may not be reserved");
@@ -104,7 +104,7 @@ impl ControlPlane {
 
     /// The client need not wait for it.
     fn release(&self, id: Uuid) {
-        let (cluster, draining) = (self.cluster.clone(), self.region_verbs.draining.clone());
+        let (cluster, draining) = (self.cluster.clone(), self.region_handler.draining.clone());
         self.tasks.spawn(async move {
             let releasing = cluster.propose(ClusterCommand::ReleaseName { id });
             if let Some(Err(error)) = draining.run_until_cancelled(releasing).await {
@@ -130,7 +130,7 @@ impl ControlPlane {
                 Ok(Ok(answer)) => {
                     ask::Get::read(answer).ok().filter(|view| view.record.desired != Desired::Deleted)
                 }
-                Ok(Err(VerbError::NotFound(_))) => None,
+                Ok(Err(OpError::NotFound(_))) => None,
                 Ok(Err(_)) | Err(_) => {
                     warn!(%region, name, "the region does not say whether it has this name");
                     None
@@ -141,10 +141,10 @@ impl ControlPlane {
     }
 }
 
-fn new_name(verb: &SandboxVerb) -> Option<(String, Option<CreateRequest>)> {
-    match verb {
-        SandboxVerb::Create(ask::Create(create)) => Some((create.name.clone()?, create.request)),
-        SandboxVerb::Fork(fork) => Some((fork.name.clone()?, fork.request)),
+fn new_name(op: &SandboxOp) -> Option<(String, Option<CreateRequest>)> {
+    match op {
+        SandboxOp::Create(ask::Create(create)) => Some((create.name.clone()?, create.request)),
+        SandboxOp::Fork(fork) => Some((fork.name.clone()?, fork.request)),
         _ => None,
     }
 }

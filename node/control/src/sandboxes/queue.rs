@@ -16,7 +16,7 @@ use tracing::info;
 
 use super::create::LOOKS_AGAIN_AFTER;
 use crate::plane::not_found;
-use crate::region::RegionVerbs;
+use crate::region::RegionHandler;
 
 /// The region's leader gives away free room every half second.
 const GIVES_WAY_FOR: Duration = Duration::from_millis(1_500);
@@ -24,24 +24,24 @@ const GIVES_WAY_FOR: Duration = Duration::from_millis(1_500);
 /// Why a sandbox was not placed.
 pub(crate) enum NotPlaced {
     /// There may be room later.
-    Full(VerbError),
-    Refused(VerbError),
+    Full(OpError),
+    Refused(OpError),
 }
 
-impl From<VerbError> for NotPlaced {
-    fn from(error: VerbError) -> NotPlaced {
+impl From<OpError> for NotPlaced {
+    fn from(error: OpError) -> NotPlaced {
         NotPlaced::Refused(error)
     }
 }
 
-impl From<NotPlaced> for VerbError {
-    fn from(not_placed: NotPlaced) -> VerbError {
+impl From<NotPlaced> for OpError {
+    fn from(not_placed: NotPlaced) -> OpError {
         let (NotPlaced::Full(error) | NotPlaced::Refused(error)) = not_placed;
         error
     }
 }
 
-impl RegionVerbs {
+impl RegionHandler {
     /// How many minutes a create waits for room; `None`: not at all. While a node of an earlier release is there, none waits.
     pub(crate) fn patience(&self, caller: &Caller, create: &CreateSandbox) -> Option<u32> {
         self.cluster.require(Feature::CreateQueue, "knows no queue").ok()?;
@@ -76,7 +76,7 @@ impl RegionVerbs {
         sandbox: NewSandbox,
         patience: Option<u32>,
         not_placed: NotPlaced,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let (minutes, full) = match (patience, not_placed) {
             (Some(minutes), NotPlaced::Full(full)) => (minutes, full),
             (_, not_placed) => return Err(not_placed.into()),
@@ -99,9 +99,9 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let found = self.found(caller, sandbox).await;
-        let (Err(VerbError::NotFound(_)), SandboxReference::Id(sandbox_id)) = (&found, sandbox) else {
+        let (Err(OpError::NotFound(_)), SandboxReference::Id(sandbox_id)) = (&found, sandbox) else {
             return found;
         };
         let timed_out = self.group.read(|region| {

@@ -1,4 +1,4 @@
-//! Verbs on a sandbox's resources, metrics and lifetime, and its recovery after a failure.
+//! Operations on a sandbox's resources, metrics and lifetime, and its recovery after a failure.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use atoll_consensus::state::region::{NodeUsage, RegionCommand};
 use atoll_mesh::dial::{ByteStream, IdleTimer};
 use atoll_ops::public_state::is_recoverable;
 use atoll_ops::sandboxes::Resize;
-use atoll_ops::{Metrics, SandboxReference, SandboxView, VerbError};
+use atoll_ops::{Metrics, OpError, SandboxReference, SandboxView};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tracing::info;
 
 use crate::plane::not_found;
-use crate::region::RegionVerbs;
+use crate::region::RegionHandler;
 
 /// A disk may need a file system check before it grows. If that takes longer, the state returned is `resizing`.
 const RESIZED_DEADLINE: Duration = Duration::from_secs(30);
@@ -24,19 +24,19 @@ const METRICS_BYTES_MAX: u64 = 128 * 1024;
 const LOG_BYTES_MAX: u64 = 4 * 1024 * 1024;
 const LOG_DEADLINE: Duration = Duration::from_secs(10);
 
-impl RegionVerbs {
-    pub(crate) fn all_know_resizing(&self) -> Result<(), VerbError> {
+impl RegionHandler {
+    pub(crate) fn all_know_resizing(&self) -> Result<(), OpError> {
         Ok(self.cluster.require(Feature::Resizing, "cannot resize a sandbox or end it at a time")?)
     }
 
-    pub(crate) async fn resize(&self, caller: &Caller, resize: Resize) -> Result<SandboxView, VerbError> {
+    pub(crate) async fn resize(&self, caller: &Caller, resize: Resize) -> Result<SandboxView, OpError> {
         self.all_know_resizing()?;
         let Resize { sandbox, cpu, memory_gib, disk_gib } = resize;
         // The command repeats the fields that are omitted here, so the record must be current.
         let view = self.found(caller, &sandbox).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
         if record.phase == Phase::Lost {
-            return Err(VerbError::Unavailable {
+            return Err(OpError::Unavailable {
                 message: "the sandbox's node cannot be reached; it can be resized when the node is back"
                     .into(),
                 retry_after_s: 5,
@@ -52,7 +52,7 @@ impl RegionVerbs {
             || self.propose(RegionCommand::ResizeSandbox { sandbox_id, resources, now_ms: now_ms() });
         let more = NodeUsage::of(resources, record.desired).less(NodeUsage::of(before, record.desired));
         match resize().await {
-            Err(VerbError::NoRoom(_)) if self.room_of_members_on(record.placement.node_id, more).await => {
+            Err(OpError::NoRoom(_)) if self.room_of_members_on(record.placement.node_id, more).await => {
                 resize().await?;
             }
             resized => resized?,
@@ -61,7 +61,7 @@ impl RegionVerbs {
         let view = settled.await?.ok_or_else(|| not_found(&sandbox))?;
         match &view.record.resize_failure {
             Some(reason) => {
-                Err(VerbError::Conflict(format!("the sandbox was not resized and is as before: {reason}")))
+                Err(OpError::Conflict(format!("the sandbox was not resized and is as before: {reason}")))
             }
             None => {
                 info!(%sandbox_id, ?resources, "resized");
@@ -76,11 +76,11 @@ impl RegionVerbs {
         caller: &Caller,
         sandbox: SandboxReference,
         skip_start: bool,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         let view = self.found(caller, &sandbox).await?;
         let has_failed = matches!(view.record.phase, Phase::Failed { .. });
         if has_failed && !is_recoverable(&view.record) {
-            return Err(VerbError::Conflict(
+            return Err(OpError::Conflict(
                 "the sandbox's disk is lost, so it cannot be recovered: create a new one".into(),
             ));
         }
@@ -90,7 +90,7 @@ impl RegionVerbs {
         if !has_failed {
             return Ok(view);
         }
-        self.wish(view.sandbox_id, Desired::Stopped).await?;
+        self.set_desired(view.sandbox_id, Desired::Stopped).await?;
         let settled = self.settled(view.sandbox_id, RESIZED_DEADLINE, |record| {
             matches!(record.phase, Phase::Stopped | Phase::Failed { .. } | Phase::Lost)
         });
@@ -101,13 +101,13 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<Metrics, VerbError> {
+    ) -> Result<Metrics, OpError> {
         let view = self.found(caller, sandbox).await?;
         self.metrics_at("/system/metrics?history", caller, &view.record.facts_of(view.sandbox_id)).await
     }
 
     /// Of the present only.
-    pub async fn metrics_of(&self, caller: &Caller, facts: &SandboxFacts) -> Result<Metrics, VerbError> {
+    pub async fn metrics_of(&self, caller: &Caller, facts: &SandboxFacts) -> Result<Metrics, OpError> {
         self.metrics_at("/system/metrics", caller, facts).await
     }
 
@@ -116,11 +116,11 @@ impl RegionVerbs {
         path: &str,
         caller: &Caller,
         facts: &SandboxFacts,
-    ) -> Result<Metrics, VerbError> {
+    ) -> Result<Metrics, OpError> {
         let Some(stream) = self.daemon(caller, facts, IdleTimer::Ignore).await? else {
             return Ok(Metrics(None));
         };
-        let unavailable = |message: String| VerbError::Unavailable { message, retry_after_s: 1 };
+        let unavailable = |message: String| OpError::Unavailable { message, retry_after_s: 1 };
         let asked = ask_daemon(stream, path, METRICS_BYTES_MAX);
         match tokio::time::timeout(METRICS_DEADLINE, asked).await {
             Ok(Ok(said)) => Ok(Metrics(Some(said))),
@@ -136,7 +136,7 @@ impl RegionVerbs {
         &self,
         caller: &Caller,
         sandbox: &SandboxReference,
-    ) -> Result<Metrics, VerbError> {
+    ) -> Result<Metrics, OpError> {
         let view = self.found(caller, sandbox).await?;
         let facts = view.record.facts_of(view.sandbox_id);
         let Some(stream) = self.daemon(caller, &facts, IdleTimer::Ignore).await? else {
@@ -145,7 +145,7 @@ impl RegionVerbs {
         let asked = ask_daemon(stream, "/process/session/entrypoint/logs", LOG_BYTES_MAX);
         let said = tokio::time::timeout(LOG_DEADLINE, asked).await;
         let said = said.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
-        said.map(|said| Metrics(Some(said))).map_err(|error| VerbError::Unavailable {
+        said.map(|said| Metrics(Some(said))).map_err(|error| OpError::Unavailable {
             message: format!("the sandbox's daemon does not give its log: {error}"),
             retry_after_s: 1,
         })
@@ -156,7 +156,7 @@ impl RegionVerbs {
         caller: &Caller,
         sandbox: SandboxReference,
         minutes: u32,
-    ) -> Result<SandboxView, VerbError> {
+    ) -> Result<SandboxView, OpError> {
         self.all_know_resizing()?;
         let destroy_at_ms = (minutes > 0).then(|| ends_after(minutes));
         self.change(caller, sandbox, |sandbox_id, _| RegionCommand::SetDestroyAt {

@@ -82,7 +82,7 @@ impl Telemetry {
     fn watched(&self) -> BTreeMap<OrganizationId, (Collector, Vec<Sandbox>)> {
         let mut watched = BTreeMap::new();
         self.plane.cluster.read(|cluster| {
-            self.plane.region_verbs.group.read(|region| {
+            self.plane.region_handler.group.read(|region| {
                 for (sandbox_id, record) in region.assignments(self.me) {
                     if let Some(organization) = cluster.organizations.get(&record.organization_id)
                         && let Some(collector) = &organization.settings.collector
@@ -113,7 +113,7 @@ impl Telemetry {
         let mut url = self.reach.url(&collector.endpoint).map_err(|why| anyhow!(why))?;
         let path = format!("{}{PATH}", url.path().trim_end_matches('/').trim_end_matches(PATH));
         url.set_path(&path);
-        let headers = opened(&self.plane.region_verbs.secrets.now(), organization_id, &collector);
+        let headers = opened(&self.plane.region_handler.secrets.now(), organization_id, &collector);
         let request =
             self.http.post(url).headers(headers.context("its headers cannot be read: set it again")?);
         let measured =
@@ -128,7 +128,7 @@ impl Telemetry {
     /// `None`: it does not answer.
     async fn measure(&self, Sandbox { facts, name, snapshot }: Sandbox) -> Option<Value> {
         let caller = Caller { organization_id: facts.organization_id, permissions: None, ..Caller::nobody() };
-        let Metrics(said) = self.plane.region_verbs.metrics_of(&caller, &facts).await.ok()?;
+        let Metrics(said) = self.plane.region_handler.metrics_of(&caller, &facts).await.ok()?;
         let said: Value = serde_json::from_str(&said?).ok()?;
         let at = format!("{}000000", now_ms());
         let gauge = |(name, field): &(&str, &str)| {

@@ -25,7 +25,7 @@ use tracing::info;
 
 use crate::catalogue::rejected;
 use crate::plane::ControlPlane;
-use crate::region::{RegionVerbs, unavailable};
+use crate::region::{RegionHandler, unavailable};
 use crate::requirements::not_suspended;
 
 pub use service::reach;
@@ -37,14 +37,14 @@ const REGION: &str = "us-east-1";
 const USERS_MAX: usize = 10;
 pub(crate) const NO_CLIENT: &str = "no node here can mount a bucket: it takes one with the embedded runtime, /dev/fuse and rclone (`apt install rclone`)";
 
-pub struct BucketVerbs {
+pub struct BucketHandler {
     pub home: RegionName,
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,
     pub reach: Arc<Reach>,
 }
 
-impl BucketVerbs {
+impl BucketHandler {
     /// What this node has heard of.
     fn find(&self, caller: &Caller, volume: &SandboxReference) -> Option<BucketView> {
         self.cluster.read(|state| {
@@ -58,19 +58,19 @@ impl BucketVerbs {
     }
 
     /// Volumes and buckets are called by name alike.
-    pub(crate) fn not_taken(&self, caller: &Caller, name: &str) -> Result<(), VerbError> {
+    pub(crate) fn not_taken(&self, caller: &Caller, name: &str) -> Result<(), OpError> {
         match self.find(caller, &SandboxReference::Name(name.to_owned())) {
             None => Ok(()),
-            Some(_) => Err(VerbError::Conflict(format!("a volume named {name} exists already"))),
+            Some(_) => Err(OpError::Conflict(format!("a volume named {name} exists already"))),
         }
     }
 
-    async fn linearize(&self) -> Result<(), VerbError> {
+    async fn linearize(&self) -> Result<(), OpError> {
         self.cluster.linearize().await.map_err(unavailable)
     }
 
-    async fn create(&self, caller: &Caller, wish: BucketWish) -> Result<BucketView, VerbError> {
-        let BucketWish { name, endpoint, region, bucket, prefix, read_only, keys } = wish;
+    async fn create(&self, caller: &Caller, spec: BucketSpec) -> Result<BucketView, OpError> {
+        let BucketSpec { name, endpoint, region, bucket, prefix, read_only, keys } = spec;
         let region = region.unwrap_or_else(|| REGION.to_owned());
         let endpoint = match endpoint {
             Some(endpoint) => endpoint,
@@ -79,9 +79,9 @@ impl BucketVerbs {
         let (access_key_id, secret_access_key) = self.keys(caller, keys, &endpoint)?;
         let access =
             BucketAccess { endpoint, region, bucket, prefix, read_only, access_key_id, secret_access_key };
-        service::check(&self.reach, &access).await.map_err(VerbError::BadRequest)?;
+        service::check(&self.reach, &access).await.map_err(OpError::BadRequest)?;
         let ordinal = self.cluster.read(|state| state.regions.get(&self.home).map(|region| region.ordinal));
-        let ordinal = ordinal.ok_or_else(|| VerbError::Unavailable {
+        let ordinal = ordinal.ok_or_else(|| OpError::Unavailable {
             message: format!("region {} is being founded", self.home),
             retry_after_s: 1,
         })?;
@@ -121,7 +121,7 @@ impl BucketVerbs {
         caller: &Caller,
         keys: BucketKeys,
         endpoint: &Endpoint,
-    ) -> Result<(String, String), VerbError> {
+    ) -> Result<(String, String), OpError> {
         let (id_secret, key_secret) = match keys {
             BucketKeys::Given { access_key_id, secret_access_key: Password(key) } => {
                 return Ok((access_key_id, key));
@@ -133,14 +133,14 @@ impl BucketVerbs {
                 let mut own = state.secrets_of(caller.organization_id);
                 own.find(|(_, secret)| secret.name == name).map(|(id, secret)| (*id, secret.clone()))
             });
-            let unknown = || VerbError::BadRequest(format!("there is no secret named {name:?}"));
+            let unknown = || OpError::BadRequest(format!("there is no secret named {name:?}"));
             let (id, secret) = found.ok_or_else(unknown)?;
             let is_for = |host: &String| {
                 host.parse::<SecretHost>().is_ok_and(|host| host.matches(&endpoint.host, endpoint.port))
             };
             if !secret.hosts.is_empty() && !secret.hosts.iter().any(is_for) {
                 let message = format!("the secret {name} is not for {endpoint}: add that to its hosts");
-                return Err(VerbError::BadRequest(message));
+                return Err(OpError::BadRequest(message));
             }
             opened(&self.secrets.now(), id, &secret).ok_or_else(unknown)
         };
@@ -148,9 +148,9 @@ impl BucketVerbs {
     }
 }
 
-fn amazons(region: &str) -> Result<Endpoint, VerbError> {
+fn amazons(region: &str) -> Result<Endpoint, OpError> {
     let endpoint = format!("https://s3.{region}.amazonaws.com").parse();
-    endpoint.map_err(|_| VerbError::BadRequest(format!("there is no region {region:?}: give the endpoint")))
+    endpoint.map_err(|_| OpError::BadRequest(format!("there is no region {region:?}: give the endpoint")))
 }
 
 impl ControlPlane {
@@ -159,7 +159,7 @@ impl ControlPlane {
         &self,
         caller: &Caller,
         request_id: &RequestId,
-    ) -> Result<Vec<AnyVolume>, VerbError> {
+    ) -> Result<Vec<AnyVolume>, OpError> {
         let disks = self.list_volumes(caller, request_id).await?;
         let buckets = self.cluster.read(|state| {
             let own = state.buckets_of(caller.organization_id);
@@ -177,8 +177,8 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         volume: &SandboxReference,
-    ) -> Result<AnyVolume, VerbError> {
-        if let Some(bucket) = self.bucket_verbs.find(caller, volume) {
+    ) -> Result<AnyVolume, OpError> {
+        if let Some(bucket) = self.bucket_handler.find(caller, volume) {
             return Ok(AnyVolume::Bucket(bucket));
         }
         let ask = Volume { volume: volume.clone() }.into();
@@ -193,10 +193,10 @@ impl ControlPlane {
         };
         match found {
             Ok(found) => Ok(AnyVolume::Disk(Volume::read(found)?)),
-            Err(error @ VerbError::NotFound(_)) => {
+            Err(error @ OpError::NotFound(_)) => {
                 // It may be a bucket that was entered through another node a moment ago.
-                self.bucket_verbs.linearize().await?;
-                self.bucket_verbs.find(caller, volume).map(AnyVolume::Bucket).ok_or(error)
+                self.bucket_handler.linearize().await?;
+                self.bucket_handler.find(caller, volume).map(AnyVolume::Bucket).ok_or(error)
             }
             Err(error) => Err(error),
         }
@@ -206,17 +206,17 @@ impl ControlPlane {
         &self,
         caller: &Caller,
         request_id: &RequestId,
-        wish: BucketWish,
-    ) -> Result<AnyVolume, VerbError> {
+        spec: BucketSpec,
+    ) -> Result<AnyVolume, OpError> {
         self.cluster.require(Feature::BucketMounts, UNKNOWN)?;
         not_suspended(&self.cluster, caller)?;
-        let name = SandboxReference::Name(wish.name.clone());
+        let name = SandboxReference::Name(spec.name.clone());
         match Box::pin(self.find_volume(caller, request_id, &name)).await {
-            Ok(_) => return Err(VerbError::Conflict(format!("a volume named {name} exists already"))),
-            Err(VerbError::NotFound(_)) => {}
+            Ok(_) => return Err(OpError::Conflict(format!("a volume named {name} exists already"))),
+            Err(OpError::NotFound(_)) => {}
             Err(error) => return Err(error),
         }
-        Ok(AnyVolume::Bucket(self.bucket_verbs.create(caller, wish).await?))
+        Ok(AnyVolume::Bucket(self.bucket_handler.create(caller, spec).await?))
     }
 
     /// A bucket itself stays as it is: only nobody can mount it any more.
@@ -225,7 +225,7 @@ impl ControlPlane {
         caller: &Caller,
         request_id: &RequestId,
         volume: &SandboxReference,
-    ) -> Result<(), VerbError> {
+    ) -> Result<(), OpError> {
         let BucketView { bucket_id, .. } = match self.find_volume(caller, request_id, volume).await? {
             AnyVolume::Bucket(bucket) => bucket,
             AnyVolume::Disk(view) => {
@@ -236,14 +236,14 @@ impl ControlPlane {
             }
         };
         let ask = || UsersOfBucket { bucket_id }.into();
-        let mut users = UsersOfBucket::read(Box::pin(self.region_verbs.perform(caller, ask())).await?)?;
+        let mut users = UsersOfBucket::read(Box::pin(self.region_handler.perform(caller, ask())).await?)?;
         let others = self.other_regions();
         let asked = others.iter().map(|region| self.forwarder.forward(region, caller, request_id, ask()));
         for answer in join_all(asked).await {
             users.extend(UsersOfBucket::read(answer?)?);
         }
         if let Some(users) = some_of(users.iter().map(String::as_str)) {
-            return Err(VerbError::Conflict(RegionRejection::VolumeInUse(users).to_string()));
+            return Err(OpError::Conflict(RegionRejection::VolumeInUse(users).to_string()));
         }
         let organization_id = caller.organization_id;
         let delete = ClusterCommand::DeleteBucket { bucket_id, organization_id, now_ms: Some(now_ms()) };
@@ -258,19 +258,20 @@ impl ControlPlane {
         &self,
         caller: &Caller,
         mut create: CreateSandbox,
-    ) -> Result<CreateSandbox, VerbError> {
-        let known = |wish: &VolumeWish| self.bucket_verbs.find(caller, &wish.volume).is_some();
+    ) -> Result<CreateSandbox, OpError> {
+        let known = |spec: &MountSpec| self.bucket_handler.find(caller, &spec.volume).is_some();
         if !create.volumes.is_empty() && !create.volumes.iter().all(known) {
             // Volumes can be mounted also while the cluster's group has no leader.
-            let _ = self.bucket_verbs.linearize().await;
+            let _ = self.bucket_handler.linearize().await;
         }
         let volumes = std::mem::take(&mut create.volumes);
-        for wish in volumes {
-            let Some(BucketView { bucket_id, record }) = self.bucket_verbs.find(caller, &wish.volume) else {
-                create.volumes.push(wish);
+        for spec in volumes {
+            let Some(BucketView { bucket_id, record }) = self.bucket_handler.find(caller, &spec.volume)
+            else {
+                create.volumes.push(spec);
                 continue;
             };
-            let VolumeWish { volume: _, path, sub_path, read_only } = wish;
+            let MountSpec { volume: _, path, sub_path, read_only } = spec;
             let read_only = read_only || record.read_only;
             let mount = VolumeMount { volume: bucket_id, name: record.name, path, sub_path, read_only };
             create.buckets.push(BucketMount { mount, access: None });
@@ -282,12 +283,12 @@ impl ControlPlane {
     }
 }
 
-impl RegionVerbs {
+impl RegionHandler {
     pub(crate) async fn users_of_bucket(
         &self,
         caller: &Caller,
         bucket_id: SandboxId,
-    ) -> Result<Vec<String>, VerbError> {
+    ) -> Result<Vec<String>, OpError> {
         self.linearize().await?;
         Ok(self.group.read(|state| {
             let users = state.users_of_bucket(caller.organization_id, bucket_id);

@@ -14,7 +14,7 @@ use atoll_consensus::state::cluster::{
     ClusterOutcome, ClusterRejection, WebhookChange, WebhookCommand, WebhookRecord,
 };
 use atoll_consensus::state::outbox::{Event, OutboxCommand};
-use atoll_ops::webhooks::{self as ask, WebhookVerb};
+use atoll_ops::webhooks::{self as ask, WebhookOp};
 use atoll_ops::*;
 use tracing::info;
 use uuid::Uuid;
@@ -28,17 +28,17 @@ const REPLACED_SIGNS_MS: u64 = 24 * 3_600 * 1_000;
 /// Somebody else may replace the same, or the cluster's secret, at the same time.
 const TRIES_MAX: usize = 10;
 
-pub struct WebhookVerbs {
+pub struct WebhookHandler {
     pub cluster: ClusterGroup,
     pub secrets: Arc<Secrets>,
     /// As this node would judge endpoints.
     pub reach: Arc<Reach>,
 }
 
-impl WebhookVerbs {
-    pub(super) async fn perform(&self, caller: &Caller, verb: WebhookVerb) -> Result<VerbAnswer, VerbError> {
-        Ok(match verb {
-            WebhookVerb::ListWebhooks(ask::ListWebhooks { organization_id }) => {
+impl WebhookHandler {
+    pub(super) async fn perform(&self, caller: &Caller, op: WebhookOp) -> Result<OpResponse, OpError> {
+        Ok(match op {
+            WebhookOp::ListWebhooks(ask::ListWebhooks { organization_id }) => {
                 owns(&self.cluster, caller, organization_id)?;
                 let mut all: Vec<(Uuid, WebhookRecord)> = self.cluster.read(|state| {
                     state.webhooks_of(organization_id).map(|(id, webhook)| (*id, webhook.clone())).collect()
@@ -46,10 +46,10 @@ impl WebhookVerbs {
                 all.sort_by_key(|(id, webhook)| (webhook.created_at_ms, *id));
                 ask::ListWebhooks::reply(all)
             }
-            WebhookVerb::GetWebhook(ask::GetWebhook { organization_id, webhook_id }) => {
+            WebhookOp::GetWebhook(ask::GetWebhook { organization_id, webhook_id }) => {
                 ask::GetWebhook::reply((webhook_id, self.found(caller, organization_id, webhook_id)?))
             }
-            WebhookVerb::ReviseWebhook(ask::ReviseWebhook { organization_id, webhook_id, change }) => {
+            WebhookOp::ReviseWebhook(ask::ReviseWebhook { organization_id, webhook_id, change }) => {
                 self.found(caller, organization_id, webhook_id)?;
                 let change =
                     WebhookChange { url: change.url.map(|url| self.url(&url)).transpose()?, ..change };
@@ -57,28 +57,28 @@ impl WebhookVerbs {
                 self.propose(WebhookCommand::Revise { webhook_id, organization_id, change, now_ms }).await?;
                 ask::ReviseWebhook::reply((webhook_id, self.found(caller, organization_id, webhook_id)?))
             }
-            WebhookVerb::DeleteWebhook(ask::DeleteWebhook { organization_id, webhook_id }) => {
+            WebhookOp::DeleteWebhook(ask::DeleteWebhook { organization_id, webhook_id }) => {
                 self.found(caller, organization_id, webhook_id)?;
                 self.propose(WebhookCommand::Delete { webhook_id, organization_id }).await?;
                 info!(%organization_id, %webhook_id, by = caller.key_name, "webhook endpoint deleted");
                 ask::DeleteWebhook::reply(())
             }
-            WebhookVerb::RevealSecret(ask::RevealSecret { organization_id, webhook_id }) => {
+            WebhookOp::RevealSecret(ask::RevealSecret { organization_id, webhook_id }) => {
                 let webhook = self.found(caller, organization_id, webhook_id)?;
                 ask::RevealSecret::reply(self.reveal(webhook_id, &webhook)?)
             }
-            WebhookVerb::RotateSecret(ask::RotateSecret { organization_id, webhook_id }) => {
+            WebhookOp::RotateSecret(ask::RotateSecret { organization_id, webhook_id }) => {
                 let webhook = self.found(caller, organization_id, webhook_id)?;
                 let rotated = self.replace_secret(webhook_id, webhook, Before::Signs).await?;
                 info!(%organization_id, %webhook_id, by = caller.key_name, "webhook secret rotated");
                 ask::RotateSecret::reply(self.reveal(webhook_id, &rotated)?)
             }
-            WebhookVerb::TestWebhook(ask::TestWebhook { organization_id, webhook_id }) => {
+            WebhookOp::TestWebhook(ask::TestWebhook { organization_id, webhook_id }) => {
                 self.found(caller, organization_id, webhook_id)?;
                 ask::TestWebhook::reply(self.test(organization_id, webhook_id).await?)
             }
             other => {
-                return Err(VerbError::Internal(format!("{} is about more than endpoints", other.name())));
+                return Err(OpError::Internal(format!("{} is about more than endpoints", other.name())));
             }
         })
     }
@@ -87,7 +87,7 @@ impl WebhookVerbs {
         &self,
         caller: &Caller,
         create: ask::CreateWebhook,
-    ) -> Result<NewWebhook, VerbError> {
+    ) -> Result<NewWebhook, OpError> {
         let ask::CreateWebhook { organization_id, url, description, events, enabled } = create;
         owns(&self.cluster, caller, organization_id)?;
         let (webhook_id, now_ms) = (Uuid::new_v4(), now_ms());
@@ -114,8 +114,8 @@ impl WebhookVerbs {
         Ok(NewWebhook { webhook_id, record, secret })
     }
 
-    fn url(&self, text: &str) -> Result<String, VerbError> {
-        self.reach.url(text).map(String::from).map_err(VerbError::BadRequest)
+    fn url(&self, text: &str) -> Result<String, OpError> {
+        self.reach.url(text).map(String::from).map_err(OpError::BadRequest)
     }
 
     fn found(
@@ -123,17 +123,17 @@ impl WebhookVerbs {
         caller: &Caller,
         organization_id: OrganizationId,
         webhook_id: Uuid,
-    ) -> Result<WebhookRecord, VerbError> {
+    ) -> Result<WebhookRecord, OpError> {
         owns(&self.cluster, caller, organization_id)?;
         let is_theirs = |webhook: &&WebhookRecord| webhook.organization_id == organization_id;
         let found = self.cluster.read(|state| state.webhooks.get(&webhook_id).filter(is_theirs).cloned());
         found.ok_or_else(|| no_endpoint(webhook_id))
     }
 
-    fn reveal(&self, webhook_id: Uuid, webhook: &WebhookRecord) -> Result<EndpointSecret, VerbError> {
+    fn reveal(&self, webhook_id: Uuid, webhook: &WebhookRecord) -> Result<EndpointSecret, OpError> {
         let key = SigningKey::open(&self.secrets.now(), webhook_id, &webhook.sealed_secret);
         let key = key.ok_or_else(|| {
-            VerbError::Conflict(
+            OpError::Conflict(
                 "the secret cannot be read: rotate it, and give the receiver the new one".into(),
             )
         })?;
@@ -147,7 +147,7 @@ impl WebhookVerbs {
         webhook_id: Uuid,
         mut webhook: WebhookRecord,
         mut before: Before,
-    ) -> Result<WebhookRecord, VerbError> {
+    ) -> Result<WebhookRecord, OpError> {
         for _ in 0..TRIES_MAX {
             let now_ms = now_ms();
             let replace = WebhookCommand::ReplaceSecret {
@@ -171,10 +171,10 @@ impl WebhookVerbs {
                 before = Before::IsUnreadable;
             }
         }
-        Err(VerbError::Conflict("others replace the secret, too: try again".into()))
+        Err(OpError::Conflict("others replace the secret, too: try again".into()))
     }
 
-    async fn test(&self, organization_id: OrganizationId, webhook_id: Uuid) -> Result<MessageId, VerbError> {
+    async fn test(&self, organization_id: OrganizationId, webhook_id: Uuid) -> Result<MessageId, OpError> {
         let (test_id, now_ms) = (Uuid::new_v4(), now_ms());
         let test = OutboxCommand::Test { organization_id, endpoint_id: webhook_id, test_id, now_ms };
         self.propose(WebhookCommand::Outbox(test)).await?;
@@ -187,7 +187,7 @@ impl WebhookVerbs {
         noted.ok_or_else(|| no_endpoint(webhook_id))
     }
 
-    pub(super) async fn propose(&self, webhook: WebhookCommand) -> Result<(), VerbError> {
+    pub(super) async fn propose(&self, webhook: WebhookCommand) -> Result<(), OpError> {
         match self.cluster.propose(command(webhook)).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
             ClusterOutcome::Rejected(rejection) => Err(rejected(rejection)),
@@ -203,13 +203,13 @@ enum Before {
     IsUnreadable,
 }
 
-fn no_endpoint(webhook_id: Uuid) -> VerbError {
-    VerbError::NotFound(format!("Webhook endpoint {webhook_id} not found"))
+fn no_endpoint(webhook_id: Uuid) -> OpError {
+    OpError::NotFound(format!("Webhook endpoint {webhook_id} not found"))
 }
 
-fn rejected(rejection: ClusterRejection) -> VerbError {
+fn rejected(rejection: ClusterRejection) -> OpError {
     match rejection {
-        ClusterRejection::NotFound => VerbError::NotFound("it was deleted meanwhile".into()),
-        rejection => VerbError::Conflict(rejection.to_string()),
+        ClusterRejection::NotFound => OpError::NotFound("it was deleted meanwhile".into()),
+        rejection => OpError::Conflict(rejection.to_string()),
     }
 }

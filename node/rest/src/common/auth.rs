@@ -1,4 +1,4 @@
-//! Authentication. A handler that takes a [`Visitor`] is only called with a valid API key, for somebody who has logged in, or with a sandbox's token
+//! Authentication. A handler that takes a [`Requester`] is only called with a valid API key, for somebody who has logged in, or with a sandbox's token
 //! for just that.
 
 use std::time::Instant;
@@ -14,7 +14,7 @@ use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 
-use super::base_url::Door;
+use super::base_url::BaseUrl;
 use super::errors::ApiError;
 use super::middleware::Framed;
 use super::vocabulary::Vocabulary;
@@ -24,19 +24,19 @@ use crate::v1::audit::Deed;
 
 const ORGANIZATION_HEADER: &str = "x-daytona-organization-id";
 
-pub(crate) struct Visitor {
+pub(crate) struct Requester {
     pub(crate) caller: Caller,
     /// `None`: it has a sandbox's token, or has logged in.
     key: Option<ApiKey>,
-    pub(crate) door: Door,
+    pub(crate) base_url: BaseUrl,
     pub(crate) vocabulary: Vocabulary,
     request_id: RequestId,
     state: RestState,
 }
 
-impl Visitor {
-    pub(crate) async fn ask<A: Ask>(&self, verb: A) -> Result<A::Answer, ApiError> {
-        let answer = self.state.control.perform(&self.caller, &self.request_id, verb.into()).await?;
+impl Requester {
+    pub(crate) async fn ask<A: Ask>(&self, op: A) -> Result<A::Answer, ApiError> {
+        let answer = self.state.control.perform(&self.caller, &self.request_id, op.into()).await?;
         Ok(A::read(answer)?)
     }
 
@@ -45,13 +45,13 @@ impl Visitor {
     }
 }
 
-impl FromRequestParts<RestState> for Visitor {
+impl FromRequestParts<RestState> for Requester {
     type Rejection = ApiError;
 
     /// With a key, the organization is that of the key, and `X-Daytona-Organization-ID` is ignored: SDKs send other things in it (Python's
     /// `revoke_ssh_access` sends the token). Who has logged in names one by it, or by the path.
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
-        let Framed { request_id, door, deed: deed_slot, standings } = framed(parts)?;
+        let Framed { request_id, base_url, deed: deed_slot, standings } = framed(parts)?;
         let named = RawPathParams::from_request_parts(parts, state).await.ok();
         let bearer = bearer(&parts.headers)?;
         let route = parts.extensions.get::<MatchedPath>().map_or("", MatchedPath::as_str);
@@ -82,36 +82,36 @@ impl FromRequestParts<RestState> for Visitor {
         let _ = standings.set(counted);
         judged?;
         let vocabulary = Vocabulary::of(&parts.headers);
-        Ok(Visitor { caller, key, door, vocabulary, request_id, state: state.clone() })
+        Ok(Requester { caller, key, base_url, vocabulary, request_id, state: state.clone() })
     }
 }
 
 /// A visitor who may have no credential at all. One that is wrong is refused, not ignored.
-pub(crate) struct Anybody(pub(crate) Visitor);
+pub(crate) struct Anybody(pub(crate) Requester);
 
 impl FromRequestParts<RestState> for Anybody {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
         match parts.headers.contains_key(AUTHORIZATION) {
-            true => Visitor::from_request_parts(parts, state).await.map(Anybody),
+            true => Requester::from_request_parts(parts, state).await.map(Anybody),
             false => {
-                Stranger::from_request_parts(parts, state).await.map(|Stranger(visitor)| Anybody(visitor))
+                Stranger::from_request_parts(parts, state).await.map(|Stranger(requester)| Anybody(requester))
             }
         }
     }
 }
 
 /// A visitor whose credential does not matter.
-pub(crate) struct Stranger(pub(crate) Visitor);
+pub(crate) struct Stranger(pub(crate) Requester);
 
 impl FromRequestParts<RestState> for Stranger {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
-        let Framed { request_id, door, .. } = framed(parts)?;
+        let Framed { request_id, base_url, .. } = framed(parts)?;
         let (caller, vocabulary) = (Caller::nobody(), Vocabulary::of(&parts.headers));
-        Ok(Stranger(Visitor { caller, key: None, door, vocabulary, request_id, state: state.clone() }))
+        Ok(Stranger(Requester { caller, key: None, base_url, vocabulary, request_id, state: state.clone() }))
     }
 }
 
@@ -144,13 +144,13 @@ impl Shown {
 }
 
 /// The address that the client used, for handlers without authentication.
-pub(crate) struct Through(pub(crate) Door);
+pub(crate) struct Through(pub(crate) BaseUrl);
 
 impl FromRequestParts<RestState> for Through {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &RestState) -> Result<Self, ApiError> {
-        Ok(Through(framed(parts)?.door))
+        Ok(Through(framed(parts)?.base_url))
     }
 }
 

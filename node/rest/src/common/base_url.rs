@@ -7,7 +7,7 @@ use http::HeaderMap;
 
 /// Scheme and authority of the address that a client used.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Door {
+pub struct BaseUrl {
     scheme: Scheme,
     /// `host` or `host:port`.
     authority: String,
@@ -36,32 +36,32 @@ impl Scheme {
     }
 }
 
-impl FromStr for Door {
+impl FromStr for BaseUrl {
     type Err = ParseIdError;
 
     /// `http://host:port`, as a node advertises itself.
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         let parsed = text.split_once("://").and_then(|(scheme, authority)| {
-            Door::new(scheme, authority.strip_suffix('/').unwrap_or(authority))
+            BaseUrl::new(scheme, authority.strip_suffix('/').unwrap_or(authority))
         });
         parsed.ok_or(ParseIdError { what: "base URL", expected: "http://host:port or https://host:port" })
     }
 }
 
-impl Door {
-    fn new(scheme: &str, authority: &str) -> Option<Door> {
+impl BaseUrl {
+    fn new(scheme: &str, authority: &str) -> Option<BaseUrl> {
         is_authority(authority)
             .then(|| Scheme::parse(scheme))
             .flatten()
-            .map(|scheme| Door { scheme, authority: authority.to_owned() })
+            .map(|scheme| BaseUrl { scheme, authority: authority.to_owned() })
     }
 
     /// Reads the headers that our own edge has set. Only the edge can reach our socket, so clients cannot forge them.
-    pub(crate) fn of(headers: &HeaderMap, otherwise: &Door) -> Door {
+    pub(crate) fn of(headers: &HeaderMap, otherwise: &BaseUrl) -> BaseUrl {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         text("x-forwarded-proto")
             .zip(text("x-forwarded-host"))
-            .and_then(|(scheme, authority)| Door::new(scheme, authority))
+            .and_then(|(scheme, authority)| BaseUrl::new(scheme, authority))
             .unwrap_or_else(|| otherwise.clone())
     }
 
@@ -136,20 +136,20 @@ mod tests {
     use http::HeaderValue;
 
     fn check(proto: &str, host: &str, base: &str, preview: &str) {
-        let advertised: Door = "http://advertised:1".parse().unwrap();
+        let advertised: BaseUrl = "http://advertised:1".parse().unwrap();
         let mut headers = HeaderMap::new();
         headers.insert("x-forwarded-proto", HeaderValue::from_str(proto).unwrap());
         headers.insert("x-forwarded-host", HeaderValue::from_bytes(host.as_bytes()).unwrap());
         let id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]);
 
-        let door = Door::of(&headers, &advertised);
+        let base_url = BaseUrl::of(&headers, &advertised);
 
-        assert_eq!(door.base(), base, "{proto} {host}");
-        assert_eq!(door.preview(80, id, "p.example"), preview.replace("ID", &id.to_string()), "{host}");
+        assert_eq!(base_url.base(), base, "{proto} {host}");
+        assert_eq!(base_url.preview(80, id, "p.example"), preview.replace("ID", &id.to_string()), "{host}");
     }
 
     #[test]
-    fn links_lead_back_through_the_door_the_client_used() {
+    fn links_use_the_forwarded_scheme_and_host() {
         check("https", "a.example", "https://a.example", "https://80-ID.p.example");
         check("http", "127.0.0.1:9100", "http://127.0.0.1:9100", "http://80-ID.p.example:9100");
         check("https", "[::1]:9100", "https://[::1]:9100", "https://80-ID.p.example:9100");
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_door_that_is_no_address_is_not_repeated() {
+    fn an_invalid_forwarded_host_is_ignored() {
         let ours = ("http://advertised:1", "http://80-ID.p.example:1");
         let too_long = "a".repeat(300);
         for (proto, host) in [
@@ -180,9 +180,9 @@ mod tests {
 
     #[test]
     fn a_base_url_is_parsed_strictly() {
-        assert_eq!("https://a.example/".parse::<Door>().unwrap().base(), "https://a.example");
+        assert_eq!("https://a.example/".parse::<BaseUrl>().unwrap().base(), "https://a.example");
         for text in ["", "a.example", "http://", "http://a/b", "ws://a"] {
-            assert!(text.parse::<Door>().is_err(), "{text}");
+            assert!(text.parse::<BaseUrl>().is_err(), "{text}");
         }
     }
 }

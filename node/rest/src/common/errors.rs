@@ -1,11 +1,11 @@
-//! The only place that maps errors of the REST door to status codes and bodies.
+//! The only place that maps errors of the REST API to status codes and bodies.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use atoll_api::ids::RequestId;
 use atoll_api_rest::{ErrorBody, ErrorSource, Health, Timestamp};
 use atoll_mesh::dial::DirectoryError;
-use atoll_ops::VerbError;
+use atoll_ops::OpError;
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
@@ -51,7 +51,7 @@ pub(crate) enum ApiError {
     #[error("the body did not arrive in time")]
     BodyTooSlow,
     #[error("{0}")]
-    Verb(#[from] VerbError),
+    Op(#[from] OpError),
     /// Something that the answer needs is not available now.
     #[error("try again: {0}")]
     Unavailable(String),
@@ -77,15 +77,15 @@ impl ApiError {
             retry_after_s: Some(retry_after_s),
         };
         match self {
-            ApiError::Invalid(_) | ApiError::Verb(VerbError::BadRequest(_)) => {
+            ApiError::Invalid(_) | ApiError::Op(OpError::BadRequest(_)) => {
                 refuse(StatusCode::BAD_REQUEST, "BAD_REQUEST")
             }
             ApiError::Unsupported(_) => refuse(StatusCode::BAD_REQUEST, "NOT_SUPPORTED"),
             ApiError::Unauthorized(_) => refuse(StatusCode::UNAUTHORIZED, "UNAUTHORIZED"),
-            ApiError::Forbidden(_) | ApiError::Lacking(_) | ApiError::Verb(VerbError::Forbidden(_)) => {
+            ApiError::Forbidden(_) | ApiError::Lacking(_) | ApiError::Op(OpError::Forbidden(_)) => {
                 refuse(StatusCode::FORBIDDEN, "FORBIDDEN")
             }
-            ApiError::NotFound(_) | ApiError::Verb(VerbError::NotFound(_)) => {
+            ApiError::NotFound(_) | ApiError::Op(OpError::NotFound(_)) => {
                 refuse(StatusCode::NOT_FOUND, "NOT_FOUND")
             }
             ApiError::NoSuchPath { .. } => refuse(StatusCode::NOT_FOUND, "NOT_SERVED"),
@@ -99,16 +99,16 @@ impl ApiError {
             },
             ApiError::BodyTooLarge { .. } => refuse(StatusCode::PAYLOAD_TOO_LARGE, "PAYLOAD_TOO_LARGE"),
             ApiError::BodyTooSlow => refuse(StatusCode::REQUEST_TIMEOUT, "REQUEST_TIMEOUT"),
-            ApiError::Verb(VerbError::Conflict(_)) => refuse(StatusCode::CONFLICT, "CONFLICT"),
-            ApiError::Verb(VerbError::NoRoom(_)) => later("NO_ROOM", RETRY_WITHOUT_ROOM_S),
-            ApiError::Verb(VerbError::Unavailable { retry_after_s, .. }) => {
+            ApiError::Op(OpError::Conflict(_)) => refuse(StatusCode::CONFLICT, "CONFLICT"),
+            ApiError::Op(OpError::NoRoom(_)) => later("NO_ROOM", RETRY_WITHOUT_ROOM_S),
+            ApiError::Op(OpError::Unavailable { retry_after_s, .. }) => {
                 later("UNAVAILABLE", (*retry_after_s).max(1))
             }
             ApiError::Unavailable(_) => later("UNAVAILABLE", RETRY_AFTER_S),
-            ApiError::TimedOut(_) | ApiError::Verb(VerbError::TimedOut(_)) => {
+            ApiError::TimedOut(_) | ApiError::Op(OpError::TimedOut(_)) => {
                 refuse(StatusCode::GATEWAY_TIMEOUT, "TIMEOUT")
             }
-            ApiError::Bug(_) | ApiError::Verb(VerbError::Internal(_)) => {
+            ApiError::Bug(_) | ApiError::Op(OpError::Internal(_)) => {
                 refuse(StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL")
             }
         }
@@ -117,7 +117,7 @@ impl ApiError {
     /// The message for the client. Details of internal errors are only for the log.
     fn outside(&self) -> String {
         match self {
-            ApiError::Bug(_) | ApiError::Verb(VerbError::Internal(_)) => {
+            ApiError::Bug(_) | ApiError::Op(OpError::Internal(_)) => {
                 "internal error; the node's log has it under this request's X-Request-Id".to_owned()
             }
             told => told.to_string(),
@@ -133,7 +133,7 @@ impl From<DirectoryError> for ApiError {
             DirectoryError::Refused(message) => {
                 ApiError::Coded { status: StatusCode::UNAUTHORIZED, code: "UNAUTHORIZED", message }
             }
-            DirectoryError::Forbidden(message) => ApiError::Verb(VerbError::Forbidden(message)),
+            DirectoryError::Forbidden(message) => ApiError::Op(OpError::Forbidden(message)),
             DirectoryError::Unreachable(region) => {
                 ApiError::Unavailable(format!("region unreachable: {region}"))
             }
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn each_refusal_has_its_status_and_says_when_to_try_again() {
-        let verb = ApiError::Verb;
+        let op = ApiError::Op;
         let text = || "x".to_owned();
         for (error, status, retry_after) in [
             (ApiError::Invalid(text()), 400, None),
@@ -239,15 +239,15 @@ mod tests {
             (ApiError::Unavailable(text()), 503, Some("1")),
             (ApiError::TimedOut(1), 504, None),
             (ApiError::Bug(text()), 500, None),
-            (verb(VerbError::BadRequest(text())), 400, None),
-            (verb(VerbError::Forbidden(text())), 403, None),
-            (verb(VerbError::NotFound(text())), 404, None),
-            (verb(VerbError::Conflict(text())), 409, None),
-            (verb(VerbError::NoRoom(text())), 503, Some("5")),
-            (verb(VerbError::Unavailable { message: text(), retry_after_s: 3 }), 503, Some("3")),
-            (verb(VerbError::Unavailable { message: text(), retry_after_s: 0 }), 503, Some("1")),
-            (verb(VerbError::TimedOut(text())), 504, None),
-            (verb(VerbError::Internal(text())), 500, None),
+            (op(OpError::BadRequest(text())), 400, None),
+            (op(OpError::Forbidden(text())), 403, None),
+            (op(OpError::NotFound(text())), 404, None),
+            (op(OpError::Conflict(text())), 409, None),
+            (op(OpError::NoRoom(text())), 503, Some("5")),
+            (op(OpError::Unavailable { message: text(), retry_after_s: 3 }), 503, Some("3")),
+            (op(OpError::Unavailable { message: text(), retry_after_s: 0 }), 503, Some("1")),
+            (op(OpError::TimedOut(text())), 504, None),
+            (op(OpError::Internal(text())), 500, None),
             (DirectoryError::NotFound.into(), 401, None),
             (DirectoryError::Unreachable(text()).into(), 503, Some("1")),
         ] {
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn the_inside_of_an_internal_error_stays_inside() {
-        for error in [ApiError::Bug("secret".into()), ApiError::Verb(VerbError::Internal("secret".into()))] {
+        for error in [ApiError::Bug("secret".into()), ApiError::Op(OpError::Internal("secret".into()))] {
             assert!(!error.outside().contains("secret"));
         }
     }

@@ -1,4 +1,4 @@
-//! The parts of the cluster's state that the API reads without a verb: organizations, API keys, regions and nodes.
+//! The parts of the cluster's state that the API reads without an operation: organizations, API keys, regions and nodes.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RegionName, UserId};

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_wish_is_recognized_however_it_is_written() {
+    fn the_same_request_is_recognized_however_it_is_written() {
         let headers = HeaderMap::from_iter([(IDEMPOTENCY_KEY.parse().unwrap(), "name:a".parse().unwrap())]);
         let of = |text: &str| request(&headers, &serde_json::from_str(text).unwrap()).unwrap().unwrap();
 

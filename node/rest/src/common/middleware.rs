@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::RequestId;
-use atoll_ops::VERB_DEADLINE_MS;
+use atoll_ops::OP_DEADLINE_MS;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -17,7 +17,7 @@ use http::header::{
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use tracing::Instrument;
 
-use super::base_url::Door;
+use super::base_url::BaseUrl;
 use super::errors::{self, ApiError};
 use super::present;
 use super::throttle::{self, Kind, Standing, Throttle};
@@ -26,13 +26,13 @@ use crate::v1::audit::{DeedSlot, Noting};
 use crate::v1::service;
 
 /// A verb's deadline, and time to read the body.
-const REQUEST_DEADLINE_MS: u64 = VERB_DEADLINE_MS + 10_000;
+const REQUEST_DEADLINE_MS: u64 = OP_DEADLINE_MS + 10_000;
 
 /// What the frame passes on to the handlers.
 #[derive(Debug, Clone)]
 pub(crate) struct Framed {
     pub(crate) request_id: RequestId,
-    pub(crate) door: Door,
+    pub(crate) base_url: BaseUrl,
     pub(crate) deed: Arc<DeedSlot>,
     /// Where the caller's organization stands, once that is known.
     pub(crate) standings: Arc<OnceLock<Vec<Standing>>>,
@@ -41,7 +41,7 @@ pub(crate) struct Framed {
 pub(crate) async fn frame(State(state): State<RestState>, mut request: Request, next: Next) -> Response {
     let given = request.headers().get(RequestId::HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
     let request_id = given.unwrap_or_else(|| RequestId::from_random(rand::random()));
-    let door = Door::of(request.headers(), &state.settings.http_base);
+    let base_url = BaseUrl::of(request.headers(), &state.settings.http_base);
     let path = errors::path_of(request.uri());
     let span = tracing::info_span!("request", %request_id, method = %request.method(), path);
     let response = if let Some(answer) = preflight(&request) {
@@ -55,7 +55,7 @@ pub(crate) async fn frame(State(state): State<RestState>, mut request: Request, 
             status: None,
         };
         let standings = Arc::<OnceLock<_>>::default();
-        let framed = Framed { request_id: request_id.clone(), door, deed, standings: standings.clone() };
+        let framed = Framed { request_id: request_id.clone(), base_url, deed, standings: standings.clone() };
         request.extensions_mut().insert(framed);
         let mut response = answer_within_limits(&state.throttle, &noting.headers, &standings, request, next)
             .instrument(span.clone())

@@ -1,4 +1,4 @@
-//! Which permission of the caller's key a request needs. What administrators may do is judged by the verbs themselves.
+//! Which permission of the caller's key a request needs. What administrators may do is judged by the operations themselves.
 
 use atoll_api::access::Caller;
 use atoll_api::permissions::Permission;

@@ -1,4 +1,4 @@
-//! Converts the answers of verbs to the types of the public API.
+//! Converts the answers of operations to the types of the public API.
 
 use atoll_api::ids::RegionName;
 use atoll_api::sandbox::{Desired, Phase, VolumeMount};
@@ -15,7 +15,7 @@ use atoll_ops::{AnyVolume, BucketView, BuildView, SandboxView, VolumeView, WarmP
 use axum::response::Response;
 use http::HeaderValue;
 
-use super::base_url::Door;
+use super::base_url::BaseUrl;
 use super::vocabulary::Vocabulary;
 
 /// Lists the regions whose sandboxes are missing from a response.
@@ -48,7 +48,7 @@ fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
     }
 }
 
-pub(crate) fn sandbox(view: SandboxView, door: &Door, vocabulary: Vocabulary) -> Sandbox {
+pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, vocabulary: Vocabulary) -> Sandbox {
     let (state, desired_state) = vocabulary.sandbox(state_of(&view), view.record.desired.into());
     let SandboxView { sandbox_id, region, record, last_activity_at_ms, build } = view;
     let (backup_state, last_backup) = backup(&record);
@@ -116,7 +116,7 @@ pub(crate) fn sandbox(view: SandboxView, door: &Door, vocabulary: Vocabulary) ->
         runner_id: record.waiting.is_none().then(|| record.placement.node_id.to_string()),
         queue_timeout: record.waiting.map(|waiting| waiting.minutes),
         queue_timed_out_at: record.waiting.and_then(|waiting| waiting.timed_out_at_ms).map(Timestamp),
-        toolbox_proxy_url: door.toolbox(),
+        toolbox_proxy_url: base_url.toolbox(),
     }
 }
 

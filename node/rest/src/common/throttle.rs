@@ -52,13 +52,15 @@ impl Kind {
     fn of(method: &Method, route: &str) -> Option<Kind> {
         const CREATES: [&str; 3] = ["/api/sandbox", "/api/v2/sandboxes", "/api/v2/sandboxes/from-snapshot"];
         const LISTS: [&str; 3] = ["/api/sandbox", "/api/sandbox/paginated", "/api/v2/sandboxes"];
-        const VERBS: [&str; 9] =
+        const ACTIONS: [&str; 9] =
             ["start", "stop", "pause", "resume", "restart", "resize", "recover", "archive", "fork"];
         let below = ["/api/sandbox/", "/api/v2/sandboxes/"].iter().find_map(|all| route.strip_prefix(all));
-        let verb = below.and_then(|below| below.split_once('/')).map(|(_, verb)| verb);
+        let action = below.and_then(|below| below.split_once('/')).map(|(_, action)| action);
         match *method {
-            Method::POST if CREATES.contains(&route) || verb == Some("fork") => Some(Kind::SandboxCreate),
-            Method::POST if verb.is_some_and(|verb| VERBS.contains(&verb)) => Some(Kind::SandboxLifecycle),
+            Method::POST if CREATES.contains(&route) || action == Some("fork") => Some(Kind::SandboxCreate),
+            Method::POST if action.is_some_and(|action| ACTIONS.contains(&action)) => {
+                Some(Kind::SandboxLifecycle)
+            }
             Method::DELETE if below.is_some_and(|below| !below.contains('/')) => Some(Kind::SandboxLifecycle),
             Method::GET if LISTS.contains(&route) => Some(Kind::SandboxList),
             _ => None,

@@ -134,7 +134,7 @@ impl Told {
     }
 }
 
-pub struct Afar {
+pub struct RemoteEvents {
     pub home: RegionName,
     pub cluster: ClusterGroup,
     pub link: Arc<dyn Link>,
@@ -142,7 +142,7 @@ pub struct Afar {
     pub events: broadcast::Sender<Event>,
 }
 
-impl Afar {
+impl RemoteEvents {
     pub fn run(self, cancel: CancellationToken) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             cancel.run_until_cancelled(self.follow_all()).await;

@@ -26,7 +26,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
 use crate::RestState;
 use crate::common::auth::{self, Shown, Through};
-use crate::common::base_url::Door;
+use crate::common::base_url::BaseUrl;
 use crate::common::errors::ApiError;
 use crate::common::input::Queries;
 use crate::common::present;
@@ -99,7 +99,7 @@ impl SandboxEvent {
 
 pub(crate) async fn listen(
     State(state): State<RestState>,
-    Through(door): Through,
+    Through(base_url): Through,
     queries: Queries,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
@@ -120,7 +120,7 @@ pub(crate) async fn listen(
     Ok(upgrade.on_upgrade(move |socket| async move {
         let closing = state.closing.clone();
         let ended = tokio::select! {
-            ended = (Listener { socket, state, door, organization }).run() => ended,
+            ended = (Listener { socket, state, base_url, organization }).run() => ended,
             () = closing.cancelled() => Ended::Closing,
         };
         tracing::debug!(?ended, "a listener is gone");
@@ -143,7 +143,7 @@ enum Ended {
 struct Listener {
     socket: WebSocket,
     state: RestState,
-    door: Door,
+    base_url: BaseUrl,
     /// For somebody who has logged in.
     organization: Option<String>,
 }
@@ -240,7 +240,7 @@ impl Listener {
         if !event.concerns(caller.organization_id) {
             return Ok(());
         }
-        for packet in event_packets(event, &self.door) {
+        for packet in event_packets(event, &self.base_url) {
             self.send(packet).await?;
         }
         Ok(())
@@ -316,16 +316,16 @@ fn open_packet() -> String {
     format!("0{open}")
 }
 
-fn event_packets(event: Event, door: &Door) -> Vec<String> {
+fn event_packets(event: Event, base_url: &BaseUrl) -> Vec<String> {
     let packets = match event {
-        Event::Sandbox(event) => sandbox_packets(event, door),
+        Event::Sandbox(event) => sandbox_packets(event, base_url),
         Event::Snapshot(event) => vec![snapshot_packet(event)],
     };
     packets.into_iter().map(|packet| format!("42{packet}")).collect()
 }
 
-fn sandbox_packets(event: SandboxEvent, door: &Door) -> Vec<Value> {
-    let sandbox = present::sandbox(event.view().clone(), door, Vocabulary::WHOLE);
+fn sandbox_packets(event: SandboxEvent, base_url: &BaseUrl) -> Vec<Value> {
+    let sandbox = present::sandbox(event.view().clone(), base_url, Vocabulary::WHOLE);
     let whole = || json!(["sandbox.created", sandbox]);
     match event {
         SandboxEvent::Created(_) => vec![whole()],

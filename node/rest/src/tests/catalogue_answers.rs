@@ -86,7 +86,7 @@ async fn a_snapshot_is_shown_as_it_is() {
     assert_eq!(body, expected);
     let failed = World::new().answering(|_| {
         let state = SnapshotRecordState::Error { reason: "no such host".into() };
-        Ok(VerbAnswer::Snapshot(Box::new(("mine".into(), SnapshotRecord { state, ..own_snapshot().1 }))))
+        Ok(OpResponse::Snapshot(Box::new(("mine".into(), SnapshotRecord { state, ..own_snapshot().1 }))))
     });
     let body = failed.ask("GET", "/api/snapshots/mine", Value::Null).await.body;
     assert_eq!((&body["state"], &body["errorReason"]), (&json!("error"), &json!("no such host")));
@@ -94,10 +94,10 @@ async fn a_snapshot_is_shown_as_it_is() {
 
 #[tokio::test]
 async fn the_log_of_a_build_is_read_as_far_as_it_is_or_followed() {
-    let build = || VerbAnswer::Sandbox(Box::new(unbuilt(Phase::Pending, BuildProgress::Building)));
-    let world = World::new().answering(move |verb| match verb {
-        Verb::Sandbox(SandboxVerb::Get(_)) => Ok(build()),
-        verb => healthy(verb),
+    let build = || OpResponse::Sandbox(Box::new(unbuilt(Phase::Pending, BuildProgress::Building)));
+    let world = World::new().answering(move |op| match op {
+        Op::Sandbox(SandboxOp::Get(_)) => Ok(build()),
+        op => healthy(op),
     });
     let url = world.ask("GET", &format!("/api/sandbox/{NAME}/build-logs-url"), Value::Null).await.body;
     assert_eq!(url, json!({"url": format!("http://127.0.0.1:9100/api/sandbox/{}/build-logs", sandbox_id())}));
@@ -129,12 +129,12 @@ async fn what_was_never_built_has_no_log() {
 #[tokio::test]
 async fn a_registrys_password_is_never_shown() {
     let world = World::new();
-    let wish = json!({"name": "hub", "url": "docker.io", "username": "me", "password": "hush"});
+    let params = json!({"name": "hub", "url": "docker.io", "username": "me", "password": "hush"});
     for (method, path, body) in [
-        ("POST", "/api/docker-registry".to_owned(), wish.clone()),
+        ("POST", "/api/docker-registry".to_owned(), params.clone()),
         ("GET", "/api/docker-registry".to_owned(), Value::Null),
         ("GET", format!("/api/docker-registry/{}", uuid::Uuid::from_u128(8)), Value::Null),
-        ("PATCH", format!("/api/docker-registry/{}", uuid::Uuid::from_u128(8)), wish),
+        ("PATCH", format!("/api/docker-registry/{}", uuid::Uuid::from_u128(8)), params),
     ] {
         let answer = world.ask(method, &path, body).await;
         assert!(answer.status < 300, "{path}: {}", answer.body);
@@ -176,7 +176,7 @@ async fn secrets_come_in_pages_and_never_with_their_values() {
 }
 
 #[tokio::test]
-async fn push_access_names_the_door_with_tls_and_the_bucket_is_there() {
+async fn push_access_names_the_https_url_and_the_bucket_exists() {
     let world = World::new();
 
     let access = world.ask("GET", "/api/object-storage/push-access", Value::Null).await.body;

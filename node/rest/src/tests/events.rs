@@ -81,7 +81,7 @@ async fn within<T>(what: impl Future<Output = T>) -> T {
 }
 
 #[tokio::test]
-async fn a_request_in_flight_is_finished_when_the_door_closes() {
+async fn a_request_in_flight_is_finished_at_shutdown() {
     let served = Served::new(World::new());
     let mut stream = served.connect();
     let request = format!(
@@ -250,10 +250,10 @@ async fn who_waits_for_sandboxes_is_told_what_they_are_and_what_they_become() {
     let state = Arc::new(Mutex::new((Desired::Running, Phase::Running)));
     let served = Served::new(World::new().answering({
         let state = state.clone();
-        move |verb| match healthy(verb)? {
-            VerbAnswer::Sandbox(mut view) => {
+        move |op| match healthy(op)? {
+            OpResponse::Sandbox(mut view) => {
                 (view.record.desired, view.record.phase) = state.lock().unwrap().clone();
-                Ok(VerbAnswer::Sandbox(view))
+                Ok(OpResponse::Sandbox(view))
             }
             other => Ok(other),
         }

@@ -1,81 +1,76 @@
-//! Stand-ins for what the door asks: control, the directory, the logs of builds.
+//! Fakes of what the API calls: control, the directory, the logs of builds.
 
 use super::*;
 
-pub type Script = Box<dyn Fn(&Verb) -> Result<VerbAnswer, VerbError> + Send + Sync>;
+pub type Script = Box<dyn Fn(&Op) -> Result<OpResponse, OpError> + Send + Sync>;
 
 /// Answers as told, and remembers what it was asked.
 pub struct FakeControl {
     pub script: Mutex<Script>,
-    pub asked: Mutex<Vec<(RequestId, Verb)>>,
+    pub asked: Mutex<Vec<(RequestId, Op)>>,
     /// A start waits for it.
     pub gate: Notify,
 }
 
 #[async_trait]
 impl Control for FakeControl {
-    async fn perform(
-        &self,
-        caller: &Caller,
-        request_id: &RequestId,
-        verb: Verb,
-    ) -> Result<VerbAnswer, VerbError> {
+    async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError> {
         assert!(caller.is_nobody() || caller.organization_id == organization_id());
-        self.asked.lock().unwrap().push((request_id.clone(), verb.clone()));
-        if matches!(verb, Verb::Sandbox(SandboxVerb::Start(_))) {
+        self.asked.lock().unwrap().push((request_id.clone(), op.clone()));
+        if matches!(op, Op::Sandbox(SandboxOp::Start(_))) {
             self.gate.notified().await;
         }
-        (self.script.lock().unwrap())(&verb)
+        (self.script.lock().unwrap())(&op)
     }
 }
 
 /// What a healthy system says.
-pub fn healthy(verb: &Verb) -> Result<VerbAnswer, VerbError> {
-    match verb {
-        Verb::Sandbox(verb) => healthy_sandboxes(verb),
-        Verb::Catalogue(verb) => Ok(healthy_catalogue(verb)),
-        Verb::Cluster(verb) => Ok(healthy_cluster(verb)),
-        Verb::Member(verb) => Ok(healthy_members(verb)),
-        Verb::Webhook(verb) => Ok(healthy_webhooks(verb)),
+pub fn healthy(op: &Op) -> Result<OpResponse, OpError> {
+    match op {
+        Op::Sandbox(op) => healthy_sandboxes(op),
+        Op::Catalogue(op) => Ok(healthy_catalogue(op)),
+        Op::Cluster(op) => Ok(healthy_cluster(op)),
+        Op::Member(op) => Ok(healthy_members(op)),
+        Op::Webhook(op) => Ok(healthy_webhooks(op)),
     }
 }
 
-pub fn healthy_sandboxes(verb: &SandboxVerb) -> Result<VerbAnswer, VerbError> {
+pub fn healthy_sandboxes(op: &SandboxOp) -> Result<OpResponse, OpError> {
     let sandbox = |change: &dyn Fn(&mut SandboxRecord)| {
         let mut view = view();
         change(&mut view.record);
-        Ok(VerbAnswer::Sandbox(Box::new(view)))
+        Ok(OpResponse::Sandbox(Box::new(view)))
     };
     let access = |port| PreviewAccess { sandbox_id: sandbox_id(), port, token: "p".repeat(32) };
     let signed = |port| SignedPreview { sandbox_id: sandbox_id(), port, token: "s".repeat(16) };
-    match verb {
-        SandboxVerb::Get(sandboxes::Get { sandbox: SandboxReference::Name(name) }) if name != NAME => {
-            Err(VerbError::NotFound("sandbox not found".into()))
+    match op {
+        SandboxOp::Get(sandboxes::Get { sandbox: SandboxReference::Name(name) }) if name != NAME => {
+            Err(OpError::NotFound("sandbox not found".into()))
         }
-        SandboxVerb::Stop(_) => sandbox(&|record| {
+        SandboxOp::Stop(_) => sandbox(&|record| {
             record.desired = Desired::Stopped;
             record.phase = Phase::Stopped;
         }),
-        SandboxVerb::Delete(_) => sandbox(&|record| record.desired = Desired::Deleted),
-        SandboxVerb::Pause(_) => sandbox(&|record| {
+        SandboxOp::Delete(_) => sandbox(&|record| record.desired = Desired::Deleted),
+        SandboxOp::Pause(_) => sandbox(&|record| {
             record.desired = Desired::Paused;
             record.phase = Phase::Paused;
         }),
-        SandboxVerb::SetLabels(set) => sandbox(&|record| record.labels = set.labels.clone()),
-        SandboxVerb::SetPublic(set) => sandbox(&|record| record.public = set.public),
-        SandboxVerb::SetPublicPort(set) => {
+        SandboxOp::SetLabels(set) => sandbox(&|record| record.labels = set.labels.clone()),
+        SandboxOp::SetPublic(set) => sandbox(&|record| record.public = set.public),
+        SandboxOp::SetPublicPort(set) => {
             sandbox(&|record| record.public_ports.extend(Some(set.port).filter(|_| set.public)))
         }
-        SandboxVerb::GrantAccess(_) => Ok(VerbAnswer::SigningKey(Password("sbx_a.b".into()))),
-        SandboxVerb::Archive(_) => sandbox(&|record| {
+        SandboxOp::GrantAccess(_) => Ok(OpResponse::SigningKey(Password("sbx_a.b".into()))),
+        SandboxOp::Archive(_) => sandbox(&|record| {
             (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
             record.disk = Disk::Checkpoint(checkpoint());
         }),
-        SandboxVerb::Fork(fork) => sandbox(&|record| {
+        SandboxOp::Fork(fork) => sandbox(&|record| {
             record.name = fork.name.clone().unwrap_or_else(|| NAME.to_owned());
             record.parent = Some(sandbox_id());
         }),
-        SandboxVerb::Snapshot(_) => sandbox(&|record| {
+        SandboxOp::Snapshot(_) => sandbox(&|record| {
             let purpose = CapturePurpose::Snapshot {
                 id: uuid::Uuid::nil(),
                 name: "s".into(),
@@ -83,70 +78,70 @@ pub fn healthy_sandboxes(verb: &SandboxVerb) -> Result<VerbAnswer, VerbError> {
             };
             record.captures.insert(1, purpose);
         }),
-        SandboxVerb::Forks(_) | SandboxVerb::Ancestors(_) => Ok(VerbAnswer::Sandboxes(vec![view()])),
-        SandboxVerb::CreateVolume(_) | SandboxVerb::Volume(_) => Ok(VerbAnswer::Volume(Box::new(volume()))),
-        SandboxVerb::FindVolume(_) => Ok(VerbAnswer::AnyVolume(Box::new(AnyVolume::Disk(volume())))),
-        SandboxVerb::CreateBucket(_) => Ok(VerbAnswer::AnyVolume(Box::new(bucket()))),
-        SandboxVerb::ListVolumes(_) => Ok(VerbAnswer::AnyVolumes(vec![AnyVolume::Disk(volume()), bucket()])),
-        SandboxVerb::Create(_)
-        | SandboxVerb::Get(_)
-        | SandboxVerb::Save(_)
-        | SandboxVerb::Start(_)
-        | SandboxVerb::Resize(_)
-        | SandboxVerb::Recover(_)
-        | SandboxVerb::SetTtl(_)
-        | SandboxVerb::SetIntervals(_)
-        | SandboxVerb::SetEgress(_)
-        | SandboxVerb::SetSecrets(_)
-        | SandboxVerb::RevokeSsh(_) => sandbox(&|_| {}),
-        SandboxVerb::List(_) => Ok(VerbAnswer::Page(SandboxPage {
+        SandboxOp::Forks(_) | SandboxOp::Ancestors(_) => Ok(OpResponse::Sandboxes(vec![view()])),
+        SandboxOp::CreateVolume(_) | SandboxOp::Volume(_) => Ok(OpResponse::Volume(Box::new(volume()))),
+        SandboxOp::FindVolume(_) => Ok(OpResponse::AnyVolume(Box::new(AnyVolume::Disk(volume())))),
+        SandboxOp::CreateBucket(_) => Ok(OpResponse::AnyVolume(Box::new(bucket()))),
+        SandboxOp::ListVolumes(_) => Ok(OpResponse::AnyVolumes(vec![AnyVolume::Disk(volume()), bucket()])),
+        SandboxOp::Create(_)
+        | SandboxOp::Get(_)
+        | SandboxOp::Save(_)
+        | SandboxOp::Start(_)
+        | SandboxOp::Resize(_)
+        | SandboxOp::Recover(_)
+        | SandboxOp::SetTtl(_)
+        | SandboxOp::SetIntervals(_)
+        | SandboxOp::SetEgress(_)
+        | SandboxOp::SetSecrets(_)
+        | SandboxOp::RevokeSsh(_) => sandbox(&|_| {}),
+        SandboxOp::List(_) => Ok(OpResponse::Page(SandboxPage {
             items: vec![view()],
             next_cursor: None,
             unreachable_regions: vec!["us".parse().unwrap(), "ap".parse().unwrap()],
             total: None,
         })),
-        SandboxVerb::EntrypointLogs(_) => Ok(VerbAnswer::Metrics(Metrics(Some("\"said\"".into())))),
-        SandboxVerb::Metrics(_) => {
-            Ok(VerbAnswer::Metrics(Metrics(Some(r#"{"cpuCount": 2, "memUsed": 5}"#.into()))))
+        SandboxOp::EntrypointLogs(_) => Ok(OpResponse::Metrics(Metrics(Some("\"said\"".into())))),
+        SandboxOp::Metrics(_) => {
+            Ok(OpResponse::Metrics(Metrics(Some(r#"{"cpuCount": 2, "memUsed": 5}"#.into()))))
         }
-        SandboxVerb::Order(_)
-        | SandboxVerb::Listed(_)
-        | SandboxVerb::KeptOrder(_)
-        | SandboxVerb::UsageOfRegion(_)
-        | SandboxVerb::UseBySandboxInRegion(_)
-        | SandboxVerb::AuditOfNode(_)
-        | SandboxVerb::WatchInRegion(_)
-        | SandboxVerb::MessagesOfRegion(_)
-        | SandboxVerb::ResendInRegion(_)
-        | SandboxVerb::UsersOfBucket(_)
-        | SandboxVerb::VolumesOfRegion(_) => Err(VerbError::Internal("no door asks for it".into())),
-        SandboxVerb::Audit(_) => {
-            Ok(VerbAnswer::Audit(AuditPage { entries: vec![change(2), change(1)], total: 5 }))
+        SandboxOp::Order(_)
+        | SandboxOp::Listed(_)
+        | SandboxOp::KeptOrder(_)
+        | SandboxOp::UsageOfRegion(_)
+        | SandboxOp::UseBySandboxInRegion(_)
+        | SandboxOp::AuditOfNode(_)
+        | SandboxOp::WatchInRegion(_)
+        | SandboxOp::MessagesOfRegion(_)
+        | SandboxOp::ResendInRegion(_)
+        | SandboxOp::UsersOfBucket(_)
+        | SandboxOp::VolumesOfRegion(_) => Err(OpError::Internal("no handler calls this operation".into())),
+        SandboxOp::Audit(_) => {
+            Ok(OpResponse::Audit(AuditPage { entries: vec![change(2), change(1)], total: 5 }))
         }
-        SandboxVerb::Usage(_) | SandboxVerb::SetQuota(_) => Ok(VerbAnswer::Usage(vec![usage()])),
-        SandboxVerb::UseOfSandbox(_) => Ok(VerbAnswer::Spans(vec![span()])),
-        SandboxVerb::UseBySandbox(_) => {
+        SandboxOp::Usage(_) | SandboxOp::SetQuota(_) => Ok(OpResponse::Usage(vec![usage()])),
+        SandboxOp::UseOfSandbox(_) => Ok(OpResponse::Spans(vec![span()])),
+        SandboxOp::UseBySandbox(_) => {
             let most = vec![(sandbox_id(), span())];
-            Ok(VerbAnswer::ItemizedUse(Box::new(ItemizedUse { count: 1, total: Some(span()), most })))
+            Ok(OpResponse::ItemizedUse(Box::new(ItemizedUse { count: 1, total: Some(span()), most })))
         }
-        SandboxVerb::PreviewToken(ask) => Ok(VerbAnswer::PreviewToken(access(ask.port))),
-        SandboxVerb::SignPreview(ask) => Ok(VerbAnswer::SignedPreview(signed(ask.port))),
-        SandboxVerb::SigningKey(_) => Ok(VerbAnswer::SigningKey(Password("k".repeat(64)))),
-        SandboxVerb::RotateSigningKey(_) => Ok(VerbAnswer::SigningKey(Password("n".repeat(64)))),
-        SandboxVerb::IssueSsh(_) => Ok(VerbAnswer::SshAccess(SshAccess {
+        SandboxOp::PreviewToken(ask) => Ok(OpResponse::PreviewToken(access(ask.port))),
+        SandboxOp::SignPreview(ask) => Ok(OpResponse::SignedPreview(signed(ask.port))),
+        SandboxOp::SigningKey(_) => Ok(OpResponse::SigningKey(Password("k".repeat(64)))),
+        SandboxOp::RotateSigningKey(_) => Ok(OpResponse::SigningKey(Password("n".repeat(64)))),
+        SandboxOp::IssueSsh(_) => Ok(OpResponse::SshAccess(SshAccess {
             id: uuid::Uuid::from_u128(9),
             sandbox_id: sandbox_id(),
             token: "t".repeat(32),
             created_at_ms: NOW_MS,
             expires_at_ms: NOW_MS + 60_000,
         })),
-        SandboxVerb::ValidateSsh(ask) => Ok(VerbAnswer::SshValidity(SshValidity {
+        SandboxOp::ValidateSsh(ask) => Ok(OpResponse::SshValidity(SshValidity {
             sandbox_id: ask.token.starts_with('t').then(sandbox_id),
         })),
-        SandboxVerb::Touch(_)
-        | SandboxVerb::ExpirePreview(_)
-        | SandboxVerb::ExpirePreviews(_)
-        | SandboxVerb::DeleteVolume(_) => Ok(VerbAnswer::Done),
+        SandboxOp::Touch(_)
+        | SandboxOp::ExpirePreview(_)
+        | SandboxOp::ExpirePreviews(_)
+        | SandboxOp::DeleteVolume(_) => Ok(OpResponse::Done),
     }
 }
 
@@ -171,98 +166,98 @@ fn bucket() -> AnyVolume {
     AnyVolume::Bucket(BucketView { bucket_id: sandbox_id(), record })
 }
 
-pub fn healthy_catalogue(verb: &CatalogueVerb) -> VerbAnswer {
-    match verb {
-        CatalogueVerb::ListSnapshots(_) => VerbAnswer::Snapshots(
+pub fn healthy_catalogue(op: &CatalogueOp) -> OpResponse {
+    match op {
+        CatalogueOp::ListSnapshots(_) => OpResponse::Snapshots(
             [("base", 1), ("Alpine", 2), ("debian", 3)]
                 .map(|(name, n)| (name.to_owned(), snapshot_record(n)))
                 .to_vec(),
         ),
-        CatalogueVerb::GetSnapshot(ask) if ask.id_or_name == "captured" => {
+        CatalogueOp::GetSnapshot(ask) if ask.id_or_name == "captured" => {
             let source = SnapshotSource::Sandbox { sandbox_id: sandbox_id() };
-            VerbAnswer::Snapshot(Box::new(("captured".into(), SnapshotRecord { source, ..own_snapshot().1 })))
+            OpResponse::Snapshot(Box::new(("captured".into(), SnapshotRecord { source, ..own_snapshot().1 })))
         }
-        CatalogueVerb::GetSnapshot(ask) if ask.id_or_name != "mine" => {
-            VerbAnswer::Snapshot(Box::new(("base".into(), snapshot_record(1))))
+        CatalogueOp::GetSnapshot(ask) if ask.id_or_name != "mine" => {
+            OpResponse::Snapshot(Box::new(("base".into(), snapshot_record(1))))
         }
-        CatalogueVerb::GetSnapshot(_)
-        | CatalogueVerb::CreateSnapshot(_)
-        | CatalogueVerb::ActivateSnapshot(_)
-        | CatalogueVerb::RetrySnapshot(_) => VerbAnswer::Snapshot(Box::new(own_snapshot())),
-        CatalogueVerb::ListRegistries(_) => VerbAnswer::Registries(vec![registry()]),
-        CatalogueVerb::GetRegistry(_)
-        | CatalogueVerb::CreateRegistry(_)
-        | CatalogueVerb::UpdateRegistry(_) => VerbAnswer::Registry(Box::new(registry())),
-        CatalogueVerb::ListSecrets(_) => VerbAnswer::Secrets((1..=3).map(secret).collect()),
-        CatalogueVerb::GetSecret(_) | CatalogueVerb::CreateSecret(_) | CatalogueVerb::UpdateSecret(_) => {
-            VerbAnswer::Secret(Box::new(secret(1)))
+        CatalogueOp::GetSnapshot(_)
+        | CatalogueOp::CreateSnapshot(_)
+        | CatalogueOp::ActivateSnapshot(_)
+        | CatalogueOp::RetrySnapshot(_) => OpResponse::Snapshot(Box::new(own_snapshot())),
+        CatalogueOp::ListRegistries(_) => OpResponse::Registries(vec![registry()]),
+        CatalogueOp::GetRegistry(_) | CatalogueOp::CreateRegistry(_) | CatalogueOp::UpdateRegistry(_) => {
+            OpResponse::Registry(Box::new(registry()))
         }
-        CatalogueVerb::DeleteSnapshot(_)
-        | CatalogueVerb::DeleteRegistry(_)
-        | CatalogueVerb::DeleteSecret(_) => VerbAnswer::Done,
+        CatalogueOp::ListSecrets(_) => OpResponse::Secrets((1..=3).map(secret).collect()),
+        CatalogueOp::GetSecret(_) | CatalogueOp::CreateSecret(_) | CatalogueOp::UpdateSecret(_) => {
+            OpResponse::Secret(Box::new(secret(1)))
+        }
+        CatalogueOp::DeleteSnapshot(_) | CatalogueOp::DeleteRegistry(_) | CatalogueOp::DeleteSecret(_) => {
+            OpResponse::Done
+        }
     }
 }
 
-pub fn healthy_cluster(verb: &ClusterVerb) -> VerbAnswer {
-    match verb {
-        ClusterVerb::ClusterStatus(_) => VerbAnswer::Cluster(cluster_view()),
-        ClusterVerb::CreateJoinToken(_) => {
-            VerbAnswer::JoinToken(Invitation { token: "join".into(), expires_at_ms: NOW_MS })
+pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
+    match op {
+        ClusterOp::ClusterStatus(_) => OpResponse::Cluster(cluster_view()),
+        ClusterOp::CreateJoinToken(_) => {
+            OpResponse::JoinToken(Invitation { token: "join".into(), expires_at_ms: NOW_MS })
         }
-        ClusterVerb::GrantPush(_) => {
-            VerbAnswer::PushGrant(PushGrant { secret: key().reveal().to_owned(), expires_at_ms: NOW_MS })
+        ClusterOp::GrantPush(_) => {
+            OpResponse::PushGrant(PushGrant { secret: key().reveal().to_owned(), expires_at_ms: NOW_MS })
         }
-        ClusterVerb::ListApiKeys(_) => VerbAnswer::ApiKeys(cluster_state().api_keys.into_values().collect()),
-        ClusterVerb::CreateOrganization(cluster::CreateOrganization { name, .. }) => {
+        ClusterOp::ListApiKeys(_) => OpResponse::ApiKeys(cluster_state().api_keys.into_values().collect()),
+        ClusterOp::CreateOrganization(cluster::CreateOrganization { name, .. }) => {
             let (id, record) = cluster_state().organizations.into_iter().next().unwrap();
-            VerbAnswer::Organization(Box::new((id, OrganizationRecord { name: name.clone(), ..record })))
+            OpResponse::Organization(Box::new((id, OrganizationRecord { name: name.clone(), ..record })))
         }
-        ClusterVerb::CreateApiKey(cluster::CreateApiKey { name, permissions, .. }) => {
+        ClusterOp::CreateApiKey(cluster::CreateApiKey { name, permissions, .. }) => {
             let record = cluster_state().api_keys.into_values().next().unwrap();
             let record = ApiKeyRecord { name: name.clone(), permissions: permissions.clone(), ..record };
-            VerbAnswer::ApiKey(Box::new(NewApiKey { secret: Password(key().reveal().to_owned()), record }))
+            OpResponse::ApiKey(Box::new(NewApiKey { secret: Password(key().reveal().to_owned()), record }))
         }
-        ClusterVerb::CreateUser(_) => {
+        ClusterOp::CreateUser(_) => {
             let record = cluster_state().api_keys.into_values().next().unwrap();
-            VerbAnswer::ApiKey(Box::new(NewApiKey { secret: Password(key().reveal().to_owned()), record }))
+            OpResponse::ApiKey(Box::new(NewApiKey { secret: Password(key().reveal().to_owned()), record }))
         }
-        ClusterVerb::ListWarmPools(_) => VerbAnswer::WarmPools(WarmPools {
+        ClusterOp::ListWarmPools(_) => OpResponse::WarmPools(WarmPools {
             pools: vec![warm_pool_view(2)],
             unreachable_regions: vec!["us".parse().unwrap()],
         }),
-        ClusterVerb::CreateWarmPool(cluster::CreateWarmPool { size, .. })
-        | ClusterVerb::ResizeWarmPool(cluster::ResizeWarmPool { size, .. }) => {
-            VerbAnswer::WarmPool(Box::new(warm_pool_view(*size)))
+        ClusterOp::CreateWarmPool(cluster::CreateWarmPool { size, .. })
+        | ClusterOp::ResizeWarmPool(cluster::ResizeWarmPool { size, .. }) => {
+            OpResponse::WarmPool(Box::new(warm_pool_view(*size)))
         }
-        ClusterVerb::DrainNode(cluster::DrainNode { node_id, .. }) => {
+        ClusterOp::DrainNode(cluster::DrainNode { node_id, .. }) => {
             let moved = atoll_ops::MovedSandbox {
                 sandbox_id: sandbox_id(),
                 name: "mine".into(),
                 to: *node_id,
                 interruption_ms: 400,
             };
-            VerbAnswer::Drain(DrainStep { moved: Some(moved), left: 2, staying: 1, only_here: 1 })
+            OpResponse::Drain(DrainStep { moved: Some(moved), left: 2, staying: 1, only_here: 1 })
         }
-        ClusterVerb::DefaultQuota(cluster::DefaultQuota { change }) => {
-            VerbAnswer::Quota(atoll_consensus::state::region::DefaultQuota::default().changed(*change).quota)
+        ClusterOp::DefaultQuota(cluster::DefaultQuota { change }) => {
+            OpResponse::Quota(atoll_consensus::state::region::DefaultQuota::default().changed(*change).quota)
         }
-        ClusterVerb::BackUp(_) => VerbAnswer::Backup(Box::new(backup())),
-        ClusterVerb::RemoveNode(_)
-        | ClusterVerb::CordonNode(_)
-        | ClusterVerb::HoldVersion(_)
-        | ClusterVerb::Rotate(_)
-        | ClusterVerb::DeleteApiKey(_)
-        | ClusterVerb::DeleteOrganization(_)
-        | ClusterVerb::SetDefaultRegion(_)
-        | ClusterVerb::SetDefaultQueue(_)
-        | ClusterVerb::SetCollector(_)
-        | ClusterVerb::RequireIsolation(_)
-        | ClusterVerb::SetSshAuthorities(_)
-        | ClusterVerb::GiveDomains(_)
-        | ClusterVerb::PointDomain(_)
-        | ClusterVerb::DeleteDomain(_)
-        | ClusterVerb::Suspend(_)
-        | ClusterVerb::DeleteWarmPool(_) => VerbAnswer::Done,
+        ClusterOp::BackUp(_) => OpResponse::Backup(Box::new(backup())),
+        ClusterOp::RemoveNode(_)
+        | ClusterOp::CordonNode(_)
+        | ClusterOp::HoldVersion(_)
+        | ClusterOp::Rotate(_)
+        | ClusterOp::DeleteApiKey(_)
+        | ClusterOp::DeleteOrganization(_)
+        | ClusterOp::SetDefaultRegion(_)
+        | ClusterOp::SetDefaultQueue(_)
+        | ClusterOp::SetCollector(_)
+        | ClusterOp::RequireIsolation(_)
+        | ClusterOp::SetSshAuthorities(_)
+        | ClusterOp::GiveDomains(_)
+        | ClusterOp::PointDomain(_)
+        | ClusterOp::DeleteDomain(_)
+        | ClusterOp::Suspend(_)
+        | ClusterOp::DeleteWarmPool(_) => OpResponse::Done,
     }
 }
 
@@ -302,7 +297,7 @@ fn usage() -> RegionUsage {
     }
 }
 
-pub fn healthy_members(verb: &MemberVerb) -> VerbAnswer {
+pub fn healthy_members(op: &MemberOp) -> OpResponse {
     let role = || RoleView {
         role_id: uuid::Uuid::from_u128(1),
         name: "Developer".into(),
@@ -334,35 +329,35 @@ pub fn healthy_members(verb: &MemberVerb) -> VerbAnswer {
         updated_at_ms: NOW_MS,
         expires_at_ms: NOW_MS + 1,
     };
-    match verb {
-        MemberVerb::ListMembers(_) => VerbAnswer::Members(vec![member()]),
-        MemberVerb::SetAccess(_) => VerbAnswer::Member(Box::new(member())),
-        MemberVerb::ListRoles(_) => VerbAnswer::Roles(vec![role()]),
-        MemberVerb::PutRole(_) => VerbAnswer::Role(Box::new(role())),
-        MemberVerb::ListInvitations(_) | MemberVerb::ListOwnInvitations(_) => {
-            VerbAnswer::Invitations(vec![invitation()])
+    match op {
+        MemberOp::ListMembers(_) => OpResponse::Members(vec![member()]),
+        MemberOp::SetAccess(_) => OpResponse::Member(Box::new(member())),
+        MemberOp::ListRoles(_) => OpResponse::Roles(vec![role()]),
+        MemberOp::PutRole(_) => OpResponse::Role(Box::new(role())),
+        MemberOp::ListInvitations(_) | MemberOp::ListOwnInvitations(_) => {
+            OpResponse::Invitations(vec![invitation()])
         }
-        MemberVerb::Invite(_) => VerbAnswer::Invited(Box::new(Invited {
+        MemberOp::Invite(_) => OpResponse::Invited(Box::new(Invited {
             invitation: invitation(),
             link: Password("http://here/dashboard/#invitation=t".into()),
             is_mailed: false,
         })),
-        MemberVerb::ReviseInvitation(_) | MemberVerb::AcceptInvitation(_) | MemberVerb::ReadInvitation(_) => {
-            VerbAnswer::Invitation(Box::new(invitation()))
+        MemberOp::ReviseInvitation(_) | MemberOp::AcceptInvitation(_) | MemberOp::ReadInvitation(_) => {
+            OpResponse::Invitation(Box::new(invitation()))
         }
-        MemberVerb::RedeemInvitation(_) => VerbAnswer::Joined(Joined {
+        MemberOp::RedeemInvitation(_) => OpResponse::Joined(Joined {
             organization_id: organization_id(),
             organization_name: "research".into(),
             key: Some(Password(key().reveal().to_owned())),
         }),
-        MemberVerb::RemoveMember(_)
-        | MemberVerb::DeleteRole(_)
-        | MemberVerb::CancelInvitation(_)
-        | MemberVerb::DeclineInvitation(_) => VerbAnswer::Done,
+        MemberOp::RemoveMember(_)
+        | MemberOp::DeleteRole(_)
+        | MemberOp::CancelInvitation(_)
+        | MemberOp::DeclineInvitation(_) => OpResponse::Done,
     }
 }
 
-pub fn healthy_webhooks(verb: &WebhookVerb) -> VerbAnswer {
+pub fn healthy_webhooks(op: &WebhookOp) -> OpResponse {
     let webhook_id = uuid::Uuid::from_u128(1);
     let record = || WebhookRecord {
         organization_id: organization_id(),
@@ -378,32 +373,32 @@ pub fn healthy_webhooks(verb: &WebhookVerb) -> VerbAnswer {
     };
     let secret = || Password("whsec_c2VjcmV0".into());
     let message_id = MessageId { region: None, number: 1, at_ms: NOW_MS };
-    match verb {
-        WebhookVerb::ListWebhooks(_) => VerbAnswer::Webhooks(vec![(webhook_id, record())]),
-        WebhookVerb::GetWebhook(_) | WebhookVerb::ReviseWebhook(_) => {
-            VerbAnswer::Webhook(Box::new((webhook_id, record())))
+    match op {
+        WebhookOp::ListWebhooks(_) => OpResponse::Webhooks(vec![(webhook_id, record())]),
+        WebhookOp::GetWebhook(_) | WebhookOp::ReviseWebhook(_) => {
+            OpResponse::Webhook(Box::new((webhook_id, record())))
         }
-        WebhookVerb::CreateWebhook(_) => {
-            VerbAnswer::NewWebhook(Box::new(NewWebhook { webhook_id, record: record(), secret: secret() }))
+        WebhookOp::CreateWebhook(_) => {
+            OpResponse::NewWebhook(Box::new(NewWebhook { webhook_id, record: record(), secret: secret() }))
         }
-        WebhookVerb::RevealSecret(_) | WebhookVerb::RotateSecret(_) => {
-            VerbAnswer::EndpointSecret(EndpointSecret { secret: secret(), previous_until_ms: Some(NOW_MS) })
+        WebhookOp::RevealSecret(_) | WebhookOp::RotateSecret(_) => {
+            OpResponse::EndpointSecret(EndpointSecret { secret: secret(), previous_until_ms: Some(NOW_MS) })
         }
-        WebhookVerb::TestWebhook(_) => VerbAnswer::MessageId(message_id),
-        WebhookVerb::ListMessages(_) => {
+        WebhookOp::TestWebhook(_) => OpResponse::MessageId(message_id),
+        WebhookOp::ListMessages(_) => {
             let event = OutboxEvent::Test { test_id: webhook_id, endpoint_id: webhook_id };
             let attempt = Attempt { at_ms: NOW_MS, took_ms: 5, status: Some(500), error: Some("no".into()) };
             let mut delivery = Delivery::due(NOW_MS);
             delivery.note(attempt, Next::GivenUp);
             let message = OutboxMessage { at_ms: NOW_MS, event, deliveries: [(webhook_id, delivery)].into() };
-            VerbAnswer::Messages(MessagePage {
+            OpResponse::Messages(MessagePage {
                 messages: vec![(message_id, message)],
                 dropped: 2,
                 unreachable_regions: vec!["us".parse().unwrap()],
             })
         }
-        WebhookVerb::DeleteWebhook(_) | WebhookVerb::ResendMessage(_) | WebhookVerb::RefreshWebhooks(_) => {
-            VerbAnswer::Done
+        WebhookOp::DeleteWebhook(_) | WebhookOp::ResendMessage(_) | WebhookOp::RefreshWebhooks(_) => {
+            OpResponse::Done
         }
     }
 }

@@ -124,14 +124,14 @@ async fn strangers_and_wrong_keys_have_limits_that_hold_up_no_valid_key() {
 #[tokio::test]
 async fn every_refusal_of_control_reaches_the_client_as_its_status() {
     for (error, status, code, retry) in [
-        (VerbError::BadRequest("m".into()), 400, "BAD_REQUEST", None),
-        (VerbError::Forbidden("m".into()), 403, "FORBIDDEN", None),
-        (VerbError::NotFound("m".into()), 404, "NOT_FOUND", None),
-        (VerbError::Conflict("m".into()), 409, "CONFLICT", None),
-        (VerbError::NoRoom("m".into()), 503, "NO_ROOM", Some("5")),
-        (VerbError::Unavailable { message: "m".into(), retry_after_s: 2 }, 503, "UNAVAILABLE", Some("2")),
-        (VerbError::TimedOut("m".into()), 504, "TIMEOUT", None),
-        (VerbError::Internal("inside".into()), 500, "INTERNAL", None),
+        (OpError::BadRequest("m".into()), 400, "BAD_REQUEST", None),
+        (OpError::Forbidden("m".into()), 403, "FORBIDDEN", None),
+        (OpError::NotFound("m".into()), 404, "NOT_FOUND", None),
+        (OpError::Conflict("m".into()), 409, "CONFLICT", None),
+        (OpError::NoRoom("m".into()), 503, "NO_ROOM", Some("5")),
+        (OpError::Unavailable { message: "m".into(), retry_after_s: 2 }, 503, "UNAVAILABLE", Some("2")),
+        (OpError::TimedOut("m".into()), 504, "TIMEOUT", None),
+        (OpError::Internal("inside".into()), 500, "INTERNAL", None),
     ] {
         let world = World::new().answering(move |_| Err(error.clone()));
 
@@ -146,7 +146,7 @@ async fn every_refusal_of_control_reaches_the_client_as_its_status() {
 
 #[tokio::test]
 async fn a_bug_inside_is_an_answer_and_not_a_broken_connection() {
-    let wrong_answer = World::new().answering(|_| Ok(VerbAnswer::Done));
+    let wrong_answer = World::new().answering(|_| Ok(OpResponse::Done));
     refused(&wrong_answer.ask("GET", "/api/sandbox/box", Value::Null).await, 500, "INTERNAL");
 
     let panicking = World::new().answering(|_| panic!("as the test wants"));

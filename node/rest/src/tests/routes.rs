@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn every_route_asks_its_verb_and_answers_in_the_documented_shape() {
+async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() {
     let id = sandbox_id();
     let by_id = || SandboxReference::Id(id);
     let token = "s".repeat(16);
@@ -31,7 +31,7 @@ async fn every_route_asks_its_verb_and_answers_in_the_documented_shape() {
                 .into(),
         )
     };
-    let wish = |password: Option<&str>, project: Option<&str>| RegistryWish {
+    let params = |password: Option<&str>, project: Option<&str>| RegistrySpec {
         name: "hub".into(),
         url: "docker.io".into(),
         host: "docker.io".into(),
@@ -39,7 +39,7 @@ async fn every_route_asks_its_verb_and_answers_in_the_documented_shape() {
         password: password.map(|password| Password(password.into())),
         project: project.map(str::to_owned),
     };
-    let bucket = || BucketWish {
+    let bucket = || BucketSpec {
         name: "theirs".into(),
         endpoint: None,
         region: None,
@@ -48,15 +48,15 @@ async fn every_route_asks_its_verb_and_answers_in_the_documented_shape() {
         read_only: false,
         keys: BucketKeys::Given { access_key_id: "a".into(), secret_access_key: Password("s".into()) },
     };
-    let secret = |value: Option<&str>, host: Option<&str>| SecretWish {
+    let secret = |value: Option<&str>, host: Option<&str>| SecretSpec {
         value: value.map(|value| Password(value.into())),
         description: None,
         hosts: host.map(|host| vec![host.into()]),
         everywhere: None,
     };
-    for (method, path, body, status, verb, model) in [
+    for (method, path, body, status, op, model) in [
         ("POST", "/api/sandbox".to_owned(), json!({"labels": {"a": "b"}, "volumes": []}), 200,
-            Some(Verb::from(sandboxes::Create(CreateSandbox { labels: [("a".into(), "b".into())].into(), ..Default::default() }))), "Sandbox"),
+            Some(Op::from(sandboxes::Create(CreateSandbox { labels: [("a".into(), "b".into())].into(), ..Default::default() }))), "Sandbox"),
         ("POST", "/api/sandbox".to_owned(), Value::Null, 200, Some(sandboxes::Create(CreateSandbox::default()).into()), "Sandbox"),
         ("GET", "/api/sandbox".to_owned(), Value::Null, 200, list(|_| {}), "ListSandboxesResponse"),
         ("GET", "/api/sandbox?limit=7&cursor=abc&labels=%7B%22a%22%3A%20%22b%22%7D&states=started&states=archived&regionIds=eu&snapshots=base&id=0&name=b&includeErroredDeleted=true".to_owned(),
@@ -205,10 +205,10 @@ async fn every_route_asks_its_verb_and_answers_in_the_documented_shape() {
             Some(catalogue::ActivateSnapshot { id_or_name: "mine".into(), activation: Activation::Inactive }.into()), ""),
         ("GET", "/api/docker-registry".to_owned(), Value::Null, 200, Some(catalogue::ListRegistries {}.into()), "List[DockerRegistry]"),
         ("POST", "/api/docker-registry".to_owned(), json!({"name": "hub", "url": "docker.io", "username": "me", "password": "p"}), 201,
-            Some(catalogue::CreateRegistry(wish(Some("p"), None)).into()), "DockerRegistry"),
+            Some(catalogue::CreateRegistry(params(Some("p"), None)).into()), "DockerRegistry"),
         ("GET", format!("/api/docker-registry/{registry_id}"), Value::Null, 200, Some(catalogue::GetRegistry { registry_id }.into()), "DockerRegistry"),
         ("PATCH", format!("/api/docker-registry/{registry_id}"), json!({"name": "hub", "url": "docker.io", "username": "me", "project": "x"}), 200,
-            Some(catalogue::UpdateRegistry { registry_id, registry: wish(None, Some("x")) }.into()), "DockerRegistry"),
+            Some(catalogue::UpdateRegistry { registry_id, registry: params(None, Some("x")) }.into()), "DockerRegistry"),
         ("DELETE", format!("/api/docker-registry/{registry_id}"), Value::Null, 204, Some(catalogue::DeleteRegistry { registry_id }.into()), ""),
         ("GET", "/api/volumes".to_owned(), Value::Null, 200, Some(sandboxes::ListVolumes {}.into()), "List[VolumeDto]"),
         ("POST", "/api/volumes".to_owned(), json!({"name": "data"}), 200, Some(sandboxes::CreateVolume { name: "data".into(), disk_gib: None, labels: BTreeMap::new() }.into()), "VolumeDto"),
@@ -381,7 +381,7 @@ async fn every_route_asks_its_verb_and_answers_in_the_documented_shape() {
         let answer = world.ask(method, &path, body).await;
 
         assert_eq!(answer.status, status, "{method} {path}: {}", answer.body);
-        assert_eq!(world.last_asked(), verb, "{method} {path}");
+        assert_eq!(world.last_asked(), op, "{method} {path}");
         if !model.is_empty() {
             Reference::ours().check(model, &answer.body, &path);
         }

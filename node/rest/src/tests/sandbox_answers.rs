@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn links_lead_through_the_door_the_client_used() {
+async fn links_use_the_base_url_of_the_request() {
     let world = World::new();
     let ask = async |path: &str| {
         let request = with_key("GET", path)
@@ -41,7 +41,7 @@ async fn a_sandbox_says_why_it_is_in_error() {
         let world = World::new().answering(move |_| {
             let mut view = view();
             view.record.phase = phase.clone();
-            Ok(VerbAnswer::Sandbox(Box::new(view)))
+            Ok(OpResponse::Sandbox(Box::new(view)))
         });
 
         let body = world.ask("GET", "/api/sandbox/box", Value::Null).await.body;
@@ -69,7 +69,7 @@ async fn a_sandbox_is_shown_as_it_is() {
 
 #[tokio::test]
 async fn a_sandbox_without_a_parent_has_none_to_show() {
-    let world = World::new().answering(|_| Ok(VerbAnswer::Sandboxes(vec![])));
+    let world = World::new().answering(|_| Ok(OpResponse::Sandboxes(vec![])));
 
     refused(&world.ask("GET", "/api/sandbox/box/parent", Value::Null).await, 404, "NOT_FOUND");
     assert_eq!(world.ask("GET", "/api/sandbox/box/forks", Value::Null).await.body, json!([]));
@@ -149,7 +149,7 @@ async fn a_sandbox_that_waits_for_its_image_says_how_far_that_is() {
         (failed(), BuildProgress::Building, "build_failed", json!("line 3")),
     ] {
         let view = unbuilt(phase, progress);
-        let world = World::new().answering(move |_| Ok(VerbAnswer::Sandbox(Box::new(view.clone()))));
+        let world = World::new().answering(move |_| Ok(OpResponse::Sandbox(Box::new(view.clone()))));
 
         let body = world.ask("GET", &format!("/api/sandbox/{NAME}"), Value::Null).await.body;
 

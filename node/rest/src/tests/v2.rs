@@ -1,4 +1,4 @@
-//! The second interface: what each route asks of the verbs, and what it answers.
+//! API v2: what each route asks of the operations, and what it answers.
 
 use super::*;
 
@@ -161,11 +161,11 @@ async fn the_same_create_once_more_is_told_from_another_with_its_key() {
     let first = Arc::new(Mutex::new(None::<CreateRequest>));
     let world = World::new().answering({
         let first = first.clone();
-        move |verb| match verb {
-            Verb::Sandbox(SandboxVerb::Create(sandboxes::Create(create))) => {
+        move |op| match op {
+            Op::Sandbox(SandboxOp::Create(sandboxes::Create(create))) => {
                 let mut view = view();
                 view.record.request = Some(*first.lock().unwrap().get_or_insert(create.request.unwrap()));
-                Ok(VerbAnswer::Sandbox(Box::new(view)))
+                Ok(OpResponse::Sandbox(Box::new(view)))
             }
             other => healthy(other),
         }

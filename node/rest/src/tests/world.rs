@@ -1,4 +1,4 @@
-//! A door before stand-ins, and how a client asks it.
+//! The router over fakes, and a test client.
 
 use atoll_common::config::RateLimits;
 
@@ -91,7 +91,7 @@ impl World {
 
     pub fn answering(
         self,
-        script: impl Fn(&Verb) -> Result<VerbAnswer, VerbError> + Send + Sync + 'static,
+        script: impl Fn(&Op) -> Result<OpResponse, OpError> + Send + Sync + 'static,
     ) -> World {
         *self.control.script.lock().unwrap() = Box::new(script);
         self
@@ -117,8 +117,8 @@ impl World {
         self.send(request.body(body).unwrap()).await
     }
 
-    pub fn last_asked(&self) -> Option<Verb> {
-        self.control.asked.lock().unwrap().last().map(|(_, verb)| verb.clone())
+    pub fn last_asked(&self) -> Option<Op> {
+        self.control.asked.lock().unwrap().last().map(|(_, op)| op.clone())
     }
 }
 

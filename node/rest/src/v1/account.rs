@@ -9,7 +9,7 @@ use http::StatusCode;
 
 use super::api_keys::name_of;
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::Body;
 
@@ -20,11 +20,11 @@ use crate::common::input::Body;
     responses((status = 201, body = NewUser), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create_user(
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<CreateUser>,
 ) -> Result<(StatusCode, Json<NewUser>), ApiError> {
-    let verb = ask::CreateUser { name: name_of(&asked.name)?, email: asked.email };
-    let NewApiKey { secret, record } = visitor.ask(verb).await?;
+    let op = ask::CreateUser { name: name_of(&asked.name)?, email: asked.email };
+    let NewApiKey { secret, record } = requester.ask(op).await?;
     let user = NewUser { id: record.user_id, organization_id: record.organization_id, api_key: secret.0 };
     Ok((StatusCode::CREATED, Json(user)))
 }
@@ -35,11 +35,11 @@ pub(crate) async fn create_user(
 )]
 pub(crate) async fn current_user(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
 ) -> Result<Json<User>, ApiError> {
-    if let Some(user) = state.facts.user(visitor.caller.user_id) {
+    if let Some(user) = state.facts.user(requester.caller.user_id) {
         return Ok(Json(User {
-            id: visitor.caller.user_id,
+            id: requester.caller.user_id,
             name: user.name,
             email: user.email,
             email_verified: user.email_verified,
@@ -47,7 +47,7 @@ pub(crate) async fn current_user(
             created_at: Timestamp(user.created_at_ms),
         }));
     }
-    let record = key_record(&state, &visitor)?;
+    let record = key_record(&state, &requester)?;
     Ok(Json(User {
         id: record.user_id,
         // Whoever has only keys is known by their names.
@@ -60,8 +60,8 @@ pub(crate) async fn current_user(
 }
 
 /// The directory has just found the key, so if it is missing in this replica, it has been deleted since.
-pub(crate) fn key_record(state: &RestState, visitor: &Visitor) -> Result<ApiKeyRecord, ApiError> {
-    let key_hash = visitor
+pub(crate) fn key_record(state: &RestState, requester: &Requester) -> Result<ApiKeyRecord, ApiError> {
+    let key_hash = requester
         .key_hash()
         .ok_or_else(|| ApiError::NotFound("you have logged in without an API key".to_owned()))?;
     let record = state.facts.api_key(key_hash);

@@ -14,7 +14,7 @@ use http::StatusCode;
 
 use super::account::key_record;
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
@@ -26,9 +26,9 @@ const NAME_CHARS_MAX: usize = 255;
 )]
 pub(crate) async fn current(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
 ) -> Result<Json<ApiKeyList>, ApiError> {
-    Ok(Json(listed(ApiKeyRecord { last_used_at_ms: Some(now_ms()), ..key_record(&state, &visitor)? })))
+    Ok(Json(listed(ApiKeyRecord { last_used_at_ms: Some(now_ms()), ..key_record(&state, &requester)? })))
 }
 
 /// Lists the organization's keys, without those that have expired.
@@ -36,8 +36,8 @@ pub(crate) async fn current(
     get, path = "/api-keys", operation_id = "listApiKeys", tag = "api-keys", security(("bearer" = [])),
     responses((status = 200, body = [ApiKeyList]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(visitor: Visitor) -> Result<Json<Vec<ApiKeyList>>, ApiError> {
-    Ok(Json(visitor.ask(ask::ListApiKeys {}).await?.into_iter().map(listed).collect()))
+pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<ApiKeyList>>, ApiError> {
+    Ok(Json(requester.ask(ask::ListApiKeys {}).await?.into_iter().map(listed).collect()))
 }
 
 #[utoipa::path(
@@ -45,10 +45,10 @@ pub(crate) async fn list(visitor: Visitor) -> Result<Json<Vec<ApiKeyList>>, ApiE
     params(("name" = String, Path)),
     responses((status = 200, body = ApiKeyList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<ApiKeyList>, ApiError> {
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<ApiKeyList>, ApiError> {
     let name = path.text("name")?;
-    let mut keys = visitor.ask(ask::ListApiKeys {}).await?.into_iter();
-    let found = keys.find(|key| key.name == name && key.user_id == visitor.caller.user_id);
+    let mut keys = requester.ask(ask::ListApiKeys {}).await?.into_iter();
+    let found = keys.find(|key| key.name == name && key.user_id == requester.caller.user_id);
     found.map(listed).map(Json).ok_or_else(|| ApiError::NotFound(format!("API key {name} not found")))
 }
 
@@ -59,21 +59,21 @@ pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<ApiKey
     responses((status = 201, body = ApiKeyResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create(
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<CreateApiKey>,
 ) -> Result<(StatusCode, Json<ApiKeyResponse>), ApiError> {
     let name = name_of(&asked.name)?;
     if ["current", ".", ".."].contains(&name.as_str()) {
         return Err(ApiError::Invalid(format!("name must not be {name}, which has a meaning in addresses")));
     }
-    let verb = ask::CreateApiKey {
+    let op = ask::CreateApiKey {
         organization_id: asked.organization_id,
         name,
         permissions: asked.permissions.map(parsed).transpose()?,
         may_administer: asked.administrator,
         expires_at_ms: asked.expires_at.map(|Timestamp(at_ms)| at_ms),
     };
-    let NewApiKey { secret, record } = visitor.ask(verb).await?;
+    let NewApiKey { secret, record } = requester.ask(op).await?;
     let answer = ApiKeyResponse {
         name: record.name.clone(),
         value: secret.0,
@@ -90,8 +90,8 @@ pub(crate) async fn create(
     params(("name" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::DeleteApiKey { user_id: None, name: path.text("name")?.to_owned() }).await?;
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::DeleteApiKey { user_id: None, name: path.text("name")?.to_owned() }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -100,11 +100,11 @@ pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCod
     params(("userId" = String, Path), ("name" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete_of_user(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn delete_of_user(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
     let name = path.text("name")?.to_owned();
     let user_id = path.text("userId")?.parse().map(UserId);
     let user_id = user_id.map_err(|_| ApiError::NotFound(format!("API key {name} not found")))?;
-    visitor.ask(ask::DeleteApiKey { user_id: Some(user_id), name }).await?;
+    requester.ask(ask::DeleteApiKey { user_id: Some(user_id), name }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::organizations::named;
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Queries, Segments};
 
@@ -200,7 +200,7 @@ fn subject(method: &Method, route: &str) -> (String, String) {
     responses((status = 200, body = PaginatedAuditLogs), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<PaginatedAuditLogs>, ApiError> {
@@ -223,7 +223,7 @@ pub(crate) async fn list(
         status: queries.number("statusCode", 100..=599)?.map(|status| status as u16),
         limit: number * limit + 1,
     };
-    let found = visitor.ask(Audit(query)).await?;
+    let found = requester.ask(Audit(query)).await?;
     let mut entries = found.entries.into_iter().skip((number - 1) * limit);
     let items: Vec<AuditEntry> = entries.by_ref().take(limit).collect();
     let has_more = entries.next().is_some();
@@ -271,7 +271,7 @@ fn shown(entry: AuditEntry) -> AuditLog {
     get, path = "/audit/scenarios", operation_id = "getAuditScenarios", tag = "audit", security(("bearer" = [])),
     responses((status = 200, body = AuditScenarios), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn scenarios(State(state): State<RestState>, _: Visitor) -> Json<AuditScenarios> {
+pub(crate) async fn scenarios(State(state): State<RestState>, _: Requester) -> Json<AuditScenarios> {
     let mut targets: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (method, route) in super::changing_routes(&state.settings.version) {
         let (target, action) = subject(&method, &route);

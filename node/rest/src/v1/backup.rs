@@ -11,7 +11,7 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use tokio_util::io::ReaderStream;
 
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::Segments;
 use crate::prometheus::administrator;
@@ -24,8 +24,8 @@ const BINARY: &str = "application/octet-stream";
     get, path = "/cluster/backup", operation_id = "backUpCluster", tag = "cluster", security(("bearer" = [])),
     responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn state(visitor: Visitor) -> Result<Response, ApiError> {
-    let backup = visitor.ask(ask::BackUp {}).await?;
+pub(crate) async fn state(requester: Requester) -> Result<Response, ApiError> {
+    let backup = requester.ask(ask::BackUp {}).await?;
     let bytes = wire::encode(&backup).map_err(|error| ApiError::Bug(format!("the backup: {error}")))?;
     Ok(([(CONTENT_TYPE, BINARY)], bytes).into_response())
 }
@@ -38,10 +38,10 @@ pub(crate) async fn state(visitor: Visitor) -> Result<Response, ApiError> {
 )]
 pub(crate) async fn blob(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Response, ApiError> {
-    administrator(&state, &visitor)?;
+    administrator(&state, &requester)?;
     let digest: Digest =
         path.text("digest")?.parse().map_err(|error| ApiError::Invalid(format!("{error}")))?;
     let found = state.blobs.read(digest).await;

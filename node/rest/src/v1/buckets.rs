@@ -1,7 +1,7 @@
 //! How a bucket that is to be mounted like a volume is written.
 
 use atoll_api_rest::VolumeBucket;
-use atoll_ops::{BucketKeys, BucketWish, Password};
+use atoll_ops::{BucketKeys, BucketSpec, Password};
 
 use super::create::sandbox_name;
 use crate::common::errors::ApiError;
@@ -11,7 +11,7 @@ const REGION_CHARS_MAX: usize = 64;
 const PREFIX_BYTES_MAX: usize = 512;
 const KEY_CHARS_MAX: usize = 256;
 
-pub(crate) fn wish(name: String, asked: VolumeBucket) -> Result<BucketWish, ApiError> {
+pub(crate) fn parse_spec(name: String, asked: VolumeBucket) -> Result<BucketSpec, ApiError> {
     let VolumeBucket { endpoint, region, bucket, prefix, read_only, access_key_id, secret_access_key } =
         asked;
     let keys = BucketKeys::Given {
@@ -29,7 +29,7 @@ pub(crate) fn with_keys(
     prefix: Option<String>,
     read_only: bool,
     keys: BucketKeys,
-) -> Result<BucketWish, ApiError> {
+) -> Result<BucketSpec, ApiError> {
     let is_plain = |text: &str, chars_max, others: &[char]| {
         text.len() <= chars_max
             && text.starts_with(|first: char| first.is_ascii_alphanumeric())
@@ -53,7 +53,7 @@ pub(crate) fn with_keys(
     {
         return Err(invalid("prefix must be a path within the bucket, without . and .."));
     }
-    Ok(BucketWish {
+    Ok(BucketSpec {
         name: sandbox_name(name)?,
         endpoint: endpoint.transpose()?,
         region,
@@ -95,7 +95,7 @@ mod tests {
         for (given, kept) in [(None, ""), (Some("/a//b/"), "a/b"), (Some("/"), ""), (Some("a b/ü"), "a b/ü")]
         {
             let prefix = given.map(str::to_owned);
-            assert_eq!(wish("v".into(), VolumeBucket { prefix, ..asked() }).unwrap().prefix, kept);
+            assert_eq!(parse_spec("v".into(), VolumeBucket { prefix, ..asked() }).unwrap().prefix, kept);
         }
     }
 
@@ -114,7 +114,7 @@ mod tests {
             (VolumeBucket { secret_access_key: "a b".into(), ..asked() }, "secretAccessKey"),
             (VolumeBucket { secret_access_key: "a\r\nb".into(), ..asked() }, "secretAccessKey"),
         ] {
-            let error = wish("v".into(), asked).unwrap_err().to_string();
+            let error = parse_spec("v".into(), asked).unwrap_err().to_string();
             assert!(error.contains(word), "{word}: {error}");
         }
     }

@@ -15,7 +15,7 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 
 use super::snapshots::reference;
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Queries, Segments};
 
@@ -25,9 +25,12 @@ use crate::common::input::{Queries, Segments};
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = BuildLogsUrl), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn url_of_sandbox(visitor: Visitor, path: Segments) -> Result<Json<BuildLogsUrl>, ApiError> {
-    let (id, _) = build_of_sandbox(&visitor, &path).await?;
-    Ok(Json(BuildLogsUrl { url: format!("{}/api/sandbox/{id}/build-logs", visitor.door.base()) }))
+pub(crate) async fn url_of_sandbox(
+    requester: Requester,
+    path: Segments,
+) -> Result<Json<BuildLogsUrl>, ApiError> {
+    let (id, _) = build_of_sandbox(&requester, &path).await?;
+    Ok(Json(BuildLogsUrl { url: format!("{}/api/sandbox/{id}/build-logs", requester.base_url.base()) }))
 }
 
 #[utoipa::path(
@@ -37,11 +40,11 @@ pub(crate) async fn url_of_sandbox(visitor: Visitor, path: Segments) -> Result<J
 )]
 pub(crate) async fn of_sandbox(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Response, ApiError> {
-    let (_, key) = build_of_sandbox(&visitor, &path).await?;
+    let (_, key) = build_of_sandbox(&requester, &path).await?;
     stream(&state, key, &queries)
 }
 
@@ -51,11 +54,13 @@ pub(crate) async fn of_sandbox(
     responses((status = 200, body = BuildLogsUrl), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn url_of_snapshot(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<BuildLogsUrl>, ApiError> {
-    let key = build_of_snapshot(&visitor, &path).await?;
-    Ok(Json(BuildLogsUrl { url: format!("{}/api/snapshots/{}/build-logs", visitor.door.base(), key.id) }))
+    let key = build_of_snapshot(&requester, &path).await?;
+    Ok(Json(BuildLogsUrl {
+        url: format!("{}/api/snapshots/{}/build-logs", requester.base_url.base(), key.id),
+    }))
 }
 
 #[utoipa::path(
@@ -65,16 +70,16 @@ pub(crate) async fn url_of_snapshot(
 )]
 pub(crate) async fn of_snapshot(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Response, ApiError> {
-    let key = build_of_snapshot(&visitor, &path).await?;
+    let key = build_of_snapshot(&requester, &path).await?;
     stream(&state, key, &queries)
 }
 
-async fn build_of_sandbox(visitor: &Visitor, path: &Segments) -> Result<(String, SnapshotKey), ApiError> {
-    let view = visitor.ask(sandboxes::Get { sandbox: path.sandbox()? }).await?;
+async fn build_of_sandbox(requester: &Requester, path: &Segments) -> Result<(String, SnapshotKey), ApiError> {
+    let view = requester.ask(sandboxes::Get { sandbox: path.sandbox()? }).await?;
     let id = view.sandbox_id.to_string();
     let Some(build) = view.build else {
         return Err(ApiError::NotFound(format!(
@@ -85,8 +90,8 @@ async fn build_of_sandbox(visitor: &Visitor, path: &Segments) -> Result<(String,
     Ok((id, SnapshotKey { organization_id, name: view.record.spec.snapshot, id: build.snapshot_id }))
 }
 
-async fn build_of_snapshot(visitor: &Visitor, path: &Segments) -> Result<SnapshotKey, ApiError> {
-    let (name, record) = visitor.ask(catalogue::GetSnapshot { id_or_name: reference(path)? }).await?;
+async fn build_of_snapshot(requester: &Requester, path: &Segments) -> Result<SnapshotKey, ApiError> {
+    let (name, record) = requester.ask(catalogue::GetSnapshot { id_or_name: reference(path)? }).await?;
     match record.source {
         SnapshotSource::Build { .. } => Ok(record.key(&name)),
         _ => Err(ApiError::NotFound(format!(

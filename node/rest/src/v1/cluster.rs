@@ -12,7 +12,7 @@ use axum::extract::State;
 use http::StatusCode;
 
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments, within};
 
@@ -27,9 +27,9 @@ const TOKEN_USES_MAX: i64 = 1_000;
 )]
 pub(crate) async fn status(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
 ) -> Result<Json<Cluster>, ApiError> {
-    let view = visitor.ask(ask::ClusterStatus {}).await?;
+    let view = requester.ask(ask::ClusterStatus {}).await?;
     let own = state.settings.node_id;
     let late = view.nodes.iter().filter(|node| view.ca_awaits.contains(&node.node_id));
     let ca_awaits = late.map(|node| node.record.name.clone()).collect();
@@ -81,16 +81,16 @@ fn group(view: GroupStatusView) -> ClusterGroup {
     responses((status = 201, body = JoinToken), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create_token(
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<CreateJoinToken>,
 ) -> Result<(StatusCode, Json<JoinToken>), ApiError> {
     let ttl_s = within("ttlSeconds", asked.ttl_seconds.unwrap_or(TOKEN_TTL_S_DEFAULT), 1..=TOKEN_TTL_S_MAX)?;
     let uses = within("uses", asked.uses.unwrap_or(1), 1..=TOKEN_USES_MAX)?;
-    let verb = ask::CreateJoinToken {
+    let op = ask::CreateJoinToken {
         ttl_s: ttl_s.unsigned_abs(),
         uses: u32::try_from(uses).expect("the range is small"),
     };
-    let Invitation { token, expires_at_ms } = visitor.ask(verb).await?;
+    let Invitation { token, expires_at_ms } = requester.ask(op).await?;
     Ok((StatusCode::CREATED, Json(JoinToken { token, expires_at: Timestamp(expires_at_ms) })))
 }
 
@@ -100,8 +100,8 @@ pub(crate) async fn create_token(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn cordon_node(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::CordonNode { node_id: node_id(&path)?, cordoned: true }).await?;
+pub(crate) async fn cordon_node(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::CordonNode { node_id: node_id(&path)?, cordoned: true }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -111,8 +111,8 @@ pub(crate) async fn cordon_node(visitor: Visitor, path: Segments) -> Result<Stat
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn uncordon_node(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::CordonNode { node_id: node_id(&path)?, cordoned: false }).await?;
+pub(crate) async fn uncordon_node(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::CordonNode { node_id: node_id(&path)?, cordoned: false }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -122,8 +122,8 @@ pub(crate) async fn uncordon_node(visitor: Visitor, path: Segments) -> Result<St
     put, path = "/cluster/hold", operation_id = "holdCluster", tag = "cluster", security(("bearer" = [])),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn hold(visitor: Visitor) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::HoldVersion { held: true }).await?;
+pub(crate) async fn hold(requester: Requester) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::HoldVersion { held: true }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -132,8 +132,8 @@ pub(crate) async fn hold(visitor: Visitor) -> Result<StatusCode, ApiError> {
     delete, path = "/cluster/hold", operation_id = "releaseCluster", tag = "cluster", security(("bearer" = [])),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn end_hold(visitor: Visitor) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::HoldVersion { held: false }).await?;
+pub(crate) async fn end_hold(requester: Requester) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::HoldVersion { held: false }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -144,7 +144,7 @@ pub(crate) async fn end_hold(visitor: Visitor) -> Result<StatusCode, ApiError> {
     params(("what" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn rotate(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn rotate(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
     let what = match path.text("what")? {
         "secret" => Rotated::Secret,
         "ca" => Rotated::Ca,
@@ -155,7 +155,7 @@ pub(crate) async fn rotate(visitor: Visitor, path: Segments) -> Result<StatusCod
             ));
         }
     };
-    visitor.ask(ask::Rotate { what }).await?;
+    requester.ask(ask::Rotate { what }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -168,12 +168,12 @@ pub(crate) async fn rotate(visitor: Visitor, path: Segments) -> Result<StatusCod
     responses((status = 200, body = DrainStep), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn drain_node(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<DrainNode>,
 ) -> Result<Json<DrainStep>, ApiError> {
-    let verb = ask::DrainNode { node_id: node_id(&path)?, dry_run: asked.dry_run };
-    let step = visitor.ask(verb).await?;
+    let op = ask::DrainNode { node_id: node_id(&path)?, dry_run: asked.dry_run };
+    let step = requester.ask(op).await?;
     let moved = step.moved.map(|moved| MovedSandbox {
         id: moved.sandbox_id,
         name: moved.name,
@@ -193,7 +193,7 @@ pub(crate) fn node_id(path: &Segments) -> Result<NodeId, ApiError> {
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove_node(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::RemoveNode { node_id: node_id(&path)? }).await?;
+pub(crate) async fn remove_node(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::RemoveNode { node_id: node_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

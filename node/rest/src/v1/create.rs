@@ -9,7 +9,7 @@ use atoll_api::egress;
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Egress;
 use atoll_api_rest::{CreateBuildInfo, CreateSandbox as Asked};
-use atoll_ops::{BuildWish, CreateSandbox, SandboxReference};
+use atoll_ops::{BuildSpec, CreateSandbox, SandboxReference};
 use atoll_store::s3::ContextHash;
 
 use super::secrets::by_variable;
@@ -81,7 +81,7 @@ pub(crate) fn parse(asked: Asked) -> Result<CreateSandbox, ApiError> {
     ] {
         labels.extend(value.map(|value| (label.to_owned(), value)));
     }
-    let build = build_info.map(build_wish).transpose()?;
+    let build = build_info.map(build_spec).transpose()?;
     if build.is_some() && given(snapshot.clone()).is_some() {
         return Err(ApiError::Invalid("give snapshot or buildInfo, not both".to_owned()));
     }
@@ -134,7 +134,7 @@ pub(crate) fn parse(asked: Asked) -> Result<CreateSandbox, ApiError> {
 }
 
 /// Validates the syntax of a Dockerfile and the hashes of its build contexts.
-pub(crate) fn build_wish(build_info: CreateBuildInfo) -> Result<BuildWish, ApiError> {
+pub(crate) fn build_spec(build_info: CreateBuildInfo) -> Result<BuildSpec, ApiError> {
     let CreateBuildInfo { dockerfile_content: dockerfile, context_hashes } = build_info;
     let invalid = |why: String| Err(ApiError::Invalid(format!("buildInfo.{why}")));
     if dockerfile.trim().is_empty() {
@@ -153,7 +153,7 @@ pub(crate) fn build_wish(build_info: CreateBuildInfo) -> Result<BuildWish, ApiEr
     if let Some(error) = context_hashes.iter().find_map(|hash| hash.parse::<ContextHash>().err()) {
         return invalid(format!("contextHashes: {error}"));
     }
-    Ok(BuildWish { dockerfile, context_hashes })
+    Ok(BuildSpec { dockerfile, context_hashes })
 }
 
 /// Unsupported fields are errors, as ignoring one would create a sandbox other than the one requested.
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_we_cannot_fulfil_is_refused_by_name() {
+    fn an_unsupported_field_is_refused_by_name() {
         for (field, value) in [
             ("kvm", json!(true)),
             ("gpu", json!(1)),
@@ -464,8 +464,8 @@ mod tests {
 
         let create = parsed(body).unwrap();
 
-        let wish = BuildWish { dockerfile: "FROM a\n".into(), context_hashes: vec![hash.into()] };
-        assert_eq!((create.build, create.cpu), (Some(wish), Some(2)));
+        let params = BuildSpec { dockerfile: "FROM a\n".into(), context_hashes: vec![hash.into()] };
+        assert_eq!((create.build, create.cpu), (Some(params), Some(2)));
     }
 
     #[test]

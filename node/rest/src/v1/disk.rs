@@ -6,7 +6,7 @@ use axum::Json;
 
 use super::create::{given, sandbox_name};
 use super::sandbox::change;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, NAME_CHARS_MAX, Queries, Segments};
 use crate::common::present;
@@ -22,7 +22,7 @@ use crate::common::present;
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn snapshot(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<CreateSandboxSnapshot>,
 ) -> Result<Json<Sandbox>, ApiError> {
@@ -33,7 +33,7 @@ pub(crate) async fn snapshot(
         ));
     }
     let name = snapshot_name(asked.name)?;
-    change(&visitor, ask::Snapshot { sandbox: path.sandbox()?, name, memory: None }).await
+    change(&requester, ask::Snapshot { sandbox: path.sandbox()?, name, memory: None }).await
 }
 
 /// Creates a sandbox with a copy of this one's files and the same settings.
@@ -46,14 +46,14 @@ pub(crate) async fn snapshot(
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn fork(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<ForkSandbox>,
 ) -> Result<Json<Sandbox>, ApiError> {
     let name = given(asked.name).map(sandbox_name).transpose()?;
     // As clients of this interface expect it.
     let memory = Some(false);
-    change(&visitor, ask::Fork { sandbox: path.sandbox()?, name, request: None, memory }).await
+    change(&requester, ask::Fork { sandbox: path.sandbox()?, name, request: None, memory }).await
 }
 
 /// Lists the sandboxes that were forked from this one. Deleted ones are not kept, so `includeDestroyed` has no effect.
@@ -63,14 +63,17 @@ pub(crate) async fn fork(
     responses((status = 200, body = Vec<Sandbox>), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list_forks(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<Vec<Sandbox>>, ApiError> {
     queries.flag("includeDestroyed")?;
-    let forks = visitor.ask(ask::Forks { sandbox: path.sandbox()? }).await?;
+    let forks = requester.ask(ask::Forks { sandbox: path.sandbox()? }).await?;
     Ok(Json(
-        forks.into_iter().map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary)).collect(),
+        forks
+            .into_iter()
+            .map(|view| present::sandbox(view, &requester.base_url, requester.vocabulary))
+            .collect(),
     ))
 }
 
@@ -80,13 +83,13 @@ pub(crate) async fn list_forks(
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read_parent(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    let ancestors = visitor.ask(ask::Ancestors { sandbox: path.sandbox()? }).await?;
+pub(crate) async fn read_parent(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    let ancestors = requester.ask(ask::Ancestors { sandbox: path.sandbox()? }).await?;
     let parent = ancestors.into_iter().next();
     let parent = parent.ok_or_else(|| {
         ApiError::NotFound("the sandbox is no fork, or what it was forked from is deleted".to_owned())
     })?;
-    Ok(Json(present::sandbox(parent, &visitor.door, visitor.vocabulary)))
+    Ok(Json(present::sandbox(parent, &requester.base_url, requester.vocabulary)))
 }
 
 /// Lists the sandbox that this one was forked from, that one's parent, and so on.
@@ -95,10 +98,16 @@ pub(crate) async fn read_parent(visitor: Visitor, path: Segments) -> Result<Json
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Vec<Sandbox>), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list_ancestors(visitor: Visitor, path: Segments) -> Result<Json<Vec<Sandbox>>, ApiError> {
-    let ancestors = visitor.ask(ask::Ancestors { sandbox: path.sandbox()? }).await?;
+pub(crate) async fn list_ancestors(
+    requester: Requester,
+    path: Segments,
+) -> Result<Json<Vec<Sandbox>>, ApiError> {
+    let ancestors = requester.ask(ask::Ancestors { sandbox: path.sandbox()? }).await?;
     Ok(Json(
-        ancestors.into_iter().map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary)).collect(),
+        ancestors
+            .into_iter()
+            .map(|view| present::sandbox(view, &requester.base_url, requester.vocabulary))
+            .collect(),
     ))
 }
 
@@ -112,8 +121,8 @@ pub(crate) async fn list_ancestors(visitor: Visitor, path: Segments) -> Result<J
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn archive(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&visitor, ask::Archive { sandbox: path.sandbox()? }).await
+pub(crate) async fn archive(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&requester, ask::Archive { sandbox: path.sandbox()? }).await
 }
 
 /// Saves the sandbox's disk now instead of at the next checkpoint, for the case that its node is lost.
@@ -122,8 +131,8 @@ pub(crate) async fn archive(visitor: Visitor, path: Segments) -> Result<Json<San
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn back_up(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&visitor, ask::Save { sandbox: path.sandbox()? }).await
+pub(crate) async fn back_up(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&requester, ask::Save { sandbox: path.sandbox()? }).await
 }
 
 fn snapshot_name(name: String) -> Result<String, ApiError> {

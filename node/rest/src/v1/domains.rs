@@ -10,7 +10,7 @@ use axum::extract::State;
 use http::StatusCode;
 
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
@@ -18,7 +18,7 @@ use crate::common::input::{Body, Segments};
     get, path = "/domains", operation_id = "listDomains", tag = "domains", security(("bearer" = [])),
     responses((status = 200, body = [Domain]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(State(state): State<RestState>, visitor: Visitor) -> Json<Vec<Domain>> {
+pub(crate) async fn list(State(state): State<RestState>, requester: Requester) -> Json<Vec<Domain>> {
     let shown = |(name, record): (String, DomainRecord)| Domain {
         name,
         sandbox_id: record.sandbox_id.to_string(),
@@ -26,7 +26,7 @@ pub(crate) async fn list(State(state): State<RestState>, visitor: Visitor) -> Js
         certified: record.certificate.is_some(),
         error_reason: record.failure,
     };
-    Json(state.facts.domains(visitor.caller.organization_id).into_iter().map(shown).collect())
+    Json(state.facts.domains(requester.caller.organization_id).into_iter().map(shown).collect())
 }
 
 /// Has a name lead to a port of a sandbox, instead of where it has led before.
@@ -37,7 +37,7 @@ pub(crate) async fn list(State(state): State<RestState>, visitor: Visitor) -> Js
 )]
 pub(crate) async fn point(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(PointDomain { sandbox, port }): Body<PointDomain>,
 ) -> Result<StatusCode, ApiError> {
@@ -48,8 +48,8 @@ pub(crate) async fn point(
     if port == 0 || is_ours(port) {
         return Err(ApiError::Invalid(format!("port must be that of a program of yours, not {port}")));
     }
-    let view = visitor.ask(sandboxes::Get { sandbox: SandboxReference::parse(&sandbox) }).await?;
-    visitor.ask(ask::PointDomain { name, sandbox_id: view.sandbox_id, port }).await?;
+    let view = requester.ask(sandboxes::Get { sandbox: SandboxReference::parse(&sandbox) }).await?;
+    requester.ask(ask::PointDomain { name, sandbox_id: view.sandbox_id, port }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -58,8 +58,8 @@ pub(crate) async fn point(
     params(("name" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::DeleteDomain { name: host_name(path.text("name")?)? }).await?;
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::DeleteDomain { name: host_name(path.text("name")?)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::api_keys::name_of;
 use super::members::{role, role_name};
 use super::organizations::named;
-use crate::common::auth::{Anybody, Stranger, Visitor};
+use crate::common::auth::{Anybody, Requester, Stranger};
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
@@ -22,10 +22,10 @@ use crate::common::input::{Body, Segments};
     responses((status = 200, body = [OrganizationInvitation]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<Vec<OrganizationInvitation>>, ApiError> {
-    let invitations = visitor.ask(ask::ListInvitations { organization_id: named(&path)? }).await?;
+    let invitations = requester.ask(ask::ListInvitations { organization_id: named(&path)? }).await?;
     Ok(Json(invitations.into_iter().map(pending).collect()))
 }
 
@@ -36,19 +36,19 @@ pub(crate) async fn list(
     responses((status = 201, body = NewOrganizationInvitation), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<CreateOrganizationInvitation>,
 ) -> Result<(StatusCode, Json<NewOrganizationInvitation>), ApiError> {
-    let verb = ask::Invite {
+    let op = ask::Invite {
         organization_id: named(&path)?,
         email: asked.email,
         role: asked.role,
         role_ids: asked.assigned_role_ids,
         expires_at_ms: asked.expires_at.map(|Timestamp(at_ms)| at_ms),
-        dashboard: format!("{}/dashboard/", visitor.door.base()),
+        dashboard: format!("{}/dashboard/", requester.base_url.base()),
     };
-    let invited = visitor.ask(verb).await?;
+    let invited = requester.ask(op).await?;
     let answer = NewOrganizationInvitation {
         invitation: pending(invited.invitation),
         link: invited.link.0,
@@ -64,18 +64,18 @@ pub(crate) async fn create(
     responses((status = 200, body = OrganizationInvitation), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn update(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateOrganizationInvitation>,
 ) -> Result<Json<OrganizationInvitation>, ApiError> {
-    let verb = ask::ReviseInvitation {
+    let op = ask::ReviseInvitation {
         organization_id: named(&path)?,
         invitation_id: id(&path)?,
         role: asked.role,
         role_ids: asked.assigned_role_ids,
         expires_at_ms: asked.expires_at.map(|Timestamp(at_ms)| at_ms),
     };
-    Ok(Json(pending(visitor.ask(verb).await?)))
+    Ok(Json(pending(requester.ask(op).await?)))
 }
 
 /// Ends an invitation that nobody has taken, for owners.
@@ -84,8 +84,10 @@ pub(crate) async fn update(
     params(("organizationId" = String, Path), ("invitationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn cancel(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::CancelInvitation { organization_id: named(&path)?, invitation_id: id(&path)? }).await?;
+pub(crate) async fn cancel(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester
+        .ask(ask::CancelInvitation { organization_id: named(&path)?, invitation_id: id(&path)? })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -94,16 +96,16 @@ pub(crate) async fn cancel(visitor: Visitor, path: Segments) -> Result<StatusCod
     get, path = "/organizations/invitations", operation_id = "listOrganizationInvitationsForAuthenticatedUser", tag = "organizations", security(("bearer" = [])),
     responses((status = 200, body = [OrganizationInvitation]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list_own(visitor: Visitor) -> Result<Json<Vec<OrganizationInvitation>>, ApiError> {
-    Ok(Json(visitor.ask(ask::ListOwnInvitations {}).await?.into_iter().map(pending).collect()))
+pub(crate) async fn list_own(requester: Requester) -> Result<Json<Vec<OrganizationInvitation>>, ApiError> {
+    Ok(Json(requester.ask(ask::ListOwnInvitations {}).await?.into_iter().map(pending).collect()))
 }
 
 #[utoipa::path(
     get, path = "/organizations/invitations/count", operation_id = "getOrganizationInvitationsCountForAuthenticatedUser", tag = "organizations", security(("bearer" = [])),
     responses((status = 200, body = u32), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn count_own(visitor: Visitor) -> Result<Json<usize>, ApiError> {
-    Ok(Json(visitor.ask(ask::ListOwnInvitations {}).await?.len()))
+pub(crate) async fn count_own(requester: Requester) -> Result<Json<usize>, ApiError> {
+    Ok(Json(requester.ask(ask::ListOwnInvitations {}).await?.len()))
 }
 
 #[utoipa::path(
@@ -112,10 +114,10 @@ pub(crate) async fn count_own(visitor: Visitor) -> Result<Json<usize>, ApiError>
     responses((status = 200, body = OrganizationInvitation), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn accept(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<OrganizationInvitation>, ApiError> {
-    let accepted = visitor.ask(ask::AcceptInvitation { invitation_id: id(&path)? }).await?;
+    let accepted = requester.ask(ask::AcceptInvitation { invitation_id: id(&path)? }).await?;
     Ok(Json(OrganizationInvitation { status: "accepted".to_owned(), ..pending(accepted) }))
 }
 
@@ -124,8 +126,8 @@ pub(crate) async fn accept(
     params(("invitationId" = String, Path)),
     responses((status = 200), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn decline(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::DeclineInvitation { invitation_id: id(&path)? }).await?;
+pub(crate) async fn decline(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::DeclineInvitation { invitation_id: id(&path)? }).await?;
     Ok(StatusCode::OK)
 }
 
@@ -135,10 +137,10 @@ pub(crate) async fn decline(visitor: Visitor, path: Segments) -> Result<StatusCo
     responses((status = 200, body = OrganizationInvitation), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn read(
-    Stranger(visitor): Stranger,
+    Stranger(requester): Stranger,
     Body(asked): Body<InvitationToken>,
 ) -> Result<Json<OrganizationInvitation>, ApiError> {
-    Ok(Json(pending(visitor.ask(ask::ReadInvitation { token: Password(asked.token) }).await?)))
+    Ok(Json(pending(requester.ask(ask::ReadInvitation { token: Password(asked.token) }).await?)))
 }
 
 /// Takes an invitation by the token of its link. Whoever shows no credential becomes a new user.
@@ -148,11 +150,11 @@ pub(crate) async fn read(
     responses((status = 200, body = RedeemedInvitation), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn redeem(
-    Anybody(visitor): Anybody,
+    Anybody(requester): Anybody,
     Body(asked): Body<RedeemInvitation>,
 ) -> Result<Json<RedeemedInvitation>, ApiError> {
     let name = asked.name.map(|name| name_of(&name)).transpose()?;
-    let joined = visitor.ask(ask::RedeemInvitation { token: Password(asked.token), name }).await?;
+    let joined = requester.ask(ask::RedeemInvitation { token: Password(asked.token), name }).await?;
     Ok(Json(RedeemedInvitation {
         organization_id: joined.organization_id,
         organization_name: joined.organization_name,

@@ -7,7 +7,7 @@ use atoll_ops::sandboxes as ask;
 use axum::Json;
 
 use super::organizations::named;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Queries, Segments};
 
@@ -21,7 +21,7 @@ use crate::common::input::{Queries, Segments};
     responses((status = 200, body = [UsagePeriod]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn of_sandbox(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<Vec<UsagePeriod>>, ApiError> {
@@ -29,7 +29,7 @@ pub(crate) async fn of_sandbox(
     let sandbox_id: SandboxId =
         text.parse().map_err(|_| ApiError::NotFound(format!("Sandbox {text} not found")))?;
     let (organization_id, (from_ms, until_ms)) = (named(&path)?, between(&queries)?);
-    let spans = visitor.ask(ask::UseOfSandbox { organization_id, sandbox_id, from_ms, until_ms }).await?;
+    let spans = requester.ask(ask::UseOfSandbox { organization_id, sandbox_id, from_ms, until_ms }).await?;
     Ok(Json(spans.into_iter().map(period).collect()))
 }
 
@@ -43,12 +43,12 @@ pub(crate) async fn of_sandbox(
     responses((status = 200, body = [SandboxUsage]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn by_sandbox(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<Vec<SandboxUsage>>, ApiError> {
     let (organization_id, (from_ms, until_ms)) = (named(&path)?, between(&queries)?);
-    let used = visitor.ask(ask::UseBySandbox { organization_id, from_ms, until_ms }).await?;
+    let used = requester.ask(ask::UseBySandbox { organization_id, from_ms, until_ms }).await?;
     let shown = |(sandbox_id, Span { from_ms, until_ms, used }): (SandboxId, Span)| {
         let [cpu, memory, disk] = seconds(used);
         SandboxUsage {
@@ -74,12 +74,12 @@ pub(crate) async fn by_sandbox(
     responses((status = 200, body = AggregatedUsage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn aggregated(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<AggregatedUsage>, ApiError> {
     let (organization_id, (from_ms, until_ms)) = (named(&path)?, between(&queries)?);
-    let used = visitor.ask(ask::UseBySandbox { organization_id, from_ms, until_ms }).await?;
+    let used = requester.ask(ask::UseBySandbox { organization_id, from_ms, until_ms }).await?;
     let [cpu, memory, disk] = seconds(used.total.map(|total| total.used).unwrap_or_default());
     Ok(Json(AggregatedUsage {
         sandbox_count: used.count,

@@ -6,7 +6,7 @@ use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, sandbox
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::Queries;
 use crate::common::present;
@@ -50,13 +50,13 @@ const RESOURCE_MAX: i64 = 1 << 32;
     ),
     responses((status = 200, body = ListSandboxesResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Response, ApiError> {
+pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Response, ApiError> {
     let asked = asked(&queries, By::Cursor)?;
-    let page = visitor.ask(ask::List(asked)).await?;
+    let page = requester.ask(ask::List(asked)).await?;
     let items = page
         .items
         .into_iter()
-        .map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary).into())
+        .map(|view| present::sandbox(view, &requester.base_url, requester.vocabulary).into())
         .collect();
     let response = Json(ListSandboxesResponse { items, next_cursor: page.next_cursor }).into_response();
     Ok(present::with_unreachable_regions(response, &page.unreachable_regions))
@@ -86,15 +86,15 @@ pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Response,
     ),
     responses((status = 200, body = PaginatedSandboxes), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list_numbered(visitor: Visitor, queries: Queries) -> Result<Response, ApiError> {
+pub(crate) async fn list_numbered(requester: Requester, queries: Queries) -> Result<Response, ApiError> {
     let asked = asked(&queries, By::Number)?;
     let (number, limit) = (u64::from(asked.page.unwrap_or(1)), u64::from(asked.limit));
-    let page = visitor.ask(ask::List(asked)).await?;
+    let page = requester.ask(ask::List(asked)).await?;
     let total = page.total.unwrap_or(page.items.len() as u64);
     let items = page
         .items
         .into_iter()
-        .map(|view| present::sandbox(view, &visitor.door, visitor.vocabulary))
+        .map(|view| present::sandbox(view, &requester.base_url, requester.vocabulary))
         .collect();
     let body = PaginatedSandboxes { items, total, page: number, total_pages: total.div_ceil(limit) };
     Ok(present::with_unreachable_regions(Json(body).into_response(), &page.unreachable_regions))

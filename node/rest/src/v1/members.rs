@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use atoll_api::ids::UserId;
 use atoll_api::permissions::{MemberRole, Permission};
 use atoll_api_rest::{
-    ErrorBody, OrganizationRole, OrganizationUser, RoleWish, Timestamp, UpdateOrganizationMemberAccess,
+    ErrorBody, OrganizationRole, OrganizationUser, RoleRequest, Timestamp, UpdateOrganizationMemberAccess,
 };
 use atoll_ops::{MemberView, RoleView, members as ask};
 use axum::Json;
@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::api_keys::{name_of, parsed};
 use super::organizations::named;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
@@ -26,8 +26,11 @@ const DESCRIPTION_CHARS_MAX: usize = 1_000;
     params(("organizationId" = String, Path)),
     responses((status = 200, body = [OrganizationUser]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(visitor: Visitor, path: Segments) -> Result<Json<Vec<OrganizationUser>>, ApiError> {
-    let members = visitor.ask(ask::ListMembers { organization_id: named(&path)? }).await?;
+pub(crate) async fn list(
+    requester: Requester,
+    path: Segments,
+) -> Result<Json<Vec<OrganizationUser>>, ApiError> {
+    let members = requester.ask(ask::ListMembers { organization_id: named(&path)? }).await?;
     Ok(Json(members.into_iter().map(member).collect()))
 }
 
@@ -38,17 +41,17 @@ pub(crate) async fn list(visitor: Visitor, path: Segments) -> Result<Json<Vec<Or
     responses((status = 200, body = OrganizationUser), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_access(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateOrganizationMemberAccess>,
 ) -> Result<Json<OrganizationUser>, ApiError> {
-    let verb = ask::SetAccess {
+    let op = ask::SetAccess {
         organization_id: named(&path)?,
         user_id: user(&path)?,
         role: asked.role,
         role_ids: asked.assigned_role_ids,
     };
-    Ok(Json(member(visitor.ask(verb).await?)))
+    Ok(Json(member(requester.ask(op).await?)))
 }
 
 /// Removes a member with the API keys that they have in the organization, for owners.
@@ -57,9 +60,9 @@ pub(crate) async fn set_access(
     params(("organizationId" = String, Path), ("userId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
     let (organization_id, user_id) = (named(&path)?, Some(user(&path)?));
-    visitor.ask(ask::RemoveMember { organization_id, user_id }).await?;
+    requester.ask(ask::RemoveMember { organization_id, user_id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -69,8 +72,8 @@ pub(crate) async fn remove(visitor: Visitor, path: Segments) -> Result<StatusCod
     params(("organizationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn leave(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::RemoveMember { organization_id: named(&path)?, user_id: None }).await?;
+pub(crate) async fn leave(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::RemoveMember { organization_id: named(&path)?, user_id: None }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -81,38 +84,38 @@ pub(crate) async fn leave(visitor: Visitor, path: Segments) -> Result<StatusCode
     responses((status = 200, body = [OrganizationRole]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn list_roles(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<Vec<OrganizationRole>>, ApiError> {
-    let roles = visitor.ask(ask::ListRoles { organization_id: named(&path)? }).await?;
+    let roles = requester.ask(ask::ListRoles { organization_id: named(&path)? }).await?;
     Ok(Json(roles.into_iter().map(role).collect()))
 }
 
 #[utoipa::path(
     post, path = "/organizations/{organizationId}/roles", operation_id = "createOrganizationRole", tag = "organizations", security(("bearer" = [])),
-    params(("organizationId" = String, Path)), request_body = RoleWish,
+    params(("organizationId" = String, Path)), request_body = RoleRequest,
     responses((status = 201, body = OrganizationRole), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create_role(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
-    Body(asked): Body<RoleWish>,
+    Body(asked): Body<RoleRequest>,
 ) -> Result<(StatusCode, Json<OrganizationRole>), ApiError> {
-    Ok((StatusCode::CREATED, Json(put_role(&visitor, &path, None, asked).await?)))
+    Ok((StatusCode::CREATED, Json(put_role(&requester, &path, None, asked).await?)))
 }
 
 #[utoipa::path(
     put, path = "/organizations/{organizationId}/roles/{roleId}", operation_id = "updateOrganizationRole", tag = "organizations", security(("bearer" = [])),
-    params(("organizationId" = String, Path), ("roleId" = String, Path)), request_body = RoleWish,
+    params(("organizationId" = String, Path), ("roleId" = String, Path)), request_body = RoleRequest,
     responses((status = 200, body = OrganizationRole), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn update_role(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
-    Body(asked): Body<RoleWish>,
+    Body(asked): Body<RoleRequest>,
 ) -> Result<Json<OrganizationRole>, ApiError> {
     let role_id = Some(role_id(&path)?);
-    Ok(Json(put_role(&visitor, &path, role_id, asked).await?))
+    Ok(Json(put_role(&requester, &path, role_id, asked).await?))
 }
 
 /// Members that have the role lose what it lets them do.
@@ -121,30 +124,30 @@ pub(crate) async fn update_role(
     params(("organizationId" = String, Path), ("roleId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete_role(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::DeleteRole { organization_id: named(&path)?, role_id: role_id(&path)? }).await?;
+pub(crate) async fn delete_role(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::DeleteRole { organization_id: named(&path)?, role_id: role_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn put_role(
-    visitor: &Visitor,
+    requester: &Requester,
     path: &Segments,
     role_id: Option<Uuid>,
-    asked: RoleWish,
+    asked: RoleRequest,
 ) -> Result<OrganizationRole, ApiError> {
     if asked.description.chars().count() > DESCRIPTION_CHARS_MAX {
         return Err(ApiError::Invalid(format!(
             "description must be at most {DESCRIPTION_CHARS_MAX} characters"
         )));
     }
-    let verb = ask::PutRole {
+    let op = ask::PutRole {
         organization_id: named(path)?,
         role_id,
         name: name_of(&asked.name)?,
         description: asked.description,
         permissions: parsed(asked.permissions)?,
     };
-    Ok(role(visitor.ask(verb).await?))
+    Ok(role(requester.ask(op).await?))
 }
 
 fn user(path: &Segments) -> Result<UserId, ApiError> {

@@ -6,7 +6,7 @@ use atoll_ops::{Metrics, sandboxes as ask};
 use axum::Json;
 use serde_json::Value;
 
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Queries, Segments};
 
@@ -24,13 +24,13 @@ const NOW_MS: u64 = 60_000;
     responses((status = 200, body = MetricsResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn show(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<MetricsResponse>, ApiError> {
     let (from, to) = (queries.moment("from")?, queries.moment("to")?);
     let wanted = queries.all("metricNames")?;
-    let Metrics(said) = visitor.ask(ask::Metrics { sandbox: path.sandbox()? }).await?;
+    let Metrics(said) = requester.ask(ask::Metrics { sandbox: path.sandbox()? }).await?;
     let now_ms = now_ms();
     let is_now = from.is_none_or(|from| from <= now_ms + NOW_MS) && to.is_none_or(|to| to + NOW_MS >= now_ms);
     let metrics: Value = match said {

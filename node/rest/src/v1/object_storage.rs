@@ -6,22 +6,25 @@ use axum::Json;
 use axum::extract::State;
 
 use crate::RestState;
-use crate::common::auth::Visitor;
-use crate::common::base_url::Door;
+use crate::common::auth::Requester;
+use crate::common::base_url::BaseUrl;
 
 /// Issues credentials for uploading build contexts, valid for 45 minutes on every node.
 #[utoipa::path(
     get, path = "/object-storage/push-access", operation_id = "getPushAccess", tag = "object-storage", security(("bearer" = [])),
     responses((status = 200, body = StorageAccessDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn push_access(State(state): State<RestState>, visitor: Visitor) -> Json<StorageAccessDto> {
-    let organization_id = visitor.caller.organization_id;
+pub(crate) async fn push_access(
+    State(state): State<RestState>,
+    requester: Requester,
+) -> Json<StorageAccessDto> {
+    let organization_id = requester.caller.organization_id;
     let Issued { access_key, secret, session_token } = state.objects.issue(organization_id);
     Json(StorageAccessDto {
         access_key,
         secret,
         session_token,
-        storage_url: storage_door(&visitor.door, state.settings.https_base.as_ref()).base(),
+        storage_url: storage_base_url(&requester.base_url, state.settings.https_base.as_ref()).base(),
         organization_id,
         bucket: BUCKET.to_owned(),
         region: REGION.to_owned(),
@@ -30,7 +33,7 @@ pub(crate) async fn push_access(State(state): State<RestState>, visitor: Visitor
 
 /// Prefers an address with TLS, as the Python SDK uploads to no other: the one that the client used, or else this
 /// node's own. Without one, the other SDKs can still upload to the address that was used.
-fn storage_door<'a>(used: &'a Door, https_base: Option<&'a Door>) -> &'a Door {
+fn storage_base_url<'a>(used: &'a BaseUrl, https_base: Option<&'a BaseUrl>) -> &'a BaseUrl {
     match used.is_secure() {
         true => used,
         false => https_base.unwrap_or(used),
@@ -42,12 +45,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn contexts_go_to_a_door_with_tls_if_there_is_one() {
-        let door = |text: &str| text.parse::<Door>().unwrap();
-        let (plain, secure, own) = (door("http://a:1"), door("https://b"), door("https://c:2"));
+    fn contexts_are_uploaded_over_https_if_available() {
+        let base_url = |text: &str| text.parse::<BaseUrl>().unwrap();
+        let (plain, secure, own) = (base_url("http://a:1"), base_url("https://b"), base_url("https://c:2"));
 
-        assert_eq!(storage_door(&secure, Some(&own)), &secure);
-        assert_eq!(storage_door(&plain, Some(&own)), &own);
-        assert_eq!(storage_door(&plain, None), &plain);
+        assert_eq!(storage_base_url(&secure, Some(&own)), &secure);
+        assert_eq!(storage_base_url(&plain, Some(&own)), &own);
+        assert_eq!(storage_base_url(&plain, None), &plain);
     }
 }

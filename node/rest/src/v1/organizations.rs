@@ -20,7 +20,7 @@ use super::api_keys::name_of;
 use super::create::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, given, queue_minutes};
 use super::secrets::SECRETS_PER_SANDBOX_MAX;
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
@@ -31,9 +31,9 @@ const REASON_CHARS_MAX: usize = 1_000;
     get, path = "/organizations", operation_id = "listOrganizations", tag = "organizations", security(("bearer" = [])),
     responses((status = 200, body = [Organization]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(State(state): State<RestState>, visitor: Visitor) -> Json<Vec<Organization>> {
-    let organizations = state.facts.organizations(&visitor.caller).into_iter();
-    let home = home(&state, &visitor.caller);
+pub(crate) async fn list(State(state): State<RestState>, requester: Requester) -> Json<Vec<Organization>> {
+    let organizations = state.facts.organizations(&requester.caller).into_iter();
+    let home = home(&state, &requester.caller);
     Json(organizations.map(|(id, record)| shown(home, id, record, &state)).collect())
 }
 
@@ -45,16 +45,16 @@ pub(crate) async fn list(State(state): State<RestState>, visitor: Visitor) -> Js
 )]
 pub(crate) async fn create(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<CreateOrganization>,
 ) -> Result<(StatusCode, Json<Organization>), ApiError> {
     let region = given(asked.default_region_id).map(|region| region.parse()).transpose();
-    let verb = ask::CreateOrganization {
+    let op = ask::CreateOrganization {
         name: name_of(&asked.name)?,
         default_region: region.map_err(|error| ApiError::Invalid(format!("defaultRegionId: {error}")))?,
     };
-    let (id, record) = visitor.ask(verb).await?;
-    Ok((StatusCode::CREATED, Json(shown(visitor.caller.organization_id, id, record, &state))))
+    let (id, record) = requester.ask(op).await?;
+    Ok((StatusCode::CREATED, Json(shown(requester.caller.organization_id, id, record, &state))))
 }
 
 #[utoipa::path(
@@ -64,10 +64,10 @@ pub(crate) async fn create(
 )]
 pub(crate) async fn read(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<Organization>, ApiError> {
-    Ok(Json(found(&state, &visitor.caller, named(&path)?)?))
+    Ok(Json(found(&state, &requester.caller, named(&path)?)?))
 }
 
 /// Deletes an organization with its sandboxes, volumes, keys and everything else, for administrators.
@@ -76,8 +76,8 @@ pub(crate) async fn read(
     params(("organizationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::DeleteOrganization { organization_id: named(&path)? }).await?;
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::DeleteOrganization { organization_id: named(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -88,13 +88,13 @@ pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCod
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_default_region(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateOrganizationDefaultRegion>,
 ) -> Result<StatusCode, ApiError> {
     let region = asked.default_region_id.parse();
     let region = region.map_err(|error| ApiError::Invalid(format!("defaultRegionId: {error}")))?;
-    visitor.ask(ask::SetDefaultRegion { organization_id: named(&path)?, region }).await?;
+    requester.ask(ask::SetDefaultRegion { organization_id: named(&path)?, region }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -105,13 +105,13 @@ pub(crate) async fn set_default_region(
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_default_queue_timeout(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateOrganizationDefaultQueueTimeout>,
 ) -> Result<StatusCode, ApiError> {
     let minutes = asked.default_queue_timeout;
     let minutes = minutes.map(|minutes| queue_minutes("defaultQueueTimeout", minutes)).transpose()?;
-    visitor.ask(ask::SetDefaultQueue { organization_id: named(&path)?, minutes }).await?;
+    requester.ask(ask::SetDefaultQueue { organization_id: named(&path)?, minutes }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -122,7 +122,7 @@ pub(crate) async fn set_default_queue_timeout(
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn suspend(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<OrganizationSuspension>,
 ) -> Result<StatusCode, ApiError> {
@@ -135,7 +135,7 @@ pub(crate) async fn suspend(
         until_ms: asked.until.map(|Timestamp(until_ms)| until_ms),
         grace_hours: asked.suspension_cleanup_grace_period_hours,
     };
-    visitor.ask(ask::Suspend { organization_id: named(&path)?, suspension: Some(suspension) }).await?;
+    requester.ask(ask::Suspend { organization_id: named(&path)?, suspension: Some(suspension) }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -144,8 +144,8 @@ pub(crate) async fn suspend(
     params(("organizationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn unsuspend(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::Suspend { organization_id: named(&path)?, suspension: None }).await?;
+pub(crate) async fn unsuspend(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::Suspend { organization_id: named(&path)?, suspension: None }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -4,7 +4,7 @@ use atoll_api_rest::{ErrorBody, RegistryPushAccessDto, Timestamp};
 use atoll_ops::{PushGrant, cluster as ask};
 use axum::Json;
 
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 
 /// Any name works: the registry checks only the password.
@@ -21,14 +21,14 @@ const REGISTRY_ID: &str = "atoll";
     params(("regionId" = Option<String>, Query, description = "changes nothing: every region has what is pushed")),
     responses((status = 200, body = RegistryPushAccessDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn grant(visitor: Visitor) -> Result<Json<RegistryPushAccessDto>, ApiError> {
-    let PushGrant { secret, expires_at_ms } = visitor.ask(ask::GrantPush {}).await?;
+pub(crate) async fn grant(requester: Requester) -> Result<Json<RegistryPushAccessDto>, ApiError> {
+    let PushGrant { secret, expires_at_ms } = requester.ask(ask::GrantPush {}).await?;
     Ok(Json(RegistryPushAccessDto {
         username: USERNAME.to_owned(),
         secret,
-        registry_url: visitor.door.registry().to_owned(),
+        registry_url: requester.base_url.registry().to_owned(),
         registry_id: REGISTRY_ID.to_owned(),
-        project: visitor.caller.organization_id.to_string(),
+        project: requester.caller.organization_id.to_string(),
         expires_at: Timestamp(expires_at_ms),
     }))
 }

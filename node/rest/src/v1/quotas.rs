@@ -14,7 +14,7 @@ use http::StatusCode;
 
 use super::organizations::named;
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
@@ -28,11 +28,11 @@ const CLASS: &str = "container";
 )]
 pub(crate) async fn usage(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<OrganizationUsageOverview>, ApiError> {
     let organization_id = named(&path)?;
-    let usage = visitor.ask(ask::Usage { organization_id }).await?;
+    let usage = requester.ask(ask::Usage { organization_id }).await?;
     Ok(Json(OrganizationUsageOverview {
         total_snapshot_quota: SNAPSHOTS_PER_ORGANIZATION_MAX as u32,
         current_snapshot_usage: state.facts.snapshots_of(organization_id) as u32,
@@ -49,8 +49,8 @@ pub(crate) async fn usage(
     params(("organizationId" = String, Path)),
     responses((status = 200, body = [DayOfUse]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn days(visitor: Visitor, path: Segments) -> Result<Json<Vec<DayOfUse>>, ApiError> {
-    let usage = visitor.ask(ask::Usage { organization_id: named(&path)? }).await?;
+pub(crate) async fn days(requester: Requester, path: Segments) -> Result<Json<Vec<DayOfUse>>, ApiError> {
+    let usage = requester.ask(ask::Usage { organization_id: named(&path)? }).await?;
     let of_region = |region: RegionUsage| {
         let name = region.region.to_string();
         region.days.into_iter().map(move |(day, used)| day_of_use(day, name.clone(), used))
@@ -81,7 +81,7 @@ fn day_of_use(day: u64, region_id: String, Used(cpu, memory, disk): Used) -> Day
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_everywhere(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateOrganizationQuota>,
 ) -> Result<StatusCode, ApiError> {
@@ -98,7 +98,7 @@ pub(crate) async fn set_everywhere(
         disk_gib_per_sandbox: max_disk_per_sandbox,
         ..Default::default()
     };
-    visitor.ask(ask::SetQuota { organization_id: named(&path)?, region: None, change }).await?;
+    requester.ask(ask::SetQuota { organization_id: named(&path)?, region: None, change }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -109,14 +109,14 @@ pub(crate) async fn set_everywhere(
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_in_region(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateOrganizationRegionQuota>,
 ) -> Result<StatusCode, ApiError> {
     let region = path.text("regionId")?;
     let region = region.parse().map_err(|_| ApiError::NotFound(format!("Region {region} not found")))?;
     let change = change_of(&asked);
-    visitor.ask(ask::SetQuota { organization_id: named(&path)?, region: Some(region), change }).await?;
+    requester.ask(ask::SetQuota { organization_id: named(&path)?, region: Some(region), change }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -139,10 +139,10 @@ fn change_of(asked: &UpdateOrganizationRegionQuota) -> QuotaChange {
     responses((status = 200, body = UpdateOrganizationRegionQuota), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_default(
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<UpdateOrganizationRegionQuota>,
 ) -> Result<Json<UpdateOrganizationRegionQuota>, ApiError> {
-    let Quota { total, per_sandbox } = visitor.ask(DefaultQuota { change: change_of(&asked) }).await?;
+    let Quota { total, per_sandbox } = requester.ask(DefaultQuota { change: change_of(&asked) }).await?;
     Ok(Json(UpdateOrganizationRegionQuota {
         total_cpu_quota: Some(total.cpu),
         total_memory_quota: Some(total.memory_gib),
@@ -158,7 +158,10 @@ pub(crate) async fn set_default(
     params(("organizationId" = String, Path)),
     responses((status = 200, body = [AvailableSandboxClass]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn classes(State(state): State<RestState>, _: Visitor) -> Json<Vec<AvailableSandboxClass>> {
+pub(crate) async fn classes(
+    State(state): State<RestState>,
+    _: Requester,
+) -> Json<Vec<AvailableSandboxClass>> {
     let class = |(region, _): (atoll_api::ids::RegionName, _)| AvailableSandboxClass {
         region_id: region.to_string(),
         sandbox_class: CLASS.to_owned(),

@@ -5,7 +5,7 @@ use axum::Json;
 use axum::extract::State;
 
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::Segments;
 
@@ -13,7 +13,7 @@ use crate::common::input::Segments;
     get, path = "/regions", operation_id = "listAvailableRegions", tag = "organizations", security(("bearer" = [])),
     responses((status = 200, body = [Region]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list_regions(State(state): State<RestState>, _: Visitor) -> Json<Vec<Region>> {
+pub(crate) async fn list_regions(State(state): State<RestState>, _: Requester) -> Json<Vec<Region>> {
     Json(regions(&state))
 }
 
@@ -21,7 +21,7 @@ pub(crate) async fn list_regions(State(state): State<RestState>, _: Visitor) -> 
     get, path = "/shared-regions", operation_id = "listSharedRegions", tag = "regions", security(("bearer" = [])),
     responses((status = 200, body = [Region]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list_shared_regions(State(state): State<RestState>, _: Visitor) -> Json<Vec<Region>> {
+pub(crate) async fn list_shared_regions(State(state): State<RestState>, _: Requester) -> Json<Vec<Region>> {
     Json(regions(&state))
 }
 
@@ -32,7 +32,7 @@ pub(crate) async fn list_shared_regions(State(state): State<RestState>, _: Visit
 )]
 pub(crate) async fn read_region(
     State(state): State<RestState>,
-    _: Visitor,
+    _: Requester,
     path: Segments,
 ) -> Result<Json<Region>, ApiError> {
     let id = path.text("id")?;

@@ -4,11 +4,11 @@ use atoll_api_rest::{
     CreateDockerRegistry, DockerRegistry, ErrorBody, RegistryType, Timestamp, UpdateDockerRegistry,
 };
 use atoll_consensus::state::cluster::RegistryRecord;
-use atoll_ops::{Ask, Password, RegistryWish, catalogue as ask};
+use atoll_ops::{Ask, Password, RegistrySpec, catalogue as ask};
 use axum::Json;
 use http::StatusCode;
 
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
@@ -29,20 +29,20 @@ const HUB_HOSTS: [&str; 5] =
     responses((status = 201, body = DockerRegistry), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create(
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<CreateDockerRegistry>,
 ) -> Result<(StatusCode, Json<DockerRegistry>), ApiError> {
     let CreateDockerRegistry { name, url, username, password, project } = asked;
-    let wish = wish(name, url, username, Some(password), project)?;
-    Ok((StatusCode::CREATED, one(&visitor, ask::CreateRegistry(wish)).await?))
+    let request = parse_spec(name, url, username, Some(password), project)?;
+    Ok((StatusCode::CREATED, one(&requester, ask::CreateRegistry(request)).await?))
 }
 
 #[utoipa::path(
     get, path = "/docker-registry", operation_id = "listRegistries", tag = "docker-registry", security(("bearer" = [])),
     responses((status = 200, body = [DockerRegistry]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(visitor: Visitor) -> Result<Json<Vec<DockerRegistry>>, ApiError> {
-    let mut all = visitor.ask(ask::ListRegistries {}).await?;
+pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<DockerRegistry>>, ApiError> {
+    let mut all = requester.ask(ask::ListRegistries {}).await?;
     all.sort_by(|(_, a), (_, b)| (a.created_at_ms, &a.name).cmp(&(b.created_at_ms, &b.name)));
     Ok(Json(all.into_iter().map(present).collect()))
 }
@@ -52,8 +52,8 @@ pub(crate) async fn list(visitor: Visitor) -> Result<Json<Vec<DockerRegistry>>, 
     params(("id" = String, Path)),
     responses((status = 200, body = DockerRegistry), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<DockerRegistry>, ApiError> {
-    one(&visitor, ask::GetRegistry { registry_id: registry_id(&path)? }).await
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<DockerRegistry>, ApiError> {
+    one(&requester, ask::GetRegistry { registry_id: registry_id(&path)? }).await
 }
 
 #[utoipa::path(
@@ -62,13 +62,13 @@ pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Docker
     responses((status = 200, body = DockerRegistry), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn update(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateDockerRegistry>,
 ) -> Result<Json<DockerRegistry>, ApiError> {
     let UpdateDockerRegistry { name, url, username, password, project } = asked;
-    let registry = wish(name, url, username, password, project)?;
-    one(&visitor, ask::UpdateRegistry { registry_id: registry_id(&path)?, registry }).await
+    let registry = parse_spec(name, url, username, password, project)?;
+    one(&requester, ask::UpdateRegistry { registry_id: registry_id(&path)?, registry }).await
 }
 
 #[utoipa::path(
@@ -76,16 +76,16 @@ pub(crate) async fn update(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::DeleteRegistry { registry_id: registry_id(&path)? }).await?;
+pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::DeleteRegistry { registry_id: registry_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn one(
-    visitor: &Visitor,
-    verb: impl Ask<Answer = (uuid::Uuid, RegistryRecord)>,
+    requester: &Requester,
+    op: impl Ask<Answer = (uuid::Uuid, RegistryRecord)>,
 ) -> Result<Json<DockerRegistry>, ApiError> {
-    Ok(Json(present(visitor.ask(verb).await?)))
+    Ok(Json(present(requester.ask(op).await?)))
 }
 
 fn present((id, registry): (uuid::Uuid, RegistryRecord)) -> DockerRegistry {
@@ -110,13 +110,13 @@ fn not_found() -> ApiError {
     ApiError::NotFound("registry not found".to_owned())
 }
 
-pub(crate) fn wish(
+pub(crate) fn parse_spec(
     name: String,
     url: String,
     username: String,
     password: Option<String>,
     project: Option<String>,
-) -> Result<RegistryWish, ApiError> {
+) -> Result<RegistrySpec, ApiError> {
     let host = host_of(&url)?;
     let password = match password {
         Some(password) if password.is_empty() || password.len() > PASSWORD_BYTES_MAX => {
@@ -129,7 +129,7 @@ pub(crate) fn wish(
     if username.contains(':') {
         return Err(ApiError::Invalid("username must not contain ':'".to_owned()));
     }
-    Ok(RegistryWish {
+    Ok(RegistrySpec {
         name: word("name", name, 1..=NAME_CHARS_MAX)?,
         url,
         host,
@@ -213,12 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_without_its_words_is_refused() {
-        let wish = |name: &str, username: &str, password: Option<&str>| {
+    fn a_request_with_missing_fields_is_refused() {
+        let parse_spec = |name: &str, username: &str, password: Option<&str>| {
             let password = password.map(str::to_owned);
-            super::wish(name.into(), "ghcr.io".into(), username.into(), password, None)
+            super::parse_spec(name.into(), "ghcr.io".into(), username.into(), password, None)
         };
-        assert!(wish("a", "u", Some("p")).is_ok() && wish("a", "u", None).is_ok());
+        assert!(parse_spec("a", "u", Some("p")).is_ok() && parse_spec("a", "u", None).is_ok());
         for (name, username, password, word) in [
             ("", "u", Some("p"), "name"),
             ("a\n", "u", Some("p"), "name"),
@@ -226,7 +226,7 @@ mod tests {
             ("a", "u:v", Some("p"), "username"),
             ("a", "u", Some(""), "password"),
         ] {
-            let error = wish(name, username, password).unwrap_err();
+            let error = parse_spec(name, username, password).unwrap_err();
             assert!(matches!(&error, ApiError::Invalid(text) if text.starts_with(word)), "{error}");
         }
     }

@@ -8,7 +8,7 @@ use axum::Json;
 use http::StatusCode;
 
 use super::cluster::node_id;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Queries, Segments};
 
@@ -18,8 +18,8 @@ use crate::common::input::{Body, Queries, Segments};
     params(("regionId" = Option<String>, Query)),
     responses((status = 200, body = [Runner]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<Vec<Runner>>, ApiError> {
-    let mut nodes = visitor.ask(ask::ClusterStatus {}).await?.nodes;
+pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<Vec<Runner>>, ApiError> {
+    let mut nodes = requester.ask(ask::ClusterStatus {}).await?.nodes;
     if let Some(region) = queries.text("regionId")? {
         nodes.retain(|node| node.record.region.as_str() == region);
     }
@@ -31,8 +31,8 @@ pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<Vec<
     params(("id" = String, Path)),
     responses((status = 200, body = Runner), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Runner>, ApiError> {
-    find(&visitor, node_id(&path)?).await.map(Json)
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Runner>, ApiError> {
+    find(&requester, node_id(&path)?).await.map(Json)
 }
 
 /// Cordons a node, or ends that. For administrators.
@@ -43,13 +43,13 @@ pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Runner
     responses((status = 200, body = Runner), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_scheduling(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(RunnerScheduling { unschedulable }): Body<RunnerScheduling>,
 ) -> Result<Json<Runner>, ApiError> {
     let node_id = node_id(&path)?;
-    visitor.ask(ask::CordonNode { node_id, cordoned: unschedulable }).await?;
-    find(&visitor, node_id).await.map(Json)
+    requester.ask(ask::CordonNode { node_id, cordoned: unschedulable }).await?;
+    find(&requester, node_id).await.map(Json)
 }
 
 /// Removes a node permanently. For administrators.
@@ -58,13 +58,13 @@ pub(crate) async fn set_scheduling(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::RemoveNode { node_id: node_id(&path)? }).await?;
+pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::RemoveNode { node_id: node_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn find(visitor: &Visitor, node_id: NodeId) -> Result<Runner, ApiError> {
-    let nodes = visitor.ask(ask::ClusterStatus {}).await?.nodes;
+async fn find(requester: &Requester, node_id: NodeId) -> Result<Runner, ApiError> {
+    let nodes = requester.ask(ask::ClusterStatus {}).await?.nodes;
     let found = nodes.into_iter().find(|node| node.node_id == node_id);
     found.map(runner).ok_or_else(|| ApiError::NotFound("no such node in the cluster".to_owned()))
 }

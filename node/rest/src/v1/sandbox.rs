@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::{create, secrets};
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Queries, Segments};
 use crate::common::{idempotency, present};
@@ -37,15 +37,15 @@ const SIGNED_SECONDS_MAX: i64 = 86_400;
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create(
-    visitor: Visitor,
+    requester: Requester,
     headers: HeaderMap,
     Body(asked): Body<CreateSandbox>,
 ) -> Result<Json<Sandbox>, ApiError> {
     let request = idempotency::request(&headers, &json!(asked))?;
     let view =
-        visitor.ask(ask::Create(atoll_ops::CreateSandbox { request, ..create::parse(asked)? })).await?;
+        requester.ask(ask::Create(atoll_ops::CreateSandbox { request, ..create::parse(asked)? })).await?;
     idempotency::is_answer_to(&view, request)?;
-    Ok(Json(present::sandbox(view, &visitor.door, visitor.vocabulary)))
+    Ok(Json(present::sandbox(view, &requester.base_url, requester.vocabulary)))
 }
 
 #[utoipa::path(
@@ -53,8 +53,8 @@ pub(crate) async fn create(
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&visitor, ask::Get { sandbox: path.sandbox()? }).await
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&requester, ask::Get { sandbox: path.sandbox()? }).await
 }
 
 #[utoipa::path(
@@ -62,8 +62,8 @@ pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Sandbo
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&visitor, ask::Delete { sandbox: path.sandbox()? }).await
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&requester, ask::Delete { sandbox: path.sandbox()? }).await
 }
 
 /// Starts a sandbox. Returns when it runs or has failed, or after 30 s with its state by then.
@@ -72,8 +72,8 @@ pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<Json<Sand
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn start(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&visitor, ask::Start { sandbox: path.sandbox()? }).await
+pub(crate) async fn start(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&requester, ask::Start { sandbox: path.sandbox()? }).await
 }
 
 /// Stops a sandbox. Returns when it has stopped, or after 30 s with its state by then.
@@ -86,12 +86,12 @@ pub(crate) async fn start(visitor: Visitor, path: Segments) -> Result<Json<Sandb
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn stop(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<Sandbox>, ApiError> {
     let force = queries.flag("force")?.unwrap_or_default();
-    change(&visitor, ask::Stop { sandbox: path.sandbox()?, force }).await
+    change(&requester, ask::Stop { sandbox: path.sandbox()?, force }).await
 }
 
 /// Pauses a running sandbox and keeps its memory. A start resumes it.
@@ -102,8 +102,8 @@ pub(crate) async fn stop(
     params(("sandboxIdOrName" = String, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn pause(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
-    change(&visitor, ask::Pause { sandbox: path.sandbox()? }).await
+pub(crate) async fn pause(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+    change(&requester, ask::Pause { sandbox: path.sandbox()? }).await
 }
 
 /// Changes the resources of a sandbox.
@@ -117,7 +117,7 @@ pub(crate) async fn pause(visitor: Visitor, path: Segments) -> Result<Json<Sandb
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn resize(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<ResizeSandbox>,
 ) -> Result<Json<Sandbox>, ApiError> {
@@ -125,13 +125,13 @@ pub(crate) async fn resize(
     if cpu.or(memory).or(disk).is_none() {
         return Err(ApiError::Invalid("give at least one of cpu, memory and disk".to_owned()));
     }
-    let verb = ask::Resize {
+    let op = ask::Resize {
         sandbox: path.sandbox()?,
         cpu: create::resource("cpu", cpu, create::CPU_MAX)?,
         memory_gib: create::resource("memory", memory, create::MEMORY_GIB_MAX)?,
         disk_gib: create::resource("disk", disk, create::DISK_GIB_MAX)?,
     };
-    change(&visitor, verb).await
+    change(&requester, op).await
 }
 
 /// Starts a failed sandbox again, with its disk. Returns when it runs or has failed, or after 30 s.
@@ -144,12 +144,12 @@ pub(crate) async fn resize(
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn recover(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<Sandbox>, ApiError> {
     let skip_start = queries.flag("skipStart")?.unwrap_or_default();
-    change(&visitor, ask::Recover { sandbox: path.sandbox()?, skip_start }).await
+    change(&requester, ask::Recover { sandbox: path.sandbox()?, skip_start }).await
 }
 
 /// Sets after how many minutes from now a sandbox is deleted, even if it is in use; 0: never.
@@ -158,9 +158,9 @@ pub(crate) async fn recover(
     params(("sandboxIdOrName" = String, Path), ("ttlMinutes" = i64, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn set_ttl(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+pub(crate) async fn set_ttl(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
     let minutes = create::ttl(path.number("ttlMinutes", WHOLE)?)?;
-    change(&visitor, ask::SetTtl { sandbox: path.sandbox()?, minutes }).await
+    change(&requester, ask::SetTtl { sandbox: path.sandbox()?, minutes }).await
 }
 
 /// Changes what a sandbox may reach, also while it runs.
@@ -171,7 +171,7 @@ pub(crate) async fn set_ttl(visitor: Visitor, path: Segments) -> Result<Json<San
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn update_network_settings(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateSandboxNetworkSettings>,
 ) -> Result<Json<Sandbox>, ApiError> {
@@ -181,14 +181,14 @@ pub(crate) async fn update_network_settings(
         domain_allow_list,
         outbound_proxy_url,
     } = asked;
-    let verb = ask::SetEgress {
+    let op = ask::SetEgress {
         sandbox: path.sandbox()?,
         block_all: network_block_all,
         networks: network_allow_list,
         domains: domain_allow_list,
         proxy: outbound_proxy_url,
     };
-    change(&visitor, verb).await
+    change(&requester, op).await
 }
 
 /// Replaces all secrets. Programs that start from then on have the variables.
@@ -199,12 +199,12 @@ pub(crate) async fn update_network_settings(
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_secrets(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateSandboxSecrets>,
 ) -> Result<Json<Sandbox>, ApiError> {
     let secrets = secrets::by_variable(asked.secrets)?;
-    change(&visitor, ask::SetSecrets { sandbox: path.sandbox()?, secrets }).await
+    change(&requester, ask::SetSecrets { sandbox: path.sandbox()?, secrets }).await
 }
 
 /// Replaces all labels.
@@ -215,12 +215,12 @@ pub(crate) async fn set_secrets(
     responses((status = 200, body = SandboxLabels), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn replace_labels(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<SandboxLabels>,
 ) -> Result<Json<SandboxLabels>, ApiError> {
     let labels = create::labels(asked.labels)?;
-    let view = visitor.ask(ask::SetLabels { sandbox: path.sandbox()?, labels }).await?;
+    let view = requester.ask(ask::SetLabels { sandbox: path.sandbox()?, labels }).await?;
     Ok(Json(SandboxLabels { labels: view.record.labels }))
 }
 
@@ -230,9 +230,9 @@ pub(crate) async fn replace_labels(
     params(("sandboxIdOrName" = String, Path), ("isPublic" = bool, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn set_public(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+pub(crate) async fn set_public(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
     let public = path.flag("isPublic")?;
-    change(&visitor, ask::SetPublic { sandbox: path.sandbox()?, public }).await
+    change(&requester, ask::SetPublic { sandbox: path.sandbox()?, public }).await
 }
 
 /// Sets after how many idle minutes a sandbox stops; 0: never.
@@ -241,9 +241,9 @@ pub(crate) async fn set_public(visitor: Visitor, path: Segments) -> Result<Json<
     params(("sandboxIdOrName" = String, Path), ("interval" = i64, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn set_auto_stop(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+pub(crate) async fn set_auto_stop(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
     let minutes = create::auto_stop(path.number("interval", WHOLE)?)?;
-    set_interval(&visitor, &path, IntervalChange::Stop(minutes)).await
+    set_interval(&requester, &path, IntervalChange::Stop(minutes)).await
 }
 
 /// Sets after how many idle minutes a sandbox is paused; 0: never.
@@ -252,9 +252,9 @@ pub(crate) async fn set_auto_stop(visitor: Visitor, path: Segments) -> Result<Js
     params(("sandboxIdOrName" = String, Path), ("interval" = i64, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn set_auto_pause(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+pub(crate) async fn set_auto_pause(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
     let minutes = create::auto_pause(path.number("interval", WHOLE)?)?;
-    set_interval(&visitor, &path, IntervalChange::Pause(minutes)).await
+    set_interval(&requester, &path, IntervalChange::Pause(minutes)).await
 }
 
 /// Sets after how many stopped minutes a sandbox is archived; 0: the maximum, 30 days.
@@ -263,9 +263,12 @@ pub(crate) async fn set_auto_pause(visitor: Visitor, path: Segments) -> Result<J
     params(("sandboxIdOrName" = String, Path), ("interval" = i64, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn set_auto_archive(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+pub(crate) async fn set_auto_archive(
+    requester: Requester,
+    path: Segments,
+) -> Result<Json<Sandbox>, ApiError> {
     let minutes = create::auto_archive(path.number("interval", WHOLE)?)?;
-    set_interval(&visitor, &path, IntervalChange::Archive(minutes)).await
+    set_interval(&requester, &path, IntervalChange::Archive(minutes)).await
 }
 
 /// Sets after how many stopped minutes a sandbox is deleted; negative: never, 0: as soon as it stops.
@@ -274,20 +277,20 @@ pub(crate) async fn set_auto_archive(visitor: Visitor, path: Segments) -> Result
     params(("sandboxIdOrName" = String, Path), ("interval" = i64, Path)),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn set_auto_delete(visitor: Visitor, path: Segments) -> Result<Json<Sandbox>, ApiError> {
+pub(crate) async fn set_auto_delete(requester: Requester, path: Segments) -> Result<Json<Sandbox>, ApiError> {
     let minutes = create::auto_delete(path.number("interval", WHOLE)?)?;
-    set_interval(&visitor, &path, IntervalChange::Delete(minutes)).await
+    set_interval(&requester, &path, IntervalChange::Delete(minutes)).await
 }
 
 /// Any whole number. The range of each interval is checked afterwards.
 const WHOLE: std::ops::RangeInclusive<i64> = i64::MIN..=i64::MAX;
 
 async fn set_interval(
-    visitor: &Visitor,
+    requester: &Requester,
     path: &Segments,
     change: IntervalChange,
 ) -> Result<Json<Sandbox>, ApiError> {
-    self::change(visitor, ask::SetIntervals { sandbox: path.sandbox()?, change }).await
+    self::change(requester, ask::SetIntervals { sandbox: path.sandbox()?, change }).await
 }
 
 /// Records that a sandbox is in use now, so that it is not stopped as idle. A time in the body is ignored.
@@ -296,8 +299,8 @@ async fn set_interval(
     params(("sandboxId" = String, Path)),
     responses((status = 201), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn touch(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::Touch { sandbox: path.sandbox()? }).await?;
+pub(crate) async fn touch(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::Touch { sandbox: path.sandbox()? }).await?;
     Ok(StatusCode::CREATED)
 }
 
@@ -308,11 +311,11 @@ pub(crate) async fn touch(visitor: Visitor, path: Segments) -> Result<StatusCode
     responses((status = 200, body = ToolboxProxyUrl), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn toolbox_proxy_url(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<ToolboxProxyUrl>, ApiError> {
-    visitor.ask(ask::Get { sandbox: path.sandbox()? }).await?;
-    Ok(Json(ToolboxProxyUrl { url: visitor.door.toolbox() }))
+    requester.ask(ask::Get { sandbox: path.sandbox()? }).await?;
+    Ok(Json(ToolboxProxyUrl { url: requester.base_url.toolbox() }))
 }
 
 /// Returns the URL of a port of the sandbox, and the token that gives access to it.
@@ -323,12 +326,12 @@ pub(crate) async fn toolbox_proxy_url(
 )]
 pub(crate) async fn preview_url(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<PortPreviewUrl>, ApiError> {
-    let verb = ask::PreviewToken { sandbox: path.sandbox()?, port: path.port()? };
-    let PreviewAccess { sandbox_id, port, token } = visitor.ask(verb).await?;
-    let url = visitor.door.preview(port, sandbox_id, &state.settings.preview_domain);
+    let op = ask::PreviewToken { sandbox: path.sandbox()?, port: path.port()? };
+    let PreviewAccess { sandbox_id, port, token } = requester.ask(op).await?;
+    let url = requester.base_url.preview(port, sandbox_id, &state.settings.preview_domain);
     Ok(Json(PortPreviewUrl { sandbox_id, url, token }))
 }
 
@@ -343,19 +346,19 @@ pub(crate) async fn preview_url(
 )]
 pub(crate) async fn signed_preview_url(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<SignedPortPreviewUrl>, ApiError> {
     let seconds =
         queries.number("expiresInSeconds", 1..=SIGNED_SECONDS_MAX)?.unwrap_or(SIGNED_SECONDS_DEFAULT);
-    let verb = ask::SignPreview {
+    let op = ask::SignPreview {
         sandbox: path.sandbox()?,
         port: path.port()?,
         expires_in_s: seconds.unsigned_abs(),
     };
-    let SignedPreview { sandbox_id, port, token } = visitor.ask(verb).await?;
-    let url = visitor.door.signed_preview(port, &token, &state.settings.preview_domain);
+    let SignedPreview { sandbox_id, port, token } = requester.ask(op).await?;
+    let url = requester.base_url.signed_preview(port, &token, &state.settings.preview_domain);
     Ok(Json(SignedPortPreviewUrl { sandbox_id, port, token, url }))
 }
 
@@ -366,15 +369,15 @@ pub(crate) async fn signed_preview_url(
     responses((status = 200), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn expire_signed_preview_url(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<StatusCode, ApiError> {
     let token = path.text("token")?;
     if token.parse::<atoll_api::tokens::SignedPreviewToken>().is_err() {
         return Err(ApiError::NotFound("the signed preview token is not known".to_owned()));
     }
-    let verb = ask::ExpirePreview { sandbox: path.sandbox()?, port: path.port()?, token: token.to_owned() };
-    visitor.ask(verb).await?;
+    let op = ask::ExpirePreview { sandbox: path.sandbox()?, port: path.port()?, token: token.to_owned() };
+    requester.ask(op).await?;
     Ok(StatusCode::OK)
 }
 
@@ -384,8 +387,8 @@ pub(crate) async fn expire_signed_preview_url(
     params(("sandboxId" = String, Path)),
     responses((status = 200, body = String), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn signing_key(visitor: Visitor, path: Segments) -> Result<Json<String>, ApiError> {
-    let key = visitor.ask(ask::SigningKey { sandbox: path.sandbox()? }).await?;
+pub(crate) async fn signing_key(requester: Requester, path: Segments) -> Result<Json<String>, ApiError> {
+    let key = requester.ask(ask::SigningKey { sandbox: path.sandbox()? }).await?;
     Ok(Json(key.0))
 }
 
@@ -395,8 +398,11 @@ pub(crate) async fn signing_key(visitor: Visitor, path: Segments) -> Result<Json
     params(("sandboxId" = String, Path)),
     responses((status = 200, body = String), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn rotate_signing_key(visitor: Visitor, path: Segments) -> Result<Json<String>, ApiError> {
-    let key = visitor.ask(ask::RotateSigningKey { sandbox: path.sandbox()? }).await?;
+pub(crate) async fn rotate_signing_key(
+    requester: Requester,
+    path: Segments,
+) -> Result<Json<String>, ApiError> {
+    let key = requester.ask(ask::RotateSigningKey { sandbox: path.sandbox()? }).await?;
     Ok(Json(key.0))
 }
 
@@ -411,14 +417,14 @@ pub(crate) async fn rotate_signing_key(visitor: Visitor, path: Segments) -> Resu
 )]
 pub(crate) async fn issue_ssh(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<SshAccessDto>, ApiError> {
     let minutes = queries.number("expiresInMinutes", 1..=SSH_MINUTES_MAX)?.unwrap_or(SSH_MINUTES_DEFAULT);
-    let verb = ask::IssueSsh { sandbox: path.sandbox()?, expires_in_minutes: minutes.unsigned_abs() };
+    let op = ask::IssueSsh { sandbox: path.sandbox()?, expires_in_minutes: minutes.unsigned_abs() };
     let settings = &state.settings;
-    let SshAccess { id, sandbox_id, token, created_at_ms, expires_at_ms } = visitor.ask(verb).await?;
+    let SshAccess { id, sandbox_id, token, created_at_ms, expires_at_ms } = requester.ask(op).await?;
     Ok(Json(SshAccessDto {
         id,
         sandbox_id,
@@ -440,12 +446,12 @@ pub(crate) async fn issue_ssh(
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn revoke_ssh(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<Sandbox>, ApiError> {
     let token = queries.text("token")?.map(str::to_owned);
-    change(&visitor, ask::RevokeSsh { sandbox: path.sandbox()?, token }).await
+    change(&requester, ask::RevokeSsh { sandbox: path.sandbox()?, token }).await
 }
 
 /// Returns whether an SSH token is valid, and for which sandbox.
@@ -455,13 +461,13 @@ pub(crate) async fn revoke_ssh(
     responses((status = 200, body = SshAccessValidationDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn validate_ssh(
-    visitor: Visitor,
+    requester: Requester,
     queries: Queries,
 ) -> Result<Json<SshAccessValidationDto>, ApiError> {
     let Some(token) = queries.text("token")? else {
         return Err(ApiError::Invalid("token is required".to_owned()));
     };
-    let sandbox_id = visitor.ask(ask::ValidateSsh { token: token.to_owned() }).await?.sandbox_id;
+    let sandbox_id = requester.ask(ask::ValidateSsh { token: token.to_owned() }).await?.sandbox_id;
     Ok(Json(SshAccessValidationDto {
         valid: sandbox_id.is_some(),
         sandbox_id: sandbox_id.map(|id| id.to_string()).unwrap_or_default(),
@@ -470,8 +476,8 @@ pub(crate) async fn validate_ssh(
 
 /// Carries out a verb and returns the sandbox as it is afterwards.
 pub(crate) async fn change(
-    visitor: &Visitor,
-    verb: impl Ask<Answer = SandboxView>,
+    requester: &Requester,
+    op: impl Ask<Answer = SandboxView>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    Ok(Json(present::sandbox(visitor.ask(verb).await?, &visitor.door, visitor.vocabulary)))
+    Ok(Json(present::sandbox(requester.ask(op).await?, &requester.base_url, requester.vocabulary)))
 }

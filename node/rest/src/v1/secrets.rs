@@ -6,13 +6,13 @@ use std::ops::RangeInclusive;
 use atoll_api::secrets::SecretHost;
 use atoll_api_rest::{CreateSecret, ErrorBody, ListSecretsResponse, Secret, Timestamp, UpdateSecret};
 use atoll_consensus::state::cluster::SecretRecord;
-use atoll_ops::{Password, SecretWish, catalogue as ask};
+use atoll_ops::{Password, SecretSpec, catalogue as ask};
 use axum::Json;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::StatusCode;
 
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Queries, Segments};
 
@@ -31,21 +31,21 @@ const PAGE_DEFAULT: usize = 100;
     responses((status = 201, body = Secret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create(
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<CreateSecret>,
 ) -> Result<(StatusCode, Json<Secret>), ApiError> {
     let CreateSecret { name, value, description, hosts, everywhere } = asked;
     let update = UpdateSecret { value: Some(value), description, hosts, everywhere };
-    let verb = ask::CreateSecret { name: secret_name(name)?, secret: wish(update)? };
-    Ok((StatusCode::CREATED, Json(shown(visitor.ask(verb).await?))))
+    let op = ask::CreateSecret { name: secret_name(name)?, secret: parse_spec(update)? };
+    Ok((StatusCode::CREATED, Json(shown(requester.ask(op).await?))))
 }
 
 #[utoipa::path(
     get, path = "/secret", operation_id = "listSecrets", tag = "secret", security(("bearer" = [])),
     responses((status = 200, body = [Secret]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(visitor: Visitor) -> Result<Json<Vec<Secret>>, ApiError> {
-    let mut all = visitor.ask(ask::ListSecrets {}).await?;
+pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<Secret>>, ApiError> {
+    let mut all = requester.ask(ask::ListSecrets {}).await?;
     all.sort_by(|(_, a), (_, b)| (a.created_at_ms, &a.name).cmp(&(b.created_at_ms, &b.name)));
     Ok(Json(all.into_iter().map(shown).collect()))
 }
@@ -58,7 +58,10 @@ pub(crate) async fn list(visitor: Visitor) -> Result<Json<Vec<Secret>>, ApiError
     ),
     responses((status = 200, body = ListSecretsResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn page(visitor: Visitor, queries: Queries) -> Result<Json<ListSecretsResponse>, ApiError> {
+pub(crate) async fn page(
+    requester: Requester,
+    queries: Queries,
+) -> Result<Json<ListSecretsResponse>, ApiError> {
     let limit = queries.number("limit", PAGE)?;
     let limit = limit.map_or(PAGE_DEFAULT, |limit| limit as usize);
     let key: fn(&SecretRecord) -> String = match queries.text("sort")? {
@@ -75,7 +78,7 @@ pub(crate) async fn page(visitor: Visitor, queries: Queries) -> Result<Json<List
     let after = queries.text("cursor")?.map(read_cursor).transpose()?;
     let part = queries.text("name")?.unwrap_or_default().to_lowercase();
 
-    let mut all = visitor.ask(ask::ListSecrets {}).await?;
+    let mut all = requester.ask(ask::ListSecrets {}).await?;
     all.retain(|(_, secret)| secret.name.to_lowercase().contains(&part));
     let total = all.len() as u64;
     let mut all: Vec<((String, uuid::Uuid), SecretRecord)> =
@@ -96,8 +99,8 @@ pub(crate) async fn page(visitor: Visitor, queries: Queries) -> Result<Json<List
     params(("secretId" = String, Path)),
     responses((status = 200, body = Secret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Secret>, ApiError> {
-    Ok(Json(shown(visitor.ask(ask::GetSecret { secret_id: secret_id(&path)? }).await?)))
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Secret>, ApiError> {
+    Ok(Json(shown(requester.ask(ask::GetSecret { secret_id: secret_id(&path)? }).await?)))
 }
 
 /// Holds for the next request of every sandbox that has it.
@@ -107,12 +110,12 @@ pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Secret
     responses((status = 200, body = Secret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn update(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateSecret>,
 ) -> Result<Json<Secret>, ApiError> {
-    let verb = ask::UpdateSecret { secret_id: secret_id(&path)?, secret: wish(asked)? };
-    Ok(Json(shown(visitor.ask(verb).await?)))
+    let op = ask::UpdateSecret { secret_id: secret_id(&path)?, secret: parse_spec(asked)? };
+    Ok(Json(shown(requester.ask(op).await?)))
 }
 
 /// Programs that start from then on in sandboxes that have it lack its variable. The placeholder means nothing any more.
@@ -121,8 +124,8 @@ pub(crate) async fn update(
     params(("secretId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::DeleteSecret { secret_id: secret_id(&path)? }).await?;
+pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::DeleteSecret { secret_id: secret_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -175,7 +178,7 @@ pub(crate) fn secret_name(name: String) -> Result<String, ApiError> {
     })
 }
 
-pub(crate) fn wish(asked: UpdateSecret) -> Result<SecretWish, ApiError> {
+pub(crate) fn parse_spec(asked: UpdateSecret) -> Result<SecretSpec, ApiError> {
     let UpdateSecret { value, description, hosts, everywhere } = asked;
     if value.as_ref().is_some_and(|value| value.is_empty() || value.len() > VALUE_BYTES_MAX) {
         return Err(ApiError::Invalid(format!("value must be 1 to {VALUE_BYTES_MAX} bytes")));
@@ -193,7 +196,7 @@ pub(crate) fn wish(asked: UpdateSecret) -> Result<SecretWish, ApiError> {
     if hosts.as_ref().is_some_and(|hosts| hosts.len() > HOSTS_MAX) {
         return Err(ApiError::Invalid(format!("hosts: at most {HOSTS_MAX} are allowed")));
     }
-    Ok(SecretWish { value: value.map(Password), description, hosts, everywhere })
+    Ok(SecretSpec { value: value.map(Password), description, hosts, everywhere })
 }
 
 fn write_cursor((key, id): &(String, uuid::Uuid)) -> String {
@@ -223,7 +226,7 @@ mod tests {
             (value(&"a".repeat(VALUE_BYTES_MAX + 1)), "value must be 1 to"),
             (host("https://a.org"), "hosts: \"https://a.org\" is not a host such as"),
         ] {
-            let refused = wish(asked).unwrap_err().to_string();
+            let refused = parse_spec(asked).unwrap_err().to_string();
             assert!(refused.contains(words), "{refused}");
         }
         for name in ["", "1a", "a b", "a.b"] {

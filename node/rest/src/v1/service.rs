@@ -44,7 +44,7 @@ pub(crate) fn nothing() -> Response {
 )]
 pub(crate) async fn config(
     State(state): State<RestState>,
-    Through(door): Through,
+    Through(base_url): Through,
 ) -> Json<DaytonaConfiguration> {
     let settings = &state.settings;
     let ssh_host_key = (settings.ssh_host_key)();
@@ -53,10 +53,10 @@ pub(crate) async fn config(
         oidc: settings.login.clone(),
         linked_accounts_enabled: false,
         announcements: BTreeMap::new(),
-        proxy_template_url: door.preview_template(&settings.preview_domain),
-        proxy_toolbox_url: door.toolbox(),
+        proxy_template_url: base_url.preview_template(&settings.preview_domain),
+        proxy_toolbox_url: base_url.toolbox(),
         default_snapshot: settings.default_snapshot.clone(),
-        dashboard_url: door.base(),
+        dashboard_url: base_url.base(),
         max_auto_archive_interval: AUTO_ARCHIVE_MINUTES_MAX,
         maintenance_mode: false,
         environment: "production".to_owned(),

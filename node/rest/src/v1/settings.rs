@@ -6,7 +6,7 @@ use http::StatusCode;
 
 use super::domains::host_name;
 use super::organizations::named;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
@@ -20,12 +20,12 @@ const DOMAINS_MAX: usize = 100;
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_collector(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<OtelConfig>,
 ) -> Result<StatusCode, ApiError> {
     let headers = asked.headers.into_iter().flatten().map(|(name, value)| (name, Password(value))).collect();
-    visitor
+    requester
         .ask(ask::SetCollector { organization_id: named(&path)?, endpoint: Some(asked.endpoint), headers })
         .await?;
     Ok(StatusCode::NO_CONTENT)
@@ -37,8 +37,8 @@ pub(crate) async fn set_collector(
     params(("organizationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove_collector(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor
+pub(crate) async fn remove_collector(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester
         .ask(ask::SetCollector {
             organization_id: named(&path)?,
             endpoint: None,
@@ -55,11 +55,13 @@ pub(crate) async fn remove_collector(visitor: Visitor, path: Segments) -> Result
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn require_isolation(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<RequiredIsolation>,
 ) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::RequireIsolation { organization_id: named(&path)?, isolation: asked.isolation }).await?;
+    requester
+        .ask(ask::RequireIsolation { organization_id: named(&path)?, isolation: asked.isolation })
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -70,7 +72,7 @@ pub(crate) async fn require_isolation(
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn set_ssh_authorities(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<SshAuthorities>,
 ) -> Result<StatusCode, ApiError> {
@@ -81,7 +83,7 @@ pub(crate) async fn set_ssh_authorities(
     let keys = keys.ok_or_else(|| {
         ApiError::Invalid("keys must be public keys, each as in a .pub file of ssh-keygen".into())
     })?;
-    visitor.ask(ask::SetSshAuthorities { organization_id: named(&path)?, keys }).await?;
+    requester.ask(ask::SetSshAuthorities { organization_id: named(&path)?, keys }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -92,7 +94,7 @@ pub(crate) async fn set_ssh_authorities(
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn give_domains(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<GivenDomains>,
 ) -> Result<StatusCode, ApiError> {
@@ -100,6 +102,6 @@ pub(crate) async fn give_domains(
         return Err(ApiError::Invalid(format!("domains must be at most {DOMAINS_MAX}")));
     }
     let domains = asked.domains.iter().map(|domain| host_name(domain)).collect::<Result<_, _>>()?;
-    visitor.ask(ask::GiveDomains { organization_id: named(&path)?, domains }).await?;
+    requester.ask(ask::GiveDomains { organization_id: named(&path)?, domains }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

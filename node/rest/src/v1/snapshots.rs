@@ -5,12 +5,12 @@ use std::cmp::Ordering;
 use atoll_api::isolation::Isolation;
 use atoll_api_rest::{CreateSnapshot as Asked, ErrorBody, PaginatedSnapshots, SnapshotDto};
 use atoll_consensus::state::cluster::{Activation, SnapshotRecord, SnapshotSource};
-use atoll_ops::{Ask, BuildWish, NewSnapshot, catalogue as ask};
+use atoll_ops::{Ask, BuildSpec, NewSnapshot, catalogue as ask};
 use axum::Json;
 use http::StatusCode;
 
-use super::create::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, build_wish, resource};
-use crate::common::auth::Visitor;
+use super::create::{CPU_MAX, DISK_GIB_MAX, MEMORY_GIB_MAX, build_spec, resource};
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Queries, Segments};
 use crate::common::present;
@@ -30,10 +30,10 @@ const ENTRYPOINT_BYTES_MAX: usize = 8 * 1024;
         (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create(
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<Asked>,
 ) -> Result<Json<SnapshotDto>, ApiError> {
-    one(&visitor, ask::CreateSnapshot(parse(asked)?)).await
+    one(&requester, ask::CreateSnapshot(parse(asked)?)).await
 }
 
 #[utoipa::path(
@@ -48,7 +48,10 @@ pub(crate) async fn create(
     ),
     responses((status = 200, body = PaginatedSnapshots), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<PaginatedSnapshots>, ApiError> {
+pub(crate) async fn list(
+    requester: Requester,
+    queries: Queries,
+) -> Result<Json<PaginatedSnapshots>, ApiError> {
     let page = queries.number("page", 1..=PAGES_MAX)?.unwrap_or(1).unsigned_abs();
     let limit = queries.number("limit", 1..=PAGE_LIMIT_MAX)?.unwrap_or(PAGE_LIMIT_DEFAULT).unsigned_abs();
     let part = queries.text("name")?.unwrap_or_default().to_lowercase();
@@ -60,7 +63,7 @@ pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<Pagi
         Some(_) => return Err(ApiError::Invalid("order must be asc or desc".to_owned())),
     };
 
-    let mut all = visitor.ask(ask::ListSnapshots {}).await?;
+    let mut all = requester.ask(ask::ListSnapshots {}).await?;
     all.retain(|(name, snapshot)| {
         name.to_lowercase().contains(&part) && source.is_none_or(|source| is_of(snapshot, source))
     });
@@ -75,7 +78,7 @@ pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<Pagi
         .into_iter()
         .skip(before as usize)
         .take(limit as usize)
-        .map(|(name, record)| present::snapshot(name, record, visitor.vocabulary))
+        .map(|(name, record)| present::snapshot(name, record, requester.vocabulary))
         .collect();
     Ok(Json(PaginatedSnapshots { items, total, page, total_pages: total.div_ceil(limit) }))
 }
@@ -86,8 +89,8 @@ pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<Pagi
     params(("id" = String, Path, description = "id or name")),
     responses((status = 200, body = SnapshotDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<SnapshotDto>, ApiError> {
-    one(&visitor, ask::GetSnapshot { id_or_name: reference(&path)? }).await
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<SnapshotDto>, ApiError> {
+    one(&requester, ask::GetSnapshot { id_or_name: reference(&path)? }).await
 }
 
 /// Deletes a snapshot. Sandboxes that were created from it are kept.
@@ -96,8 +99,8 @@ pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Snapsh
     params(("id" = String, Path, description = "id or name")),
     responses((status = 200), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn remove(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::DeleteSnapshot { id_or_name: reference(&path)? }).await?;
+pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::DeleteSnapshot { id_or_name: reference(&path)? }).await?;
     Ok(StatusCode::OK)
 }
 
@@ -106,9 +109,9 @@ pub(crate) async fn remove(visitor: Visitor, path: Segments) -> Result<StatusCod
     params(("id" = String, Path, description = "id or name")),
     responses((status = 200, body = SnapshotDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn activate(visitor: Visitor, path: Segments) -> Result<Json<SnapshotDto>, ApiError> {
+pub(crate) async fn activate(requester: Requester, path: Segments) -> Result<Json<SnapshotDto>, ApiError> {
     let id_or_name = reference(&path)?;
-    one(&visitor, ask::ActivateSnapshot { id_or_name, activation: Activation::Active }).await
+    one(&requester, ask::ActivateSnapshot { id_or_name, activation: Activation::Active }).await
 }
 
 /// Deactivates a snapshot. No sandbox can be created from it until it is activated again.
@@ -117,18 +120,18 @@ pub(crate) async fn activate(visitor: Visitor, path: Segments) -> Result<Json<Sn
     params(("id" = String, Path, description = "id or name")),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn deactivate(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn deactivate(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
     let id_or_name = reference(&path)?;
-    visitor.ask(ask::ActivateSnapshot { id_or_name, activation: Activation::Inactive }).await?;
+    requester.ask(ask::ActivateSnapshot { id_or_name, activation: Activation::Inactive }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn one(
-    visitor: &Visitor,
-    verb: impl Ask<Answer = (String, SnapshotRecord)>,
+    requester: &Requester,
+    op: impl Ask<Answer = (String, SnapshotRecord)>,
 ) -> Result<Json<SnapshotDto>, ApiError> {
-    let (name, record) = visitor.ask(verb).await?;
-    Ok(Json(present::snapshot(name, record, visitor.vocabulary)))
+    let (name, record) = requester.ask(op).await?;
+    Ok(Json(present::snapshot(name, record, requester.vocabulary)))
 }
 
 /// Text that is too long for a name is reported as an unknown snapshot, not as malformed.
@@ -212,7 +215,7 @@ fn parse(asked: Asked) -> Result<NewSnapshot, ApiError> {
         }
         (Some(name), None) => SnapshotSource::Image { name },
         (None, Some(build_info)) => {
-            let BuildWish { dockerfile, context_hashes } = build_wish(build_info)?;
+            let BuildSpec { dockerfile, context_hashes } = build_spec(build_info)?;
             SnapshotSource::Build { dockerfile, context_hashes }
         }
         (Some(_), Some(_)) => {

@@ -7,7 +7,7 @@ use http::StatusCode;
 
 use super::buckets;
 use super::create::{self, DISK_GIB_MAX, given, resource, sandbox_name};
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 use crate::common::present;
@@ -16,8 +16,8 @@ use crate::common::present;
     get, path = "/volumes", operation_id = "listVolumes", tag = "volumes", security(("bearer" = [])),
     responses((status = 200, body = [VolumeDto]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(visitor: Visitor) -> Result<Json<Vec<VolumeDto>>, ApiError> {
-    Ok(Json(visitor.ask(ask::ListVolumes {}).await?.into_iter().map(present::any_volume).collect()))
+pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<VolumeDto>>, ApiError> {
+    Ok(Json(requester.ask(ask::ListVolumes {}).await?.into_iter().map(present::any_volume).collect()))
 }
 
 /// Returns when it can be mounted.
@@ -27,7 +27,7 @@ pub(crate) async fn list(visitor: Visitor) -> Result<Json<Vec<VolumeDto>>, ApiEr
     responses((status = 200, body = VolumeDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn make(
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<CreateVolume>,
 ) -> Result<Json<VolumeDto>, ApiError> {
     let CreateVolume { name, size, labels, bucket } = asked;
@@ -36,13 +36,13 @@ pub(crate) async fn make(
         if size.is_some() || labels.is_some() {
             return Err(ApiError::Invalid("bucket: size and labels are for volumes on a node".to_owned()));
         }
-        let made = visitor.ask(ask::CreateBucket(buckets::wish(name, bucket)?)).await?;
+        let made = requester.ask(ask::CreateBucket(buckets::parse_spec(name, bucket)?)).await?;
         return Ok(Json(present::any_volume(made)));
     }
     let (disk_gib, labels) =
         (resource("size", size, DISK_GIB_MAX)?, create::labels(labels.unwrap_or_default())?);
-    let verb = ask::CreateVolume { name: sandbox_name(name)?, disk_gib, labels };
-    Ok(Json(present::volume(visitor.ask(verb).await?)))
+    let op = ask::CreateVolume { name: sandbox_name(name)?, disk_gib, labels };
+    Ok(Json(present::volume(requester.ask(op).await?)))
 }
 
 #[utoipa::path(
@@ -50,9 +50,9 @@ pub(crate) async fn make(
     params(("volumeId" = String, Path)),
     responses((status = 200, body = VolumeDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<VolumeDto>, ApiError> {
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<VolumeDto>, ApiError> {
     let volume = SandboxReference::parse(path.text("volumeId")?);
-    Ok(Json(present::any_volume(visitor.ask(ask::FindVolume { volume }).await?)))
+    Ok(Json(present::any_volume(requester.ask(ask::FindVolume { volume }).await?)))
 }
 
 #[utoipa::path(
@@ -60,9 +60,9 @@ pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Volume
     params(("name" = String, Path)),
     responses((status = 200, body = VolumeDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read_by_name(visitor: Visitor, path: Segments) -> Result<Json<VolumeDto>, ApiError> {
+pub(crate) async fn read_by_name(requester: Requester, path: Segments) -> Result<Json<VolumeDto>, ApiError> {
     let volume = SandboxReference::Name(path.text("name")?.to_owned());
-    Ok(Json(present::any_volume(visitor.ask(ask::FindVolume { volume }).await?)))
+    Ok(Json(present::any_volume(requester.ask(ask::FindVolume { volume }).await?)))
 }
 
 /// Deletes a volume with its files; a bucket keeps them. Refused while a sandbox mounts it, even a stopped one.
@@ -71,8 +71,8 @@ pub(crate) async fn read_by_name(visitor: Visitor, path: Segments) -> Result<Jso
     params(("volumeId" = String, Path)),
     responses((status = 200), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
     let volume = SandboxReference::parse(path.text("volumeId")?);
-    visitor.ask(ask::DeleteVolume { volume }).await?;
+    requester.ask(ask::DeleteVolume { volume }).await?;
     Ok(StatusCode::OK)
 }

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use http::StatusCode;
 
 use super::create::snapshot_name;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments, within};
 use crate::common::present;
@@ -22,8 +22,8 @@ use crate::common::present;
     get, path = "/warm-pools", operation_id = "listWarmPools", tag = "warm-pools", security(("bearer" = [])),
     responses((status = 200, body = [WarmPool]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(visitor: Visitor) -> Result<Response, ApiError> {
-    let WarmPools { pools, unreachable_regions } = visitor.ask(ask::ListWarmPools {}).await?;
+pub(crate) async fn list(requester: Requester) -> Result<Response, ApiError> {
+    let WarmPools { pools, unreachable_regions } = requester.ask(ask::ListWarmPools {}).await?;
     let pools: Vec<WarmPool> = pools.into_iter().map(present::warm_pool).collect();
     let mut response = Json(pools).into_response();
     if let Some(regions) = present::unreachable_regions(&unreachable_regions) {
@@ -39,18 +39,18 @@ pub(crate) async fn list(visitor: Visitor) -> Result<Response, ApiError> {
     responses((status = 201, body = WarmPool), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create(
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<CreateWarmPool>,
 ) -> Result<(StatusCode, Json<WarmPool>), ApiError> {
     if asked.snapshot.is_empty() {
         return Err(ApiError::Invalid("snapshot is required: an id or a name".to_owned()));
     }
-    let verb = ask::CreateWarmPool {
+    let op = ask::CreateWarmPool {
         snapshot: snapshot_name(asked.snapshot)?,
         size: size(asked.pool, 1)?,
         target: asked.target.filter(|target| !target.is_empty()).map(region).transpose()?,
     };
-    Ok((StatusCode::CREATED, Json(present::warm_pool(visitor.ask(verb).await?))))
+    Ok((StatusCode::CREATED, Json(present::warm_pool(requester.ask(op).await?))))
 }
 
 /// Changes the size of a warm pool; 0 drains it.
@@ -60,12 +60,12 @@ pub(crate) async fn create(
     responses((status = 200, body = WarmPool), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn resize(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateWarmPool>,
 ) -> Result<Json<WarmPool>, ApiError> {
-    let verb = ask::ResizeWarmPool { pool_id: pool_id(&path)?, size: size(asked.pool, 0)? };
-    Ok(Json(present::warm_pool(visitor.ask(verb).await?)))
+    let op = ask::ResizeWarmPool { pool_id: pool_id(&path)?, size: size(asked.pool, 0)? };
+    Ok(Json(present::warm_pool(requester.ask(op).await?)))
 }
 
 /// Deletes a warm pool and those of its sandboxes that nobody has claimed.
@@ -74,8 +74,8 @@ pub(crate) async fn resize(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::DeleteWarmPool { pool_id: pool_id(&path)? }).await?;
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::DeleteWarmPool { pool_id: pool_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

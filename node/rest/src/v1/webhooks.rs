@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::organizations::{found, named};
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Queries, Segments};
 use crate::common::present::with_unreachable_regions;
@@ -36,11 +36,11 @@ const MESSAGES_MAX: i64 = 200;
 )]
 pub(crate) async fn portal(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<WebhookAppPortalAccess>, ApiError> {
-    found(&state, &visitor.caller, named(&path)?)?;
-    let url = format!("{}/dashboard/webhooks", visitor.door.base());
+    found(&state, &requester.caller, named(&path)?)?;
+    let url = format!("{}/dashboard/webhooks", requester.base_url.base());
     Ok(Json(WebhookAppPortalAccess { token: String::new(), url }))
 }
 
@@ -51,10 +51,10 @@ pub(crate) async fn portal(
 )]
 pub(crate) async fn status(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<WebhookInitializationStatus>, ApiError> {
-    Ok(Json(initialized(&state, &visitor, &path)?))
+    Ok(Json(initialized(&state, &requester, &path)?))
 }
 
 /// Does nothing: every organization has webhooks from the beginning.
@@ -65,10 +65,10 @@ pub(crate) async fn status(
 )]
 pub(crate) async fn initialize(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<(StatusCode, Json<WebhookInitializationStatus>), ApiError> {
-    Ok((StatusCode::CREATED, Json(initialized(&state, &visitor, &path)?)))
+    Ok((StatusCode::CREATED, Json(initialized(&state, &requester, &path)?)))
 }
 
 /// Makes every region look now whether the organization has endpoints.
@@ -77,8 +77,8 @@ pub(crate) async fn initialize(
     params(("organizationId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn refresh(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::RefreshWebhooks { organization_id: named(&path)? }).await?;
+pub(crate) async fn refresh(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::RefreshWebhooks { organization_id: named(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -87,8 +87,11 @@ pub(crate) async fn refresh(visitor: Visitor, path: Segments) -> Result<StatusCo
     params(("organizationId" = String, Path)),
     responses((status = 200, body = [WebhookEndpoint]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn list(visitor: Visitor, path: Segments) -> Result<Json<Vec<WebhookEndpoint>>, ApiError> {
-    let all = visitor.ask(ask::ListWebhooks { organization_id: named(&path)? }).await?;
+pub(crate) async fn list(
+    requester: Requester,
+    path: Segments,
+) -> Result<Json<Vec<WebhookEndpoint>>, ApiError> {
+    let all = requester.ask(ask::ListWebhooks { organization_id: named(&path)? }).await?;
     Ok(Json(all.into_iter().map(endpoint).collect()))
 }
 
@@ -99,21 +102,21 @@ pub(crate) async fn list(visitor: Visitor, path: Segments) -> Result<Json<Vec<We
     responses((status = 201, body = NewWebhookEndpoint), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<CreateWebhookEndpoint>,
 ) -> Result<(StatusCode, Json<NewWebhookEndpoint>), ApiError> {
     if asked.url.trim().is_empty() {
         return Err(ApiError::Invalid("url is required, such as https://example.org/hook".to_owned()));
     }
-    let verb = ask::CreateWebhook {
+    let op = ask::CreateWebhook {
         organization_id: named(&path)?,
         url: asked.url,
         description: described(asked.description)?,
         events: asked.events,
         enabled: asked.enabled.unwrap_or(true),
     };
-    let made = visitor.ask(verb).await?;
+    let made = requester.ask(op).await?;
     let endpoint = endpoint((made.webhook_id, made.record));
     Ok((StatusCode::CREATED, Json(NewWebhookEndpoint { endpoint, secret: made.secret.0 })))
 }
@@ -123,9 +126,9 @@ pub(crate) async fn create(
     params(("organizationId" = String, Path), ("endpointId" = String, Path)),
     responses((status = 200, body = WebhookEndpoint), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<WebhookEndpoint>, ApiError> {
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<WebhookEndpoint>, ApiError> {
     let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    Ok(Json(endpoint(visitor.ask(ask::GetWebhook { organization_id, webhook_id }).await?)))
+    Ok(Json(endpoint(requester.ask(ask::GetWebhook { organization_id, webhook_id }).await?)))
 }
 
 #[utoipa::path(
@@ -134,7 +137,7 @@ pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Webhoo
     responses((status = 200, body = WebhookEndpoint), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn update(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<UpdateWebhookEndpoint>,
 ) -> Result<Json<WebhookEndpoint>, ApiError> {
@@ -142,7 +145,7 @@ pub(crate) async fn update(
     let description = description.map(described).transpose()?;
     let change = WebhookChange { url, description, events, enabled };
     let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    Ok(Json(endpoint(visitor.ask(ask::ReviseWebhook { organization_id, webhook_id, change }).await?)))
+    Ok(Json(endpoint(requester.ask(ask::ReviseWebhook { organization_id, webhook_id, change }).await?)))
 }
 
 /// Deletes an endpoint. What it has not got yet is not sent any more.
@@ -151,9 +154,9 @@ pub(crate) async fn update(
     params(("organizationId" = String, Path), ("endpointId" = String, Path)),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
     let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    visitor.ask(ask::DeleteWebhook { organization_id, webhook_id }).await?;
+    requester.ask(ask::DeleteWebhook { organization_id, webhook_id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -163,9 +166,9 @@ pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCod
     params(("organizationId" = String, Path), ("endpointId" = String, Path)),
     responses((status = 200, body = WebhookSecret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn secret(visitor: Visitor, path: Segments) -> Result<Json<WebhookSecret>, ApiError> {
+pub(crate) async fn secret(requester: Requester, path: Segments) -> Result<Json<WebhookSecret>, ApiError> {
     let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    Ok(Json(signing(visitor.ask(ask::RevealSecret { organization_id, webhook_id }).await?)))
+    Ok(Json(signing(requester.ask(ask::RevealSecret { organization_id, webhook_id }).await?)))
 }
 
 /// Replaces that secret. For a day, messages are signed with the old one, too.
@@ -174,9 +177,12 @@ pub(crate) async fn secret(visitor: Visitor, path: Segments) -> Result<Json<Webh
     params(("organizationId" = String, Path), ("endpointId" = String, Path)),
     responses((status = 200, body = WebhookSecret), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
-pub(crate) async fn rotate_secret(visitor: Visitor, path: Segments) -> Result<Json<WebhookSecret>, ApiError> {
+pub(crate) async fn rotate_secret(
+    requester: Requester,
+    path: Segments,
+) -> Result<Json<WebhookSecret>, ApiError> {
     let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    Ok(Json(signing(visitor.ask(ask::RotateSecret { organization_id, webhook_id }).await?)))
+    Ok(Json(signing(requester.ask(ask::RotateSecret { organization_id, webhook_id }).await?)))
 }
 
 /// Sends the event `webhook.test` to the endpoint, once, also if it is disabled.
@@ -186,11 +192,11 @@ pub(crate) async fn rotate_secret(visitor: Visitor, path: Segments) -> Result<Js
     responses((status = 202, body = WebhookTest), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn test(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<(StatusCode, Json<WebhookTest>), ApiError> {
     let (organization_id, webhook_id) = (named(&path)?, id(&path)?);
-    let message_id = visitor.ask(ask::TestWebhook { organization_id, webhook_id }).await?;
+    let message_id = requester.ask(ask::TestWebhook { organization_id, webhook_id }).await?;
     Ok((StatusCode::ACCEPTED, Json(WebhookTest { message_id: message_id.to_string() })))
 }
 
@@ -201,11 +207,11 @@ pub(crate) async fn test(
     responses((status = 200, body = WebhookMessages), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn messages(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Response, ApiError> {
-    listed(&visitor, &path, &queries, MessageFilter::All).await
+    listed(&requester, &path, &queries, MessageFilter::All).await
 }
 
 /// Lists those that some endpoint has not got, and that nobody tries any more. They are forgotten after a week.
@@ -215,11 +221,11 @@ pub(crate) async fn messages(
     responses((status = 200, body = WebhookMessages), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn dead_letters(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Response, ApiError> {
-    listed(&visitor, &path, &queries, MessageFilter::GivenUp).await
+    listed(&requester, &path, &queries, MessageFilter::GivenUp).await
 }
 
 /// Sends a message again at once, under the same id.
@@ -229,26 +235,26 @@ pub(crate) async fn dead_letters(
     responses((status = 202), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn resend(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<ResendWebhookMessage>,
 ) -> Result<StatusCode, ApiError> {
     let text = path.text("messageId")?;
     let message_id = text.parse().map_err(|_| ApiError::NotFound(format!("Message {text} not found")))?;
     let (organization_id, webhook_id) = (named(&path)?, asked.endpoint_id);
-    visitor.ask(ask::ResendMessage { organization_id, message_id, webhook_id }).await?;
+    requester.ask(ask::ResendMessage { organization_id, message_id, webhook_id }).await?;
     Ok(StatusCode::ACCEPTED)
 }
 
 async fn listed(
-    visitor: &Visitor,
+    requester: &Requester,
     path: &Segments,
     queries: &Queries,
     filter: MessageFilter,
 ) -> Result<Response, ApiError> {
     let organization_id = named(path)?;
     let limit = queries.number("limit", 1..=MESSAGES_MAX)?.unwrap_or(50) as u32;
-    let page = visitor.ask(ask::ListMessages { organization_id, filter, limit }).await?;
+    let page = requester.ask(ask::ListMessages { organization_id, filter, limit }).await?;
     let shown = page.messages.into_iter().filter_map(|(id, message)| {
         let payload = Payload::of(organization_id, &message)?;
         Some(shown(id, message, payload))
@@ -259,10 +265,10 @@ async fn listed(
 
 fn initialized(
     state: &RestState,
-    visitor: &Visitor,
+    requester: &Requester,
     path: &Segments,
 ) -> Result<WebhookInitializationStatus, ApiError> {
-    let organization = found(state, &visitor.caller, named(path)?)?;
+    let organization = found(state, &requester.caller, named(path)?)?;
     Ok(WebhookInitializationStatus {
         organization_id: organization.id,
         svix_application_id: Some(organization.id.to_string()),

@@ -19,7 +19,7 @@ use super::model::{
 };
 use super::sandboxes::named;
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
@@ -38,7 +38,7 @@ const LINK_S_MAX: u64 = 7 * 86_400;
     responses((status = 201, body = AccessToken), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn grant(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<GrantAccess>,
 ) -> Result<(StatusCode, Json<AccessToken>), ApiError> {
@@ -49,8 +49,8 @@ pub(crate) async fn grant(
         Some(_) => return Err(ApiError::Invalid(format!("ttl_seconds must be 1 to {TTL_S_MAX}"))),
     };
     let operations = match operations {
-        None => grantable(&visitor.caller),
-        Some(names) if names == [SSH] => return ssh(&visitor, &path, ttl_s).await,
+        None => grantable(&requester.caller),
+        Some(names) if names == [SSH] => return ssh(&requester, &path, ttl_s).await,
         Some(names) => names
             .iter()
             .map(|name| operation(name))
@@ -58,21 +58,21 @@ pub(crate) async fn grant(
             .into_iter()
             .collect(),
     };
-    if operations.contains(&Operation::Delete) && !grantable(&visitor.caller).contains(&Operation::Delete) {
+    if operations.contains(&Operation::Delete) && !grantable(&requester.caller).contains(&Operation::Delete) {
         return Err(ApiError::Lacking(Permission::DeleteSandboxes.name().to_owned()));
     }
     if ports.as_ref().is_some_and(|ports| ports.len() > PORTS_MAX || ports.contains(&0)) {
         return Err(ApiError::Invalid(format!("ports must be at most {PORTS_MAX}, each from 1 to 65535")));
     }
     let expires_at_ms = now_ms() + ttl_s * 1000;
-    let verb = ask::GrantAccess {
+    let op = ask::GrantAccess {
         sandbox: named(&path)?,
         operations: operations.clone(),
         ports: ports.clone(),
         expires_at_ms,
     };
     let token = AccessToken {
-        access_token: visitor.ask(verb).await?.0,
+        access_token: requester.ask(op).await?.0,
         token_type: "Bearer",
         expires_at: Timestamp(expires_at_ms),
         operations: operations.into_iter().map(Operation::name).collect(),
@@ -83,12 +83,12 @@ pub(crate) async fn grant(
 
 /// For the user name `<sandbox id>#<token>`. It is the sandbox's one SSH token: the one before it ends.
 async fn ssh(
-    visitor: &Visitor,
+    requester: &Requester,
     path: &Segments,
     ttl_s: u64,
 ) -> Result<(StatusCode, Json<AccessToken>), ApiError> {
-    let verb = ask::IssueSsh { sandbox: named(path)?, expires_in_minutes: ttl_s.div_ceil(60) };
-    let issued = visitor.ask(verb).await?;
+    let op = ask::IssueSsh { sandbox: named(path)?, expires_in_minutes: ttl_s.div_ceil(60) };
+    let issued = requester.ask(op).await?;
     let token = AccessToken {
         access_token: issued.token,
         token_type: "Bearer",
@@ -129,7 +129,7 @@ pub(super) fn grantable(caller: &Caller) -> Vec<Operation> {
     responses((status = 200, body = SignedFile), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn sign_file(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<SignFile>,
 ) -> Result<Json<SignedFile>, ApiError> {
@@ -146,8 +146,8 @@ pub(crate) async fn sign_file(
     if left_ms == 0 || left_ms > LINK_S_MAX * 1000 {
         return Err(ApiError::Invalid("expires_at must be within the next seven days".to_owned()));
     }
-    let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
-    let key = visitor.ask(ask::SigningKey { sandbox: view.sandbox_id.into() }).await?;
+    let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
+    let key = requester.ask(ask::SigningKey { sandbox: view.sandbox_id.into() }).await?;
     let expires_s = expires_at.0 / 1000;
     let signature =
         SigningKey::of_client(view.sandbox_id, key.0).sign(operation, &file, &expires_s.to_string());
@@ -156,7 +156,7 @@ pub(crate) async fn sign_file(
         .append_pair("expires", &expires_s.to_string())
         .append_pair("signature", &signature)
         .finish();
-    let url = format!("{}/{}{place}?{query}", visitor.door.toolbox_v2(), view.sandbox_id);
+    let url = format!("{}/{}{place}?{query}", requester.base_url.toolbox_v2(), view.sandbox_id);
     Ok(Json(SignedFile { signature, expires_at: Timestamp(expires_s * 1000), method, path: file, url }))
 }
 
@@ -166,9 +166,9 @@ pub(crate) async fn sign_file(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn rotate_signing_key(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::RotateSigningKey { sandbox: named(&path)? }).await?;
-    visitor.ask(ask::RevokeSsh { sandbox: named(&path)?, token: None }).await?;
+pub(crate) async fn rotate_signing_key(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::RotateSigningKey { sandbox: named(&path)? }).await?;
+    requester.ask(ask::RevokeSsh { sandbox: named(&path)?, token: None }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -178,8 +178,11 @@ pub(crate) async fn rotate_signing_key(visitor: Visitor, path: Segments) -> Resu
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn revoke_signed_previews(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::ExpirePreviews { sandbox: named(&path)? }).await?;
+pub(crate) async fn revoke_signed_previews(
+    requester: Requester,
+    path: Segments,
+) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::ExpirePreviews { sandbox: named(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -191,11 +194,11 @@ pub(crate) async fn revoke_signed_previews(visitor: Visitor, path: Segments) -> 
 )]
 pub(crate) async fn ports(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<PortPage>, ApiError> {
-    let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
-    let ports = view.record.public_ports.iter().map(|port| shown(&state, &visitor, &view, *port)).collect();
+    let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
+    let ports = view.record.public_ports.iter().map(|port| shown(&state, &requester, &view, *port)).collect();
     Ok(Json(PortPage { ports }))
 }
 
@@ -206,12 +209,12 @@ pub(crate) async fn ports(
 )]
 pub(crate) async fn port(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<Port>, ApiError> {
     let port = path.port()?;
-    let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
-    Ok(Json(shown(&state, &visitor, &view, port)))
+    let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
+    Ok(Json(shown(&state, &requester, &view, port)))
 }
 
 /// Sets whether anybody may open this port, without a token.
@@ -222,13 +225,13 @@ pub(crate) async fn port(
 )]
 pub(crate) async fn expose(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(SetPort { public }): Body<SetPort>,
 ) -> Result<Json<Port>, ApiError> {
     let port = path.port()?;
-    let view = visitor.ask(ask::SetPublicPort { sandbox: named(&path)?, port, public }).await?;
-    Ok(Json(shown(&state, &visitor, &view, port)))
+    let view = requester.ask(ask::SetPublicPort { sandbox: named(&path)?, port, public }).await?;
+    Ok(Json(shown(&state, &requester, &view, port)))
 }
 
 /// From now on the port opens with a token only.
@@ -237,16 +240,16 @@ pub(crate) async fn expose(
     params(("id" = String, Path), ("port" = u16, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn unexpose(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::SetPublicPort { sandbox: named(&path)?, port: path.port()?, public: false }).await?;
+pub(crate) async fn unexpose(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::SetPublicPort { sandbox: named(&path)?, port: path.port()?, public: false }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn shown(state: &RestState, visitor: &Visitor, view: &SandboxView, port: u16) -> Port {
+fn shown(state: &RestState, requester: &Requester, view: &SandboxView, port: u16) -> Port {
     Port {
         port,
         public: view.record.public || view.record.public_ports.contains(&port),
-        url: visitor.door.preview(port, view.sandbox_id, &state.settings.preview_domain),
+        url: requester.base_url.preview(port, view.sandbox_id, &state.settings.preview_domain),
         created_at: Timestamp(view.record.created_at_ms),
     }
 }
@@ -259,12 +262,12 @@ fn shown(state: &RestState, visitor: &Visitor, view: &SandboxView, port: u16) ->
 )]
 pub(crate) async fn preview(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<(StatusCode, Json<Preview>), ApiError> {
-    let verb = ask::PreviewToken { sandbox: named(&path)?, port: path.port()? };
-    let PreviewAccess { sandbox_id, port, token } = visitor.ask(verb).await?;
-    let url = visitor.door.preview(port, sandbox_id, &state.settings.preview_domain);
+    let op = ask::PreviewToken { sandbox: named(&path)?, port: path.port()? };
+    let PreviewAccess { sandbox_id, port, token } = requester.ask(op).await?;
+    let url = requester.base_url.preview(port, sandbox_id, &state.settings.preview_domain);
     Ok((StatusCode::CREATED, Json(Preview { url, token })))
 }
 
@@ -276,7 +279,7 @@ pub(crate) async fn preview(
 )]
 pub(crate) async fn signed_preview(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<SignPreview>,
 ) -> Result<(StatusCode, Json<SignedPreview>), ApiError> {
@@ -285,9 +288,9 @@ pub(crate) async fn signed_preview(
         return Err(ApiError::Invalid(format!("expires_in_seconds must be 1 to {TTL_S_MAX}")));
     }
     let expires_in_s = seconds.unsigned_abs();
-    let verb = ask::SignPreview { sandbox: named(&path)?, port: path.port()?, expires_in_s };
-    let signed = visitor.ask(verb).await?;
-    let url = visitor.door.signed_preview(signed.port, &signed.token, &state.settings.preview_domain);
+    let op = ask::SignPreview { sandbox: named(&path)?, port: path.port()?, expires_in_s };
+    let signed = requester.ask(op).await?;
+    let url = requester.base_url.signed_preview(signed.port, &signed.token, &state.settings.preview_domain);
     let expires_at = Timestamp(now_ms() + expires_in_s * 1000);
     Ok((StatusCode::CREATED, Json(SignedPreview { url, token: signed.token, expires_at })))
 }

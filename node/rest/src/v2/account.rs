@@ -9,7 +9,7 @@ use axum::extract::State;
 
 use super::model::{CurrentKey, ExchangeToken, ExchangedToken, KeyContext};
 use crate::RestState;
-use crate::common::auth::{self, Shown, Visitor};
+use crate::common::auth::{self, Requester, Shown};
 use crate::common::errors::ApiError;
 use crate::common::input::Body;
 use crate::v1::account::key_record;
@@ -26,13 +26,13 @@ const ACCESS_TOKEN: &str = "urn:ietf:params:oauth:token-type:access_token";
 )]
 pub(crate) async fn current_key(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
 ) -> Result<Json<CurrentKey>, ApiError> {
-    let key = key_record(&state, &visitor)?;
+    let key = key_record(&state, &requester)?;
     let organization_id = key.organization_id;
-    let organizations = state.facts.organizations(&visitor.caller);
+    let organizations = state.facts.organizations(&requester.caller);
     let organization = organizations.into_iter().find(|(id, _)| *id == organization_id);
-    let permissions = Permission::ALL.iter().filter(|permission| visitor.caller.may(**permission));
+    let permissions = Permission::ALL.iter().filter(|permission| requester.caller.may(**permission));
     Ok(Json(CurrentKey {
         id: key.name.clone(),
         name: key.name,
@@ -58,23 +58,24 @@ pub(crate) async fn current_key(
 )]
 pub(crate) async fn exchange(
     State(state): State<RestState>,
-    visitor: Visitor,
-    Body(wish): Body<ExchangeToken>,
+    requester: Requester,
+    Body(request): Body<ExchangeToken>,
 ) -> Result<Json<ExchangedToken>, ApiError> {
-    if !is_login(&visitor.caller) {
+    if !is_login(&requester.caller) {
         return Err(ApiError::Forbidden("only a login is exchanged: use the API key itself"));
     }
-    for (name, value, only) in
-        [("grant_type", &wish.grant_type, EXCHANGE), ("subject_token_type", &wish.subject_token_type, JWT)]
-    {
+    for (name, value, only) in [
+        ("grant_type", &request.grant_type, EXCHANGE),
+        ("subject_token_type", &request.subject_token_type, JWT),
+    ] {
         if value != only {
             return Err(ApiError::Invalid(format!("{name} must be {only}")));
         }
     }
-    if wish.project_id.is_empty() {
+    if request.project_id.is_empty() {
         return Err(ApiError::Invalid("project_id must be an organization's id".to_owned()));
     }
-    let shown = Shown::parse(&wish.subject_token, Some(&wish.project_id))?;
+    let shown = Shown::parse(&request.subject_token, Some(&request.project_id))?;
     let Shown::Login(login) = &shown else {
         return Err(ApiError::Invalid(
             "subject_token must be what the provider of logins has signed".to_owned(),

@@ -22,7 +22,7 @@ use super::images::{self, reference};
 use super::model::{ImageBuild, ImageBuildPage};
 use super::sandboxes::named;
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Queries, Segments};
 
@@ -39,8 +39,8 @@ const MIB_PER_GIB: u32 = 1024;
     params(("id" = String, Path)),
     responses((status = 200, body = ImageBuildPage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn list(visitor: Visitor, path: Segments) -> Result<Json<ImageBuildPage>, ApiError> {
-    let (_, record) = images::named(&visitor, reference(&path)?).await?;
+pub(crate) async fn list(requester: Requester, path: Segments) -> Result<Json<ImageBuildPage>, ApiError> {
+    let (_, record) = images::named(&requester, reference(&path)?).await?;
     let is_built = matches!(record.source, SnapshotSource::Build { .. });
     Ok(Json(ImageBuildPage { image_builds: is_built.then(|| shown(&record)).into_iter().collect() }))
 }
@@ -74,9 +74,14 @@ fn shown(record: &SnapshotRecord) -> ImageBuild {
     params(("id" = String, Path)),
     responses((status = 200, body = BuildLogsUrl), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn url_of_image(visitor: Visitor, path: Segments) -> Result<Json<BuildLogsUrl>, ApiError> {
-    let (_, record) = images::named(&visitor, reference(&path)?).await?;
-    Ok(Json(BuildLogsUrl { url: format!("{}/api/v2/build-logs/images/{}", visitor.door.base(), record.id) }))
+pub(crate) async fn url_of_image(
+    requester: Requester,
+    path: Segments,
+) -> Result<Json<BuildLogsUrl>, ApiError> {
+    let (_, record) = images::named(&requester, reference(&path)?).await?;
+    Ok(Json(BuildLogsUrl {
+        url: format!("{}/api/v2/build-logs/images/{}", requester.base_url.base(), record.id),
+    }))
 }
 
 #[utoipa::path(
@@ -84,10 +89,13 @@ pub(crate) async fn url_of_image(visitor: Visitor, path: Segments) -> Result<Jso
     params(("id" = String, Path)),
     responses((status = 200, body = BuildLogsUrl), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn url_of_sandbox(visitor: Visitor, path: Segments) -> Result<Json<BuildLogsUrl>, ApiError> {
-    let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
+pub(crate) async fn url_of_sandbox(
+    requester: Requester,
+    path: Segments,
+) -> Result<Json<BuildLogsUrl>, ApiError> {
+    let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
     Ok(Json(BuildLogsUrl {
-        url: format!("{}/api/v2/build-logs/sandboxes/{}", visitor.door.base(), view.sandbox_id),
+        url: format!("{}/api/v2/build-logs/sandboxes/{}", requester.base_url.base(), view.sandbox_id),
     }))
 }
 
@@ -104,14 +112,14 @@ pub(crate) async fn url_of_sandbox(visitor: Visitor, path: Segments) -> Result<J
 )]
 pub(crate) async fn read(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Response, ApiError> {
     let image = match path.text("kind")? {
         "images" => Some(reference(&path)?),
         "sandboxes" => {
-            let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
+            let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
             view.build.map(|build| build.snapshot_id.to_string())
         }
         _ => return Err(ApiError::NotFound("there are build logs of images and of sandboxes".to_owned())),
@@ -119,7 +127,7 @@ pub(crate) async fn read(
     let built = match image {
         None => None,
         Some(image) => {
-            let (name, record) = images::named(&visitor, image).await?;
+            let (name, record) = images::named(&requester, image).await?;
             matches!(record.source, SnapshotSource::Build { .. }).then(|| record.key(&name))
         }
     };
@@ -139,7 +147,7 @@ pub(crate) async fn read(
     let (kind, body) = match is_text {
         true => ("text/plain; charset=utf-8", Body::from_stream(chunks.map(Ok::<_, Infallible>))),
         false => {
-            let events = events(chunks, skipped).chain(stream::once(done(visitor, built, state)));
+            let events = events(chunks, skipped).chain(stream::once(done(requester, built, state)));
             ("text/event-stream", Body::from_stream(events.map(Ok::<_, Infallible>)))
         }
     };
@@ -169,14 +177,14 @@ fn events(chunks: BoxStream<'static, Bytes>, skipped: u64) -> impl Stream<Item =
         })
 }
 
-async fn done(visitor: Visitor, built: Option<SnapshotKey>, state: RestState) -> Bytes {
+async fn done(requester: Requester, built: Option<SnapshotKey>, state: RestState) -> Bytes {
     let Some(key) = built else {
         let reason = json!({ "status": "ready", "reason": "not_applicable", "output_complete": true });
         return event("done", None, &reason);
     };
     let settled = async {
         loop {
-            match images::named(&visitor, key.id.to_string()).await {
+            match images::named(&requester, key.id.to_string()).await {
                 Ok((_, record)) => match images::status(&record.state) {
                     "pending" | "building" => tokio::time::sleep(LOOK_EVERY).await,
                     status => return (status, "terminal"),

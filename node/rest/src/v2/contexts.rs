@@ -1,4 +1,4 @@
-//! Build contexts: one tar each, which the S3 door takes at an address that is signed for it alone.
+//! Build contexts: one tar each, which the S3 endpoint takes at an address that is signed for it alone.
 //!
 //! The id of an upload says which tar of the caller's it is and where its Dockerfile lies, so no node has to remember one.
 
@@ -6,7 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use atoll_images::store::StoreError;
-use atoll_ops::{BuildWish, VerbError};
+use atoll_ops::{BuildSpec, OpError};
 use atoll_store::s3::ContextHash;
 use axum::Json;
 use axum::extract::State;
@@ -16,10 +16,10 @@ use http::StatusCode;
 
 use super::model::{BuildContext, CompleteBuildContext, ContextPart, CreateBuildContext};
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
-use crate::v1::create::{build_wish, given};
+use crate::v1::create::{build_spec, given};
 
 /// As much as clients send.
 const CONTEXT_BYTES_MAX: u64 = 1 << 30;
@@ -66,7 +66,7 @@ impl FromStr for UploadId {
 )]
 pub(crate) async fn begin(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<CreateBuildContext>,
 ) -> Result<(StatusCode, Json<BuildContext>), ApiError> {
     let CreateBuildContext { dockerfile, bytes, sha256, region_id } = asked;
@@ -80,10 +80,14 @@ pub(crate) async fn begin(
         return Err(ApiError::Invalid(format!("dockerfile must be at most {PATH_BYTES_MAX} bytes")));
     }
     let upload = UploadId { sha256, dockerfile };
-    if found(&state, &visitor, &upload).await? == Some(bytes) {
+    if found(&state, &requester, &upload).await? == Some(bytes) {
         return Ok((StatusCode::OK, Json(shown(upload, bytes, region_id, None))));
     }
-    let url = state.objects.upload_url(&visitor.door.base(), visitor.caller.organization_id, &upload.sha256);
+    let url = state.objects.upload_url(
+        &requester.base_url.base(),
+        requester.caller.organization_id,
+        &upload.sha256,
+    );
     Ok((StatusCode::CREATED, Json(shown(upload, bytes, region_id, Some(url)))))
 }
 
@@ -95,38 +99,42 @@ pub(crate) async fn begin(
 )]
 pub(crate) async fn complete(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(CompleteBuildContext { region_id }): Body<CompleteBuildContext>,
 ) -> Result<Json<BuildContext>, ApiError> {
     let upload: UploadId = path.text("id")?.parse()?;
-    let bytes = found(&state, &visitor, &upload).await?.ok_or_else(not_there)?;
+    let bytes = found(&state, &requester, &upload).await?.ok_or_else(not_there)?;
     Ok(Json(shown(upload, bytes, region_id, None)))
 }
 
 /// What to build of an uploaded tar.
-pub(super) async fn wish(state: &RestState, visitor: &Visitor, id: &str) -> Result<BuildWish, ApiError> {
+pub(super) async fn build_spec_of(
+    state: &RestState,
+    requester: &Requester,
+    id: &str,
+) -> Result<BuildSpec, ApiError> {
     let upload: UploadId = id.parse()?;
     // Others may have put something else in its place since, by credentials for the storage.
-    if found(state, visitor, &upload).await?.is_none_or(|bytes| bytes > CONTEXT_BYTES_MAX) {
+    if found(state, requester, &upload).await?.is_none_or(|bytes| bytes > CONTEXT_BYTES_MAX) {
         return Err(not_there());
     }
     let UploadId { sha256, dockerfile } = upload;
     let contexts = state.objects.contexts();
     let text =
-        contexts.text_of(visitor.caller.organization_id, &sha256, &dockerfile).await.map_err(stored)?;
+        contexts.text_of(requester.caller.organization_id, &sha256, &dockerfile).await.map_err(stored)?;
     let text =
         text.ok_or_else(|| ApiError::Invalid(format!("the build context has no file {dockerfile}")))?;
-    build_wish(atoll_api_rest::CreateBuildInfo {
+    build_spec(atoll_api_rest::CreateBuildInfo {
         dockerfile_content: text,
         context_hashes: Some(vec![sha256.to_string()]),
     })
 }
 
 /// How long a tar is that has this hash indeed: the S3 door takes whatever comes.
-async fn found(state: &RestState, visitor: &Visitor, upload: &UploadId) -> Result<Option<u64>, ApiError> {
+async fn found(state: &RestState, requester: &Requester, upload: &UploadId) -> Result<Option<u64>, ApiError> {
     let contexts = state.objects.contexts();
-    let artifact = contexts.of(visitor.caller.organization_id, &upload.sha256).await.map_err(stored)?;
+    let artifact = contexts.of(requester.caller.organization_id, &upload.sha256).await.map_err(stored)?;
     let artifact = artifact.filter(|artifact| artifact.digest.hex() == upload.sha256.to_string());
     Ok(artifact.map(|artifact| artifact.bytes))
 }
@@ -145,7 +153,7 @@ fn stored(error: StoreError) -> ApiError {
         StoreError::Bad(message) => ApiError::Invalid(message),
         error => {
             let message = format!("the store of build contexts does not answer: {error}");
-            ApiError::Verb(VerbError::Unavailable { message, retry_after_s: RETRY_AFTER_S })
+            ApiError::Op(OpError::Unavailable { message, retry_after_s: RETRY_AFTER_S })
         }
     }
 }

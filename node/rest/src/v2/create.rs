@@ -6,7 +6,7 @@ use atoll_api_rest::{CreateSandbox as Asked, SandboxVolume};
 use atoll_ops::CreateSandbox;
 use serde_json::Value;
 
-use super::model::{CreateSandbox as Wish, PortMapping, SecretAttachment, VolumeMount};
+use super::model::{CreateSandbox as CreateRequest, PortMapping, SecretAttachment, VolumeMount};
 use super::{lifecycle, network, present};
 use crate::common::errors::ApiError;
 use crate::v1::create;
@@ -14,9 +14,9 @@ use crate::v1::create;
 const CPUS_PER_CORE: f64 = 2.0;
 const MIB_PER_GIB: i64 = 1024;
 
-pub(super) fn parse(wish: Wish) -> Result<CreateSandbox, ApiError> {
-    refuse_unsupported(&wish)?;
-    let Wish {
+pub(super) fn parse(request: CreateRequest) -> Result<CreateSandbox, ApiError> {
+    refuse_unsupported(&request)?;
+    let CreateRequest {
         image,
         name,
         labels,
@@ -34,7 +34,7 @@ pub(super) fn parse(wish: Wish) -> Result<CreateSandbox, ApiError> {
         lifecycle_policy,
         region_id,
         ..
-    } = wish;
+    } = request;
     let network = network::change(network_policy.unwrap_or_default())?;
     let policy = lifecycle_policy.unwrap_or_default();
     let intervals = lifecycle::intervals(&policy)?;
@@ -65,21 +65,21 @@ pub(super) fn parse(wish: Wish) -> Result<CreateSandbox, ApiError> {
     create::parse(asked)
 }
 
-fn refuse_unsupported(wish: &Wish) -> Result<(), ApiError> {
+fn refuse_unsupported(request: &CreateRequest) -> Result<(), ApiError> {
     let is_given = |value: &Option<Value>| value.as_ref().is_some_and(|value| !value.is_null());
     let is_udp = |port: &PortMapping| port.proto.as_deref().is_some_and(|proto| proto != "tcp");
     for (field, wanted) in [
-        ("spot", wish.spot == Some(true)),
-        ("kvm", wish.kvm == Some(true)),
-        ("cpu_type", wish.cpu_type.as_ref().is_some_and(|kind| !kind.is_empty())),
-        ("desktop: call computer_use.start()", is_given(&wish.desktop)),
-        ("ports other than tcp", wish.ports.iter().flatten().any(is_udp)),
+        ("spot", request.spot == Some(true)),
+        ("kvm", request.kvm == Some(true)),
+        ("cpu_type", request.cpu_type.as_ref().is_some_and(|kind| !kind.is_empty())),
+        ("desktop: call computer_use.start()", is_given(&request.desktop)),
+        ("ports other than tcp", request.ports.iter().flatten().any(is_udp)),
     ] {
         if wanted {
             return Err(ApiError::Unsupported(format!("the field {field}")));
         }
     }
-    is_own_arch(wish.cpu_arch.as_deref())
+    is_own_arch(request.cpu_arch.as_deref())
 }
 
 /// Images are made, and sandboxes run, for the processors of the nodes.
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_that_cannot_be_fulfilled_is_refused_by_name() {
+    fn an_unsupported_field_is_refused_by_name() {
         for (body, word) in [
             (json!({"spot": true}), "spot"),
             (json!({"kvm": true}), "kvm"),

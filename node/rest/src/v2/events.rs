@@ -17,7 +17,7 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId, SandboxId, UserId};
 use atoll_common::clock::now_ms;
-use atoll_ops::{Ask, Control, SandboxReference, SandboxView, VerbError, sandboxes as ask};
+use atoll_ops::{Ask, Control, OpError, SandboxReference, SandboxView, sandboxes as ask};
 use axum::Json;
 use axum::extract::State;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
@@ -37,8 +37,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until, timeout
 use super::model::EventTicket;
 use super::{present, waiting};
 use crate::RestState;
-use crate::common::auth::{Through, Visitor};
-use crate::common::base_url::Door;
+use crate::common::auth::{Requester, Through};
+use crate::common::base_url::BaseUrl;
 use crate::common::errors::ApiError;
 use crate::common::present as first;
 use crate::common::vocabulary::Vocabulary;
@@ -67,9 +67,9 @@ const WAITED_FOR: Duration = Duration::from_secs(20);
     params(("region" = String, Path, description = "any")),
     responses((status = 200, body = EventTicket), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn ticket(State(state): State<RestState>, visitor: Visitor) -> Json<EventTicket> {
+pub(crate) async fn ticket(State(state): State<RestState>, requester: Requester) -> Json<EventTicket> {
     Json(EventTicket {
-        ticket: state.issuer.ticket(visitor.caller.organization_id, now_ms() + TICKET_LIVES_MS),
+        ticket: state.issuer.ticket(requester.caller.organization_id, now_ms() + TICKET_LIVES_MS),
         expires_in_ms: TICKET_LIVES_MS,
         subprotocol: PROTOCOL,
     })
@@ -77,7 +77,7 @@ pub(crate) async fn ticket(State(state): State<RestState>, visitor: Visitor) -> 
 
 pub(crate) async fn listen(
     State(state): State<RestState>,
-    Through(door): Through,
+    Through(base_url): Through,
     headers: HeaderMap,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
@@ -99,7 +99,7 @@ pub(crate) async fn listen(
                 control: state.control.clone(),
                 caller: reader_of(organization_id),
                 request_id: RequestId::from_random(rand::random()),
-                door,
+                base_url,
                 waiting: VecDeque::new(),
                 again: HashSet::new(),
                 now: FuturesUnordered::new(),
@@ -191,12 +191,13 @@ struct Told {
 }
 
 impl Told {
-    fn of(view: &SandboxView, door: &Door) -> Told {
+    fn of(view: &SandboxView, base_url: &BaseUrl) -> Told {
         let status = present::status(view);
         let is_broken = matches!(status, "failed" | "lost");
         // The first interface has the words for why it does not run.
-        let error =
-            is_broken.then(|| first::sandbox(view.clone(), door, Vocabulary::WHOLE).error_reason).flatten();
+        let error = is_broken
+            .then(|| first::sandbox(view.clone(), base_url, Vocabulary::WHOLE).error_reason)
+            .flatten();
         Told { status, error }
     }
 
@@ -214,7 +215,7 @@ struct Looks {
     control: Arc<dyn Control>,
     caller: Caller,
     request_id: RequestId,
-    door: Door,
+    base_url: BaseUrl,
     waiting: VecDeque<Why>,
     /// Which of those are looked at again.
     again: HashSet<SandboxId>,
@@ -234,7 +235,7 @@ struct Looked {
     /// What begins later sees nothing older, and may end earlier.
     number: u64,
     /// `None` if there was no time.
-    found: Option<Result<(SandboxId, Told), VerbError>>,
+    found: Option<Result<(SandboxId, Told), OpError>>,
 }
 
 impl Looks {
@@ -267,13 +268,13 @@ impl Looks {
             Why::Subscribe(wanted) => SandboxReference::parse(&wanted.id),
             Why::Again(sandbox_id) => (*sandbox_id).into(),
         };
-        let (control, caller, door) = (self.control.clone(), self.caller.clone(), self.door.clone());
+        let (control, caller, base_url) = (self.control.clone(), self.caller.clone(), self.base_url.clone());
         let request_id = self.request_id.clone();
         Box::pin(async move {
             let answer = control.perform(&caller, &request_id, ask::Get { sandbox }.into());
             let view =
                 timeout(LOOK_DEADLINE, answer).await.ok().map(|answer| answer.and_then(ask::Get::read));
-            let found = view.map(|view| view.map(|view| (view.sandbox_id, Told::of(&view, &door))));
+            let found = view.map(|view| view.map(|view| (view.sandbox_id, Told::of(&view, &base_url))));
             Looked { why, number, found }
         })
     }
@@ -399,14 +400,14 @@ impl Listener {
                 self.subscriptions.insert(id, Subscription { sandbox_id, asked_at, told, number });
             }
             // Gone, as it was there.
-            (Why::Subscribe(Wanted { id, known: true }), Some(Err(VerbError::NotFound(_)))) => {
+            (Why::Subscribe(Wanted { id, known: true }), Some(Err(OpError::NotFound(_)))) => {
                 self.send(&Told::deleted().frame("snapshot", &id)).await?;
             }
-            (Why::Subscribe(Wanted { id, known: false }), Some(Err(VerbError::NotFound(_)))) => {
+            (Why::Subscribe(Wanted { id, known: false }), Some(Err(OpError::NotFound(_)))) => {
                 self.refuse(Some(&id), "NOT_FOUND").await?;
             }
             (Why::Again(sandbox_id), Some(Ok((_, told)))) => self.change(sandbox_id, &told, number).await?,
-            (Why::Again(sandbox_id), Some(Err(VerbError::NotFound(_)))) => {
+            (Why::Again(sandbox_id), Some(Err(OpError::NotFound(_)))) => {
                 self.change(sandbox_id, &Told::deleted(), number).await?;
             }
             (_, Some(Err(_)) | None) => {}

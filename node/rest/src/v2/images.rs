@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::{Listing, SnapshotRecord, SnapshotSource, SnapshotState};
 use atoll_ops::builds::{is_build, name_of};
-use atoll_ops::{BuildWish, NewSnapshot, VerbError, catalogue as ask};
+use atoll_ops::{BuildSpec, NewSnapshot, OpError, catalogue as ask};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
@@ -18,10 +18,10 @@ use super::model::{CreateImage, Image, ImagePage, ImageSource, NameImage, Operat
 use super::present::CLASS;
 use super::sandboxes::Accepted;
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, NAME_CHARS_MAX, Queries, Segments};
-use crate::v1::create::{build_wish, given};
+use crate::v1::create::{build_spec, given};
 use crate::v1::snapshots::snapshot_name;
 
 /// They mark ids.
@@ -41,35 +41,38 @@ const MIB_PER_GIB: u64 = 1024;
 )]
 pub(crate) async fn make(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     Body(mut asked): Body<CreateImage>,
 ) -> Accepted {
     let uploaded = match given(asked.context_upload_id.take()) {
-        Some(id) => Some(contexts::wish(&state, &visitor, &id).await?),
+        Some(id) => Some(contexts::build_spec_of(&state, &requester, &id).await?),
         None => None,
     };
     let new = parse(asked, uploaded)?;
     let (name, source) = (new.name.clone(), new.source.clone());
-    let (_, record) = match visitor.ask(ask::CreateSnapshot(new)).await {
+    let (_, record) = match requester.ask(ask::CreateSnapshot(new)).await {
         Ok(made) => made,
-        Err(ApiError::Verb(VerbError::Conflict(message))) => {
-            let (name, before) = named(&visitor, name).await?;
+        Err(ApiError::Op(OpError::Conflict(message))) => {
+            let (name, before) = named(&requester, name).await?;
             if !is_same(&before.source, &source) {
-                return Err(name_taken(ApiError::Verb(VerbError::Conflict(message))));
+                return Err(name_taken(ApiError::Op(OpError::Conflict(message))));
             }
-            visitor.ask(ask::RetrySnapshot { id_or_name: name }).await?
+            requester.ask(ask::RetrySnapshot { id_or_name: name }).await?
         }
         Err(error) => return Err(error),
     };
     Ok((StatusCode::ACCEPTED, Json(Operation { id: record.id.to_string(), status: status(&record.state) })))
 }
 
-fn parse(asked: CreateImage, uploaded: Option<BuildWish>) -> Result<NewSnapshot, ApiError> {
+fn parse(asked: CreateImage, uploaded: Option<BuildSpec>) -> Result<NewSnapshot, ApiError> {
     let CreateImage { source, dockerfile, name, region_id, cpu_arch, .. } = asked;
     is_own_arch(cpu_arch.as_deref())?;
-    let built = |wish: BuildWish| {
-        let name = name_of(&wish);
-        (SnapshotSource::Build { dockerfile: wish.dockerfile, context_hashes: wish.context_hashes }, name)
+    let built = |request: BuildSpec| {
+        let name = name_of(&request);
+        (
+            SnapshotSource::Build { dockerfile: request.dockerfile, context_hashes: request.context_hashes },
+            name,
+        )
     };
     let (source, own_name) = match (source, given(dockerfile), uploaded) {
         (Some(ImageSource { r#type, r#ref: Some(reference) }), None, None)
@@ -84,11 +87,11 @@ fn parse(asked: CreateImage, uploaded: Option<BuildWish>) -> Result<NewSnapshot,
                 "source must be {{\"type\": \"registry\", \"ref\": …}}, with at most {REFERENCE_CHARS_MAX} characters"
             )));
         }
-        (None, Some(dockerfile), None) => built(build_wish(atoll_api_rest::CreateBuildInfo {
+        (None, Some(dockerfile), None) => built(build_spec(atoll_api_rest::CreateBuildInfo {
             dockerfile_content: dockerfile,
             context_hashes: None,
         })?),
-        (None, None, Some(wish)) => built(wish),
+        (None, None, Some(request)) => built(request),
         _ => {
             return Err(ApiError::Invalid("give one of source, dockerfile and context_upload_id".to_owned()));
         }
@@ -129,7 +132,7 @@ pub(super) fn name_of_new(name: String) -> Result<String, ApiError> {
 
 pub(super) fn name_taken(error: ApiError) -> ApiError {
     match error {
-        ApiError::Verb(VerbError::Conflict(message)) => {
+        ApiError::Op(OpError::Conflict(message)) => {
             ApiError::Coded { status: StatusCode::CONFLICT, code: "IMAGE_NAME_TAKEN", message }
         }
         other => other,
@@ -144,10 +147,10 @@ pub(super) fn name_taken(error: ApiError) -> ApiError {
 )]
 pub(crate) async fn list(
     state: State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     queries: Queries,
 ) -> Result<Json<ImagePage>, ApiError> {
-    search(state, visitor, queries).await
+    search(state, requester, queries).await
 }
 
 #[utoipa::path(
@@ -161,12 +164,12 @@ pub(crate) async fn list(
 )]
 pub(crate) async fn search(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     queries: Queries,
 ) -> Result<Json<ImagePage>, ApiError> {
     let platform = if queries.text("platform")? == Some("any") { None } else { queries.flag("platform")? };
     let anonymous = queries.flag("anonymous")?;
-    let mut all = matching(&visitor, &queries).await?;
+    let mut all = matching(&requester, &queries).await?;
     all.retain(|(_, record)| {
         platform.is_none_or(|platform| platform == record.organization_id.is_none())
             && anonymous != Some(true)
@@ -178,13 +181,13 @@ pub(crate) async fn search(
 
 /// By name, and by the sandbox that they were made of; the newest first.
 pub(super) async fn matching(
-    visitor: &Visitor,
+    requester: &Requester,
     queries: &Queries,
 ) -> Result<Vec<(String, SnapshotRecord)>, ApiError> {
     let (part, prefix) =
         (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
     let (name, of) = (queries.text("name")?, queries.text("sandbox_id")?);
-    let mut all = visitor.ask(ask::ListSnapshots {}).await?;
+    let mut all = requester.ask(ask::ListSnapshots {}).await?;
     all.retain(|(known, record)| {
         known.contains(part)
             && known.starts_with(prefix)
@@ -223,18 +226,18 @@ impl<T> Page<T> {
 )]
 pub(crate) async fn read(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<Image>, ApiError> {
-    let (name, record) = when_ready(&state, &visitor, reference(&path)?, &queries).await?;
+    let (name, record) = when_ready(&state, &requester, reference(&path)?, &queries).await?;
     Ok(Json(shown(&state, name, record)))
 }
 
 /// At once if the client doesn't want to wait.
 pub(super) async fn when_ready(
     state: &RestState,
-    visitor: &Visitor,
+    requester: &Requester,
     id_or_name: String,
     queries: &Queries,
 ) -> Result<(String, SnapshotRecord), ApiError> {
@@ -247,7 +250,7 @@ pub(super) async fn when_ready(
         queries.number("timeout_ms", 0..=TIMEOUT_MS_MAX)?.unwrap_or(TIMEOUT_MS_MAX).unsigned_abs();
     let until = Instant::now() + Duration::from_millis(timeout_ms).min(HELD_AT_MOST);
     loop {
-        let (name, record) = named(visitor, id_or_name.clone()).await?;
+        let (name, record) = named(requester, id_or_name.clone()).await?;
         let is_over = !matches!(status(&record.state), "pending" | "building");
         if !waits || is_over || Instant::now() >= until || state.closing.is_cancelled() {
             return Ok((name, record));
@@ -264,19 +267,19 @@ pub(super) async fn when_ready(
 )]
 pub(crate) async fn promote(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(NameImage { name }): Body<NameImage>,
 ) -> Result<Json<Image>, ApiError> {
-    let (before, record) = named(&visitor, reference(&path)?).await?;
+    let (before, record) = named(&requester, reference(&path)?).await?;
     let name = name_of_new(name)?;
     if record.listing != Listing::Unlisted {
-        return Err(name_taken(ApiError::Verb(VerbError::Conflict(format!(
+        return Err(name_taken(ApiError::Op(OpError::Conflict(format!(
             "the image is named {before} already"
         )))));
     }
     let new = NewSnapshot { name, ..NewSnapshot::of(record.source) };
-    let (name, record) = visitor.ask(ask::CreateSnapshot(new)).await.map_err(name_taken)?;
+    let (name, record) = requester.ask(ask::CreateSnapshot(new)).await.map_err(name_taken)?;
     Ok(Json(shown(&state, name, record)))
 }
 
@@ -286,16 +289,16 @@ pub(crate) async fn promote(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    visitor.ask(ask::DeleteSnapshot { id_or_name: reference(&path)? }).await.map_err(not_found)?;
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    requester.ask(ask::DeleteSnapshot { id_or_name: reference(&path)? }).await.map_err(not_found)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) async fn named(
-    visitor: &Visitor,
+    requester: &Requester,
     id_or_name: String,
 ) -> Result<(String, SnapshotRecord), ApiError> {
-    visitor.ask(ask::GetSnapshot { id_or_name }).await.map_err(not_found)
+    requester.ask(ask::GetSnapshot { id_or_name }).await.map_err(not_found)
 }
 
 pub(super) fn reference(path: &Segments) -> Result<String, ApiError> {
@@ -308,7 +311,7 @@ pub(super) fn reference(path: &Segments) -> Result<String, ApiError> {
 
 fn not_found(error: ApiError) -> ApiError {
     match error {
-        ApiError::Verb(VerbError::NotFound(message)) | ApiError::NotFound(message) => {
+        ApiError::Op(OpError::NotFound(message)) | ApiError::NotFound(message) => {
             ApiError::Coded { status: StatusCode::NOT_FOUND, code: "IMAGE_NOT_FOUND", message }
         }
         other => other,
@@ -316,10 +319,14 @@ fn not_found(error: ApiError) -> ApiError {
 }
 
 /// A refused create, if its image is the reason: clients tell that apart.
-pub(super) async fn why_unusable(visitor: &Visitor, image: Option<String>, refused: ApiError) -> ApiError {
-    let could_be = matches!(&refused, ApiError::Verb(VerbError::NotFound(_) | VerbError::BadRequest(_)));
+pub(super) async fn why_unusable(
+    requester: &Requester,
+    image: Option<String>,
+    refused: ApiError,
+) -> ApiError {
+    let could_be = matches!(&refused, ApiError::Op(OpError::NotFound(_) | OpError::BadRequest(_)));
     let Some(image) = image.filter(|_| could_be) else { return refused };
-    match named(visitor, image).await {
+    match named(requester, image).await {
         Err(missing @ ApiError::Coded { .. }) => missing,
         Ok((_, record)) if record.state != SnapshotState::Active => ApiError::Coded {
             status: StatusCode::CONFLICT,
@@ -388,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_without_a_name_gets_one_that_the_same_wish_finds_again() {
+    fn an_unnamed_image_gets_a_name_derived_from_its_request() {
         let import = json!({"source": {"type": "registry", "ref": "python:3.12"}});
         assert_eq!(parsed(import).unwrap().name, "python:3.12");
         let build = || parsed(json!({"dockerfile": "FROM python:3.12\nRUN true\n"})).unwrap().name;
@@ -397,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_that_makes_no_sense_is_refused() {
+    fn an_invalid_request_is_refused() {
         let source = json!({"type": "registry", "ref": "a:1"});
         for body in [
             json!({}),

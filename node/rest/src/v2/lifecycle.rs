@@ -6,9 +6,9 @@ use atoll_api::durability::WAKE_ON_REQUEST;
 use atoll_ops::{IntervalChange, SandboxView, sandboxes as ask};
 use axum::Json;
 
-use super::model::{LifecycleOf, LifecycleWish};
+use super::model::{LifecycleOf, LifecycleRequest};
 use super::{present, sandboxes};
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
@@ -34,8 +34,8 @@ pub(super) fn set_wake(labels: &mut BTreeMap<String, String>, wake: Option<bool>
     }
 }
 
-pub(super) fn intervals(wish: &LifecycleWish) -> Result<Intervals, ApiError> {
-    let LifecycleWish { timeout_seconds, on_timeout, idle_expiry_seconds, on_idle_timeout, .. } = wish;
+pub(super) fn intervals(request: &LifecycleRequest) -> Result<Intervals, ApiError> {
+    let LifecycleRequest { timeout_seconds, on_timeout, idle_expiry_seconds, on_idle_timeout, .. } = request;
     let mut intervals = Intervals::default();
     match (timeout_seconds, on_timeout.as_deref()) {
         (None, None) => {}
@@ -93,20 +93,20 @@ fn minutes(field: &str, seconds: i64) -> Result<i64, ApiError> {
 /// Changes when a sandbox stops, is paused or is deleted by itself. What is left out stays.
 #[utoipa::path(
     patch, path = "/sandboxes/{id}/lifecycle-policy", operation_id = "updateLifecyclePolicy", tag = "sandboxes", security(("bearer" = [])),
-    params(("id" = String, Path)), request_body = LifecycleWish,
+    params(("id" = String, Path)), request_body = LifecycleRequest,
     responses((status = 200, body = LifecycleOf), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn update(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
-    Body(wish): Body<LifecycleWish>,
+    Body(request): Body<LifecycleRequest>,
 ) -> Result<Json<LifecycleOf>, ApiError> {
     let sandbox = sandboxes::named(&path)?;
-    let wake = wish.wake_on_request;
+    let wake = request.wake_on_request;
     // Only one half may be given if the sandbox has the other.
-    let before = visitor.ask(ask::Get { sandbox: sandbox.clone() }).await?;
+    let before = requester.ask(ask::Get { sandbox: sandbox.clone() }).await?;
     let Intervals { stop_minutes, pause_minutes, delete_minutes, ttl_minutes } =
-        intervals(&completed(wish, &before))?;
+        intervals(&completed(request, &before))?;
     let mut view = before;
     let changes = [
         stop_minutes.map(crate::v1::create::auto_stop).transpose()?.map(IntervalChange::Stop),
@@ -114,22 +114,22 @@ pub(crate) async fn update(
         delete_minutes.map(crate::v1::create::auto_delete).transpose()?.map(IntervalChange::Delete),
     ];
     for change in changes.into_iter().flatten() {
-        view = visitor.ask(ask::SetIntervals { sandbox: sandbox.clone(), change }).await?;
+        view = requester.ask(ask::SetIntervals { sandbox: sandbox.clone(), change }).await?;
     }
     if let Some(minutes) = ttl_minutes.map(crate::v1::create::ttl).transpose()? {
-        view = visitor.ask(ask::SetTtl { sandbox: sandbox.clone(), minutes }).await?;
+        view = requester.ask(ask::SetTtl { sandbox: sandbox.clone(), minutes }).await?;
     }
     let mut labels = view.record.labels.clone();
     set_wake(&mut labels, wake);
     if labels != view.record.labels {
-        view = visitor.ask(ask::SetLabels { sandbox, labels }).await?;
+        view = requester.ask(ask::SetLabels { sandbox, labels }).await?;
     }
     Ok(Json(LifecycleOf { id: view.sandbox_id, lifecycle_policy: present::lifecycle(&view) }))
 }
 
-fn completed(wish: LifecycleWish, before: &SandboxView) -> LifecycleWish {
+fn completed(request: LifecycleRequest, before: &SandboxView) -> LifecycleRequest {
     let policy = present::lifecycle(before);
-    let LifecycleWish { idle_expiry_seconds, on_idle_timeout, .. } = &wish;
+    let LifecycleRequest { idle_expiry_seconds, on_idle_timeout, .. } = &request;
     let (idle_expiry_seconds, on_idle_timeout) = match (idle_expiry_seconds, on_idle_timeout) {
         (Some(seconds), None) => (Some(*seconds), policy.on_idle_timeout.map(str::to_owned)),
         (None, Some(action)) => {
@@ -137,7 +137,7 @@ fn completed(wish: LifecycleWish, before: &SandboxView) -> LifecycleWish {
         }
         (seconds, action) => (*seconds, action.clone()),
     };
-    LifecycleWish { idle_expiry_seconds, on_idle_timeout, ..wish }
+    LifecycleRequest { idle_expiry_seconds, on_idle_timeout, ..request }
 }
 
 /// Counts as use of the sandbox.
@@ -147,12 +147,12 @@ fn completed(wish: LifecycleWish, before: &SandboxView) -> LifecycleWish {
     responses((status = 200, body = LifecycleOf), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn reset_idle_timer(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
 ) -> Result<Json<LifecycleOf>, ApiError> {
     let sandbox = sandboxes::named(&path)?;
-    visitor.ask(ask::Touch { sandbox: sandbox.clone() }).await?;
-    let view = visitor.ask(ask::Get { sandbox }).await?;
+    requester.ask(ask::Touch { sandbox: sandbox.clone() }).await?;
+    let view = requester.ask(ask::Get { sandbox }).await?;
     Ok(Json(LifecycleOf { id: view.sandbox_id, lifecycle_policy: present::lifecycle(&view) }))
 }
 
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     fn of(timeout: Option<(i64, &str)>, idle: Option<(i64, &str)>) -> Result<Intervals, ApiError> {
-        intervals(&LifecycleWish {
+        intervals(&LifecycleRequest {
             timeout_seconds: timeout.map(|(seconds, _)| seconds),
             on_timeout: timeout.map(|(_, action)| action.to_owned()),
             idle_expiry_seconds: idle.map(|(seconds, _)| seconds),

@@ -35,8 +35,8 @@ pub struct CreateSandbox {
     pub ports: Option<Vec<PortMapping>>,
     pub volumes: Option<Vec<VolumeMount>>,
     pub secrets: Option<Vec<SecretAttachment>>,
-    pub network_policy: Option<NetworkWish>,
-    pub lifecycle_policy: Option<LifecycleWish>,
+    pub network_policy: Option<NetworkRequest>,
+    pub lifecycle_policy: Option<LifecycleRequest>,
     /// Not supported: start the desktop in the sandbox.
     #[schema(value_type = Option<Object>)]
     pub desktop: Option<Value>,
@@ -76,7 +76,8 @@ pub enum SecretAttachment {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
-pub struct LifecycleWish {
+#[schema(as = LifecycleWish)]
+pub struct LifecycleRequest {
     pub timeout_seconds: Option<i64>,
     pub on_timeout: Option<String>,
     /// −1: never.
@@ -87,7 +88,8 @@ pub struct LifecycleWish {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
-pub struct NetworkWish {
+#[schema(as = NetworkWish)]
+pub struct NetworkRequest {
     pub block_all: Option<bool>,
     pub allow_cidrs: Option<Vec<String>>,
     pub allow_domains: Option<Vec<String>>,
@@ -463,7 +465,7 @@ pub struct CreateFromSnapshot {
     pub snapshot: String,
     pub name: Option<String>,
     pub labels: Option<BTreeMap<String, String>>,
-    pub lifecycle_policy: Option<LifecycleWish>,
+    pub lifecycle_policy: Option<LifecycleRequest>,
     /// Accepted: every port can be reached with a token.
     pub ports: Option<Vec<PortMapping>>,
     pub region_id: Option<String>,

@@ -8,9 +8,9 @@ use axum::response::{IntoResponse, Response};
 use http::header::{ETAG, IF_MATCH};
 use http::{HeaderMap, HeaderValue, StatusCode};
 
-use super::model::{NetworkPolicy, NetworkRules, NetworkWish, OutboundProxy};
+use super::model::{NetworkPolicy, NetworkRequest, NetworkRules, OutboundProxy};
 use super::sandboxes;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
@@ -24,8 +24,8 @@ pub(super) struct Change {
 }
 
 /// Of everything, so that nothing of an earlier policy is left.
-pub(super) fn change(wish: NetworkWish) -> Result<Change, ApiError> {
-    let NetworkWish { block_all, allow_cidrs, allow_domains, outbound_proxy } = wish;
+pub(super) fn change(request: NetworkRequest) -> Result<Change, ApiError> {
+    let NetworkRequest { block_all, allow_cidrs, allow_domains, outbound_proxy } = request;
     let OutboundProxy { url, credentials_secret } = outbound_proxy.unwrap_or_default();
     if credentials_secret.is_some() {
         return Err(ApiError::Unsupported("outbound_proxy.credentials_secret".to_owned()));
@@ -57,28 +57,28 @@ pub(super) fn change(wish: NetworkWish) -> Result<Change, ApiError> {
     params(("id" = String, Path)),
     responses((status = 200, body = NetworkPolicy), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Response, ApiError> {
-    let view = visitor.ask(ask::Get { sandbox: sandboxes::named(&path)? }).await?;
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Response, ApiError> {
+    let view = requester.ask(ask::Get { sandbox: sandboxes::named(&path)? }).await?;
     Ok(shown(&view.record.spec.egress).into_response())
 }
 
 /// Replaces the policy, also while the sandbox runs. `null` allows everybody.
 #[utoipa::path(
     put, path = "/sandboxes/{id}/network-policy", operation_id = "setNetworkPolicy", tag = "sandboxes", security(("bearer" = [])),
-    params(("id" = String, Path), ("If-Match" = String, Header)), request_body = Option<NetworkWish>,
+    params(("id" = String, Path), ("If-Match" = String, Header)), request_body = Option<NetworkRequest>,
     responses((status = 202, body = NetworkPolicy), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn replace(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     headers: HeaderMap,
-    Body(wish): Body<Option<NetworkWish>>,
+    Body(request): Body<Option<NetworkRequest>>,
 ) -> Result<Response, ApiError> {
     let sandbox = sandboxes::named(&path)?;
-    let Change { block_all, networks, domains, proxy } = change(wish.unwrap_or_default())?;
-    let before = visitor.ask(ask::Get { sandbox: sandbox.clone() }).await?;
+    let Change { block_all, networks, domains, proxy } = change(request.unwrap_or_default())?;
+    let before = requester.ask(ask::Get { sandbox: sandbox.clone() }).await?;
     expect(&headers, revision(&rules(&before.record.spec.egress)), "STALE_NETWORK_POLICY_REVISION")?;
-    let view = visitor.ask(ask::SetEgress { sandbox, block_all, networks, domains, proxy }).await?;
+    let view = requester.ask(ask::SetEgress { sandbox, block_all, networks, domains, proxy }).await?;
     Ok((StatusCode::ACCEPTED, shown(&view.record.spec.egress)).into_response())
 }
 
@@ -149,11 +149,11 @@ mod tests {
         };
         let list =
             |entries: &[&str]| Some(entries.iter().map(|entry| (*entry).to_owned()).collect::<Vec<_>>());
-        for (wish, blocked, networks, domains) in [
-            (NetworkWish::default(), false, 0, 0),
-            (NetworkWish { block_all: Some(true), ..Default::default() }, true, 0, 0),
+        for (request, blocked, networks, domains) in [
+            (NetworkRequest::default(), false, 0, 0),
+            (NetworkRequest { block_all: Some(true), ..Default::default() }, true, 0, 0),
             (
-                NetworkWish {
+                NetworkRequest {
                     block_all: Some(true),
                     allow_cidrs: list(&["10.0.0.0/8"]),
                     ..Default::default()
@@ -163,15 +163,15 @@ mod tests {
                 0,
             ),
             (
-                NetworkWish { allow_domains: list(&["a.example", "b.example"]), ..Default::default() },
+                NetworkRequest { allow_domains: list(&["a.example", "b.example"]), ..Default::default() },
                 true,
                 0,
                 2,
             ),
-            (NetworkWish { allow_domains: list(&[]), ..Default::default() }, true, 0, 0),
+            (NetworkRequest { allow_domains: list(&[]), ..Default::default() }, true, 0, 0),
         ] {
-            let said = format!("{wish:?}");
-            let Change { block_all, networks: list, domains: names, proxy } = change(wish).unwrap();
+            let said = format!("{request:?}");
+            let Change { block_all, networks: list, domains: names, proxy } = change(request).unwrap();
             let (list, names) = (list.as_deref(), names.as_deref());
             let change =
                 egress::Change { block_all, networks: list, domains: names, proxy: proxy.as_deref() };
@@ -185,22 +185,22 @@ mod tests {
     #[test]
     fn a_proxy_is_part_of_the_policy() {
         let proxy = OutboundProxy { url: "http://proxy.example:3128".into(), credentials_secret: None };
-        let wish = NetworkWish { outbound_proxy: Some(proxy.clone()), ..Default::default() };
-        let Change { block_all, proxy: url, .. } = change(wish).unwrap();
+        let request = NetworkRequest { outbound_proxy: Some(proxy.clone()), ..Default::default() };
+        let Change { block_all, proxy: url, .. } = change(request).unwrap();
         let egress = egress::Change { block_all, proxy: url.as_deref(), ..Default::default() }
             .applied_to(&Egress::default())
             .unwrap();
         assert_eq!(rules(&egress).outbound_proxy, Some(proxy));
 
-        let none = change(NetworkWish::default()).unwrap();
+        let none = change(NetworkRequest::default()).unwrap();
         assert_eq!(none.proxy.as_deref(), Some(""), "nothing of the one before is left");
     }
 
     #[test]
     fn lists_without_a_block_are_refused() {
-        let networks = NetworkWish { allow_cidrs: Some(vec!["10.0.0.0/8".into()]), ..Default::default() };
+        let networks = NetworkRequest { allow_cidrs: Some(vec!["10.0.0.0/8".into()]), ..Default::default() };
         let domains =
-            NetworkWish { block_all: Some(false), allow_domains: Some(Vec::new()), ..Default::default() };
+            NetworkRequest { block_all: Some(false), allow_domains: Some(Vec::new()), ..Default::default() };
         assert!(change(networks).is_err() && change(domains).is_err());
     }
 }

@@ -12,7 +12,7 @@ use atoll_ops::public_state::state_of;
 
 use super::model::{LifecyclePolicy, Reference, Sandbox};
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::present as first;
 use crate::common::vocabulary::Vocabulary;
 
@@ -50,13 +50,13 @@ pub(super) fn status(view: &SandboxView) -> &'static str {
     }
 }
 
-pub(super) fn sandbox(state: &RestState, visitor: &Visitor, view: SandboxView) -> Sandbox {
+pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxView) -> Sandbox {
     let (status, lifecycle_policy) = (status(&view), lifecycle(&view));
     let image_build_id = view.build.as_ref().map(|build| build.snapshot_id.to_string());
     let image = image(&view);
     let labels = labels(&view.record);
     // The first interface has the words for why it does not run.
-    let told = first::sandbox(view, &visitor.door, Vocabulary::WHOLE);
+    let told = first::sandbox(view, &requester.base_url, Vocabulary::WHOLE);
     let cores = f64::from(told.cpu) / 2.0;
     let (memory_mib, disk_mib) = (u64::from(told.memory) * MIB_PER_GIB, u64::from(told.disk) * MIB_PER_GIB);
     Sandbox {
@@ -85,7 +85,7 @@ pub(super) fn sandbox(state: &RestState, visitor: &Visitor, view: SandboxView) -
         created_at: told.created_at,
         updated_at: told.updated_at,
         last_activity_at: told.last_activity_at,
-        toolbox_proxy_url: visitor.door.toolbox_v2(),
+        toolbox_proxy_url: requester.base_url.toolbox_v2(),
         ssh_gateway_host: state.settings.ssh_host.clone(),
         ssh_gateway_port: state.settings.ssh_port,
     }

@@ -8,10 +8,10 @@ use http::StatusCode;
 use uuid::Uuid;
 
 use super::model::{PutRegistry, Registry, RegistryPage};
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
-use crate::v1::registries::wish;
+use crate::v1::registries::parse_spec;
 
 /// All of them are a user and a password.
 const KINDS: [&str; 3] = ["basic", "ghcr", "gcr"];
@@ -20,8 +20,8 @@ const KINDS: [&str; 3] = ["basic", "ghcr", "gcr"];
     get, path = "/registries", operation_id = "listRegistries", tag = "registries", security(("bearer" = [])),
     responses((status = 200, body = RegistryPage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn list(visitor: Visitor) -> Result<Json<RegistryPage>, ApiError> {
-    let mut all = visitor.ask(ask::ListRegistries {}).await?;
+pub(crate) async fn list(requester: Requester) -> Result<Json<RegistryPage>, ApiError> {
+    let mut all = requester.ask(ask::ListRegistries {}).await?;
     all.sort_by(|(_, a), (_, b)| (a.created_at_ms, &a.host).cmp(&(b.created_at_ms, &b.host)));
     Ok(Json(RegistryPage { registries: all.into_iter().map(|(_, registry)| shown(registry)).collect() }))
 }
@@ -31,9 +31,9 @@ pub(crate) async fn list(visitor: Visitor) -> Result<Json<RegistryPage>, ApiErro
     params(("host" = String, Path)),
     responses((status = 200, body = Registry), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Registry>, ApiError> {
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Registry>, ApiError> {
     let host = path.text("host")?;
-    let (_, registry) = at(&visitor, host).await?.ok_or_else(|| not_found(host))?;
+    let (_, registry) = at(&requester, host).await?.ok_or_else(|| not_found(host))?;
     Ok(Json(shown(registry)))
 }
 
@@ -44,7 +44,7 @@ pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Regist
     responses((status = 200, body = Registry), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn put(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(asked): Body<PutRegistry>,
 ) -> Result<Json<Registry>, ApiError> {
@@ -53,13 +53,13 @@ pub(crate) async fn put(
         return Err(ApiError::Unsupported(format!("the kind {kind}")));
     }
     let host = path.text("host")?;
-    let before = at(&visitor, host).await?;
+    let before = at(&requester, host).await?;
     // The first interface calls it a name, and demands one.
     let name = description.filter(|text| !text.is_empty()).unwrap_or_else(|| host.to_owned());
-    let registry = wish(name, host.to_owned(), username, password, None)?;
+    let registry = parse_spec(name, host.to_owned(), username, password, None)?;
     let (_, registry) = match before {
-        Some((registry_id, _)) => visitor.ask(ask::UpdateRegistry { registry_id, registry }).await?,
-        None => visitor.ask(ask::CreateRegistry(registry)).await?,
+        Some((registry_id, _)) => requester.ask(ask::UpdateRegistry { registry_id, registry }).await?,
+        None => requester.ask(ask::CreateRegistry(registry)).await?,
     };
     Ok(Json(shown(registry)))
 }
@@ -69,15 +69,15 @@ pub(crate) async fn put(
     params(("host" = String, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
     let host = path.text("host")?;
-    let (registry_id, _) = at(&visitor, host).await?.ok_or_else(|| not_found(host))?;
-    visitor.ask(ask::DeleteRegistry { registry_id }).await?;
+    let (registry_id, _) = at(&requester, host).await?.ok_or_else(|| not_found(host))?;
+    requester.ask(ask::DeleteRegistry { registry_id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn at(visitor: &Visitor, host: &str) -> Result<Option<(Uuid, RegistryRecord)>, ApiError> {
-    let all = visitor.ask(ask::ListRegistries {}).await?;
+async fn at(requester: &Requester, host: &str) -> Result<Option<(Uuid, RegistryRecord)>, ApiError> {
+    let all = requester.ask(ask::ListRegistries {}).await?;
     Ok(all.into_iter().find(|(_, registry)| registry.host.eq_ignore_ascii_case(host)))
 }
 

@@ -19,7 +19,7 @@ use super::model::{
 };
 use super::{access, create, images, present, search, waiting};
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::idempotency;
 use crate::common::input::{Body, NAME_CHARS_MAX, Queries, Segments};
@@ -38,12 +38,12 @@ const STOPPED_FOR: Duration = Duration::from_secs(3);
     responses((status = 202, body = Created), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn create(
-    visitor: Visitor,
+    requester: Requester,
     headers: HeaderMap,
     Body(body): Body<Value>,
 ) -> Result<(StatusCode, Json<Created>), ApiError> {
-    let wish = parsed(&body)?;
-    make(&visitor, &headers, &body, wish, Beginning::Afresh).await
+    let wanted = parsed(&body)?;
+    make(&requester, &headers, &body, wanted, Beginning::Afresh).await
 }
 
 /// What a new sandbox begins with, besides its files.
@@ -60,37 +60,37 @@ pub(super) fn parsed<T: DeserializeOwned>(body: &Value) -> Result<T, ApiError> {
 
 /// `body` is what the client has sent, by which the same wish is known again.
 pub(super) async fn make(
-    visitor: &Visitor,
+    requester: &Requester,
     headers: &HeaderMap,
     body: &Value,
-    wish: CreateSandbox,
+    wanted: CreateSandbox,
     beginning: Beginning,
 ) -> Result<(StatusCode, Json<Created>), ApiError> {
     let request = idempotency::request(headers, body)?;
-    let image = given(wish.image.clone());
+    let image = given(wanted.image.clone());
     let goes_on = beginning == Beginning::FromMemory;
-    let verb = atoll_ops::CreateSandbox { request, goes_on, ..create::parse(wish)? };
-    let view = match visitor.ask(ask::Create(verb)).await {
+    let op = atoll_ops::CreateSandbox { request, goes_on, ..create::parse(wanted)? };
+    let view = match requester.ask(ask::Create(op)).await {
         Ok(view) => view,
-        Err(error) => return Err(images::why_unusable(visitor, image, error).await),
+        Err(error) => return Err(images::why_unusable(requester, image, error).await),
     };
     idempotency::is_answer_to(&view, request)?;
     let expires_at_ms = now_ms() + access::TTL_S_DEFAULT * 1000;
     let grant = ask::GrantAccess {
         sandbox: view.sandbox_id.into(),
-        operations: access::grantable(&visitor.caller),
+        operations: access::grantable(&requester.caller),
         ports: None,
         expires_at_ms,
     };
     // Clients ask for one when there is none.
-    let access_token = visitor.ask(grant).await.ok().map(|token| token.0);
+    let access_token = requester.ask(grant).await.ok().map(|token| token.0);
     Ok((
         StatusCode::ACCEPTED,
         Json(Created {
             id: view.sandbox_id,
             name: view.record.name.clone(),
             status: present::status(&view),
-            toolbox_proxy_url: visitor.door.toolbox_v2(),
+            toolbox_proxy_url: requester.base_url.toolbox_v2(),
             wait_cap_seconds: WAIT_CAP_S,
             access_token_expires_at: access_token.as_ref().map(|_| Timestamp(expires_at_ms)),
             access_token,
@@ -108,10 +108,10 @@ pub(super) async fn make(
 )]
 pub(crate) async fn list(
     state: State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     queries: Queries,
 ) -> Result<Json<SandboxPage>, ApiError> {
-    search::search(state, visitor, queries).await
+    search::search(state, requester, queries).await
 }
 
 /// Returns a sandbox; with `wait` or `wait_exact`, not before it has that status or can no longer have it.
@@ -125,14 +125,14 @@ pub(crate) async fn list(
 )]
 pub(crate) async fn read(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<Sandbox>, ApiError> {
     let sandbox = named(&path)?;
-    let mut found = waiting::until(&state, &visitor, vec![sandbox], &queries).await?;
+    let mut found = waiting::until(&state, &requester, vec![sandbox], &queries).await?;
     let view = found.pop().ok_or_else(|| ApiError::NotFound("sandbox not found".to_owned()))?;
-    Ok(Json(present::sandbox(&state, &visitor, view)))
+    Ok(Json(present::sandbox(&state, &requester, view)))
 }
 
 #[utoipa::path(
@@ -140,8 +140,8 @@ pub(crate) async fn read(
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Accepted {
-    change(&visitor, ask::Delete { sandbox: named(&path)? }).await
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Accepted {
+    change(&requester, ask::Delete { sandbox: named(&path)? }).await
 }
 
 #[utoipa::path(
@@ -149,8 +149,8 @@ pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Accepted {
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn start(visitor: Visitor, path: Segments) -> Accepted {
-    change(&visitor, ask::Start { sandbox: named(&path)? }).await
+pub(crate) async fn start(requester: Requester, path: Segments) -> Accepted {
+    change(&requester, ask::Start { sandbox: named(&path)? }).await
 }
 
 #[utoipa::path(
@@ -158,8 +158,8 @@ pub(crate) async fn start(visitor: Visitor, path: Segments) -> Accepted {
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn stop(visitor: Visitor, path: Segments) -> Accepted {
-    change(&visitor, ask::Stop { sandbox: named(&path)?, force: false }).await
+pub(crate) async fn stop(requester: Requester, path: Segments) -> Accepted {
+    change(&requester, ask::Stop { sandbox: named(&path)?, force: false }).await
 }
 
 #[utoipa::path(
@@ -167,8 +167,8 @@ pub(crate) async fn stop(visitor: Visitor, path: Segments) -> Accepted {
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn pause(visitor: Visitor, path: Segments) -> Accepted {
-    change(&visitor, ask::Pause { sandbox: named(&path)? }).await
+pub(crate) async fn pause(requester: Requester, path: Segments) -> Accepted {
+    change(&requester, ask::Pause { sandbox: named(&path)? }).await
 }
 
 #[utoipa::path(
@@ -176,8 +176,8 @@ pub(crate) async fn pause(visitor: Visitor, path: Segments) -> Accepted {
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn resume(visitor: Visitor, path: Segments) -> Accepted {
-    change(&visitor, ask::Start { sandbox: named(&path)? }).await
+pub(crate) async fn resume(requester: Requester, path: Segments) -> Accepted {
+    change(&requester, ask::Start { sandbox: named(&path)? }).await
 }
 
 /// Stops a running sandbox and starts it again with its files. Answers when it has stopped.
@@ -186,9 +186,9 @@ pub(crate) async fn resume(visitor: Visitor, path: Segments) -> Accepted {
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn restart(visitor: Visitor, path: Segments) -> Accepted {
+pub(crate) async fn restart(requester: Requester, path: Segments) -> Accepted {
     const EPHEMERAL: i32 = 0;
-    let view = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
+    let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
     if present::status(&view) != "running" || view.record.auto_delete_minutes == EPHEMERAL {
         let message = "only a running sandbox that is not deleted when it stops can be restarted".to_owned();
         return Err(ApiError::Coded { status: StatusCode::CONFLICT, code: "CONFLICT", message });
@@ -197,9 +197,9 @@ pub(crate) async fn restart(visitor: Visitor, path: Segments) -> Accepted {
     let (told, stopped) = oneshot::channel();
     // Goes on when the caller has gone. If this node ends meanwhile, the sandbox stays stopped, which clients see.
     tokio::spawn(async move {
-        let _ = told.send(change(&visitor, ask::Stop { sandbox: sandbox.clone(), force: false }).await);
+        let _ = told.send(change(&requester, ask::Stop { sandbox: sandbox.clone(), force: false }).await);
         tokio::time::sleep(STOPPED_FOR).await;
-        if let Err(error) = visitor.ask(ask::Start { sandbox }).await {
+        if let Err(error) = requester.ask(ask::Start { sandbox }).await {
             tracing::warn!(sandbox_id = %view.sandbox_id, %error, "a sandbox that was to be restarted does not start");
         }
     });
@@ -213,26 +213,27 @@ pub(crate) async fn restart(visitor: Visitor, path: Segments) -> Accepted {
     responses((status = 202, body = Forked), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn fork(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     headers: HeaderMap,
     Body(asked): Body<ForkSandbox>,
 ) -> Result<(StatusCode, Json<Forked>), ApiError> {
     let name = given(asked.name).map(sandbox_name).transpose()?;
-    let parent = visitor.ask(ask::Get { sandbox: named(&path)? }).await?.sandbox_id;
-    let mut wish = json!({ "fork": parent, "name": name });
+    let parent = requester.ask(ask::Get { sandbox: named(&path)? }).await?.sandbox_id;
+    let mut wanted = json!({ "fork": parent, "name": name });
     // Releases that did not know it left it out.
     if let Some(memory) = asked.memory {
-        wish["memory"] = memory.into();
+        wanted["memory"] = memory.into();
     }
-    let request = idempotency::request(&headers, &wish)?;
-    let view = visitor.ask(ask::Fork { sandbox: parent.into(), name, request, memory: asked.memory }).await?;
+    let request = idempotency::request(&headers, &wanted)?;
+    let view =
+        requester.ask(ask::Fork { sandbox: parent.into(), name, request, memory: asked.memory }).await?;
     idempotency::is_answer_to(&view, request)?;
     let forked = Forked {
         id: view.sandbox_id,
         status: present::status(&view),
         forked_from: parent,
-        toolbox_proxy_url: visitor.door.toolbox_v2(),
+        toolbox_proxy_url: requester.base_url.toolbox_v2(),
     };
     Ok((StatusCode::ACCEPTED, Json(forked)))
 }
@@ -244,16 +245,16 @@ pub(crate) async fn fork(
     responses((status = 200, body = Labels), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn set_labels(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(SetLabels { labels }): Body<SetLabels>,
 ) -> Result<Json<Labels>, ApiError> {
-    let before = visitor.ask(ask::Get { sandbox: named(&path)? }).await?;
+    let before = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
     let mut labels = checked_labels(present::without_name(labels, Some(&before.record.name)))?;
     if let Some(wake) = before.record.labels.get(WAKE_ON_REQUEST) {
         labels.entry(WAKE_ON_REQUEST.to_owned()).or_insert_with(|| wake.clone());
     }
-    let view = visitor.ask(ask::SetLabels { sandbox: before.sandbox_id.into(), labels }).await?;
+    let view = requester.ask(ask::SetLabels { sandbox: before.sandbox_id.into(), labels }).await?;
     Ok(Json(Labels { id: view.sandbox_id, labels: present::labels(&view.record) }))
 }
 
@@ -263,8 +264,8 @@ pub(crate) async fn set_labels(
     params(("id" = String, Path)),
     responses((status = 200, content_type = "text/plain", body = String), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn logs(visitor: Visitor, path: Segments) -> Result<String, ApiError> {
-    let said = visitor.ask(ask::EntrypointLogs { sandbox: named(&path)? }).await?.0;
+pub(crate) async fn logs(requester: Requester, path: Segments) -> Result<String, ApiError> {
+    let said = requester.ask(ask::EntrypointLogs { sandbox: named(&path)? }).await?.0;
     said.ok_or_else(|| ApiError::Coded {
         status: StatusCode::CONFLICT,
         code: "CONFLICT",
@@ -278,12 +279,16 @@ pub(crate) async fn logs(visitor: Visitor, path: Segments) -> Result<String, Api
     params(("id" = String, Path)), request_body = CaptureImage,
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn capture(visitor: Visitor, path: Segments, Body(asked): Body<CaptureImage>) -> Accepted {
-    capture_with(visitor, path, asked, None).await
+pub(crate) async fn capture(
+    requester: Requester,
+    path: Segments,
+    Body(asked): Body<CaptureImage>,
+) -> Accepted {
+    capture_with(requester, path, asked, None).await
 }
 
 pub(super) async fn capture_with(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     asked: CaptureImage,
     memory: Option<bool>,
@@ -296,7 +301,7 @@ pub(super) async fn capture_with(
         Some(name) => images::name_of_new(name)?,
         None => format!("capture-{}", uuid::Uuid::new_v4().simple()),
     };
-    let captured = visitor.ask(ask::Snapshot { sandbox, name: name.clone(), memory }).await;
+    let captured = requester.ask(ask::Snapshot { sandbox, name: name.clone(), memory }).await;
     captured.map_err(images::name_taken)?;
     // It gets its name when the files are read, and a large sandbox takes longer than this answer is held.
     let reading = |error| match error {
@@ -307,7 +312,7 @@ pub(super) async fn capture_with(
         },
         other => other,
     };
-    let (_, record) = images::named(&visitor, name.clone()).await.map_err(reading)?;
+    let (_, record) = images::named(&requester, name.clone()).await.map_err(reading)?;
     Ok((
         StatusCode::ACCEPTED,
         Json(Operation { id: record.id.to_string(), status: images::status(&record.state) }),
@@ -316,8 +321,8 @@ pub(super) async fn capture_with(
 
 pub(super) type Accepted = Result<(StatusCode, Json<Operation>), ApiError>;
 
-async fn change(visitor: &Visitor, verb: impl Ask<Answer = SandboxView>) -> Accepted {
-    let view = visitor.ask(verb).await?;
+async fn change(requester: &Requester, op: impl Ask<Answer = SandboxView>) -> Accepted {
+    let view = requester.ask(op).await?;
     let done = Operation { id: view.sandbox_id.to_string(), status: present::status(&view) };
     Ok((StatusCode::ACCEPTED, Json(done)))
 }

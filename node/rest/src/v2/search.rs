@@ -8,7 +8,7 @@ use axum::extract::State;
 use super::model::SandboxPage;
 use super::present::{self, CLASS, NAME_LABEL};
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::Queries;
 
@@ -42,7 +42,7 @@ const NONE: &str = "unknown";
 )]
 pub(crate) async fn search(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     queries: Queries,
 ) -> Result<Json<SandboxPage>, ApiError> {
     let mut labels = queries.labels("labels")?;
@@ -54,7 +54,7 @@ pub(crate) async fn search(
         list.name_prefix = Some(name.clone());
         list.sort = Sort { by: SortBy::Name, direction: Direction::Ascending };
     }
-    let mut page = visitor.ask(ask::List(list)).await?;
+    let mut page = requester.ask(ask::List(list)).await?;
     if let Some(name) = &name {
         page.items.retain(|view| view.record.name == *name);
         page.next_cursor = None;
@@ -63,7 +63,7 @@ pub(crate) async fn search(
         if page.next_cursor.is_some() || queries.text("cursor")?.is_some() { "gte" } else { "eq" };
     Ok(Json(SandboxPage {
         total: page.items.len() as u64,
-        sandboxes: page.items.into_iter().map(|view| present::sandbox(&state, &visitor, view)).collect(),
+        sandboxes: page.items.into_iter().map(|view| present::sandbox(&state, &requester, view)).collect(),
         next_cursor: page.next_cursor,
         total_relation,
     }))

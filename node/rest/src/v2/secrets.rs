@@ -16,10 +16,10 @@ use super::images::Page;
 use super::model::{PutSecret, SandboxSecrets, Secret, SecretBinding, SecretPage, SetSandboxSecrets};
 use super::network::{etag, expect, revision};
 use super::sandboxes;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Queries, Segments};
-use crate::v1::secrets::{by_variable as checked, secret_name, wish};
+use crate::v1::secrets::{by_variable as checked, parse_spec, secret_name};
 
 /// For any host. The first interface has an empty list for it.
 const ANY: &str = "*";
@@ -29,8 +29,8 @@ const ANY: &str = "*";
     params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query)),
     responses((status = 200, body = SecretPage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<SecretPage>, ApiError> {
-    search(visitor, queries).await
+pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<SecretPage>, ApiError> {
+    search(requester, queries).await
 }
 
 #[utoipa::path(
@@ -41,11 +41,11 @@ pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<Secr
     ),
     responses((status = 200, body = SecretPage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn search(visitor: Visitor, queries: Queries) -> Result<Json<SecretPage>, ApiError> {
+pub(crate) async fn search(requester: Requester, queries: Queries) -> Result<Json<SecretPage>, ApiError> {
     let (part, prefix) =
         (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
     let (name, domain) = (queries.text("name")?, queries.text("allowed_domain")?);
-    let all = visitor.ask(catalogue::ListSecrets {}).await?;
+    let all = requester.ask(catalogue::ListSecrets {}).await?;
     let mut all: Vec<Secret> = all.into_iter().map(|(_, secret)| shown(secret)).collect();
     all.retain(|secret| {
         secret.name.contains(part)
@@ -63,9 +63,9 @@ pub(crate) async fn search(visitor: Visitor, queries: Queries) -> Result<Json<Se
     params(("name" = String, Path)),
     responses((status = 200, body = Secret), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Secret>, ApiError> {
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Secret>, ApiError> {
     let name = path.text("name")?;
-    let (_, secret) = named(&visitor, name).await?.ok_or_else(|| not_found(name))?;
+    let (_, secret) = named(&requester, name).await?.ok_or_else(|| not_found(name))?;
     Ok(Json(shown(secret)))
 }
 
@@ -77,7 +77,7 @@ pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Secret
     responses((status = 200, body = Secret), (status = 201, body = Secret), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn put(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     headers: HeaderMap,
     Body(asked): Body<PutSecret>,
@@ -92,8 +92,8 @@ pub(crate) async fn put(
     }
     let hosts = if hosts == [ANY] { Vec::new() } else { hosts };
     let secret =
-        wish(UpdateSecret { value: Some(value), description, hosts: Some(hosts), everywhere: None })?;
-    let before = named(&visitor, &name).await?;
+        parse_spec(UpdateSecret { value: Some(value), description, hosts: Some(hosts), everywhere: None })?;
+    let before = named(&requester, &name).await?;
     if before.is_some() && headers.get(IF_NONE_MATCH).is_some_and(|tag| tag == ANY) {
         return Err(ApiError::Coded {
             status: StatusCode::PRECONDITION_FAILED,
@@ -103,9 +103,9 @@ pub(crate) async fn put(
     }
     let (status, (_, record)) = match before {
         Some((secret_id, _)) => {
-            (StatusCode::OK, visitor.ask(catalogue::UpdateSecret { secret_id, secret }).await?)
+            (StatusCode::OK, requester.ask(catalogue::UpdateSecret { secret_id, secret }).await?)
         }
-        None => (StatusCode::CREATED, visitor.ask(catalogue::CreateSecret { name, secret }).await?),
+        None => (StatusCode::CREATED, requester.ask(catalogue::CreateSecret { name, secret }).await?),
     };
     Ok((status, Json(shown(record))))
 }
@@ -115,15 +115,15 @@ pub(crate) async fn put(
     params(("name" = String, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
     let name = path.text("name")?;
-    let (secret_id, _) = named(&visitor, name).await?.ok_or_else(|| not_found(name))?;
-    visitor.ask(catalogue::DeleteSecret { secret_id }).await?;
+    let (secret_id, _) = named(&requester, name).await?.ok_or_else(|| not_found(name))?;
+    requester.ask(catalogue::DeleteSecret { secret_id }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn named(visitor: &Visitor, name: &str) -> Result<Option<(Uuid, SecretRecord)>, ApiError> {
-    Ok(visitor.ask(catalogue::ListSecrets {}).await?.into_iter().find(|(_, secret)| secret.name == name))
+async fn named(requester: &Requester, name: &str) -> Result<Option<(Uuid, SecretRecord)>, ApiError> {
+    Ok(requester.ask(catalogue::ListSecrets {}).await?.into_iter().find(|(_, secret)| secret.name == name))
 }
 
 fn not_found(name: &str) -> ApiError {
@@ -147,9 +147,9 @@ fn shown(secret: SecretRecord) -> Secret {
     params(("id" = String, Path)),
     responses((status = 200, body = SandboxSecrets), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn of_sandbox(visitor: Visitor, path: Segments) -> Result<Response, ApiError> {
-    let view = visitor.ask(ask::Get { sandbox: sandboxes::named(&path)? }).await?;
-    attached(&visitor, &view).await
+pub(crate) async fn of_sandbox(requester: Requester, path: Segments) -> Result<Response, ApiError> {
+    let view = requester.ask(ask::Get { sandbox: sandboxes::named(&path)? }).await?;
+    attached(&requester, &view).await
 }
 
 /// Replaces all secrets of a sandbox. Programs that start from then on have the variables.
@@ -159,25 +159,25 @@ pub(crate) async fn of_sandbox(visitor: Visitor, path: Segments) -> Result<Respo
     responses((status = 202, body = SandboxSecrets), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn replace_of_sandbox(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     headers: HeaderMap,
     Body(SetSandboxSecrets { secrets }): Body<SetSandboxSecrets>,
 ) -> Result<Response, ApiError> {
     let sandbox = sandboxes::named(&path)?;
     let secrets = checked(vec![by_variable(secrets)])?;
-    let before = visitor.ask(ask::Get { sandbox: sandbox.clone() }).await?;
+    let before = requester.ask(ask::Get { sandbox: sandbox.clone() }).await?;
     expect(&headers, revision(&before.record.spec.secrets), "STALE_SECRETS_REVISION")?;
-    let view = visitor.ask(ask::SetSecrets { sandbox, secrets }).await?;
-    Ok((StatusCode::ACCEPTED, attached(&visitor, &view).await?).into_response())
+    let view = requester.ask(ask::SetSecrets { sandbox, secrets }).await?;
+    Ok((StatusCode::ACCEPTED, attached(&requester, &view).await?).into_response())
 }
 
-async fn attached(visitor: &Visitor, view: &SandboxView) -> Result<Response, ApiError> {
+async fn attached(requester: &Requester, view: &SandboxView) -> Result<Response, ApiError> {
     let attached = &view.record.spec.secrets;
     let names: BTreeMap<Uuid, String> = match attached.is_empty() {
         true => BTreeMap::new(),
         false => {
-            let all = visitor.ask(catalogue::ListSecrets {}).await?;
+            let all = requester.ask(catalogue::ListSecrets {}).await?;
             all.into_iter().map(|(id, secret)| (id, secret.name)).collect()
         }
     };

@@ -2,7 +2,7 @@
 
 use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource};
-use atoll_ops::VerbError;
+use atoll_ops::OpError;
 use axum::Json;
 use axum::extract::State;
 use http::{HeaderMap, StatusCode};
@@ -16,7 +16,7 @@ use super::model::{
 use super::present::CLASS;
 use super::sandboxes::{self, Accepted, Beginning};
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Queries, Segments};
 
@@ -27,7 +27,7 @@ use crate::common::input::{Body, Queries, Segments};
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn make(
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     Body(CreateSnapshot { name }): Body<CreateSnapshot>,
 ) -> Accepted {
@@ -35,7 +35,7 @@ pub(crate) async fn make(
         return Err(ApiError::Invalid("name must not be empty".to_owned()));
     }
     let asked = CaptureImage { name: Some(name), ..CaptureImage::default() };
-    sandboxes::capture_with(visitor, path, asked, Some(true)).await
+    sandboxes::capture_with(requester, path, asked, Some(true)).await
 }
 
 /// Creates a sandbox with the files of a snapshot. It goes on from the snapshot's memory, if that has any and a node has the same gVisor.
@@ -45,14 +45,14 @@ pub(crate) async fn make(
     responses((status = 202, body = Created), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn create_from(
-    visitor: Visitor,
+    requester: Requester,
     headers: HeaderMap,
     Body(body): Body<Value>,
 ) -> Result<(StatusCode, Json<Created>), ApiError> {
     let CreateFromSnapshot { snapshot, name, labels, lifecycle_policy, ports, region_id, .. } =
         sandboxes::parsed(&body)?;
-    let (image, _) = of_a_sandbox(&visitor, snapshot).await?;
-    let wish = CreateSandbox {
+    let (image, _) = of_a_sandbox(&requester, snapshot).await?;
+    let request = CreateSandbox {
         image: Some(image),
         name,
         labels,
@@ -61,7 +61,7 @@ pub(crate) async fn create_from(
         region_id,
         ..CreateSandbox::default()
     };
-    let made = sandboxes::make(&visitor, &headers, &body, wish, Beginning::FromMemory);
+    let made = sandboxes::make(&requester, &headers, &body, request, Beginning::FromMemory);
     made.await.map_err(of_snapshots)
 }
 
@@ -70,8 +70,8 @@ pub(crate) async fn create_from(
     params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query), ("name" = Option<String>, Query), ("sandbox_id" = Option<String>, Query)),
     responses((status = 200, body = SnapshotPage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<SnapshotPage>, ApiError> {
-    search(visitor, queries).await
+pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<SnapshotPage>, ApiError> {
+    search(requester, queries).await
 }
 
 #[utoipa::path(
@@ -82,8 +82,8 @@ pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<Snap
     ),
     responses((status = 200, body = SnapshotPage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn search(visitor: Visitor, queries: Queries) -> Result<Json<SnapshotPage>, ApiError> {
-    let mut all = images::matching(&visitor, &queries).await?;
+pub(crate) async fn search(requester: Requester, queries: Queries) -> Result<Json<SnapshotPage>, ApiError> {
+    let mut all = images::matching(&requester, &queries).await?;
     all.retain(|(_, record)| matches!(record.source, SnapshotSource::Sandbox { .. }));
     let Page { items, next_cursor, total } = Page::of(all, &queries)?;
     let snapshots = items.into_iter().map(|(name, record)| shown(name, record)).collect();
@@ -98,12 +98,13 @@ pub(crate) async fn search(visitor: Visitor, queries: Queries) -> Result<Json<Sn
 )]
 pub(crate) async fn read(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     path: Segments,
     queries: Queries,
 ) -> Result<Json<Snapshot>, ApiError> {
-    let (name, _) = of_a_sandbox(&visitor, images::reference(&path)?).await?;
-    let (name, record) = images::when_ready(&state, &visitor, name, &queries).await.map_err(of_snapshots)?;
+    let (name, _) = of_a_sandbox(&requester, images::reference(&path)?).await?;
+    let (name, record) =
+        images::when_ready(&state, &requester, name, &queries).await.map_err(of_snapshots)?;
     Ok(Json(shown(name, record)))
 }
 
@@ -113,16 +114,19 @@ pub(crate) async fn read(
     params(("id" = String, Path)),
     responses((status = 204), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Result<StatusCode, ApiError> {
-    of_a_sandbox(&visitor, images::reference(&path)?).await?;
-    images::delete(visitor, path).await.map_err(of_snapshots)
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
+    of_a_sandbox(&requester, images::reference(&path)?).await?;
+    images::delete(requester, path).await.map_err(of_snapshots)
 }
 
-async fn of_a_sandbox(visitor: &Visitor, id_or_name: String) -> Result<(String, SnapshotRecord), ApiError> {
-    let found = images::named(visitor, id_or_name).await.map_err(of_snapshots)?;
+async fn of_a_sandbox(
+    requester: &Requester,
+    id_or_name: String,
+) -> Result<(String, SnapshotRecord), ApiError> {
+    let found = images::named(requester, id_or_name).await.map_err(of_snapshots)?;
     match found.1.source {
         SnapshotSource::Sandbox { .. } => Ok(found),
-        _ => Err(of_snapshots(ApiError::Verb(VerbError::NotFound("snapshot not found".to_owned())))),
+        _ => Err(of_snapshots(ApiError::Op(OpError::NotFound("snapshot not found".to_owned())))),
     }
 }
 
@@ -133,7 +137,7 @@ fn of_snapshots(error: ApiError) -> ApiError {
             ApiError::Coded { status, code: "SNAPSHOT_NOT_READY", message }
         }
         ApiError::Coded { code: "IMAGE_NOT_FOUND", message, .. }
-        | ApiError::Verb(VerbError::NotFound(message)) => {
+        | ApiError::Op(OpError::NotFound(message)) => {
             ApiError::Coded { status: StatusCode::NOT_FOUND, code: "SNAPSHOT_NOT_FOUND", message }
         }
         other => other,

@@ -1,13 +1,13 @@
 //! Volumes, by id or name.
 
-use atoll_ops::{AnyVolume, BucketKeys, BucketWish, VerbError, sandboxes as ask};
+use atoll_ops::{AnyVolume, BucketKeys, BucketSpec, OpError, sandboxes as ask};
 use axum::Json;
 use http::StatusCode;
 
 use super::images::Page;
 use super::model::{BucketCredentials, BucketOptions, CreateVolume, Operation, Volume, VolumePage};
 use super::sandboxes::{Accepted, named};
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Queries, Segments};
 use crate::common::present as first;
@@ -21,14 +21,14 @@ use crate::v1::create::{DISK_GIB_MAX, resource, sandbox_name};
     responses((status = 201, body = Volume), (status = "4XX"), (status = "5XX"))
 )]
 pub(crate) async fn make(
-    visitor: Visitor,
+    requester: Requester,
     Body(asked): Body<CreateVolume>,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
     let CreateVolume { name, r#type, size_gib, bucket } = asked;
     match (r#type.as_deref(), bucket) {
         (None | Some("disk"), None) => {}
         (None | Some("bucket"), Some(bucket)) => {
-            let made = visitor.ask(ask::CreateBucket(bucket_wish(name, bucket)?)).await?;
+            let made = requester.ask(ask::CreateBucket(bucket_spec(name, bucket)?)).await?;
             return Ok((StatusCode::CREATED, Json(shown(made))));
         }
         (kind, _) => {
@@ -44,12 +44,12 @@ pub(crate) async fn make(
         }
     }
     let disk_gib = resource("size_gib", size_gib, DISK_GIB_MAX)?;
-    let verb = ask::CreateVolume { name: sandbox_name(name)?, disk_gib, labels: Default::default() };
-    Ok((StatusCode::CREATED, Json(shown(AnyVolume::Disk(visitor.ask(verb).await?)))))
+    let op = ask::CreateVolume { name: sandbox_name(name)?, disk_gib, labels: Default::default() };
+    Ok((StatusCode::CREATED, Json(shown(AnyVolume::Disk(requester.ask(op).await?)))))
 }
 
 /// Its credentials are named secrets. Both kinds of addresses work with every service that Atoll knows, so `path_style` changes nothing.
-fn bucket_wish(name: String, bucket: BucketOptions) -> Result<BucketWish, ApiError> {
+fn bucket_spec(name: String, bucket: BucketOptions) -> Result<BucketSpec, ApiError> {
     let BucketOptions { name: bucket, endpoint, region, prefix, credentials } = bucket;
     let BucketCredentials { access_key_secret, secret_key_secret } = credentials.unwrap_or_default();
     let (Some(access_key_id), Some(secret_access_key)) = (access_key_secret, secret_key_secret) else {
@@ -67,8 +67,8 @@ fn bucket_wish(name: String, bucket: BucketOptions) -> Result<BucketWish, ApiErr
     params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query)),
     responses((status = 200, body = VolumePage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<VolumePage>, ApiError> {
-    search(visitor, queries).await
+pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Json<VolumePage>, ApiError> {
+    search(requester, queries).await
 }
 
 #[utoipa::path(
@@ -79,11 +79,11 @@ pub(crate) async fn list(visitor: Visitor, queries: Queries) -> Result<Json<Volu
     ),
     responses((status = 200, body = VolumePage), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn search(visitor: Visitor, queries: Queries) -> Result<Json<VolumePage>, ApiError> {
+pub(crate) async fn search(requester: Requester, queries: Queries) -> Result<Json<VolumePage>, ApiError> {
     let (part, prefix) =
         (queries.text("q")?.unwrap_or_default(), queries.text("name_prefix")?.unwrap_or_default());
     let name = queries.text("name")?;
-    let mut all: Vec<Volume> = visitor.ask(ask::ListVolumes {}).await?.into_iter().map(shown).collect();
+    let mut all: Vec<Volume> = requester.ask(ask::ListVolumes {}).await?.into_iter().map(shown).collect();
     all.retain(|volume| {
         volume.name.contains(part)
             && volume.name.starts_with(prefix)
@@ -99,8 +99,8 @@ pub(crate) async fn search(visitor: Visitor, queries: Queries) -> Result<Json<Vo
     params(("id" = String, Path)),
     responses((status = 200, body = Volume), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Volume>, ApiError> {
-    let view = visitor.ask(ask::FindVolume { volume: named(&path)? }).await.map_err(not_found)?;
+pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Volume>, ApiError> {
+    let view = requester.ask(ask::FindVolume { volume: named(&path)? }).await.map_err(not_found)?;
     Ok(Json(shown(view)))
 }
 
@@ -110,16 +110,16 @@ pub(crate) async fn read(visitor: Visitor, path: Segments) -> Result<Json<Volume
     params(("id" = String, Path)),
     responses((status = 202, body = Operation), (status = "4XX"), (status = "5XX"))
 )]
-pub(crate) async fn delete(visitor: Visitor, path: Segments) -> Accepted {
+pub(crate) async fn delete(requester: Requester, path: Segments) -> Accepted {
     let volume = named(&path)?;
     let id = volume.to_string();
-    visitor.ask(ask::DeleteVolume { volume }).await.map_err(not_found)?;
+    requester.ask(ask::DeleteVolume { volume }).await.map_err(not_found)?;
     Ok((StatusCode::ACCEPTED, Json(Operation { id, status: "deleting" })))
 }
 
 fn not_found(error: ApiError) -> ApiError {
     match error {
-        ApiError::Verb(VerbError::NotFound(message)) | ApiError::NotFound(message) => {
+        ApiError::Op(OpError::NotFound(message)) | ApiError::NotFound(message) => {
             ApiError::Coded { status: StatusCode::NOT_FOUND, code: "VOLUME_NOT_FOUND", message }
         }
         other => other,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_ops::{SandboxReference, SandboxView, VerbError, sandboxes as ask};
+use atoll_ops::{OpError, SandboxReference, SandboxView, sandboxes as ask};
 use axum::Json;
 use axum::extract::State;
 use futures_util::future::try_join_all;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::model::SandboxList;
 use super::present;
 use crate::RestState;
-use crate::common::auth::Visitor;
+use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::Queries;
 use crate::events::socket_io::Event;
@@ -47,7 +47,7 @@ const BROKEN: [&str; 2] = ["failed", "lost"];
 )]
 pub(crate) async fn batch(
     State(state): State<RestState>,
-    visitor: Visitor,
+    requester: Requester,
     queries: Queries,
 ) -> Result<Json<SandboxList>, ApiError> {
     let ids = queries.long_text("ids").unwrap_or_default();
@@ -56,8 +56,8 @@ pub(crate) async fn batch(
         return Err(ApiError::Invalid(format!("ids must be 1 to {IDS_MAX}, separated by commas")));
     }
     let sandboxes = ids.into_iter().map(SandboxReference::parse).collect();
-    let found = until(&state, &visitor, sandboxes, &queries).await?;
-    let sandboxes = found.into_iter().map(|view| present::sandbox(&state, &visitor, view)).collect();
+    let found = until(&state, &requester, sandboxes, &queries).await?;
+    let sandboxes = found.into_iter().map(|view| present::sandbox(&state, &requester, view)).collect();
     Ok(Json(SandboxList { sandboxes }))
 }
 
@@ -95,7 +95,7 @@ impl<'a> Wanted<'a> {
 /// Without those that do not exist, which also ends the wait: nothing will become of them.
 pub(super) async fn until(
     state: &RestState,
-    visitor: &Visitor,
+    requester: &Requester,
     sandboxes: Vec<SandboxReference>,
     queries: &Queries,
 ) -> Result<Vec<SandboxView>, ApiError> {
@@ -105,7 +105,7 @@ pub(super) async fn until(
     let until = Instant::now() + Duration::from_millis(timeout_ms).min(HELD_AT_MOST);
     let mut events = state.events.subscribe();
     loop {
-        let found = try_join_all(sandboxes.iter().map(|sandbox| look(visitor, sandbox))).await?;
+        let found = try_join_all(sandboxes.iter().map(|sandbox| look(requester, sandbox))).await?;
         let found: Vec<SandboxView> = found.into_iter().flatten().collect();
         let is_met =
             found.len() < sandboxes.len() || found.iter().any(|view| wanted.is_met(present::status(view)));
@@ -126,10 +126,10 @@ pub(super) fn pause_of(count: usize) -> Duration {
     LOOK_AGAIN_AFTER.max(LOOK_AGAIN_AFTER_EACH * u32::try_from(count).unwrap_or(u32::MAX))
 }
 
-async fn look(visitor: &Visitor, sandbox: &SandboxReference) -> Result<Option<SandboxView>, ApiError> {
-    match visitor.ask(ask::Get { sandbox: sandbox.clone() }).await {
+async fn look(requester: &Requester, sandbox: &SandboxReference) -> Result<Option<SandboxView>, ApiError> {
+    match requester.ask(ask::Get { sandbox: sandbox.clone() }).await {
         Ok(view) => Ok(Some(view)),
-        Err(ApiError::Verb(VerbError::NotFound(_))) => Ok(None),
+        Err(ApiError::Op(OpError::NotFound(_))) => Ok(None),
         Err(error) => Err(error),
     }
 }

@@ -1,4 +1,4 @@
-//! Third stage: verbs, connections into sandboxes, services for other nodes, and the loops that carry out decisions.
+//! Third stage: operations, connections into sandboxes, services for other nodes, and the loops that carry out decisions.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,7 +9,7 @@ use atoll_api::ids::NodeId;
 use atoll_cluster::audit::AuditLog;
 use atoll_cluster::leader::preview_tokens::PreviewTokens;
 use atoll_cluster::leader::refill::Refill;
-use atoll_cluster::leader::region::Duties;
+use atoll_cluster::leader::region::RegionController;
 use atoll_cluster::leader::webhooks::couriers;
 use atoll_cluster::leader::webhooks::reach::Reach;
 use atoll_cluster::leader::webhooks::sender::Sender;
@@ -33,16 +33,16 @@ use atoll_cluster::routing::logins::Logins;
 use atoll_common::config::{Config, RuntimeKind};
 use atoll_consensus::state::cluster::ClusterState;
 use atoll_consensus::{ClusterGroup, Feature};
-use atoll_control::catalogue::CatalogueVerbs;
-use atoll_control::cluster::ClusterVerbs;
+use atoll_control::catalogue::CatalogueHandler;
+use atoll_control::cluster::ClusterHandler;
 use atoll_control::listing::orders::Orders;
-use atoll_control::organizations::members::MemberVerbs;
+use atoll_control::organizations::members::MemberHandler;
 use atoll_control::plane::ControlPlane;
-use atoll_control::region::RegionVerbs;
+use atoll_control::region::RegionHandler;
 use atoll_control::sandboxes::claim::Claiming;
 use atoll_control::sandboxes::telemetry::Telemetry;
-use atoll_control::volumes::buckets::{self, BucketVerbs};
-use atoll_control::webhooks::endpoints::WebhookVerbs;
+use atoll_control::volumes::buckets::{self, BucketHandler};
+use atoll_control::webhooks::endpoints::WebhookHandler;
 use atoll_mesh::endpoint::MeshEndpoint;
 use atoll_reconciler::Report;
 use atoll_rest::Event;
@@ -92,7 +92,7 @@ impl Control {
     ) -> Result<Control> {
         let control = Control::new(process, replicas, sandboxes)?;
         let Process { config, tasks, cancel, .. } = process;
-        let duties = Arc::new(Duties {
+        let controller = Arc::new(RegionController {
             me: replicas.me,
             home: config.region.clone(),
             consensus: replicas.consensus.clone(),
@@ -104,11 +104,11 @@ impl Control {
             isolation: config.runtime.isolation(),
             node_down_after_ms: config.timing.node_down_after_ms,
         });
-        duties.settle_in(cancel).await?;
-        let (offering, stop) = (duties.clone(), cancel.clone());
+        controller.settle_in(cancel).await?;
+        let (offering, stop) = (controller.clone(), cancel.clone());
         process.tasks.spawn(async move { stop.run_until_cancelled(offering.offer_again()).await });
         control.own(process, replicas, sandboxes, reports);
-        control.lead(process, replicas, sandboxes, duties);
+        control.lead(process, replicas, sandboxes, controller);
         send_webhooks(process, replicas)?;
         let telemetry = Telemetry::new(replicas.me, control.plane.clone(), webhooks_reach(config)?)?;
         tasks.spawn(telemetry.run(cancel.clone()));
@@ -155,7 +155,7 @@ impl Control {
             home: config.region.clone(),
             names_per_region: config.names_per_region,
             cluster: cluster.clone(),
-            cluster_verbs: ClusterVerbs {
+            cluster_handler: ClusterHandler {
                 home: config.region.clone(),
                 cluster: cluster.clone(),
                 region: region.clone(),
@@ -168,24 +168,24 @@ impl Control {
                 peers: replicas.peers.clone(),
                 reach: webhooks_reach(config)?,
             },
-            catalogue_verbs: CatalogueVerbs {
+            catalogue_handler: CatalogueHandler {
                 home: config.region.clone(),
                 cluster: cluster.clone(),
                 secrets: secrets.clone(),
             },
-            webhook_verbs: WebhookVerbs {
+            webhook_handler: WebhookHandler {
                 cluster: cluster.clone(),
                 secrets: secrets.clone(),
                 reach: webhooks_reach(config)?,
             },
-            bucket_verbs: BucketVerbs {
+            bucket_handler: BucketHandler {
                 home: config.region.clone(),
                 cluster: cluster.clone(),
                 secrets: secrets.clone(),
                 reach: buckets::reach(config)?,
             },
-            member_verbs: MemberVerbs { cluster: cluster.clone(), mailer: mailer(config)?.map(Arc::new) },
-            region_verbs: RegionVerbs {
+            member_handler: MemberHandler { cluster: cluster.clone(), mailer: mailer(config)?.map(Arc::new) },
+            region_handler: RegionHandler {
                 region: config.region.clone(),
                 group: region.clone(),
                 cluster: cluster.clone(),
@@ -317,9 +317,15 @@ impl Control {
     }
 
     /// Starts the tasks of a region's leader. Each of them checks whether this node is the leader.
-    fn lead(&self, process: &Process, replicas: &Replicas, sandboxes: &Sandboxes, duties: Arc<Duties>) {
+    fn lead(
+        &self,
+        process: &Process,
+        replicas: &Replicas,
+        sandboxes: &Sandboxes,
+        controller: Arc<RegionController>,
+    ) {
         let Process { config, tasks, cancel, .. } = process;
-        tasks.spawn(duties.judge(cancel.clone()));
+        tasks.spawn(controller.judge(cancel.clone()));
         let refill = Arc::new(Refill {
             home: config.region.clone(),
             cluster: replicas.cluster.clone(),

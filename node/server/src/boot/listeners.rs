@@ -13,18 +13,18 @@ use atoll_certs::public_tls::edge_server_config;
 use atoll_cluster::audit;
 use atoll_cluster::leader::certificate::Renewal;
 use atoll_cluster::membership::public_certificate::keep_showing;
-use atoll_cluster::membership::trust::{KeyedDoors, Trust, cookie_key, objects_key, signing_secret};
+use atoll_cluster::membership::trust::{ListenerKeys, Trust, cookie_key, objects_key, signing_secret};
 use atoll_common::config::{CertificateSource, Config};
 use atoll_common::traces;
 use atoll_consensus::{ClusterGroup, RegionGroup};
 use atoll_edge::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic, TrustedProxies};
 use atoll_reconciler::RunnerHandle;
-use atoll_rest::events::remote::{Afar, Listened};
+use atoll_rest::events::remote::{Listened, RemoteEvents};
 use atoll_rest::events::{publish_sandboxes, publish_snapshots};
 use atoll_rest::{Component, Readiness};
 use atoll_ssh::{SshConfig, SshHandle, SshServer};
 use atoll_store::any_store::AnyStore;
-use atoll_store::gc::Upkeep;
+use atoll_store::gc::GarbageCollector;
 use atoll_store::registry::{self, Registry, Uploads};
 use atoll_store::s3::{Issuer, ObjectStorage};
 use rustix::process::{Resource, getrlimit};
@@ -36,28 +36,28 @@ use super::replicas::{Replicas, public_names};
 use super::sandboxes::Sandboxes;
 use super::{DRAIN_DEADLINE, Process};
 use crate::access_log::AccessLog;
-use crate::metrics::{Metrics, Vitals};
+use crate::metrics::{Metrics, NodeCollector};
 use crate::waking::Waking;
 use crate::{acme, mcp, traced};
 
 /// Open files kept for the log, snapshots, the mesh and the runtime.
 const FILES_RESERVED: u64 = 2048;
 
-pub(super) struct Doors {
+pub(super) struct Listeners {
     edge: EdgeHandle,
     ssh: SshHandle,
     /// Whether the readiness check reports the node as up.
     serving: Arc<AtomicBool>,
 }
 
-impl Doors {
+impl Listeners {
     pub(super) async fn open(
         process: &Process,
         replicas: &Replicas,
         sandboxes: &Sandboxes,
         control: &Control,
         pages: axum::Router,
-    ) -> Result<Doors> {
+    ) -> Result<Listeners> {
         let Process { config, layout, tasks, cancel } = process;
         let ssh_config = SshConfig::new(config.listen.ssh, *replicas.ssh_host_key.reveal());
         let dial = Waking::new(control.dial.clone(), control.directory.clone(), control.plane.clone());
@@ -144,7 +144,7 @@ impl Doors {
             mesh: replicas.mesh.clone(),
             public: replicas.public.clone(),
             public_names: public_names(config)?,
-            doors: KeyedDoors { edge: edge.keys(), objects, ssh: ssh.host_key().clone() },
+            keys: ListenerKeys { edge: edge.keys(), objects, ssh: ssh.host_key().clone() },
         };
         tasks.spawn(trust.run(cancel.clone()));
         if let Some(source) = config.certificate_source()? {
@@ -158,7 +158,7 @@ impl Doors {
             tasks.spawn(keep_showing(source, cluster, secrets, public, cancel.clone()));
         }
         serving.store(true, Ordering::Release);
-        Ok(Doors { edge, ssh, serving })
+        Ok(Listeners { edge, ssh, serving })
     }
 
     pub(super) async fn close(self, control: &Control) {
@@ -190,14 +190,14 @@ fn listen_for_events(process: &Process, replicas: &Replicas, control: &Control) 
     let Replicas { cluster, region, link, .. } = replicas;
     let (events, listened) = (&control.events, Listened::default());
     let home = config.region.clone();
-    let afar = Afar {
+    let remote = RemoteEvents {
         home: home.clone(),
         cluster: cluster.clone(),
         link: link.clone(),
         listened: listened.clone(),
         events: events.clone(),
     };
-    tasks.spawn(afar.run(cancel.clone()));
+    tasks.spawn(remote.run(cancel.clone()));
     tasks.spawn(publish_sandboxes(home, region.clone(), cluster.clone(), events.clone(), cancel.clone()));
     tasks.spawn(publish_snapshots(cluster.clone(), events.clone(), cancel.clone()));
     listened
@@ -216,7 +216,7 @@ fn metrics(
         let components = readiness().components.into_iter();
         components.map(|component| (component.name, component.down.is_none())).collect()
     };
-    let vitals = Vitals {
+    let collector = NodeCollector {
         me: replicas.me,
         started_at: SystemTime::now(),
         version: env!("CARGO_PKG_VERSION"),
@@ -228,7 +228,7 @@ fn metrics(
         public: replicas.public.clone(),
         components: Box::new(components),
     };
-    Metrics::new(vitals, traffic)
+    Metrics::new(collector, traffic)
 }
 
 /// Also starts the upkeep of the store, which expires the registry's abandoned uploads.
@@ -249,7 +249,7 @@ fn registry(
         copies: Some(control.copies.clone()),
         tasks: tasks.clone(),
     });
-    let upkeep = Upkeep {
+    let collector = GarbageCollector {
         store: store.clone(),
         peers: peer_stores.clone(),
         registry: registry.clone(),
@@ -259,7 +259,7 @@ fn registry(
         budget_bytes: config.store_budget_bytes(),
         surely_in_use: Default::default(),
     };
-    tasks.spawn(upkeep.run(cancel.clone()));
+    tasks.spawn(collector.run(cancel.clone()));
     registry
 }
 

@@ -96,8 +96,8 @@ impl Replicas {
         tasks.spawn(async move { serving.serve(handler, admission, stop).await });
 
         // An election can take long on a slow machine, so a stop must be able to interrupt this.
-        let founded = cancel.run_until_cancelled(found_if_pending(config, &consensus)).await;
-        founded.context("stopped while founding the cluster")??;
+        let bootstrapped = cancel.run_until_cancelled(bootstrap_if_pending(config, &consensus)).await;
+        bootstrapped.context("stopped while founding the cluster")??;
         let (identity, secret) = replica_arrives(&cluster, &secrets, cancel).await?;
         // Peers refuse a certificate that has expired while this node was off.
         certify_if_due(&cluster, &secret, layout, &mesh)?;
@@ -153,7 +153,7 @@ fn consensus_config(config: &Config, node_id: NodeId, runtime: tokio::runtime::H
     }
 }
 
-async fn found_if_pending(config: &Config, consensus: &Consensus) -> Result<()> {
+async fn bootstrap_if_pending(config: &Config, consensus: &Consensus) -> Result<()> {
     let Some(commands) = bootstrap::pending(config)? else { return Ok(()) };
     consensus.found(GroupName::Cluster).await.context("found the cluster's group")?;
     for command in commands {

@@ -146,7 +146,7 @@ impl PeerStores {
         if answers.contains(&Answer::Reaches(true)) { Ok(()) } else { Err(silent) }
     }
 
-    /// Sends a name record to every node that can be reached. The others ask for it later, see `Upkeep`.
+    /// Sends a name record to every node that can be reached. The others ask for it later, see `GarbageCollector`.
     pub async fn announce(&self, named: &Named) {
         self.ask_all(&Question::Announce(named.clone())).await;
     }

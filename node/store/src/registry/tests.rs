@@ -1,4 +1,4 @@
-//! The door as its clients see it: three nodes on a simulated network, real stores, two organizations.
+//! The registry as its clients see it: three nodes on a simulated network, real stores, two organizations.
 
 use std::sync::Arc;
 
@@ -76,7 +76,7 @@ impl StreamHandler for Handler {
 
 struct World {
     network: SimNetwork,
-    doors: Vec<Router>,
+    routers: Vec<Router>,
     stores: Vec<Store>,
     _dir: tempfile::TempDir,
 }
@@ -119,7 +119,7 @@ impl World {
         let dir = tempfile::tempdir().unwrap();
         let network = SimNetwork::new(5, Weather::fair());
         let ids = [NodeId(1), NodeId(2), NodeId(3)];
-        let (mut doors, mut stores) = (Vec::new(), Vec::new());
+        let (mut routers, mut stores) = (Vec::new(), Vec::new());
         for node_id in ids {
             let (path, seeds, registries) =
                 (dir.path().join(node_id.to_string()), vec![], Registries::default());
@@ -132,7 +132,7 @@ impl World {
             network.start(node_id, Arc::new(Handler(BlobServer::new(store.clone(), reach.clone()))));
             let (directory, uploads, tasks) = (Arc::new(Keys), Uploads::new(node_id), TaskTracker::new());
             let stored = store.clone();
-            doors.push(router(Arc::new(Registry {
+            routers.push(router(Arc::new(Registry {
                 directory,
                 store,
                 peers,
@@ -143,11 +143,11 @@ impl World {
             })));
             stores.push(stored);
         }
-        World { network, doors, stores, _dir: dir }
+        World { network, routers, stores, _dir: dir }
     }
 
     async fn send(&self, node: usize, request: http::request::Builder, body: Body) -> Answer {
-        let response = self.doors[node].clone().oneshot(request.body(body).unwrap()).await.unwrap();
+        let response = self.routers[node].clone().oneshot(request.body(body).unwrap()).await.unwrap();
         let (parts, body) = response.into_parts();
         let body = axum::body::to_bytes(body, usize::MAX).await.map(Into::into).unwrap_or_default();
         Answer { status: parts.status.as_u16(), headers: parts.headers, body }

@@ -1,4 +1,4 @@
-//! The only place that maps errors of the S3 door to status codes and XML.
+//! The only place that maps errors of the S3 endpoint to status codes and XML.
 
 use atoll_images::store::StoreError;
 use axum::body::Body;

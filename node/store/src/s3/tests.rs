@@ -1,4 +1,4 @@
-//! The door as S3 clients see it, with a signer of our own. Real clients try it in `tests/sdk`.
+//! The endpoint as S3 clients see it, with a signer of our own. Real clients try it in `tests/sdk`.
 
 use std::io::Read;
 use std::sync::Arc;

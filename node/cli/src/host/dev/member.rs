@@ -93,19 +93,19 @@ impl Member {
     /// With a join token, the node first joins with these arguments. The token is passed in the environment, because
     /// every user of the machine can read command lines.
     pub(super) fn start_node(&mut self, arguments: &[&str], join_token: Option<&str>) -> Result<()> {
-        let verb = if join_token.is_some() { "join" } else { "start" };
-        let mut command = self.command(&["node", verb], &self.node_log())?;
+        let subcommand = if join_token.is_some() { "join" } else { "start" };
+        let mut command = self.command(&["node", subcommand], &self.node_log())?;
         command.args(arguments).envs(join_token.map(|token| ("ATOLL_JOIN_TOKEN", token)));
         self.node = Some(command.spawn().with_context(|| format!("start node {}", self.config.name))?);
         Ok(())
     }
 
-    fn command(&self, verb: &[&str], log_path: &Path) -> Result<Command> {
+    fn command(&self, subcommand: &[&str], log_path: &Path) -> Result<Command> {
         let log =
             std::fs::File::create(log_path).with_context(|| format!("create {}", log_path.display()))?;
         let mut command = Command::new(own_program()?);
         command
-            .args(verb)
+            .args(subcommand)
             .arg("--config")
             .arg(&self.config_path)
             .args(["--parent", &std::process::id().to_string()])

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use atoll_api_rest::SandboxVolume;
 use atoll_consensus::state::region::VOLUMES_MAX;
-use atoll_ops::{SandboxReference, VolumeWish};
+use atoll_ops::{MountSpec, SandboxReference};
 
 use crate::common::errors::ApiError;
 
@@ -26,7 +26,7 @@ const SYSTEM: [&str; 13] = [
     "/usr",
 ];
 
-pub(super) fn mounts(asked: Vec<SandboxVolume>) -> Result<Vec<VolumeWish>, ApiError> {
+pub(super) fn mounts(asked: Vec<SandboxVolume>) -> Result<Vec<MountSpec>, ApiError> {
     if asked.len() > VOLUMES_MAX {
         return Err(invalid(format!("at most {VOLUMES_MAX} are allowed")));
     }
@@ -49,7 +49,7 @@ pub(super) fn mounts(asked: Vec<SandboxVolume>) -> Result<Vec<VolumeWish>, ApiEr
             invalid(format!("subpath {given:?} must be a path within the volume, without . and .."))
         })?;
         let (volume, read_only) = (SandboxReference::parse(&volume_id), read_only.unwrap_or_default());
-        Ok(VolumeWish { volume, path, sub_path, read_only })
+        Ok(MountSpec { volume, path, sub_path, read_only })
     });
     let mounts = mounts.collect::<Result<Vec<_>, _>>()?;
     let paths: BTreeSet<&str> = mounts.iter().map(|mount| mount.path.as_str()).collect();
