@@ -12,12 +12,14 @@
 
 pub mod catalogue;
 pub mod cluster;
+mod execute;
 pub mod forward;
 pub mod listing;
 pub mod organizations;
 pub mod plane;
 pub mod region;
 mod requirements;
+mod route;
 pub mod sandboxes;
 pub mod volumes;
 pub mod webhooks;

@@ -1,4 +1,5 @@
-//! Executes operations on sandboxes of this node's own region: propose, then wait for the owner's report in the local replica.
+//! The handler for operations in this node's region. It proposes a command, then waits for the owner's report in the
+//! local replica.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use atoll_consensus::state::region::{
     Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
 };
 use atoll_mesh::dial::{ByteStream, Dial, DialError, IdleTimer};
-use atoll_ops::sandboxes::{self as ask, SandboxOp};
+use atoll_ops::regional::{self as ask};
 use atoll_ops::*;
 use tokio_util::sync::CancellationToken;
 
@@ -52,146 +53,12 @@ pub struct RegionHandler {
 }
 
 impl RegionHandler {
-    pub async fn perform(&self, caller: &Caller, op: SandboxOp) -> Result<OpResponse, OpError> {
-        Ok(match op {
-            SandboxOp::Create(ask::Create(create)) => {
-                ask::Create::reply(Box::pin(self.create(caller, create)).await?)
-            }
-            SandboxOp::Get(ask::Get { sandbox }) => ask::Get::reply(self.seen(caller, &sandbox).await?),
-            SandboxOp::List(ask::List(list)) => ask::List::reply(self.list(caller, list).await?),
-            SandboxOp::Order(ask::Order(list)) => ask::Order::reply(self.order(caller, &list).await?),
-            SandboxOp::Listed(ask::Listed { list, sandbox_ids }) => {
-                ask::Listed::reply(self.listed(caller, &list, &sandbox_ids).await?)
-            }
-            SandboxOp::KeptOrder(ask::KeptOrder { number }) => {
-                ask::KeptOrder::reply(self.kept_order(caller, number))
-            }
-            SandboxOp::Resize(resize) => ask::Resize::reply(self.resize(caller, resize).await?),
-            SandboxOp::Recover(ask::Recover { sandbox, skip_start }) => {
-                ask::Recover::reply(self.recover(caller, sandbox, skip_start).await?)
-            }
-            SandboxOp::Metrics(ask::Metrics { sandbox }) => {
-                ask::Metrics::reply(self.metrics(caller, &sandbox).await?)
-            }
-            SandboxOp::SetTtl(ask::SetTtl { sandbox, minutes }) => {
-                ask::SetTtl::reply(self.set_ttl(caller, sandbox, minutes).await?)
-            }
-            SandboxOp::Start(ask::Start { sandbox }) => ask::Start::reply(self.start(caller, sandbox).await?),
-            SandboxOp::Stop(ask::Stop { sandbox, force: _ }) => {
-                ask::Stop::reply(self.stop(caller, sandbox).await?)
-            }
-            SandboxOp::Delete(ask::Delete { sandbox }) => {
-                ask::Delete::reply(self.delete(caller, sandbox).await?)
-            }
-            SandboxOp::Pause(ask::Pause { sandbox }) => ask::Pause::reply(self.pause(caller, sandbox).await?),
-            SandboxOp::SetEgress(set) => ask::SetEgress::reply(self.set_egress(caller, set).await?),
-            SandboxOp::SetSecrets(set) => ask::SetSecrets::reply(self.set_secrets(caller, set).await?),
-            SandboxOp::SetLabels(set) => ask::SetLabels::reply(self.set_labels(caller, set).await?),
-            SandboxOp::SetPublic(set) => ask::SetPublic::reply(self.set_public(caller, set).await?),
-            SandboxOp::SetPublicPort(set) => {
-                ask::SetPublicPort::reply(self.set_public_port(caller, set).await?)
-            }
-            SandboxOp::SetIntervals(set) => ask::SetIntervals::reply(self.set_intervals(caller, set).await?),
-            SandboxOp::PreviewToken(ask::PreviewToken { sandbox, port }) => {
-                ask::PreviewToken::reply(self.preview_token(caller, &sandbox, port).await?)
-            }
-            SandboxOp::SignPreview(ask::SignPreview { sandbox, port, expires_in_s }) => {
-                ask::SignPreview::reply(self.sign_preview(caller, sandbox, port, expires_in_s).await?)
-            }
-            SandboxOp::ExpirePreview(ask::ExpirePreview { sandbox, port, token }) => {
-                ask::ExpirePreview::reply(self.expire_preview(caller, &sandbox, port, &token).await?)
-            }
-            SandboxOp::ExpirePreviews(ask::ExpirePreviews { sandbox }) => {
-                ask::ExpirePreviews::reply(self.expire_previews(caller, &sandbox).await?)
-            }
-            SandboxOp::EntrypointLogs(ask::EntrypointLogs { sandbox }) => {
-                ask::EntrypointLogs::reply(self.entrypoint_logs(caller, &sandbox).await?)
-            }
-            SandboxOp::SigningKey(ask::SigningKey { sandbox }) => {
-                ask::SigningKey::reply(self.signing_key(caller, &sandbox).await?)
-            }
-            SandboxOp::GrantAccess(grant) => ask::GrantAccess::reply(self.grant_access(caller, grant).await?),
-            SandboxOp::RotateSigningKey(ask::RotateSigningKey { sandbox }) => {
-                ask::RotateSigningKey::reply(self.rotate_signing_key(caller, &sandbox).await?)
-            }
-            SandboxOp::IssueSsh(ask::IssueSsh { sandbox, expires_in_minutes }) => {
-                ask::IssueSsh::reply(self.issue_ssh(caller, sandbox, expires_in_minutes).await?)
-            }
-            SandboxOp::RevokeSsh(ask::RevokeSsh { sandbox, token }) => {
-                ask::RevokeSsh::reply(self.revoke_ssh(caller, sandbox, token.as_deref()).await?)
-            }
-            SandboxOp::ValidateSsh(ask::ValidateSsh { token }) => {
-                ask::ValidateSsh::reply(self.validate_ssh(caller, &token).await?)
-            }
-            SandboxOp::Touch(ask::Touch { sandbox }) => ask::Touch::reply(self.touch(caller, sandbox).await?),
-            SandboxOp::Snapshot(ask::Snapshot { sandbox, name, memory }) => {
-                ask::Snapshot::reply(self.snapshot_of(caller, &sandbox, name, memory).await?)
-            }
-            SandboxOp::Fork(fork) => ask::Fork::reply(self.fork(caller, fork).await?),
-            SandboxOp::Forks(ask::Forks { sandbox }) => {
-                ask::Forks::reply(self.forks(caller, &sandbox).await?)
-            }
-            SandboxOp::Ancestors(ask::Ancestors { sandbox }) => {
-                ask::Ancestors::reply(self.ancestors(caller, &sandbox).await?)
-            }
-            SandboxOp::CreateVolume(create) => {
-                ask::CreateVolume::reply(self.create_volume(caller, create).await?)
-            }
-            SandboxOp::Volume(ask::Volume { volume }) => {
-                ask::Volume::reply(self.volume(caller, &volume).await?)
-            }
-            SandboxOp::UsersOfBucket(ask::UsersOfBucket { bucket_id }) => {
-                ask::UsersOfBucket::reply(self.users_of_bucket(caller, bucket_id).await?)
-            }
-            SandboxOp::CreateBucket(_) | SandboxOp::FindVolume(_) | SandboxOp::ListVolumes(_) => {
-                return Err(OpError::Internal("the node that is asked carries this out".into()));
-            }
-            SandboxOp::VolumesOfRegion(ask::VolumesOfRegion {}) => {
-                ask::VolumesOfRegion::reply(self.volumes(caller).await?)
-            }
-            SandboxOp::DeleteVolume(ask::DeleteVolume { volume }) => {
-                ask::DeleteVolume::reply(self.delete_volume(caller, &volume).await?)
-            }
-            SandboxOp::Usage(ask::Usage { organization_id }) => {
-                ask::Usage::reply(self.usage(caller, organization_id).await?)
-            }
-            SandboxOp::UsageOfRegion(ask::UsageOfRegion { organization_id }) => {
-                ask::UsageOfRegion::reply(self.usage(caller, organization_id).await?)
-            }
-            SandboxOp::UseOfSandbox(wanted) => {
-                ask::UseOfSandbox::reply(self.use_of_sandbox(caller, wanted).await?)
-            }
-            SandboxOp::UseBySandbox(ask::UseBySandbox { organization_id, from_ms, until_ms })
-            | SandboxOp::UseBySandboxInRegion(ask::UseBySandboxInRegion {
-                organization_id,
-                from_ms,
-                until_ms,
-            }) => {
-                let used = self.use_by_sandbox(caller, organization_id, from_ms, until_ms).await?;
-                ask::UseBySandboxInRegion::reply(used)
-            }
-            SandboxOp::WatchInRegion(ask::WatchInRegion { organization_id }) => {
-                ask::WatchInRegion::reply(self.watch(caller, organization_id).await?)
-            }
-            SandboxOp::MessagesOfRegion(ask::MessagesOfRegion { organization_id, filter, limit }) => {
-                ask::MessagesOfRegion::reply(self.messages(caller, organization_id, filter, limit).await?)
-            }
-            SandboxOp::ResendInRegion(resend) => {
-                ask::ResendInRegion::reply(self.resend(caller, resend).await?)
-            }
-            SandboxOp::Audit(ask::Audit(query)) | SandboxOp::AuditOfNode(ask::AuditOfNode(query)) => {
-                ask::AuditOfNode::reply(self.audit.search(query).await)
-            }
-            SandboxOp::SetQuota(set) => ask::SetQuota::reply(self.set_quota(caller, set).await?),
-            SandboxOp::Save(ask::Save { sandbox }) => ask::Save::reply(self.save(caller, &sandbox).await?),
-            SandboxOp::Archive(ask::Archive { sandbox }) => {
-                ask::Archive::reply(self.archive(caller, &sandbox).await?)
-            }
-        })
-    }
-
     /// The command repeats the fields that are omitted here, so the record must be current.
-    async fn set_egress(&self, caller: &Caller, set: ask::SetEgress) -> Result<SandboxView, OpError> {
+    pub(crate) async fn set_egress(
+        &self,
+        caller: &Caller,
+        set: ask::SetEgress,
+    ) -> Result<SandboxView, OpError> {
         let ask::SetEgress { sandbox, block_all, networks, domains, proxy } = set;
         let view = self.found(caller, &sandbox).await?;
         let sandbox_id = view.sandbox_id;
@@ -203,7 +70,11 @@ impl RegionHandler {
         self.find(caller, &sandbox_id.into())
     }
 
-    async fn set_labels(&self, caller: &Caller, set: ask::SetLabels) -> Result<SandboxView, OpError> {
+    pub(crate) async fn set_labels(
+        &self,
+        caller: &Caller,
+        set: ask::SetLabels,
+    ) -> Result<SandboxView, OpError> {
         let ask::SetLabels { sandbox, labels } = set;
         let asked = Isolation::of_labels(&labels).map_err(OpError::BadRequest)?;
         let view = self.found_to_change(caller, &sandbox).await?;
@@ -221,13 +92,17 @@ impl RegionHandler {
         self.find(caller, &sandbox_id.into())
     }
 
-    async fn set_public(&self, caller: &Caller, set: ask::SetPublic) -> Result<SandboxView, OpError> {
+    pub(crate) async fn set_public(
+        &self,
+        caller: &Caller,
+        set: ask::SetPublic,
+    ) -> Result<SandboxView, OpError> {
         let ask::SetPublic { sandbox, public } = set;
         let command = |sandbox_id, _: &_| RegionCommand::SetPublic { sandbox_id, public, now_ms: now_ms() };
         self.change(caller, sandbox, command).await
     }
 
-    async fn set_public_port(
+    pub(crate) async fn set_public_port(
         &self,
         caller: &Caller,
         set: ask::SetPublicPort,
@@ -239,7 +114,11 @@ impl RegionHandler {
         self.change(caller, sandbox, command).await
     }
 
-    async fn set_intervals(&self, caller: &Caller, set: ask::SetIntervals) -> Result<SandboxView, OpError> {
+    pub(crate) async fn set_intervals(
+        &self,
+        caller: &Caller,
+        set: ask::SetIntervals,
+    ) -> Result<SandboxView, OpError> {
         // The command repeats the other intervals, so they must be current.
         self.linearize().await?;
         let ask::SetIntervals { sandbox, change } = set;
@@ -264,7 +143,7 @@ impl RegionHandler {
     }
 
     /// Also opens a connection, as only that resets the idle timer, which the owner keeps.
-    async fn touch(&self, caller: &Caller, sandbox: SandboxReference) -> Result<(), OpError> {
+    pub(crate) async fn touch(&self, caller: &Caller, sandbox: SandboxReference) -> Result<(), OpError> {
         let view = self.found(caller, &sandbox).await?;
         self.activity.touch_for_all(view.sandbox_id).await;
         self.daemon(caller, &view.record.facts_of(view.sandbox_id), IdleTimer::Reset).await.map(drop)

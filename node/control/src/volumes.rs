@@ -14,7 +14,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::place::{Needs, can_take};
 use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, Tie};
-use atoll_ops::sandboxes::{CreateVolume, Volume, VolumesOfRegion};
+use atoll_ops::regional::{CreateVolume, Volume, VolumesOfRegion};
 use atoll_ops::spec::spec_of_default;
 use atoll_ops::volume_names::{PREFIX, volume_name};
 use atoll_ops::*;

@@ -12,7 +12,7 @@ use atoll_consensus::replicated::HasOutbox;
 use atoll_consensus::state::cluster::{ClusterCommand, WebhookCommand};
 use atoll_consensus::state::outbox::{Message, Next, OutboxCommand};
 use atoll_consensus::state::region::RegionCommand;
-use atoll_ops::sandboxes::{MessagesOfRegion, ResendInRegion, WatchInRegion};
+use atoll_ops::regional::{MessagesOfRegion, ResendInRegion, WatchInRegion};
 use atoll_ops::webhooks::{self as ask, WebhookOp};
 use atoll_ops::*;
 use futures_util::future::join_all;

@@ -108,7 +108,7 @@ pub mod callers;
 pub mod catalogue;
 pub mod cluster;
 pub mod members;
-pub mod sandboxes;
+pub mod regional;
 pub mod spec;
 pub mod volume_names;
 pub mod webhooks;
@@ -116,7 +116,7 @@ pub mod webhooks;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "one is moved a few times per request")]
 pub enum Op {
-    Sandbox(sandboxes::SandboxOp),
+    Region(regional::RegionOp),
     Catalogue(catalogue::CatalogueOp),
     Cluster(cluster::ClusterOp),
     Member(members::MemberOp),
@@ -126,7 +126,7 @@ pub enum Op {
 impl Op {
     pub fn name(&self) -> &'static str {
         match self {
-            Op::Sandbox(op) => op.name(),
+            Op::Region(op) => op.name(),
             Op::Catalogue(op) => op.name(),
             Op::Cluster(op) => op.name(),
             Op::Member(op) => op.name(),

@@ -49,7 +49,9 @@ use atoll_ops::catalogue::{self, CatalogueOp};
 use atoll_ops::cluster::{self, ClusterOp};
 use atoll_ops::members::{self, MemberOp};
 use atoll_ops::public_state::public_state;
-use atoll_ops::sandboxes::{self, SandboxOp};
+use atoll_ops::regional::{
+    self, AccessOp, AuditOp, DiskOp, ListOp, OutboxOp, RegionOp, SandboxOp, SettingsOp, UsageOp, VolumeOp,
+};
 use atoll_ops::webhooks::{self as hooks, WebhookOp};
 use atoll_ops::*;
 use atoll_store::build_logs::Reading;

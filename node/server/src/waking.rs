@@ -9,7 +9,7 @@ use atoll_api::access::{AuthorizedSandbox, Caller, SandboxFacts};
 use atoll_api::ids::{RequestId, SandboxId, UserId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, Directory, IdleTimer};
-use atoll_ops::sandboxes::{Get, Start};
+use atoll_ops::regional::{Get, Start};
 use atoll_ops::{Ask, Control, OpError};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};

@@ -11,7 +11,7 @@ use atoll_consensus::group::ClusterGroup;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamError, StreamHeader, read_message, write_message};
-use atoll_ops::sandboxes::SandboxOp;
+use atoll_ops::regional::RegionOp;
 use atoll_ops::{OP_DEADLINE_MS, OpError, OpResponse};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 pub struct ForwardRequest {
     pub caller: Caller,
     #[serde(rename = "verb")]
-    pub op: SandboxOp,
+    pub op: RegionOp,
 }
 
 pub type ForwardAnswer = Result<OpResponse, OpError>;
@@ -44,7 +44,7 @@ impl Forwarder {
         region: &'a RegionName,
         caller: &'a Caller,
         request_id: &'a RequestId,
-        op: SandboxOp,
+        op: RegionOp,
     ) -> BoxFuture<'a, ForwardAnswer> {
         Box::pin(async move {
             let span = info_span!(target: SPANS, "forward", "otel.kind" = "client", "atoll.region" = %region);
@@ -73,7 +73,7 @@ impl Forwarder {
         node_id: NodeId,
         caller: &'a Caller,
         request_id: &'a RequestId,
-        op: SandboxOp,
+        op: RegionOp,
     ) -> BoxFuture<'a, Option<ForwardAnswer>> {
         Box::pin(async move {
             let request = ForwardRequest { caller: caller.clone(), op };
@@ -133,4 +133,24 @@ async fn ask<Q: Serialize, A: serde::de::DeserializeOwned>(
     write_message(stream, request).await?;
     stream.shutdown().await?;
     read_message(stream, bytes_max).await
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::wire;
+    use atoll_ops::regional::KeptOrder;
+
+    use super::*;
+
+    #[test]
+    fn a_forwarded_request_keeps_its_released_encoding() {
+        let released = "82a663616c6c657284af6f7267616e697a6174696f6e5f6964c41000000000000000000000000000000000a7\
+             757365725f6964c41000000000000000000000000000000000a86b65795f6e616d65a66e6f626f6479ab7065\
+             726d697373696f6e7390a47665726281a94b6570744f7264657281a66e756d62657207";
+        let request = ForwardRequest { caller: Caller::nobody(), op: KeptOrder { number: 7 }.into() };
+
+        assert_eq!(hex::encode(wire::encode(&request).unwrap()), released);
+        let decoded: ForwardRequest = wire::decode(&hex::decode(released).unwrap()).unwrap();
+        assert_eq!((decoded.caller, decoded.op), (request.caller, request.op));
+    }
 }

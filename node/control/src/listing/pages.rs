@@ -12,7 +12,7 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
 use atoll_api::wire;
 use atoll_consensus::Feature;
-use atoll_ops::sandboxes::{self as ask, SandboxOp};
+use atoll_ops::regional::{self as ask, RegionOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
 
@@ -191,7 +191,7 @@ impl ControlPlane {
     }
 
     /// Asks all the regions at once. Returns their answers, and the regions that did not answer.
-    async fn ask_regions<A: Ask + Into<SandboxOp>>(
+    async fn ask_regions<A: Ask + Into<RegionOp>>(
         &self,
         caller: &Caller,
         request_id: &RequestId,

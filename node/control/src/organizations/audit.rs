@@ -5,7 +5,7 @@ use atoll_api::ids::{NodeId, RequestId};
 use atoll_consensus::Feature;
 use atoll_ops::audit::{AuditPage, AuditQuery};
 use atoll_ops::callers::may_administer;
-use atoll_ops::sandboxes::AuditOfNode;
+use atoll_ops::regional::AuditOfNode;
 use atoll_ops::{Ask, OpError};
 use futures_util::future::join_all;
 

@@ -5,7 +5,7 @@ use atoll_api::ids::{OrganizationId, RequestId};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::region::Span;
-use atoll_ops::sandboxes::{UseBySandbox, UseBySandboxInRegion, UseOfSandbox};
+use atoll_ops::regional::{UseBySandbox, UseBySandboxInRegion, UseOfSandbox};
 use atoll_ops::*;
 use futures_util::future::join_all;
 

@@ -7,7 +7,7 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::ClusterCommand;
 use atoll_consensus::state::region::{Quota, RegionCommand};
 use atoll_ops::callers::may_administer;
-use atoll_ops::sandboxes::{SetQuota, UsageOfRegion};
+use atoll_ops::regional::{SetQuota, UsageOfRegion};
 use atoll_ops::*;
 use futures_util::future::join_all;
 

@@ -11,7 +11,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, ClusterRejection, SecretRecord};
 use atoll_consensus::state::region::RegionCommand;
-use atoll_ops::sandboxes::SetSecrets;
+use atoll_ops::regional::SetSecrets;
 use atoll_ops::{OpError, Password, SandboxView, SecretSpec};
 use uuid::Uuid;
 

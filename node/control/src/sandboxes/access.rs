@@ -8,7 +8,7 @@ use atoll_cluster::membership::trust::signing_secret;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::region::{Issuer, RegionCommand};
-use atoll_ops::sandboxes as ask;
+use atoll_ops::regional as ask;
 use atoll_ops::*;
 
 use crate::region::{RegionHandler, bad_request};

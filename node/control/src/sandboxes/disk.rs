@@ -12,7 +12,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::place::Needs;
 use atoll_consensus::state::region::{Disk, Intervals, MemoryWish, NewSandbox, RegionCommand, SandboxRecord};
-use atoll_ops::{OpError, SandboxReference, SandboxView, sandboxes as ask};
+use atoll_ops::{OpError, SandboxReference, SandboxView, regional as ask};
 use tracing::info;
 
 use crate::plane::not_found;

@@ -4,7 +4,7 @@ use atoll_api::access::Caller;
 use atoll_api::ids::{RegionName, RequestId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::Feature;
-use atoll_ops::sandboxes::Get;
+use atoll_ops::regional::Get;
 use atoll_ops::*;
 
 use crate::organizations::default_region;

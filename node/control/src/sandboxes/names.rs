@@ -11,7 +11,7 @@ use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::state::cluster::{ClusterCommand, ClusterOutcome, NameReservation};
 use atoll_consensus::state::region::CreateRequest;
-use atoll_ops::sandboxes::{self as ask, SandboxOp};
+use atoll_ops::regional::{self as ask, DiskOp, RegionOp, SandboxOp};
 use atoll_ops::*;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -33,7 +33,7 @@ impl ControlPlane {
         region: &RegionName,
         caller: &Caller,
         request_id: &RequestId,
-        op: SandboxOp,
+        op: RegionOp,
     ) -> Result<OpResponse, OpError> {
         let others: Vec<RegionName> = self.cluster.read(|state| {
             let has_nodes = |other: &&RegionName| state.nodes.values().any(|node| node.region == **other);
@@ -141,10 +141,12 @@ impl ControlPlane {
     }
 }
 
-fn new_name(op: &SandboxOp) -> Option<(String, Option<CreateRequest>)> {
+fn new_name(op: &RegionOp) -> Option<(String, Option<CreateRequest>)> {
     match op {
-        SandboxOp::Create(ask::Create(create)) => Some((create.name.clone()?, create.request)),
-        SandboxOp::Fork(fork) => Some((fork.name.clone()?, fork.request)),
+        RegionOp::Sandbox(SandboxOp::Create(ask::Create(create))) => {
+            Some((create.name.clone()?, create.request))
+        }
+        RegionOp::Disk(DiskOp::Fork(fork)) => Some((fork.name.clone()?, fork.request)),
         _ => None,
     }
 }

@@ -9,7 +9,7 @@ use atoll_consensus::Feature;
 use atoll_consensus::state::region::{NodeUsage, RegionCommand};
 use atoll_mesh::dial::{ByteStream, IdleTimer};
 use atoll_ops::public_state::is_recoverable;
-use atoll_ops::sandboxes::Resize;
+use atoll_ops::regional::Resize;
 use atoll_ops::{Metrics, OpError, SandboxReference, SandboxView};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tracing::info;

@@ -18,7 +18,7 @@ use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{BucketRecord, ClusterCommand, ClusterOutcome};
 use atoll_consensus::state::region::{RegionRejection, some_of};
-use atoll_ops::sandboxes::{DeleteVolume, UsersOfBucket, Volume};
+use atoll_ops::regional::{DeleteVolume, UsersOfBucket, Volume};
 use atoll_ops::*;
 use futures_util::future::join_all;
 use tracing::info;

@@ -96,7 +96,7 @@ async fn a_snapshot_is_shown_as_it_is() {
 async fn the_log_of_a_build_is_read_as_far_as_it_is_or_followed() {
     let build = || OpResponse::Sandbox(Box::new(unbuilt(Phase::Pending, BuildProgress::Building)));
     let world = World::new().answering(move |op| match op {
-        Op::Sandbox(SandboxOp::Get(_)) => Ok(build()),
+        Op::Region(RegionOp::Sandbox(SandboxOp::Get(_))) => Ok(build()),
         op => healthy(op),
     });
     let url = world.ask("GET", &format!("/api/sandbox/{NAME}/build-logs-url"), Value::Null).await.body;

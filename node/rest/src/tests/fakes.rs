@@ -17,7 +17,7 @@ impl Control for FakeControl {
     async fn perform(&self, caller: &Caller, request_id: &RequestId, op: Op) -> Result<OpResponse, OpError> {
         assert!(caller.is_nobody() || caller.organization_id == organization_id());
         self.asked.lock().unwrap().push((request_id.clone(), op.clone()));
-        if matches!(op, Op::Sandbox(SandboxOp::Start(_))) {
+        if matches!(op, Op::Region(RegionOp::Sandbox(SandboxOp::Start(_)))) {
             self.gate.notified().await;
         }
         (self.script.lock().unwrap())(&op)
@@ -27,7 +27,7 @@ impl Control for FakeControl {
 /// What a healthy system says.
 pub fn healthy(op: &Op) -> Result<OpResponse, OpError> {
     match op {
-        Op::Sandbox(op) => healthy_sandboxes(op),
+        Op::Region(op) => healthy_sandboxes(op),
         Op::Catalogue(op) => Ok(healthy_catalogue(op)),
         Op::Cluster(op) => Ok(healthy_cluster(op)),
         Op::Member(op) => Ok(healthy_members(op)),
@@ -35,7 +35,7 @@ pub fn healthy(op: &Op) -> Result<OpResponse, OpError> {
     }
 }
 
-pub fn healthy_sandboxes(op: &SandboxOp) -> Result<OpResponse, OpError> {
+pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
     let sandbox = |change: &dyn Fn(&mut SandboxRecord)| {
         let mut view = view();
         change(&mut view.record);
@@ -44,104 +44,123 @@ pub fn healthy_sandboxes(op: &SandboxOp) -> Result<OpResponse, OpError> {
     let access = |port| PreviewAccess { sandbox_id: sandbox_id(), port, token: "p".repeat(32) };
     let signed = |port| SignedPreview { sandbox_id: sandbox_id(), port, token: "s".repeat(16) };
     match op {
-        SandboxOp::Get(sandboxes::Get { sandbox: SandboxReference::Name(name) }) if name != NAME => {
-            Err(OpError::NotFound("sandbox not found".into()))
-        }
-        SandboxOp::Stop(_) => sandbox(&|record| {
-            record.desired = Desired::Stopped;
-            record.phase = Phase::Stopped;
-        }),
-        SandboxOp::Delete(_) => sandbox(&|record| record.desired = Desired::Deleted),
-        SandboxOp::Pause(_) => sandbox(&|record| {
-            record.desired = Desired::Paused;
-            record.phase = Phase::Paused;
-        }),
-        SandboxOp::SetLabels(set) => sandbox(&|record| record.labels = set.labels.clone()),
-        SandboxOp::SetPublic(set) => sandbox(&|record| record.public = set.public),
-        SandboxOp::SetPublicPort(set) => {
-            sandbox(&|record| record.public_ports.extend(Some(set.port).filter(|_| set.public)))
-        }
-        SandboxOp::GrantAccess(_) => Ok(OpResponse::SigningKey(Password("sbx_a.b".into()))),
-        SandboxOp::Archive(_) => sandbox(&|record| {
-            (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
-            record.disk = Disk::Checkpoint(checkpoint());
-        }),
-        SandboxOp::Fork(fork) => sandbox(&|record| {
-            record.name = fork.name.clone().unwrap_or_else(|| NAME.to_owned());
-            record.parent = Some(sandbox_id());
-        }),
-        SandboxOp::Snapshot(_) => sandbox(&|record| {
-            let purpose = CapturePurpose::Snapshot {
-                id: uuid::Uuid::nil(),
-                name: "s".into(),
-                memory: Default::default(),
-            };
-            record.captures.insert(1, purpose);
-        }),
-        SandboxOp::Forks(_) | SandboxOp::Ancestors(_) => Ok(OpResponse::Sandboxes(vec![view()])),
-        SandboxOp::CreateVolume(_) | SandboxOp::Volume(_) => Ok(OpResponse::Volume(Box::new(volume()))),
-        SandboxOp::FindVolume(_) => Ok(OpResponse::AnyVolume(Box::new(AnyVolume::Disk(volume())))),
-        SandboxOp::CreateBucket(_) => Ok(OpResponse::AnyVolume(Box::new(bucket()))),
-        SandboxOp::ListVolumes(_) => Ok(OpResponse::AnyVolumes(vec![AnyVolume::Disk(volume()), bucket()])),
-        SandboxOp::Create(_)
-        | SandboxOp::Get(_)
-        | SandboxOp::Save(_)
-        | SandboxOp::Start(_)
-        | SandboxOp::Resize(_)
-        | SandboxOp::Recover(_)
-        | SandboxOp::SetTtl(_)
-        | SandboxOp::SetIntervals(_)
-        | SandboxOp::SetEgress(_)
-        | SandboxOp::SetSecrets(_)
-        | SandboxOp::RevokeSsh(_) => sandbox(&|_| {}),
-        SandboxOp::List(_) => Ok(OpResponse::Page(SandboxPage {
-            items: vec![view()],
-            next_cursor: None,
-            unreachable_regions: vec!["us".parse().unwrap(), "ap".parse().unwrap()],
-            total: None,
-        })),
-        SandboxOp::EntrypointLogs(_) => Ok(OpResponse::Metrics(Metrics(Some("\"said\"".into())))),
-        SandboxOp::Metrics(_) => {
-            Ok(OpResponse::Metrics(Metrics(Some(r#"{"cpuCount": 2, "memUsed": 5}"#.into()))))
-        }
-        SandboxOp::Order(_)
-        | SandboxOp::Listed(_)
-        | SandboxOp::KeptOrder(_)
-        | SandboxOp::UsageOfRegion(_)
-        | SandboxOp::UseBySandboxInRegion(_)
-        | SandboxOp::AuditOfNode(_)
-        | SandboxOp::WatchInRegion(_)
-        | SandboxOp::MessagesOfRegion(_)
-        | SandboxOp::ResendInRegion(_)
-        | SandboxOp::UsersOfBucket(_)
-        | SandboxOp::VolumesOfRegion(_) => Err(OpError::Internal("no handler calls this operation".into())),
-        SandboxOp::Audit(_) => {
-            Ok(OpResponse::Audit(AuditPage { entries: vec![change(2), change(1)], total: 5 }))
-        }
-        SandboxOp::Usage(_) | SandboxOp::SetQuota(_) => Ok(OpResponse::Usage(vec![usage()])),
-        SandboxOp::UseOfSandbox(_) => Ok(OpResponse::Spans(vec![span()])),
-        SandboxOp::UseBySandbox(_) => {
-            let most = vec![(sandbox_id(), span())];
-            Ok(OpResponse::ItemizedUse(Box::new(ItemizedUse { count: 1, total: Some(span()), most })))
-        }
-        SandboxOp::PreviewToken(ask) => Ok(OpResponse::PreviewToken(access(ask.port))),
-        SandboxOp::SignPreview(ask) => Ok(OpResponse::SignedPreview(signed(ask.port))),
-        SandboxOp::SigningKey(_) => Ok(OpResponse::SigningKey(Password("k".repeat(64)))),
-        SandboxOp::RotateSigningKey(_) => Ok(OpResponse::SigningKey(Password("n".repeat(64)))),
-        SandboxOp::IssueSsh(_) => Ok(OpResponse::SshAccess(SshAccess {
-            id: uuid::Uuid::from_u128(9),
-            sandbox_id: sandbox_id(),
-            token: "t".repeat(32),
-            created_at_ms: NOW_MS,
-            expires_at_ms: NOW_MS + 60_000,
-        })),
-        SandboxOp::ValidateSsh(ask) => Ok(OpResponse::SshValidity(SshValidity {
-            sandbox_id: ask.token.starts_with('t').then(sandbox_id),
-        })),
-        SandboxOp::Touch(_)
-        | SandboxOp::ExpirePreview(_)
-        | SandboxOp::ExpirePreviews(_)
-        | SandboxOp::DeleteVolume(_) => Ok(OpResponse::Done),
+        RegionOp::Sandbox(op) => match op {
+            SandboxOp::Get(regional::Get { sandbox: SandboxReference::Name(name) }) if name != NAME => {
+                Err(OpError::NotFound("sandbox not found".into()))
+            }
+            SandboxOp::Stop(_) => sandbox(&|record| {
+                record.desired = Desired::Stopped;
+                record.phase = Phase::Stopped;
+            }),
+            SandboxOp::Delete(_) => sandbox(&|record| record.desired = Desired::Deleted),
+            SandboxOp::Pause(_) => sandbox(&|record| {
+                record.desired = Desired::Paused;
+                record.phase = Phase::Paused;
+            }),
+            SandboxOp::Create(_)
+            | SandboxOp::Get(_)
+            | SandboxOp::Start(_)
+            | SandboxOp::Resize(_)
+            | SandboxOp::Recover(_) => sandbox(&|_| {}),
+            SandboxOp::EntrypointLogs(_) => Ok(OpResponse::Metrics(Metrics(Some("\"said\"".into())))),
+            SandboxOp::Metrics(_) => {
+                Ok(OpResponse::Metrics(Metrics(Some(r#"{"cpuCount": 2, "memUsed": 5}"#.into()))))
+            }
+            SandboxOp::Touch(_) => Ok(OpResponse::Done),
+        },
+        RegionOp::Settings(op) => match op {
+            SettingsOp::SetLabels(set) => sandbox(&|record| record.labels = set.labels.clone()),
+            SettingsOp::SetPublic(set) => sandbox(&|record| record.public = set.public),
+            SettingsOp::SetPublicPort(set) => {
+                sandbox(&|record| record.public_ports.extend(Some(set.port).filter(|_| set.public)))
+            }
+            SettingsOp::SetTtl(_)
+            | SettingsOp::SetIntervals(_)
+            | SettingsOp::SetEgress(_)
+            | SettingsOp::SetSecrets(_) => sandbox(&|_| {}),
+        },
+        RegionOp::Access(op) => match op {
+            AccessOp::GrantAccess(_) => Ok(OpResponse::SigningKey(Password("sbx_a.b".into()))),
+            AccessOp::RevokeSsh(_) => sandbox(&|_| {}),
+            AccessOp::PreviewToken(ask) => Ok(OpResponse::PreviewToken(access(ask.port))),
+            AccessOp::SignPreview(ask) => Ok(OpResponse::SignedPreview(signed(ask.port))),
+            AccessOp::SigningKey(_) => Ok(OpResponse::SigningKey(Password("k".repeat(64)))),
+            AccessOp::RotateSigningKey(_) => Ok(OpResponse::SigningKey(Password("n".repeat(64)))),
+            AccessOp::IssueSsh(_) => Ok(OpResponse::SshAccess(SshAccess {
+                id: uuid::Uuid::from_u128(9),
+                sandbox_id: sandbox_id(),
+                token: "t".repeat(32),
+                created_at_ms: NOW_MS,
+                expires_at_ms: NOW_MS + 60_000,
+            })),
+            AccessOp::ValidateSsh(ask) => Ok(OpResponse::SshValidity(SshValidity {
+                sandbox_id: ask.token.starts_with('t').then(sandbox_id),
+            })),
+            AccessOp::ExpirePreview(_) | AccessOp::ExpirePreviews(_) => Ok(OpResponse::Done),
+        },
+        RegionOp::Disk(op) => match op {
+            DiskOp::Archive(_) => sandbox(&|record| {
+                (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
+                record.disk = Disk::Checkpoint(checkpoint());
+            }),
+            DiskOp::Fork(fork) => sandbox(&|record| {
+                record.name = fork.name.clone().unwrap_or_else(|| NAME.to_owned());
+                record.parent = Some(sandbox_id());
+            }),
+            DiskOp::Snapshot(_) => sandbox(&|record| {
+                let purpose = CapturePurpose::Snapshot {
+                    id: uuid::Uuid::nil(),
+                    name: "s".into(),
+                    memory: Default::default(),
+                };
+                record.captures.insert(1, purpose);
+            }),
+            DiskOp::Forks(_) | DiskOp::Ancestors(_) => Ok(OpResponse::Sandboxes(vec![view()])),
+            DiskOp::Save(_) => sandbox(&|_| {}),
+        },
+        RegionOp::List(op) => match op {
+            ListOp::List(_) => Ok(OpResponse::Page(SandboxPage {
+                items: vec![view()],
+                next_cursor: None,
+                unreachable_regions: vec!["us".parse().unwrap(), "ap".parse().unwrap()],
+                total: None,
+            })),
+            ListOp::Order(_) | ListOp::Listed(_) | ListOp::KeptOrder(_) => {
+                Err(OpError::Internal("no handler calls this operation".into()))
+            }
+        },
+        RegionOp::Volume(op) => match op {
+            VolumeOp::CreateVolume(_) | VolumeOp::Volume(_) => Ok(OpResponse::Volume(Box::new(volume()))),
+            VolumeOp::FindVolume(_) => Ok(OpResponse::AnyVolume(Box::new(AnyVolume::Disk(volume())))),
+            VolumeOp::CreateBucket(_) => Ok(OpResponse::AnyVolume(Box::new(bucket()))),
+            VolumeOp::ListVolumes(_) => Ok(OpResponse::AnyVolumes(vec![AnyVolume::Disk(volume()), bucket()])),
+            VolumeOp::UsersOfBucket(_) | VolumeOp::VolumesOfRegion(_) => {
+                Err(OpError::Internal("no handler calls this operation".into()))
+            }
+            VolumeOp::DeleteVolume(_) => Ok(OpResponse::Done),
+        },
+        RegionOp::Usage(op) => match op {
+            UsageOp::UsageOfRegion(_) | UsageOp::UseBySandboxInRegion(_) => {
+                Err(OpError::Internal("no handler calls this operation".into()))
+            }
+            UsageOp::Usage(_) | UsageOp::SetQuota(_) => Ok(OpResponse::Usage(vec![usage()])),
+            UsageOp::UseOfSandbox(_) => Ok(OpResponse::Spans(vec![span()])),
+            UsageOp::UseBySandbox(_) => {
+                let most = vec![(sandbox_id(), span())];
+                Ok(OpResponse::ItemizedUse(Box::new(ItemizedUse { count: 1, total: Some(span()), most })))
+            }
+        },
+        RegionOp::Audit(op) => match op {
+            AuditOp::AuditOfNode(_) => Err(OpError::Internal("no handler calls this operation".into())),
+            AuditOp::Audit(_) => {
+                Ok(OpResponse::Audit(AuditPage { entries: vec![change(2), change(1)], total: 5 }))
+            }
+        },
+        RegionOp::Outbox(op) => match op {
+            OutboxOp::WatchInRegion(_) | OutboxOp::MessagesOfRegion(_) | OutboxOp::ResendInRegion(_) => {
+                Err(OpError::Internal("no handler calls this operation".into()))
+            }
+        },
     }
 }
 

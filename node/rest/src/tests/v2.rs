@@ -162,7 +162,7 @@ async fn the_same_create_once_more_is_told_from_another_with_its_key() {
     let world = World::new().answering({
         let first = first.clone();
         move |op| match op {
-            Op::Sandbox(SandboxOp::Create(sandboxes::Create(create))) => {
+            Op::Region(RegionOp::Sandbox(SandboxOp::Create(regional::Create(create)))) => {
                 let mut view = view();
                 view.record.request = Some(*first.lock().unwrap().get_or_insert(create.request.unwrap()));
                 Ok(OpResponse::Sandbox(Box::new(view)))

@@ -12,7 +12,7 @@ use atoll_api_rest::{
 use atoll_common::clock::now_ms;
 use atoll_consensus::state::cluster::UserRecord;
 use atoll_ops::audit::{AuditEntry, AuditQuery, actor, client_of};
-use atoll_ops::sandboxes::Audit;
+use atoll_ops::regional::Audit;
 use axum::Json;
 use axum::extract::State;
 use http::{HeaderMap, Method};

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use atoll_api_rest::{BuildLogsUrl, ErrorBody};
 use atoll_consensus::state::cluster::{SnapshotKey, SnapshotSource};
-use atoll_ops::{catalogue, sandboxes};
+use atoll_ops::{catalogue, regional};
 use atoll_store::build_logs::Reading;
 use axum::Json;
 use axum::body::Body;
@@ -79,7 +79,7 @@ pub(crate) async fn of_snapshot(
 }
 
 async fn build_of_sandbox(requester: &Requester, path: &Segments) -> Result<(String, SnapshotKey), ApiError> {
-    let view = requester.ask(sandboxes::Get { sandbox: path.sandbox()? }).await?;
+    let view = requester.ask(regional::Get { sandbox: path.sandbox()? }).await?;
     let id = view.sandbox_id.to_string();
     let Some(build) = view.build else {
         return Err(ApiError::NotFound(format!(

@@ -1,7 +1,7 @@
 //! Operations on a sandbox's disk: snapshots, forks, archives.
 
 use atoll_api_rest::{CreateSandboxSnapshot, ErrorBody, ForkSandbox, Sandbox};
-use atoll_ops::sandboxes as ask;
+use atoll_ops::regional as ask;
 use axum::Json;
 
 use super::create::{given, sandbox_name};

@@ -4,7 +4,7 @@ use atoll_api::access::is_ours;
 use atoll_api_rest::{Domain, ErrorBody, PointDomain};
 use atoll_certs::public_tls::PublicName;
 use atoll_consensus::state::cluster::{DomainRecord, is_within};
-use atoll_ops::{SandboxReference, cluster as ask, sandboxes};
+use atoll_ops::{SandboxReference, cluster as ask, regional};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
@@ -48,7 +48,7 @@ pub(crate) async fn point(
     if port == 0 || is_ours(port) {
         return Err(ApiError::Invalid(format!("port must be that of a program of yours, not {port}")));
     }
-    let view = requester.ask(sandboxes::Get { sandbox: SandboxReference::parse(&sandbox) }).await?;
+    let view = requester.ask(regional::Get { sandbox: SandboxReference::parse(&sandbox) }).await?;
     requester.ask(ask::PointDomain { name, sandbox_id: view.sandbox_id, port }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

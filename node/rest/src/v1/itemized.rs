@@ -3,7 +3,7 @@
 use atoll_api::ids::SandboxId;
 use atoll_api_rest::{AggregatedUsage, ErrorBody, SandboxUsage, Timestamp, UsagePeriod};
 use atoll_consensus::state::region::{Span, Used};
-use atoll_ops::sandboxes as ask;
+use atoll_ops::regional as ask;
 use axum::Json;
 
 use super::organizations::named;

@@ -2,7 +2,7 @@
 
 use atoll_api::isolation::Isolation;
 use atoll_api_rest::{ErrorBody, ListSandboxesResponse, PaginatedSandboxes, SandboxState};
-use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, sandboxes as ask};
+use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, regional as ask};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 

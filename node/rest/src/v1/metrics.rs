@@ -2,7 +2,7 @@
 
 use atoll_api_rest::{ErrorBody, MetricDataPoint, MetricSeries, MetricsResponse, Timestamp};
 use atoll_common::clock::now_ms;
-use atoll_ops::{Metrics, sandboxes as ask};
+use atoll_ops::{Metrics, regional as ask};
 use axum::Json;
 use serde_json::Value;
 

@@ -7,7 +7,7 @@ use atoll_api_rest::{
 use atoll_consensus::state::cluster::SNAPSHOTS_PER_ORGANIZATION_MAX;
 use atoll_consensus::state::region::{Quota, Used};
 use atoll_ops::cluster::DefaultQuota;
-use atoll_ops::{QuotaChange, RegionUsage, sandboxes as ask};
+use atoll_ops::{QuotaChange, RegionUsage, regional as ask};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;

@@ -5,9 +5,7 @@ use atoll_api_rest::{
     SshAccessDto, SshAccessValidationDto, Timestamp, ToolboxProxyUrl, UpdateSandboxNetworkSettings,
     UpdateSandboxSecrets,
 };
-use atoll_ops::{
-    Ask, IntervalChange, PreviewAccess, SandboxView, SignedPreview, SshAccess, sandboxes as ask,
-};
+use atoll_ops::{Ask, IntervalChange, PreviewAccess, SandboxView, SignedPreview, SshAccess, regional as ask};
 use axum::Json;
 use axum::extract::State;
 use http::{HeaderMap, StatusCode};

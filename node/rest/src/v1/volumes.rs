@@ -1,7 +1,7 @@
 //! Volumes: folders that outlive every sandbox and that many of them mount at once.
 
 use atoll_api_rest::{CreateVolume, ErrorBody, VolumeDto};
-use atoll_ops::{SandboxReference, sandboxes as ask};
+use atoll_ops::{SandboxReference, regional as ask};
 use axum::Json;
 use http::StatusCode;
 

@@ -8,7 +8,7 @@ use atoll_api::permissions::Permission;
 use atoll_api::sandbox_token::Operation;
 use atoll_api_rest::Timestamp;
 use atoll_common::clock::now_ms;
-use atoll_ops::{PreviewAccess, SandboxView, sandboxes as ask};
+use atoll_ops::{PreviewAccess, SandboxView, regional as ask};
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_api_rest::{BuildLogsUrl, Timestamp};
 use atoll_consensus::state::cluster::{SnapshotKey, SnapshotRecord, SnapshotSource, SnapshotState};
-use atoll_ops::sandboxes as ask;
+use atoll_ops::regional as ask;
 use atoll_store::build_logs::Reading;
 use axum::Json;
 use axum::body::Body;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId, SandboxId, UserId};
 use atoll_common::clock::now_ms;
-use atoll_ops::{Ask, Control, OpError, SandboxReference, SandboxView, sandboxes as ask};
+use atoll_ops::{Ask, Control, OpError, SandboxReference, SandboxView, regional as ask};
 use axum::Json;
 use axum::extract::State;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use atoll_api::durability::WAKE_ON_REQUEST;
-use atoll_ops::{IntervalChange, SandboxView, sandboxes as ask};
+use atoll_ops::{IntervalChange, SandboxView, regional as ask};
 use axum::Json;
 
 use super::model::{LifecycleOf, LifecycleRequest};

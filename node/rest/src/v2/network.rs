@@ -2,7 +2,7 @@
 
 use atoll_api::sandbox::Egress;
 use atoll_api::tokens::TokenHash;
-use atoll_ops::sandboxes as ask;
+use atoll_ops::regional as ask;
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::header::{ETAG, IF_MATCH};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use atoll_api::durability::WAKE_ON_REQUEST;
 use atoll_api_rest::Timestamp;
 use atoll_common::clock::now_ms;
-use atoll_ops::{Ask, SandboxReference, SandboxView, sandboxes as ask};
+use atoll_ops::{Ask, SandboxReference, SandboxView, regional as ask};
 use axum::Json;
 use axum::extract::State;
 use http::{HeaderMap, StatusCode};

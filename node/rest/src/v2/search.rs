@@ -1,7 +1,7 @@
 //! Lists of sandboxes with the filters of the v2 interface.
 
 use atoll_api_rest::SandboxState;
-use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, sandboxes as ask};
+use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, regional as ask};
 use axum::Json;
 use axum::extract::State;
 

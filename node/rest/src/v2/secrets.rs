@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api_rest::{Timestamp, UpdateSecret};
 use atoll_consensus::state::cluster::SecretRecord;
-use atoll_ops::{SandboxView, catalogue, sandboxes as ask};
+use atoll_ops::{SandboxView, catalogue, regional as ask};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use http::header::{ETAG, IF_NONE_MATCH};

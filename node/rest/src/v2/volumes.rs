@@ -1,6 +1,6 @@
 //! Volumes, by id or name.
 
-use atoll_ops::{AnyVolume, BucketKeys, BucketSpec, OpError, sandboxes as ask};
+use atoll_ops::{AnyVolume, BucketKeys, BucketSpec, OpError, regional as ask};
 use axum::Json;
 use http::StatusCode;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use atoll_ops::{OpError, SandboxReference, SandboxView, sandboxes as ask};
+use atoll_ops::{OpError, SandboxReference, SandboxView, regional as ask};
 use axum::Json;
 use axum::extract::State;
 use futures_util::future::try_join_all;

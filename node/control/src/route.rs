@@ -1,0 +1,218 @@
+//! Decides which region executes a regional operation, or gathers its result from all regions.
+
+use atoll_api::access::Caller;
+use atoll_api::ids::RequestId;
+use atoll_api::tokens::SshToken;
+use atoll_ops::regional::{
+    self as ask, AccessOp, AuditOp, DiskOp, ListOp, RegionOp, SandboxOp, UsageOp, VolumeOp,
+};
+use atoll_ops::{Ask, OpError, OpResponse, SandboxReference, SshValidity};
+
+use crate::organizations::default_region;
+use crate::plane::{ControlPlane, not_found};
+use crate::requirements::not_suspended;
+use crate::sandboxes::create::isolation_of;
+
+impl ControlPlane {
+    pub(crate) async fn route(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        op: RegionOp,
+    ) -> Result<OpResponse, OpError> {
+        if allocates_resources(&op) {
+            not_suspended(&self.cluster, caller)?;
+        }
+        match op {
+            RegionOp::Sandbox(op) => self.route_sandbox(caller, request_id, op).await,
+            RegionOp::Settings(op) => {
+                self.perform_for(op.sandbox().clone(), caller, request_id, op.into()).await
+            }
+            RegionOp::Access(op) => self.route_access(caller, request_id, op).await,
+            RegionOp::Disk(op) => self.route_disk(caller, request_id, op).await,
+            RegionOp::List(op) => self.route_list(caller, request_id, op).await,
+            RegionOp::Volume(op) => self.route_volume(caller, request_id, op).await,
+            RegionOp::Usage(op) => self.route_usage(caller, request_id, op).await,
+            RegionOp::Audit(AuditOp::Audit(ask::Audit(query))) => {
+                self.audit(caller, request_id, &query).await.map(ask::Audit::reply)
+            }
+            RegionOp::Audit(AuditOp::AuditOfNode(_)) | RegionOp::Outbox(_) => {
+                self.region_handler.perform(caller, op).await
+            }
+        }
+    }
+
+    async fn route_sandbox(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        op: SandboxOp,
+    ) -> Result<OpResponse, OpError> {
+        let sandbox = match &op {
+            SandboxOp::Create(ask::Create(create)) => {
+                // Checked before forwarding, because the receiver may run an earlier release.
+                isolation_of(&self.cluster, caller, create)?;
+                let create = Box::pin(self.with_buckets(caller, create.clone())).await?;
+                let region = self.region_of(caller, request_id, &create).await?;
+                let create = ask::Create(create).into();
+                return Box::pin(self.perform_naming(&region, caller, request_id, create)).await;
+            }
+            SandboxOp::Get(ask::Get { sandbox })
+            | SandboxOp::Start(ask::Start { sandbox })
+            | SandboxOp::Stop(ask::Stop { sandbox, .. })
+            | SandboxOp::Delete(ask::Delete { sandbox })
+            | SandboxOp::Pause(ask::Pause { sandbox })
+            | SandboxOp::Resize(ask::Resize { sandbox, .. })
+            | SandboxOp::Recover(ask::Recover { sandbox, .. })
+            | SandboxOp::Touch(ask::Touch { sandbox })
+            | SandboxOp::Metrics(ask::Metrics { sandbox })
+            | SandboxOp::EntrypointLogs(ask::EntrypointLogs { sandbox }) => sandbox.clone(),
+        };
+        self.perform_for(sandbox, caller, request_id, op.into()).await
+    }
+
+    async fn route_access(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        op: AccessOp,
+    ) -> Result<OpResponse, OpError> {
+        let sandbox = match &op {
+            AccessOp::ValidateSsh(ask::ValidateSsh { token }) => {
+                let region =
+                    token.parse::<SshToken>().ok().and_then(|token| self.region_by_ordinal(token.region()));
+                return match region {
+                    Some(region) => self.perform_in(&region, caller, request_id, op.into()).await,
+                    None => Ok(ask::ValidateSsh::reply(SshValidity { sandbox_id: None })),
+                };
+            }
+            AccessOp::PreviewToken(ask::PreviewToken { sandbox, .. })
+            | AccessOp::SignPreview(ask::SignPreview { sandbox, .. })
+            | AccessOp::ExpirePreview(ask::ExpirePreview { sandbox, .. })
+            | AccessOp::ExpirePreviews(ask::ExpirePreviews { sandbox })
+            | AccessOp::SigningKey(ask::SigningKey { sandbox })
+            | AccessOp::RotateSigningKey(ask::RotateSigningKey { sandbox })
+            | AccessOp::GrantAccess(ask::GrantAccess { sandbox, .. })
+            | AccessOp::IssueSsh(ask::IssueSsh { sandbox, .. })
+            | AccessOp::RevokeSsh(ask::RevokeSsh { sandbox, .. }) => sandbox.clone(),
+        };
+        self.perform_for(sandbox, caller, request_id, op.into()).await
+    }
+
+    async fn route_disk(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        op: DiskOp,
+    ) -> Result<OpResponse, OpError> {
+        let DiskOp::Fork(ask::Fork { sandbox, name: Some(_), .. }) = &op else {
+            return self.perform_for(op.sandbox().clone(), caller, request_id, op.into()).await;
+        };
+        let region = match sandbox {
+            SandboxReference::Id(id) => self.region_by_ordinal(id.region()).ok_or_else(|| not_found(id))?,
+            SandboxReference::Name(_) => {
+                let get = ask::Get { sandbox: sandbox.clone() }.into();
+                ask::Get::read(Box::pin(self.perform_by_name(caller, request_id, get)).await?)?.region
+            }
+        };
+        Box::pin(self.perform_naming(&region, caller, request_id, op.into())).await
+    }
+
+    async fn route_list(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        op: ListOp,
+    ) -> Result<OpResponse, OpError> {
+        match op {
+            ListOp::List(ask::List(list)) => self.list(caller, request_id, list).await.map(ask::List::reply),
+            // Only nodes send these, and always about the receiver's region.
+            ListOp::Order(_) | ListOp::Listed(_) | ListOp::KeptOrder(_) => {
+                self.region_handler.perform(caller, op.into()).await
+            }
+        }
+    }
+
+    async fn route_volume(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        op: VolumeOp,
+    ) -> Result<OpResponse, OpError> {
+        match &op {
+            VolumeOp::CreateVolume(ask::CreateVolume { name, .. }) => {
+                self.bucket_handler.not_taken(caller, name)?;
+                let region = default_region(&self.cluster, &self.home, caller);
+                self.perform_in(&region, caller, request_id, op.into()).await
+            }
+            VolumeOp::CreateBucket(ask::CreateBucket(spec)) => {
+                let created = Box::pin(self.create_bucket(caller, request_id, spec.clone())).await;
+                created.map(ask::CreateBucket::reply)
+            }
+            VolumeOp::Volume(ask::Volume { volume }) => {
+                self.perform_for(volume.clone(), caller, request_id, op.into()).await
+            }
+            VolumeOp::FindVolume(ask::FindVolume { volume }) => {
+                Box::pin(self.find_volume(caller, request_id, volume)).await.map(ask::FindVolume::reply)
+            }
+            VolumeOp::ListVolumes(_) => {
+                Box::pin(self.list_any_volumes(caller, request_id)).await.map(ask::ListVolumes::reply)
+            }
+            VolumeOp::DeleteVolume(ask::DeleteVolume { volume }) => {
+                let deleted = Box::pin(self.delete_any_volume(caller, request_id, volume)).await;
+                deleted.map(ask::DeleteVolume::reply)
+            }
+            VolumeOp::VolumesOfRegion(_) | VolumeOp::UsersOfBucket(_) => {
+                self.region_handler.perform(caller, op.into()).await
+            }
+        }
+    }
+
+    async fn route_usage(
+        &self,
+        caller: &Caller,
+        request_id: &RequestId,
+        op: UsageOp,
+    ) -> Result<OpResponse, OpError> {
+        match op {
+            UsageOp::Usage(ask::Usage { organization_id }) => {
+                self.usage(caller, request_id, organization_id).await.map(ask::Usage::reply)
+            }
+            UsageOp::UseOfSandbox(query) => self.use_of_sandbox(caller, request_id, query).await,
+            UsageOp::UseBySandbox(query) => {
+                self.use_by_sandbox(caller, request_id, query).await.map(ask::UseBySandbox::reply)
+            }
+            UsageOp::SetQuota(set) => self.set_quota(caller, request_id, set).await.map(ask::SetQuota::reply),
+            UsageOp::UsageOfRegion(_) | UsageOp::UseBySandboxInRegion(_) => {
+                self.region_handler.perform(caller, op.into()).await
+            }
+        }
+    }
+
+    /// Executes an operation in the region that has the sandbox or volume.
+    async fn perform_for(
+        &self,
+        sandbox: SandboxReference,
+        caller: &Caller,
+        request_id: &RequestId,
+        op: RegionOp,
+    ) -> Result<OpResponse, OpError> {
+        match sandbox {
+            SandboxReference::Id(id) => {
+                let region = self.region_by_ordinal(id.region()).ok_or_else(|| not_found(&id))?;
+                self.perform_in(&region, caller, request_id, op).await
+            }
+            SandboxReference::Name(_) => self.perform_by_name(caller, request_id, op).await,
+        }
+    }
+}
+
+/// Whether a suspended organization is denied this operation.
+fn allocates_resources(op: &RegionOp) -> bool {
+    matches!(
+        op,
+        RegionOp::Sandbox(SandboxOp::Create(_) | SandboxOp::Start(_) | SandboxOp::Recover(_))
+            | RegionOp::Disk(DiskOp::Fork(_))
+            | RegionOp::Volume(VolumeOp::CreateVolume(_))
+    )
+}

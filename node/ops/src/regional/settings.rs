@@ -1,0 +1,41 @@
+//! Operations that change a sandbox's settings.
+
+use std::collections::BTreeMap;
+
+use crate::{IntervalChange, SandboxReference, SandboxView};
+
+regional_operations! {
+    SettingsOp in Settings {
+        /// Changes what the sandbox may connect to. `None`: unchanged. See [`atoll_api::egress::Change`].
+        SetEgress {
+            sandbox: SandboxReference,
+            block_all: Option<bool>,
+            networks: Option<String>,
+            domains: Option<String>,
+            proxy: Option<String>,
+        } -> SandboxView,
+        /// Names of secrets, by the variables that stand for them. Replaces all.
+        SetSecrets { sandbox: SandboxReference, secrets: BTreeMap<String, String> } -> SandboxView,
+        SetLabels { sandbox: SandboxReference, labels: BTreeMap<String, String> } -> SandboxView,
+        SetPublic { sandbox: SandboxReference, public: bool } -> SandboxView,
+        SetPublicPort { sandbox: SandboxReference, port: u16, public: bool } -> SandboxView,
+        SetIntervals { sandbox: SandboxReference, change: IntervalChange } -> SandboxView,
+        /// Deletes the sandbox this long from now; 0: never.
+        SetTtl { sandbox: SandboxReference, minutes: u32 } -> SandboxView,
+    }
+}
+
+impl SettingsOp {
+    /// The sandbox that the operation applies to.
+    pub fn sandbox(&self) -> &SandboxReference {
+        match self {
+            SettingsOp::SetEgress(SetEgress { sandbox, .. })
+            | SettingsOp::SetSecrets(SetSecrets { sandbox, .. })
+            | SettingsOp::SetLabels(SetLabels { sandbox, .. })
+            | SettingsOp::SetPublic(SetPublic { sandbox, .. })
+            | SettingsOp::SetPublicPort(SetPublicPort { sandbox, .. })
+            | SettingsOp::SetIntervals(SetIntervals { sandbox, .. })
+            | SettingsOp::SetTtl(SetTtl { sandbox, .. }) => sandbox,
+        }
+    }
+}
