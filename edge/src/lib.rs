@@ -10,59 +10,22 @@
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
-mod fields;
-mod head;
+mod fast_path;
+mod listener;
+mod local_reply;
 mod message;
-mod target;
-
-mod route;
-mod warning;
-
-mod admission;
-mod api;
-mod approach;
-mod budget;
-mod cookie;
-mod credentials;
-mod file_link;
-mod keys;
-mod login;
-mod places;
-mod shares;
-mod unsent;
-
-mod cors;
-mod destination;
-mod headers;
-mod page;
-mod redirect;
-
-mod answer;
+mod pingora_path;
+mod policy;
 mod refusal;
-
-mod accepted;
-mod access_log;
-mod connection;
-mod forward;
-mod head_clock;
-mod ledger;
-mod of_connection;
-mod proxy;
-mod receive;
-mod span;
-mod tcp;
-mod upstream;
-mod visit;
-
-mod listen;
 mod server;
-mod traffic;
+mod tcp_proxy;
+mod telemetry;
 
-pub use access_log::{Access, AccessLog};
-pub use approach::TrustedProxies;
-pub use cookie::CookieKey;
-pub use keys::EdgeKeys;
-pub use ledger::{Ledger, ToolboxCall};
+pub use policy::client_info::TrustedProxies;
+pub use policy::cookie::CookieKey;
+pub use policy::keys::EdgeKeys;
 pub use server::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, LocalAddrs};
-pub use span::{ROUTE_HEADER, Traces};
-pub use traffic::Traffic;
+pub use telemetry::access_log::{Access, AccessLog};
+pub use telemetry::audit::{Ledger, ToolboxCall};
+pub use telemetry::metrics::Traffic;
+pub use telemetry::span::{ROUTE_HEADER, Traces};

@@ -4,8 +4,11 @@ use std::borrow::Cow;
 
 use http::{Method, StatusCode, Version};
 
-use crate::fields::{Fields, Name};
-use crate::target;
+use crate::message::fields::{Fields, Name};
+
+pub mod fields;
+pub mod target;
+pub mod validation;
 
 #[derive(Debug, Default)]
 pub struct Request {

@@ -21,22 +21,22 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
-use crate::accepted::{Accepted, Served, Tls};
-use crate::access_log::AccessLog;
-use crate::approach::TrustedProxies;
-use crate::budget::Budget;
-use crate::cookie::CookieKey;
-use crate::forward::Forwarder;
-use crate::head_clock::HeadClock;
-use crate::keys::EdgeKeys;
-use crate::ledger::Ledger;
-use crate::listen;
-use crate::places::{Places, Ticket};
-use crate::proxy::{Doors, EdgeProxy};
-use crate::shares::Shares;
-use crate::span::Traces;
-use crate::traffic::Traffic;
-use crate::unsent::Unsent;
+use crate::fast_path::Forwarder;
+use crate::listener::accepted::{Accepted, Served, Tls};
+use crate::listener::connection_limiter::{Places, Ticket};
+use crate::listener::head_timer::HeadClock;
+use crate::listener::sockets;
+use crate::pingora_path::h2_budget::Budget;
+use crate::pingora_path::h2_unsent::Unsent;
+use crate::pingora_path::{Doors, EdgeProxy};
+use crate::policy::client_info::TrustedProxies;
+use crate::policy::cookie::CookieKey;
+use crate::policy::fair_share::Shares;
+use crate::policy::keys::EdgeKeys;
+use crate::telemetry::access_log::AccessLog;
+use crate::telemetry::audit::Ledger;
+use crate::telemetry::metrics::Traffic;
+use crate::telemetry::span::Traces;
 
 /// Linux's `sun_path` holds 108 bytes, the last a NUL.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
@@ -189,7 +189,8 @@ impl Edge {
             "an HTTPS address needs a TLS configuration, and the reverse"
         );
         anyhow::ensure!(
-            crate::head::parse_host(&preview_domain).is_some_and(|host| host.name == preview_domain),
+            crate::message::validation::parse_host(&preview_domain)
+                .is_some_and(|host| host.name == preview_domain),
             "the preview domain must be a host name in lower case, without a port"
         );
         let path_fits = api_socket.to_str().is_some_and(|path| path.len() <= SOCKET_PATH_BYTES_MAX);
@@ -202,8 +203,8 @@ impl Edge {
             Some(threads) => threads.max(1),
             None => thread::available_parallelism().map_or(1, |cores| cores.get()),
         };
-        let http_listeners = listen::listeners(http, count)?;
-        let https_listeners = https.map(|address| listen::listeners(address, count)).transpose()?;
+        let http_listeners = sockets::listeners(http, count)?;
+        let https_listeners = https.map(|address| sockets::listeners(address, count)).transpose()?;
         let local_addrs = LocalAddrs {
             http: local_address(&http_listeners)?,
             https: https_listeners.as_deref().map(local_address).transpose()?,

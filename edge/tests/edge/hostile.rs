@@ -6,7 +6,7 @@ use atoll_edge::EdgeLimits;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::full::with_places;
+use crate::connection_limit::with_places;
 use crate::world::*;
 
 fn status(answer: &str) -> &str {

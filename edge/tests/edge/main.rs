@@ -1,12 +1,12 @@
 //! The edge as its clients meet it: real sockets in front, programs and an API behind, a fake directory and dialer.
 
+mod access_control;
 mod api;
-mod doors;
+mod connection_limit;
 mod drain;
-mod full;
 mod hostile;
-mod kept;
 mod streaming;
-mod tcp;
+mod tcp_proxy;
 mod tls;
+mod upstream_connections;
 mod world;

@@ -1,0 +1,236 @@
+//! Turns the body of a program's answer, as it comes in, into what the client gets: the same bytes, framed by us. What a program writes between its
+//! chunks never reaches the client, who could read it as another answer.
+
+use bytes::{Buf, BytesMut};
+use httparse::{EMPTY_HEADER, Status};
+
+use crate::fast_path::framing::response::{Broken, Length};
+
+const SIZE_LINE_BYTES_MAX: usize = 1024;
+/// Less is copied: that costs less than a write of two parts.
+const UNCOPIED_BYTES_MIN: usize = 4 * 1024;
+const TRAILERS_MAX: usize = 64;
+const TRAILERS_BYTES_MAX: usize = 16 * 1024;
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Body {
+    /// So many bytes are to come.
+    Counted(u64),
+    Chunks(Part),
+    UntilClose,
+    Done,
+}
+
+/// What of a chunked body is to come next.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Part {
+    Size,
+    Data(u64),
+    /// The line's end after a chunk.
+    End,
+    Trailers,
+}
+
+impl Body {
+    pub fn new(length: Length) -> Body {
+        match length {
+            Length::Bytes(0) => Body::Done,
+            Length::Bytes(bytes) => Body::Counted(bytes),
+            Length::Chunked => Body::Chunks(Part::Size),
+            Length::UntilClose => Body::UntilClose,
+        }
+    }
+
+    /// What has come, if it is much and the client gets it as it is. Nothing of this body is left in `from` then.
+    pub fn uncopied(&mut self, from: &mut BytesMut) -> BytesMut {
+        match *self {
+            Body::Counted(left) if from.len() >= UNCOPIED_BYTES_MIN => {
+                let bytes = from.split_to(within(left, from));
+                *self = Body::new(Length::Bytes(left - bytes.len() as u64));
+                bytes
+            }
+            _ => BytesMut::new(),
+        }
+    }
+
+    /// Moves what has come from `from` to the end of `to`. What is left in `from` is incomplete, or not of this body.
+    pub fn advance(&mut self, from: &mut BytesMut, to: &mut Vec<u8>) -> Result<(), Broken> {
+        loop {
+            let part = match self {
+                Body::Done => return Ok(()),
+                _ if from.is_empty() => return Ok(()),
+                Body::Counted(left) => {
+                    let bytes = within(*left, from);
+                    to.extend_from_slice(&from[..bytes]);
+                    from.advance(bytes);
+                    *left -= bytes as u64;
+                    if *left == 0 {
+                        *self = Body::Done;
+                    }
+                    return Ok(());
+                }
+                Body::UntilClose => {
+                    let bytes = from.len();
+                    chunk(&from[..bytes], to);
+                    from.clear();
+                    return Ok(());
+                }
+                Body::Chunks(part) => part,
+            };
+            match part {
+                Part::Size => match httparse::parse_chunk_size(from) {
+                    Ok(Status::Complete((bytes, size))) => {
+                        from.advance(bytes);
+                        *part = if size == 0 { Part::Trailers } else { Part::Data(size) };
+                    }
+                    Ok(Status::Partial) if from.len() <= SIZE_LINE_BYTES_MAX => return Ok(()),
+                    Ok(Status::Partial) | Err(_) => return Err(Broken),
+                },
+                Part::Data(left) => {
+                    let bytes = within(*left, from);
+                    chunk(&from[..bytes], to);
+                    from.advance(bytes);
+                    *left -= bytes as u64;
+                    if *left == 0 {
+                        *part = Part::End;
+                    }
+                }
+                Part::End => match &from[..] {
+                    [b'\r', b'\n', ..] => {
+                        from.advance(2);
+                        *part = Part::Size;
+                    }
+                    [b'\r'] => return Ok(()),
+                    _ => return Err(Broken),
+                },
+                Part::Trailers => match httparse::parse_headers(from, &mut [EMPTY_HEADER; TRAILERS_MAX]) {
+                    Ok(Status::Complete((bytes, _))) => {
+                        from.advance(bytes);
+                        to.extend_from_slice(LAST_CHUNK);
+                        *self = Body::Done;
+                    }
+                    Ok(Status::Partial) if from.len() <= TRAILERS_BYTES_MAX => return Ok(()),
+                    Ok(Status::Partial) | Err(_) => return Err(Broken),
+                },
+            }
+        }
+    }
+
+    /// The program has closed the connection.
+    pub fn close(&mut self, to: &mut Vec<u8>) -> Result<(), Broken> {
+        match self {
+            Body::Done => Ok(()),
+            Body::UntilClose => {
+                to.extend_from_slice(LAST_CHUNK);
+                *self = Body::Done;
+                Ok(())
+            }
+            Body::Counted(_) | Body::Chunks(_) => Err(Broken),
+        }
+    }
+}
+
+const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
+
+fn within(left: u64, bytes: &[u8]) -> usize {
+    usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len())
+}
+
+fn chunk(data: &[u8], to: &mut Vec<u8>) {
+    to.extend_from_slice(format!("{:x}\r\n", data.len()).as_bytes());
+    to.extend_from_slice(data);
+    to.extend_from_slice(b"\r\n");
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Gives the body to the client in pieces of at most `piece` bytes. Returns what the client gets, and what is left over.
+    fn passed(length: Length, wire: &[u8], piece: usize) -> Result<(Vec<u8>, Vec<u8>), Broken> {
+        let (mut body, mut from, mut to) = (Body::new(length), BytesMut::new(), Vec::new());
+        for bytes in wire.chunks(piece) {
+            from.extend_from_slice(bytes);
+            body.advance(&mut from, &mut to)?;
+        }
+        body.close(&mut to)?;
+        Ok((to, from.to_vec()))
+    }
+
+    /// Reads chunks as simply as can be.
+    fn content(mut chunked: &[u8]) -> Vec<u8> {
+        let mut content = Vec::new();
+        loop {
+            let end = chunked.windows(2).position(|end| end == b"\r\n").unwrap();
+            let size = usize::from_str_radix(std::str::from_utf8(&chunked[..end]).unwrap(), 16).unwrap();
+            let data = &chunked[end + 2..];
+            content.extend_from_slice(&data[..size]);
+            assert_eq!(&data[size..size + 2], b"\r\n");
+            chunked = &data[size + 2..];
+            if size == 0 {
+                assert!(chunked.is_empty(), "nothing follows the last chunk");
+                return content;
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_body_arrives_whole_however_it_is_cut(
+            chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..50), 0..8),
+            piece in 1..64_usize,
+            extension in "(;[a-z]{0,5})?",
+            trailers in "(x: [a-z]{0,5}\r\n)?",
+        ) {
+            let mut wire = Vec::new();
+            for data in &chunks {
+                wire.extend_from_slice(format!("{:X}{extension}\r\n", data.len()).as_bytes());
+                wire.extend_from_slice(data);
+                wire.extend_from_slice(b"\r\n");
+            }
+            wire.extend_from_slice(format!("0\r\n{trailers}\r\nnext").as_bytes());
+            let whole = chunks.concat();
+
+            let (chunked, left) = passed(Length::Chunked, &wire, piece).unwrap();
+            prop_assert_eq!(content(&chunked), &whole[..]);
+            prop_assert_eq!(left, b"next");
+
+            let (until_close, _) = passed(Length::UntilClose, &whole, piece).unwrap();
+            prop_assert_eq!(content(&until_close), &whole[..]);
+
+            let counted = [&whole[..], b"next"].concat();
+            let (same, left) = passed(Length::Bytes(whole.len() as u64), &counted, piece).unwrap();
+            prop_assert_eq!((same, &left[..]), (whole, &b"next"[..]));
+        }
+    }
+
+    #[test]
+    fn what_is_passed_on_uncopied_ends_where_its_body_does() {
+        let (mut body, mut from) = (Body::Counted(15_000), BytesMut::zeroed(10_000));
+        assert_eq!((body.uncopied(&mut from).len(), &body), (10_000, &Body::Counted(5_000)));
+
+        from.resize(6_000, 0);
+        assert_eq!((body.uncopied(&mut from).len(), body, from.len()), (5_000, Body::Done, 1_000));
+        assert!(Body::new(Length::Chunked).uncopied(&mut BytesMut::zeroed(10_000)).is_empty());
+    }
+
+    #[test]
+    fn a_chunked_body_that_two_readers_could_read_differently_is_broken() {
+        for wire in [
+            "5\r\nhello\n0\r\n\r\n",
+            "5\r\nhelloo\r\n0\r\n\r\n",
+            "-5\r\nhello\r\n0\r\n\r\n",
+            "ffffffffffffffffff\r\n",
+            "5\nhello\r\n",
+            "0\r\nno colon\r\n\r\n",
+            "5\r\nhell",
+        ] {
+            assert_eq!(passed(Length::Chunked, wire.as_bytes(), 3), Err(Broken), "{wire:?}");
+        }
+        let long = format!("5;{}", "x".repeat(2 * SIZE_LINE_BYTES_MAX));
+        assert_eq!(passed(Length::Chunked, long.as_bytes(), 64), Err(Broken));
+        assert_eq!(passed(Length::Bytes(5), b"hell", 64), Err(Broken));
+    }
+}

@@ -1,0 +1,236 @@
+//! The head of an HTTP/1 client's next request, read only as far as needed to know who serves it and where it ends. Whatever is unusual is
+//! Pingora's, which then keeps the connection.
+
+use std::mem::MaybeUninit;
+
+use http::{Method, Version};
+use httparse::Status;
+
+use crate::listener::client_stream::Share;
+use crate::message::Request;
+use crate::message::fields::{self, Fields, Name};
+use crate::message::target::split_toolbox;
+
+/// More are unusual.
+const HEADERS_MAX: usize = 64;
+pub const HEAD_BYTES_MAX: usize = 64 * 1024;
+
+pub enum Next {
+    /// For a preview or the API, and all of it has come. One for a preview may open a WebSocket.
+    Simple {
+        request: Request,
+        head_bytes: usize,
+        body_bytes: usize,
+    },
+    Other(Share),
+}
+
+/// What stands at the beginning of `bytes`. `None`: its head is not complete.
+pub fn next(bytes: &[u8], preview_domain: &str) -> Option<Next> {
+    let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
+    let mut parsed = httparse::Request::new(&mut []);
+    let head_bytes = match parsed.parse_with_uninit_headers(bytes, &mut headers) {
+        Ok(Status::Complete(head_bytes)) => head_bytes,
+        Ok(Status::Partial) if bytes.len() < HEAD_BYTES_MAX => return None,
+        Ok(Status::Partial) | Err(_) => return Some(Next::Other(Share::Everything)),
+    };
+    let fields = Fields::parsed(parsed.headers, head_bytes);
+    let Some(length) = length(&fields).filter(|_| parsed.version == Some(1)) else {
+        return Some(Next::Other(Share::Everything));
+    };
+    let upgrades = fields.has(Name::Upgrade);
+    if let Some(body_bytes) = usize::try_from(length).ok().filter(|body| *body <= bytes.len() - head_bytes)
+        && !(upgrades && body_bytes > 0)
+        && let Some(request) = simple(&parsed, fields, preview_domain)
+    {
+        return Some(Next::Simple { request, head_bytes, body_bytes });
+    }
+    let whole = length.checked_add(head_bytes as u64).filter(|_| !upgrades);
+    Some(Next::Other(whole.map_or(Share::Everything, Share::Bytes)))
+}
+
+/// Of the body. `None` if only whoever reads it finds its end, or could find another one than we do.
+fn length(fields: &Fields) -> Option<u64> {
+    let mut lengths = fields.all(Name::ContentLength);
+    let length = lengths.next().map_or(Some(0), fields::number)?;
+    (lengths.next().is_none() && !fields.has(Name::TransferEncoding)).then_some(length)
+}
+
+fn simple(parsed: &httparse::Request<'_, '_>, fields: Fields, preview_domain: &str) -> Option<Request> {
+    let method = match parsed.method? {
+        "GET" => Method::GET,
+        "HEAD" => Method::HEAD,
+        "POST" => Method::POST,
+        "PUT" => Method::PUT,
+        "PATCH" => Method::PATCH,
+        "DELETE" => Method::DELETE,
+        _ => return None,
+    };
+    let target = parsed.path.map(str::as_bytes).filter(|target| is_plain(target))?;
+    let is_for_api =
+        target.starts_with(b"/api/") && split_toolbox(target).is_none() && !fields.has(Name::Upgrade);
+    let is_simple = (is_below(fields.get(Name::Host)?, preview_domain.as_bytes()) || is_for_api)
+        && fields.all(Name::Host).count() == 1
+        && asks_nothing_unusual(&method, &fields);
+    is_simple.then(|| Request {
+        method,
+        version: Version::HTTP_11,
+        target: target.to_vec(),
+        authority: None,
+        fields,
+    })
+}
+
+/// A path without anything that Pingora would refuse, or leave out.
+fn is_plain(target: &[u8]) -> bool {
+    let is_usual = |byte: &u8| byte.is_ascii_graphic() && !matches!(byte, b'#' | b'"' | b'<' | b'>' | b'`');
+    target.starts_with(b"/") && target.iter().all(is_usual)
+}
+
+/// Nothing but an answer, or a WebSocket.
+fn asks_nothing_unusual(method: &Method, fields: &Fields) -> bool {
+    let mut says_upgrade = false;
+    for option in fields.all(Name::Connection) {
+        let is = |text: &[u8]| option.eq_ignore_ascii_case(text);
+        // The second is Firefox's.
+        if is(b"upgrade") || is(b"keep-alive, upgrade") {
+            says_upgrade = true;
+        } else if !is(b"keep-alive") && !is(b"close") {
+            return false;
+        }
+    }
+    let upgrades_as_said = match fields.all(Name::Upgrade).count() {
+        0 => !says_upgrade,
+        1 => says_upgrade && method == Method::GET && fields.says(Name::Upgrade, "websocket"),
+        _ => false,
+    };
+    let unusual = [Name::Expect, Name::Te, Name::ProxyConnection, Name::KeepAlive];
+    upgrades_as_said && !unusual.into_iter().any(|name| fields.has(name))
+}
+
+/// Whether it could be a preview's. The route is found later.
+fn is_below(host: &[u8], domain: &[u8]) -> bool {
+    let name = match host.iter().rposition(|b| *b == b':') {
+        Some(at) => &host[..at],
+        None => host,
+    };
+    let name = name.strip_suffix(b".").unwrap_or(name);
+    let Some(label_bytes) = name.len().checked_sub(domain.len() + 1) else { return false };
+    name[label_bytes] == b'.' && name[label_bytes + 1..].eq_ignore_ascii_case(domain)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOST: &str = "Host: 3000-x.P.example:80\r\n";
+
+    fn judged(method: &str, fields: &str) -> Next {
+        next(format!("{method} /a%2Fb?c HTTP/1.1\r\n{fields}\r\nrest").as_bytes(), "p.example").unwrap()
+    }
+
+    #[test]
+    fn a_request_without_a_body_for_a_preview_is_simple() {
+        for (method, fields) in [
+            ("GET", ""),
+            ("HEAD", ""),
+            ("GET", "Connection: Keep-Alive\r\n"),
+            ("GET", "connection: close\r\ncontent-length: 0\r\n"),
+            ("GET", "Upgrade: websocket\r\nConnection: Upgrade\r\n"),
+            ("GET", "Connection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\n"),
+        ] {
+            let fields = format!("{HOST}X-Mine: a\r\nx-mine: b\r\n{fields}");
+            let Next::Simple { request, head_bytes, body_bytes: 0 } = judged(method, &fields) else {
+                panic!("{method} {fields}")
+            };
+
+            assert_eq!((request.method.as_str(), &request.target[..]), (method, &b"/a%2Fb?c"[..]));
+            assert_eq!(request.fields.as_lines()[1..3], ["X-Mine: a", "x-mine: b"]);
+            assert_eq!(head_bytes, format!("{method} /a%2Fb?c HTTP/1.1\r\n{fields}\r\n").len());
+        }
+    }
+
+    #[test]
+    fn a_request_to_the_api_is_simple_if_its_body_has_come() {
+        let is_simple = |path: &str, fields: &str| {
+            let bytes = format!("PUT {path} HTTP/1.1\r\nHost: node\r\n{fields}\r\nbody and more");
+            matches!(next(bytes.as_bytes(), "p.example"), Some(Next::Simple { body_bytes: 4, .. }))
+        };
+        assert!(is_simple("/api/sandbox", "Content-Length: 4\r\n"));
+        assert!(!is_simple("/api/sandbox", "Content-Length: 40\r\n"));
+        for toolbox in ["/api/toolbox/x/toolbox/files", "/api/v2/toolbox/x/files"] {
+            assert!(!is_simple(toolbox, "Content-Length: 4\r\n"), "{toolbox}");
+        }
+    }
+
+    #[test]
+    fn a_target_is_simple_only_if_pingora_would_pass_it_on_as_it_is() {
+        for byte in 0..=u8::MAX {
+            for target in [[b'/', byte, b'a'].as_slice(), &[b'/', b'?', byte, b'a']] {
+                let header = pingora::http::RequestHeader::build("GET", target, None);
+                assert!(
+                    !is_plain(target) || header.is_ok_and(|header| header.raw_path() == target),
+                    "{target:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn pingora_gets_what_is_not_simple_to_its_end() {
+        for (method, fields, body_bytes) in [
+            ("GET", "Host: localhost\r\n", 0),
+            ("GET", "Host: p.example\r\n", 0),
+            ("GET", "Host: xp.example\r\n", 0),
+            ("GET", "", 0),
+            ("GET", "Host: 1-x.p.example\r\nHost: 1-x.p.example\r\n", 0),
+            ("GET", "Host: 1-x.p.example\r\nConnection: x-mine\r\n", 0),
+            ("GET", "Host: 1-x.p.example\r\nExpect: 100-continue\r\nContent-Length: 4\r\n", 4),
+            ("POST", "Host: 1-x.p.example\r\nContent-Length: 5\r\n", 5),
+            ("OPTIONS", "Host: 1-x.p.example\r\n", 0),
+        ] {
+            let head_bytes = format!("{method} /a%2Fb?c HTTP/1.1\r\n{fields}\r\n").len() as u64;
+            let Next::Other(share) = judged(method, fields) else { panic!("{method} {fields}") };
+            assert_eq!(share, Share::Bytes(head_bytes + body_bytes), "{method} {fields}");
+        }
+    }
+
+    #[test]
+    fn pingora_keeps_a_connection_whose_request_could_end_elsewhere() {
+        for fields in [
+            "Transfer-Encoding: chunked\r\n",
+            "Upgrade: h2c\r\nConnection: Upgrade\r\n",
+            "Upgrade: websocket\r\n",
+            "Upgrade: websocket\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n",
+            "Upgrade: websocket\r\nConnection: Upgrade, x-mine\r\n",
+            "Upgrade: websocket\r\nConnection: Upgrade\r\nContent-Length: 4\r\n",
+            "Content-Length: 1\r\nContent-Length: 1\r\n",
+            "Content-Length: +1\r\n",
+            "Content-Length: 99999999999999999999999\r\n",
+            "Content-Length: 18446744073709551615\r\n",
+            "Content-Length: \r\n",
+            "Bad Header: 1\r\n",
+            " Folded: 1\r\n",
+        ] {
+            let judged = judged("GET", &format!("{HOST}{fields}"));
+            assert!(matches!(judged, Next::Other(Share::Everything)), "{fields}");
+        }
+        for bytes in ["GET / HTTP/1.0\r\n\r\n", "PRI * HTTP/2.0\r\n\r\n", "nonsense\r\n\r\n", "\0"] {
+            assert!(
+                matches!(next(bytes.as_bytes(), "p.example"), Some(Next::Other(Share::Everything))),
+                "{bytes}"
+            );
+        }
+        let endless = format!("GET / HTTP/1.1\r\nX: {}", "y".repeat(HEAD_BYTES_MAX));
+        assert!(matches!(next(endless.as_bytes(), "p.example"), Some(Next::Other(Share::Everything))));
+    }
+
+    #[test]
+    fn a_head_is_judged_when_it_is_whole() {
+        let whole = format!("GET / HTTP/1.1\r\n{HOST}\r\n");
+        for end in 0..whole.len() {
+            assert!(next(&whole.as_bytes()[..end], "p.example").is_none(), "{end}");
+        }
+        assert!(matches!(next(whole.as_bytes(), "p.example"), Some(Next::Simple { .. })));
+    }
+}

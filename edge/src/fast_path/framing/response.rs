@@ -1,0 +1,154 @@
+//! The head of a program's answer, and where its body ends.
+
+use std::mem::MaybeUninit;
+
+use http::{Method, StatusCode};
+use httparse::{ParserConfig, Status};
+
+use crate::message::Response;
+use crate::message::fields::{self, Fields, Name};
+
+/// As many as Pingora takes.
+const HEADERS_MAX: usize = 256;
+pub const HEAD_BYTES_MAX: usize = 1024 * 1024;
+/// They are about the connection between us and the program.
+const HOP_BY_HOP: [Name; 4] =
+    [Name::Connection, Name::KeepAlive, Name::ProxyConnection, Name::TransferEncoding];
+
+#[derive(Debug)]
+pub struct Answered {
+    /// Without what is only for us.
+    pub head: Response,
+    pub head_bytes: usize,
+    pub length: Length,
+    /// Whether the program says that it takes another request on this connection.
+    pub stays_open: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Length {
+    Bytes(u64),
+    Chunked,
+    UntilClose,
+}
+
+/// The program does not speak HTTP/1, or says two things about the length of its answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Broken;
+
+impl Answered {
+    /// `None`: the head is not complete.
+    pub fn parse(bytes: &[u8], method: &Method) -> Result<Option<Answered>, Broken> {
+        let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
+        let mut parsed = httparse::Response::new(&mut []);
+        let mut parser = ParserConfig::default();
+        parser.allow_spaces_after_header_name_in_responses(true);
+        parser.allow_obsolete_multiline_headers_in_responses(true);
+        let head_bytes = match parser.parse_response_with_uninit_headers(&mut parsed, bytes, &mut headers) {
+            Ok(Status::Complete(head_bytes)) => head_bytes,
+            Ok(Status::Partial) if bytes.len() <= HEAD_BYTES_MAX => return Ok(None),
+            Ok(Status::Partial) | Err(_) => return Err(Broken),
+        };
+        let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(Broken)?;
+        let mut fields = Fields::parsed(parsed.headers, head_bytes);
+        let length = length(&fields, status.as_u16(), method)?;
+        let ends = options(&fields, Name::Connection)
+            .any(|option| option.eq_ignore_ascii_case(b"close") || option.eq_ignore_ascii_case(b"upgrade"));
+        let stays_open = parsed.version == Some(1) && length != Length::UntilClose && !ends;
+        for name in HOP_BY_HOP {
+            fields.remove(name);
+        }
+        if length == Length::Chunked {
+            fields.remove(Name::ContentLength);
+        }
+        let mut head = Response::new(status, fields);
+        if let Some(reason) = parsed.reason.filter(|reason| *reason != head.reason) {
+            head.reason = reason.to_owned().into();
+        }
+        Ok(Some(Answered { head, head_bytes, length, stays_open }))
+    }
+}
+
+/// Of fields whose values are lists.
+fn options(fields: &Fields, name: Name) -> impl Iterator<Item = &[u8]> {
+    fields.all(name).flat_map(|value| value.split(|b| *b == b',')).map(<[u8]>::trim_ascii)
+}
+
+fn length(fields: &Fields, status: u16, method: &Method) -> Result<Length, Broken> {
+    // Some programs say it twice, and mean it once.
+    if !fields.all(Name::TransferEncoding).all(|coding| coding.eq_ignore_ascii_case(b"chunked")) {
+        return Err(Broken);
+    }
+    let mut told = None;
+    for value in options(fields, Name::ContentLength) {
+        let bytes = fields::number(value).ok_or(Broken)?;
+        if told.replace(bytes).is_some_and(|before| before != bytes) {
+            return Err(Broken);
+        }
+    }
+    Ok(match (status, told) {
+        _ if *method == Method::HEAD => Length::Bytes(0),
+        (100..200 | 204 | 304, _) => Length::Bytes(0),
+        _ if fields.has(Name::TransferEncoding) => Length::Chunked,
+        (_, Some(bytes)) => Length::Bytes(bytes),
+        (_, None) => Length::UntilClose,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(head: &str) -> Result<Option<Answered>, Broken> {
+        Answered::parse(format!("{head}\r\nbody").as_bytes(), &Method::GET)
+    }
+
+    #[test]
+    fn an_answers_length_is_what_its_head_says() {
+        for (head, length, stays_open) in [
+            ("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n", Length::Bytes(4), true),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 4, 4\r\nContent-Length: 4\r\n", Length::Bytes(4), true),
+            ("HTTP/1.1 200\r\nTransfer-Encoding: Chunked\r\nContent-Length: 4\r\n", Length::Chunked, true),
+            ("HTTP/1.1 200 OK\r\n", Length::UntilClose, false),
+            ("HTTP/1.0 200 OK\r\nContent-Length: 4\r\n", Length::Bytes(4), false),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 4\r\nConnection: x, Close\r\n", Length::Bytes(4), false),
+            ("HTTP/1.1 204 No Content\r\n", Length::Bytes(0), true),
+            ("HTTP/1.1 304 Not Modified\r\nContent-Length: 4\r\n", Length::Bytes(0), true),
+            ("HTTP/1.1 103 Early Hints\r\n", Length::Bytes(0), true),
+        ] {
+            let response = parsed(head).unwrap().unwrap();
+            assert_eq!((response.length, response.stays_open), (length, stays_open), "{head}");
+            assert_eq!(response.head_bytes, head.len() + 2);
+        }
+        let head = Answered::parse(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n", &Method::HEAD);
+        let head = head.unwrap().unwrap();
+        assert_eq!((head.length, head.head.fields.text(Name::ContentLength)), (Length::Bytes(0), Some("4")));
+    }
+
+    #[test]
+    fn an_answer_of_two_lengths_is_broken() {
+        for head in [
+            "HTTP/1.1 200 OK\r\nContent-Length: 4\r\nContent-Length: 5\r\n",
+            "HTTP/1.1 200 OK\r\nContent-Length: 4, 5\r\n",
+            "HTTP/1.1 200 OK\r\nContent-Length: -4\r\n",
+            "HTTP/1.1 200 OK\r\nContent-Length:\r\n",
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n",
+            "HTTP/1.1 099 Too Early\r\n",
+            "SSH-2.0-x\r\n",
+        ] {
+            assert_eq!(parsed(head).unwrap_err(), Broken, "{head}");
+        }
+    }
+
+    #[test]
+    fn what_is_between_us_and_the_program_stays_there() {
+        let head = "HTTP/1.1 200 Fine\r\nConnection: keep-alive\r\nKeep-Alive: timeout=5\r\nTransfer-Encoding: chunked\r\n\
+                    Set-Cookie: a=1\r\nSet-Cookie: b=2\r\nX-Folded: a\r\n b\r\nX-Bytes: \u{e9}\r\n";
+
+        let mut wire = Vec::new();
+        parsed(head).unwrap().unwrap().head.write(&mut wire);
+
+        let expected = "HTTP/1.1 200 Fine\r\nSet-Cookie: a=1\r\nSet-Cookie: b=2\r\nX-Folded: a   b\r\nX-Bytes: \u{e9}\r\n\r\n";
+        assert_eq!(String::from_utf8(wire).unwrap(), expected);
+    }
+}

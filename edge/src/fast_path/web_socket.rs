@@ -1,0 +1,33 @@
+//! Carries a WebSocket that a program has accepted. Pages keep theirs open for hours, so one that is silent holds no buffer.
+
+use atoll_mesh::relay::relay_until_one_ends;
+
+use super::pool::Upstream;
+use super::{Failure, Sent};
+use crate::listener::client_stream::{Client, Share};
+use crate::message::Response;
+use crate::message::fields::Name;
+
+/// Returns when one side has closed it.
+pub(super) async fn carry(
+    client: &mut Client,
+    upstream: Upstream,
+    mut accepted: Response,
+    sent: &mut Sent,
+) -> Result<(), Failure> {
+    let (mut program, early) = upstream.into_parts();
+    accepted.fields.set(Name::Connection, "Upgrade");
+    let mut out = Vec::new();
+    accepted.write(&mut out);
+    out.extend_from_slice(&early);
+    *sent = Sent { status: 101, body_bytes: early.len() };
+    client.send(&out).await.map_err(|_| Failure::ClientGone)?;
+    drop((accepted, out, early));
+
+    client.share(Share::Everything);
+    client.rest();
+    let before = client.written_bytes();
+    let relayed = relay_until_one_ends(client, &mut program).await;
+    sent.body_bytes += client.written_bytes().wrapping_sub(before);
+    relayed.map_err(|_| Failure::CutShort)
+}

@@ -1,0 +1,146 @@
+//! A connection from its first byte on: the handshake of TLS, and who serves what is spoken after it.
+
+use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use pingora::apps::ServerApp;
+use pingora::listeners::tls::Acceptor;
+use pingora::protocols::l4::stream::Stream as L4Stream;
+use pingora::protocols::{ALPN, GetProxyDigest, GetSocketDigest, SocketDigest, Stream};
+use pingora::proxy::HttpProxy;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::fast_path::Forwarder;
+use crate::fast_path::connection::Connection;
+use crate::listener::client_stream::Client;
+use crate::listener::head_timer::HeadClock;
+use crate::pingora_path::EdgeProxy;
+use crate::pingora_path::connection_state::OfConnection;
+use crate::pingora_path::h2_unsent::Unsent;
+use crate::policy::client_info::Peer;
+use crate::policy::cookie::Transport;
+use crate::tcp_proxy;
+
+/// For a client of HTTP/2 that was told to go, to take the rest of its answers.
+const GOAWAY_GRACE: Duration = Duration::from_secs(2);
+
+/// What serves the connections of one thread.
+#[derive(Clone)]
+pub struct Served {
+    pub proxy: Arc<HttpProxy<EdgeProxy>>,
+    pub forwarder: Arc<Forwarder>,
+}
+
+pub struct Tls {
+    config: Arc<rustls::ServerConfig>,
+    for_http: Acceptor,
+}
+
+impl Tls {
+    /// Offers HTTP/2 and HTTP/1.1, unless the caller has configured protocols.
+    pub fn new(mut config: Arc<rustls::ServerConfig>) -> Tls {
+        if config.alpn_protocols.is_empty() {
+            Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        }
+        Tls { for_http: Acceptor::from_server_config(config.clone()), config }
+    }
+}
+
+pub struct Accepted {
+    pub served: Served,
+    pub from: SocketAddr,
+    pub tls: Option<Arc<Tls>>,
+    pub handshake_timeout: Duration,
+    pub clock: Arc<HeadClock>,
+    pub unsent: Arc<Unsent>,
+    pub stopping: watch::Receiver<bool>,
+}
+
+impl Accepted {
+    /// Returns when the connection is closed. A task is as large as the most that it ever holds, so the handshake and Pingora are boxed.
+    pub async fn serve(self, tcp: TcpStream) {
+        let (from, stream) = (self.from, self.described(tcp));
+        let stream: Stream = match &self.tls {
+            None => Box::new(stream),
+            Some(tls) => match Box::pin(self.shake_hands(stream, tls)).await {
+                Ok(Some(stream)) => stream,
+                Ok(None) => return,
+                Err(error) => return tracing::debug!(%from, %error, "TLS handshake failed"),
+            },
+        };
+        let peer = self.peer();
+        let Accepted { served: Served { proxy, forwarder }, clock, unsent, stopping, .. } = self;
+        clock.connected();
+        if stream.selected_alpn_proto() == Some(ALPN::H2) {
+            return Box::pin(serve_h2(&proxy, stream, &clock, unsent, stopping)).await;
+        }
+        let requests = Connection { proxy, forwarder, clock: clock.clone(), peer, stopping }.serve(stream);
+        tokio::select! {
+            biased;
+            // First: a client that never pauses leaves nothing of the task's turn.
+            () = clock.run_out() => tracing::debug!(%from, "no whole request came in time"),
+            () = requests => {}
+        }
+    }
+
+    /// `None`: it was not for HTTP, and is over.
+    async fn shake_hands(&self, mut stream: L4Stream, tls: &Tls) -> anyhow::Result<Option<Stream>> {
+        let (doors, deadline) = (&self.served.forwarder.doors, Instant::now() + self.handshake_timeout);
+        if doors.preview_tcp {
+            let hello = timeout_at(deadline, tcp_proxy::wanted(&mut stream, &doors.preview_domain)).await;
+            if let Some(wanted) = hello.context("no hello in time")?? {
+                Box::pin(doors.carry_tcp(stream, wanted, &tls.config, self.peer(), self.handshake_timeout))
+                    .await;
+                return Ok(None);
+            }
+        }
+        let shaken = timeout_at(deadline, tls.for_http.tls_handshake(stream)).await;
+        Ok(Some(Box::new(shaken.context("not over in time")??)))
+    }
+
+    fn peer(&self) -> Peer {
+        let transport = if self.tls.is_some() { Transport::Tls } else { Transport::Plain };
+        Peer::new(Some(self.from.ip()), transport, &self.served.forwarder.doors.trusted_proxies)
+    }
+
+    /// Attaches the client's address, which Pingora would not know otherwise, and what each request must find.
+    fn described(&self, tcp: TcpStream) -> L4Stream {
+        let _ = tcp.set_nodelay(true);
+        let digest = SocketDigest::from_raw_fd(tcp.as_raw_fd());
+        let _ = digest.peer_addr.set(Some(self.from.into()));
+        let mut stream: L4Stream = tcp.into();
+        stream.set_socket_digest(digest);
+        stream.set_proxy_digest(
+            OfConnection { clock: self.clock.clone(), unsent: self.unsent.clone() }.into_digest(),
+        );
+        stream
+    }
+}
+
+/// Ends with a `GOAWAY`, by which the client knows which of its requests it may send again.
+async fn serve_h2(
+    proxy: &Arc<HttpProxy<EdgeProxy>>,
+    stream: Stream,
+    clock: &HeadClock,
+    unsent: Arc<Unsent>,
+    mut stopping: watch::Receiver<bool>,
+) {
+    let (go_away, told) = watch::channel(false);
+    let client = Box::new(Client::of_h2(stream, unsent.clone()));
+    let mut served = pin!(unsent.follow(proxy.process_new(client, &told)));
+    let is_unwanted = tokio::select! {
+        biased;
+        () = clock.run_out() => true,
+        _ = served.as_mut() => return,
+        _ = stopping.changed() => false,
+    };
+    go_away.send_replace(true);
+    // Who stops has a deadline of its own.
+    while timeout(GOAWAY_GRACE, served.as_mut()).await.is_err() && (!is_unwanted || clock.requests() > 0) {}
+}

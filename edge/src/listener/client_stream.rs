@@ -1,0 +1,327 @@
+//! A client's HTTP/1 connection, from which we and Pingora take turns in reading requests. Pingora gets no byte of a request that is not its own,
+//! so whatever a client sends early stays here. One of HTTP/2 is Pingora's alone, and only watched.
+
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use async_trait::async_trait;
+use bytes::{Buf, BytesMut};
+use pingora::protocols::raw_connect::ProxyDigest;
+use pingora::protocols::tls::SslDigest;
+use pingora::protocols::{
+    ALPN, GetProxyDigest, GetSocketDigest, GetTimingDigest, Peek, Shutdown, SocketDigest, Ssl, Stream,
+    TimingDigest, UniqueID, UniqueIDType,
+};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+
+use crate::listener::head_timer::HeadClock;
+use crate::local_reply::ENDLESS_HEAD;
+use crate::message::validation;
+use crate::pingora_path::h2_unsent::Unsent;
+
+/// A client may send this much before it has its answer. After that we notice only when writing that it has gone.
+const EARLY_BYTES_MAX: usize = 64 * 1024;
+/// Most heads are shorter.
+const READ_BYTES: usize = 4 * 1024;
+/// Pingora would hold a mebibyte of each unfinished head. Those that are a little too long get a proper refusal.
+const UNFINISHED_HEAD_BYTES_MAX: usize = validation::HEAD_BYTES_MAX + 2 * validation::TARGET_BYTES_MAX;
+
+#[derive(Debug)]
+pub struct Client {
+    stream: Stream,
+    /// Read from the connection, and not yet by anybody.
+    unread: BytesMut,
+    share: Share,
+    /// Says whether its reader is in a head. Without it, heads are not limited.
+    clock: Option<Arc<HeadClock>>,
+    /// Is told whether writing has to wait.
+    unsent: Option<Arc<Unsent>>,
+    written_bytes: usize,
+}
+
+/// How much a reader of the [`Client`] gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Share {
+    Bytes(u64),
+    /// Whatever comes, to the end of the connection.
+    Everything,
+}
+
+impl Client {
+    pub fn new(stream: Stream) -> Client {
+        Client {
+            stream,
+            unread: BytesMut::new(),
+            share: Share::Bytes(0),
+            clock: None,
+            unsent: None,
+            written_bytes: 0,
+        }
+    }
+
+    pub fn of_h2(stream: Stream, unsent: Arc<Unsent>) -> Client {
+        Client { share: Share::Everything, unsent: Some(unsent), ..Client::new(stream) }
+    }
+
+    pub fn unread(&self) -> &[u8] {
+        &self.unread
+    }
+
+    /// Leaves behind what was understood.
+    pub fn skip(&mut self, bytes: usize) {
+        self.unread.advance(bytes);
+    }
+
+    /// Returns whether there is more to come. Can be dropped without losing anything.
+    pub async fn fill(&mut self) -> io::Result<bool> {
+        poll_fn(|cx| self.poll_fill(cx)).await
+    }
+
+    /// Reads by way of the stack, so that a connection that waits holds no memory for what may come.
+    fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        let mut bytes = [MaybeUninit::uninit(); READ_BYTES];
+        let mut read = ReadBuf::uninit(&mut bytes);
+        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read))?;
+        self.unread.extend_from_slice(read.filled());
+        Poll::Ready(Ok(!read.filled().is_empty()))
+    }
+
+    /// An idle connection holds no memory for what it may send.
+    pub fn rest(&mut self) {
+        if self.unread.is_empty() {
+            self.unread = BytesMut::new();
+        }
+    }
+
+    /// Resolves when the client has gone. Can be dropped without losing anything.
+    pub async fn gone(&mut self) {
+        while self.unread.len() < EARLY_BYTES_MAX {
+            if !matches!(self.fill().await, Ok(true)) {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+
+    pub async fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.stream.write_all(bytes).await?;
+        self.stream.flush().await
+    }
+
+    /// The same for two parts, without joining them.
+    pub async fn send_both(&mut self, first: &[u8], second: &[u8]) -> io::Result<()> {
+        if second.is_empty() {
+            return self.send(first).await;
+        }
+        self.stream.write_all_buf(&mut Buf::chain(first, second)).await?;
+        self.stream.flush().await
+    }
+
+    /// By those who have it as a stream.
+    pub fn written_bytes(&self) -> usize {
+        self.written_bytes
+    }
+
+    pub async fn close(&mut self) {
+        let _ = self.stream.shutdown().await;
+    }
+
+    /// Sets how much the next reader gets.
+    pub fn share(&mut self, share: Share) {
+        self.share = share;
+    }
+
+    pub fn limit_heads(&mut self, clock: Arc<HeadClock>) {
+        self.clock = Some(clock);
+    }
+
+    fn count_head(&self, bytes: usize) -> usize {
+        self.clock.as_ref().map_or(0, |clock| clock.count_head(bytes))
+    }
+
+    fn watched<T>(&mut self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
+        let written = write(Pin::new(&mut self.stream));
+        if let Some(unsent) = &self.unsent {
+            unsent.note_write(written.is_pending());
+        }
+        written
+    }
+
+    /// Whether a reader has taken all of its share.
+    pub fn is_shared_out(&self) -> bool {
+        self.share == Share::Bytes(0)
+    }
+
+    /// Only the end of the connection is news for a reader that has had its share.
+    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while self.unread.len() < EARLY_BYTES_MAX {
+            if !ready!(self.poll_fill(cx))? {
+                return Poll::Ready(Ok(()));
+            }
+        }
+        Poll::Pending
+    }
+}
+
+impl AsyncRead for Client {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let share = match self.share {
+            Share::Bytes(0) => return self.poll_end(cx),
+            Share::Bytes(bytes) => usize::try_from(bytes).unwrap_or(usize::MAX),
+            Share::Everything => usize::MAX,
+        };
+        if self.count_head(0) > UNFINISHED_HEAD_BYTES_MAX {
+            // As far as it goes without waiting.
+            let _ = Pin::new(&mut self.stream).poll_write(cx, ENDLESS_HEAD);
+            let _ = Pin::new(&mut self.stream).poll_flush(cx);
+            return Poll::Ready(Err(io::Error::other("the head has no end")));
+        }
+        let taken = if self.unread.is_empty() {
+            if share >= buf.remaining() {
+                let before = buf.filled().len();
+                ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+                buf.filled().len() - before
+            } else {
+                let mut part = ReadBuf::new(buf.initialize_unfilled_to(share));
+                ready!(Pin::new(&mut self.stream).poll_read(cx, &mut part))?;
+                let read = part.filled().len();
+                buf.advance(read);
+                read
+            }
+        } else {
+            let taken = share.min(self.unread.len()).min(buf.remaining());
+            buf.put_slice(&self.unread[..taken]);
+            self.unread.advance(taken);
+            // Its reader has a copy now.
+            self.rest();
+            taken
+        };
+        self.count_head(taken);
+        if let Share::Bytes(left) = &mut self.share {
+            *left -= taken as u64;
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Client {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = ready!(self.watched(|stream| stream.poll_write(cx, bytes)))?;
+        self.written_bytes = self.written_bytes.wrapping_add(written);
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.watched(|stream| stream.poll_flush(cx))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.watched(|stream| stream.poll_write_vectored(cx, slices))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}
+
+// What Pingora asks of a connection, answered by the one beneath.
+
+#[async_trait]
+impl Shutdown for Client {
+    async fn shutdown(&mut self) {
+        self.close().await;
+    }
+}
+
+impl UniqueID for Client {
+    fn id(&self) -> UniqueIDType {
+        self.stream.id()
+    }
+}
+
+impl Ssl for Client {
+    fn get_ssl_digest(&self) -> Option<Arc<SslDigest>> {
+        self.stream.get_ssl_digest()
+    }
+
+    fn selected_alpn_proto(&self) -> Option<ALPN> {
+        self.stream.selected_alpn_proto()
+    }
+}
+
+impl GetTimingDigest for Client {
+    fn get_timing_digest(&self) -> Vec<Option<TimingDigest>> {
+        self.stream.get_timing_digest()
+    }
+}
+
+impl GetProxyDigest for Client {
+    fn get_proxy_digest(&self) -> Option<Arc<ProxyDigest>> {
+        self.stream.get_proxy_digest()
+    }
+}
+
+impl GetSocketDigest for Client {
+    fn get_socket_digest(&self) -> Option<Arc<SocketDigest>> {
+        self.stream.get_socket_digest()
+    }
+}
+
+impl Peek for Client {}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_reader_gets_its_share_and_the_next_request_stays() {
+        let (near, mut far) = tokio::io::duplex(64);
+        let mut client = Client::new(Box::new(near));
+        far.write_all(b"one").await.unwrap();
+        assert!(client.fill().await.unwrap());
+        far.write_all(b"two").await.unwrap();
+        let mut got = [0; 8];
+
+        client.share(Share::Bytes(5));
+        assert_eq!(client.read(&mut got).await.unwrap(), 3);
+        assert_eq!(client.read(&mut got[3..]).await.unwrap(), 2);
+        assert!(client.is_shared_out());
+        assert!(client.read(&mut got[5..]).now_or_never().is_none());
+
+        assert_eq!(&got[..5], b"onetw");
+        assert!(client.fill().now_or_never().is_none());
+        assert_eq!(client.unread(), b"o");
+        drop(far);
+        assert_eq!(client.read(&mut got).await.unwrap(), 0, "the end is news");
+    }
+
+    #[tokio::test]
+    async fn a_client_that_sends_without_end_is_not_read_without_end() {
+        let (near, mut far) = tokio::io::duplex(1024 * 1024);
+        let mut client = Client::new(Box::new(near));
+        far.write_all(&vec![0; 1024 * 1024]).await.unwrap();
+
+        assert!(client.gone().now_or_never().is_none());
+
+        assert!(client.unread().len() < 2 * EARLY_BYTES_MAX);
+    }
+}

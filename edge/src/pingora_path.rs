@@ -1,0 +1,399 @@
+//! Pingora's callbacks, which handle one request from its head to the last byte. `forward` does the same for simple requests without Pingora.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use atoll_api::preview_host::{PreviewHost, PreviewHostError};
+use atoll_mesh::dial::{Dial, Directory};
+use bytes::Bytes;
+use http::{Method, header};
+use pingora::http::{RequestHeader, ResponseHeader};
+use pingora::modules::http::HttpModules;
+use pingora::proxy::{FailToProxy, ProxyHttp, ProxyWarnLogContext, Session};
+use pingora::upstreams::peer::HttpPeer;
+use pingora::{Error, ErrorSource, ErrorType};
+use tokio::time::timeout;
+
+use crate::local_reply::{self, Answer, Format};
+use crate::message::Request;
+use crate::message::fields::Name;
+use crate::message::target::{self, ToolboxPath};
+use crate::pingora_path::connection_state::OfConnection;
+use crate::pingora_path::h2_budget::{Budget, Held};
+use crate::pingora_path::upstream::Exchange;
+use crate::policy::client_info::{Peer, TrustedProxies};
+use crate::policy::cookie::Transport;
+use crate::policy::cors;
+use crate::policy::destination::Destination;
+use crate::policy::fair_share::Shares;
+use crate::policy::headers::Audience;
+use crate::policy::keys::EdgeKeys;
+use crate::policy::resolve::Received;
+use crate::refusal::Refusal;
+use crate::telemetry::access_log::AccessLog;
+use crate::telemetry::audit::Ledger;
+use crate::telemetry::metrics::Traffic;
+use crate::telemetry::request_info::{Ending, Visit};
+use crate::telemetry::span::Traces;
+
+pub mod connection_state;
+mod convert;
+pub mod h2_budget;
+pub mod h2_unsent;
+mod upstream;
+
+/// A refused upload is read to its end within these bounds, so that the client gets to read the response.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+const DRAIN_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// What every request needs. Shared by the edge's threads.
+#[derive(Clone)]
+pub struct Doors {
+    /// Whether these are for connections that have found no place, and refuse every request.
+    pub turns_away: bool,
+    pub preview_domain: String,
+    /// Whether people see a page of ours before a preview.
+    pub preview_warning: bool,
+    /// Whether a signed link also opens its port to other protocols than HTTP.
+    pub preview_tcp: bool,
+    /// Where browsers are sent that come to a private preview without a credential. `None`: they are refused.
+    pub login_page: Option<String>,
+    pub trusted_proxies: TrustedProxies,
+    pub api_socket: PathBuf,
+    pub keys: EdgeKeys,
+    pub directory: Arc<dyn Directory>,
+    pub dial: Arc<dyn Dial>,
+    pub shares: Arc<Shares>,
+    pub traffic: Traffic,
+    pub traces: Arc<dyn Traces>,
+    pub ledger: Arc<dyn Ledger>,
+    pub access_log: Option<Arc<dyn AccessLog>>,
+}
+
+impl Doors {
+    /// A refusal as JSON or as a page, whichever the client expects.
+    pub(crate) fn refusal(&self, request: &Request, visit: &Visit, refusal: &Refusal) -> Answer {
+        // Toolbox clients expect JSON, whatever they say they accept.
+        let toolbox = target::split_toolbox(&request.target).map(|toolbox| toolbox.path);
+        let format = if toolbox.is_some() { Format::Json } else { Format::wanted_by(&request.fields) };
+        let refusal = &if toolbox == Some(ToolboxPath::V2) { refusal.for_v2() } else { refusal.clone() };
+        let (path, _) = target::split_query(&request.target);
+        let path = String::from_utf8_lossy(&path[..path.len().min(1024)]).into_owned();
+        let mut answer = local_reply::refusal(refusal, &path, format, time::OffsetDateTime::now_utc());
+        // Pages of other origins may read successful responses, so they may read errors, too.
+        let is_preview = visit.host.as_ref().is_some_and(|host| {
+            PreviewHost::parse(&host.name, &self.preview_domain) != Err(PreviewHostError::NotPreview)
+        });
+        if !is_preview {
+            answer.headers.extend(cors::OPEN.map(|(name, value)| (name, value.to_owned())));
+        }
+        tracing::debug!(request_id = %visit.request_id, status = answer.status, %refusal, "refused");
+        answer
+    }
+}
+
+/// One per thread, because each keeps its own connections to the API.
+pub struct EdgeProxy {
+    pub body_timeout: Duration,
+    pub send_timeout: Duration,
+    pub budget: Arc<Budget>,
+    pub doors: Arc<Doors>,
+}
+
+/// The context of one request.
+pub struct Exchanged {
+    /// As the client sent it.
+    pub request: Request,
+    pub visit: Visit,
+    pub journey: Journey,
+    /// Only for HTTP/2.
+    held: Option<Held>,
+}
+
+/// Where the request is forwarded to.
+pub enum Journey {
+    /// Not routed, or answered by the edge itself.
+    Here,
+    ToApi(Box<HttpPeer>),
+    ToSandbox(Box<Destination>, Box<HttpPeer>),
+}
+
+impl EdgeProxy {
+    async fn refuse(&self, session: &mut Session, ctx: &Exchanged, refusal: &Refusal) -> pingora::Result<()> {
+        if refusal.closes() {
+            session.set_keepalive(None);
+        }
+        let answer = self.doors.refusal(&ctx.request, &ctx.visit, refusal);
+        self.send(session, ctx, answer).await
+    }
+
+    async fn send(&self, session: &mut Session, ctx: &Exchanged, answer: Answer) -> pingora::Result<()> {
+        let response = convert::of_response(&answer.head(&ctx.visit.request_id))?;
+        let bodiless = answer.body.is_empty() || session.req_header().method == Method::HEAD;
+        let awaits_continue = session.req_header().headers.contains_key(header::EXPECT);
+        session.write_response_header(Box::new(response), bodiless).await?;
+        if bodiless {
+            session.as_downstream_mut().finish_body().await?;
+        } else {
+            session.write_response_body(Some(Bytes::from(answer.body)), true).await?;
+        }
+        // Closing with unread bytes resets the connection, and the client may lose the response.
+        if !awaits_continue && session.as_downstream().as_http1().is_some() {
+            let _ = timeout(DRAIN_TIMEOUT, drain(session)).await;
+        }
+        Ok(())
+    }
+
+    fn admit_stream(&self, session: &mut Session, ctx: &mut Exchanged) -> bool {
+        // The kernel's timer does not see a client that takes every packet and opens no window.
+        session.as_downstream_mut().set_write_timeout(Some(self.send_timeout));
+        let connection = OfConnection::of(session.as_downstream());
+        let requests = connection.map_or(1, |its| its.clock.requests() + its.unsent.count());
+        ctx.held = self.budget.take(&ctx.request, requests.saturating_sub(1));
+        ctx.held.is_some()
+    }
+
+    /// Finds out where the request goes, and connects to there. Returns a response if the edge answers by itself.
+    async fn prepare(&self, session: &Session, ctx: &mut Exchanged) -> Result<Option<Answer>, Refusal> {
+        let request = &ctx.request;
+        let raw_head = session.as_downstream().as_http1().map(|http1| http1.get_headers_raw_bytes());
+        let exchange = if request.opens_web_socket() { Exchange::Upgrade } else { Exchange::Plain };
+        ctx.journey = match self.doors.receive(request, raw_head.as_deref(), &mut ctx.visit).await? {
+            Received::Answered(answer) => return Ok(Some(answer)),
+            Received::Api => Journey::ToApi(Box::new(match exchange {
+                Exchange::Plain => {
+                    upstream::api_peer(&self.doors.api_socket).map_err(|_| Refusal::Internal)?
+                }
+                Exchange::Upgrade => upstream::api_upgrade_peer(self.doors.connect_api().await?),
+            })),
+            Received::Sandbox(to) => {
+                let stream = self.doors.dial(&to.sandbox, to.idle_timer, &ctx.visit).await?;
+                let peer = upstream::sandbox_peer(&to.sandbox, stream, exchange);
+                Journey::ToSandbox(Box::new(to), Box::new(peer))
+            }
+        };
+        Ok(None)
+    }
+}
+
+async fn drain(session: &mut Session) {
+    let mut bytes = 0;
+    while bytes < DRAIN_BYTES_MAX && !session.as_downstream_mut().is_body_done() {
+        match session.as_downstream_mut().read_request_body().await {
+            Ok(Some(chunk)) => bytes += chunk.len(),
+            Ok(None) | Err(_) => return,
+        }
+    }
+}
+
+#[async_trait]
+impl ProxyHttp for EdgeProxy {
+    type CTX = Exchanged;
+
+    fn new_ctx(&self) -> Exchanged {
+        Exchanged { request: Request::default(), visit: Visit::new(), journey: Journey::Here, held: None }
+    }
+
+    /// No modules: nothing may be compressed or buffered.
+    fn init_downstream_modules(&self, _modules: &mut HttpModules) {}
+
+    async fn early_request_filter(&self, session: &mut Session, ctx: &mut Exchanged) -> pingora::Result<()> {
+        if let Some(connection) = OfConnection::of(session.as_downstream()) {
+            connection.clock.received();
+        }
+        let peer = session.client_addr().and_then(|address| address.as_inet()).map(|address| address.ip());
+        let downstream = session.as_downstream_mut();
+        let tls = downstream.digest().is_some_and(|digest| digest.ssl_digest.is_some());
+        let transport = if tls { Transport::Tls } else { Transport::Plain };
+        ctx.request = convert::request(downstream.req_header());
+        let approach = Peer::new(peer, transport, &self.doors.trusted_proxies).approach(&ctx.request.fields);
+        ctx.visit.begin(&self.doors, &ctx.request, approach);
+        // A client that sends its next request early must not lose the response to this one.
+        downstream.set_pipelining_enabled(true);
+        // Pingora's default of 60 s would cut uploads that pause, and idle WebSockets.
+        downstream.set_read_timeout((!ctx.request.opens_web_socket()).then_some(self.body_timeout));
+        Ok(())
+    }
+
+    async fn request_filter(&self, session: &mut Session, ctx: &mut Exchanged) -> pingora::Result<bool> {
+        if session.as_downstream().is_http2() && !self.admit_stream(session, ctx) {
+            // A body would wait for the client's window, too.
+            let answer = self.doors.refusal(&ctx.request, &ctx.visit, &Refusal::Full).without_body();
+            return self.send(session, ctx, answer).await.map(|()| true);
+        }
+        match self.prepare(session, ctx).await {
+            Ok(None) => Ok(false),
+            Ok(Some(answer)) => {
+                self.send(session, ctx, answer).await?;
+                Ok(true)
+            }
+            Err(refusal) => {
+                self.refuse(session, ctx, &refusal).await?;
+                Ok(true)
+            }
+        }
+    }
+
+    async fn upstream_peer(
+        &self,
+        _session: &mut Session,
+        ctx: &mut Exchanged,
+    ) -> pingora::Result<Box<HttpPeer>> {
+        match &ctx.journey {
+            Journey::ToApi(peer) | Journey::ToSandbox(_, peer) => Ok(peer.clone()),
+            Journey::Here => Err(Error::explain(ErrorType::InternalError, "the request was not routed")),
+        }
+    }
+
+    async fn upstream_request_filter(
+        &self,
+        session: &mut Session,
+        upstream_request: &mut RequestHeader,
+        ctx: &mut Exchanged,
+    ) -> pingora::Result<()> {
+        if let Journey::ToSandbox(to, _) = &ctx.journey {
+            convert::change_fields(upstream_request, |fields| to.address(fields, &ctx.visit))?;
+            upstream_request.set_raw_path(&to.target)?;
+            // Pingora takes it for its own.
+            if let (Audience::UserCode { .. }, Some(own)) =
+                (to.audience, session.req_header().headers.get(header::PROXY_AUTHORIZATION))
+            {
+                upstream_request.insert_header(header::PROXY_AUTHORIZATION, own.clone())?;
+            }
+            if !upstream_request.headers.contains_key(header::UPGRADE) {
+                // Each stream serves one request: the program may close it at once, and Pingora does not keep it.
+                upstream_request.insert_header(header::CONNECTION, "close")?;
+            }
+            return Ok(());
+        }
+        if upstream_request.raw_path().first() != Some(&b'/')
+            && let Some(origin_form) = target::origin_form(&ctx.request.target)
+        {
+            upstream_request.set_raw_path(&origin_form)?;
+        }
+        convert::change_fields(upstream_request, |fields| self.doors.address_api(fields, &ctx.visit))
+    }
+
+    async fn response_filter(
+        &self,
+        session: &mut Session,
+        response: &mut ResponseHeader,
+        ctx: &mut Exchanged,
+    ) -> pingora::Result<()> {
+        if response.status.is_informational() && response.status != http::StatusCode::SWITCHING_PROTOCOLS {
+            if let Journey::ToSandbox(to, _) = &ctx.journey {
+                convert::change_response(response, |response| to.tame(&mut response.fields))?;
+            }
+            return Ok(());
+        }
+        if response.status == http::StatusCode::SWITCHING_PROTOCOLS {
+            session.as_downstream_mut().set_read_timeout(None);
+        }
+        convert::change_response(response, |response| {
+            response.fields.set(Name::RequestId, ctx.visit.request_id.as_str());
+            match &mut ctx.journey {
+                Journey::ToSandbox(to, _) => to.dress(response, &ctx.visit),
+                Journey::ToApi(_) | Journey::Here => {
+                    self.doors.dress_api(&mut response.fields, &ctx.request.method, &ctx.visit);
+                }
+            }
+        })
+    }
+
+    fn upstream_response_body_filter(
+        &self,
+        _session: &mut Session,
+        piece: &mut Option<Bytes>,
+        _is_last: bool,
+        ctx: &mut Exchanged,
+    ) -> pingora::Result<Option<Duration>> {
+        if let (Some(held), Some(piece)) = (&mut ctx.held, piece) {
+            held.note_piece_of_answer(piece.len());
+        }
+        Ok(None)
+    }
+
+    /// Called when forwarding fails. If no response has begun, the edge sends an error.
+    async fn fail_to_proxy(&self, session: &mut Session, error: &Error, ctx: &mut Exchanged) -> FailToProxy {
+        let refusal = failure(error, &ctx.journey);
+        let dead = FailToProxy { error_code: 0, can_reuse_downstream: false };
+        if session
+            .response_written()
+            .is_some_and(|written| !written.status.is_informational() || written.status == 101)
+        {
+            return dead;
+        }
+        let Some(refusal) = refusal else {
+            return dead;
+        };
+        session.set_keepalive(None);
+        match self.refuse(session, ctx, &refusal).await {
+            Ok(()) => FailToProxy {
+                error_code: session.response_written().map_or(0, |written| written.status.as_u16()),
+                can_reuse_downstream: false,
+            },
+            Err(_) => dead,
+        }
+    }
+
+    async fn logging(&self, session: &mut Session, error: Option<&Error>, ctx: &mut Exchanged) {
+        ctx.visit.end(
+            &self.doors,
+            &Ending {
+                request: &ctx.request,
+                status: session.response_written().map_or(0, |response| response.status.as_u16()),
+                sent_bytes: session.body_bytes_sent(),
+                error: error.map(|error| error as _),
+            },
+        );
+        let Some(OfConnection { clock, unsent }) = OfConnection::of(session.as_downstream()) else { return };
+        if session.as_downstream().is_http2() {
+            clock.stream_answered();
+        } else {
+            clock.answered();
+        }
+        if let Some(held) = ctx.held.take() {
+            unsent.add(held);
+        }
+    }
+
+    /// Operators need no error log for clients that disconnect and programs that fail; `logging` records them.
+    fn suppress_error_log(&self, _session: &Session, _ctx: &Exchanged, _error: &Error) -> bool {
+        true
+    }
+
+    fn suppress_proxy_warn_log(
+        &self,
+        _session: &Session,
+        _ctx: &Exchanged,
+        _error: &Error,
+        _context: ProxyWarnLogContext,
+    ) -> bool {
+        true
+    }
+}
+
+/// What to report to the client, or `None` if the client itself is gone.
+fn failure(error: &Error, journey: &Journey) -> Option<Refusal> {
+    let timed_out = matches!(error.etype(), ErrorType::ReadTimedout | ErrorType::WriteTimedout);
+    match (error.esource(), journey) {
+        (ErrorSource::Downstream, _) => match error.etype() {
+            ErrorType::ReadTimedout => Some(Refusal::BodyTimedOut),
+            ErrorType::ReadError | ErrorType::WriteError | ErrorType::ConnectionClosed => None,
+            _ => Some(Refusal::BadRequest("malformed request")),
+        },
+        (ErrorSource::Upstream, _) if timed_out => Some(Refusal::TimedOut),
+        (ErrorSource::Upstream, Journey::ToSandbox(..)) => Some(Refusal::BrokenAnswer),
+        (ErrorSource::Upstream, _) => match error.etype() {
+            ErrorType::ConnectError
+            | ErrorType::ConnectRefused
+            | ErrorType::ConnectNoRoute
+            | ErrorType::ConnectTimedout
+            | ErrorType::SocketError => Some(Refusal::ApiUnavailable),
+            _ => Some(Refusal::ApiBroken),
+        },
+        (ErrorSource::Internal | ErrorSource::Unset, _) => Some(Refusal::Internal),
+    }
+}

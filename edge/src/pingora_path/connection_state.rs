@@ -1,0 +1,28 @@
+//! What the requests that Pingora serves know of their connection.
+
+use std::sync::Arc;
+
+use pingora::http::ResponseHeader;
+use pingora::protocols::http::ServerSession;
+use pingora::protocols::raw_connect::ProxyDigest;
+
+use crate::listener::head_timer::HeadClock;
+use crate::pingora_path::h2_unsent::Unsent;
+
+pub struct OfConnection {
+    pub clock: Arc<HeadClock>,
+    pub unsent: Arc<Unsent>,
+}
+
+impl OfConnection {
+    /// A `ProxyDigest` is the only data of ours that Pingora passes from a connection to its requests, also with TLS
+    /// and HTTP/2. Pingora itself uses it for proxies on the way to an upstream, of which we have none.
+    pub fn into_digest(self) -> ProxyDigest {
+        let unused = ResponseHeader::build(http::StatusCode::OK, Some(0)).expect("200 is a status");
+        ProxyDigest::new(Box::new(unused), Some(Box::new(self)))
+    }
+
+    pub fn of(downstream: &ServerSession) -> Option<&OfConnection> {
+        downstream.digest()?.proxy_digest.as_deref()?.user_data.as_ref()?.downcast_ref()
+    }
+}

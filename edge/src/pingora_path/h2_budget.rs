@@ -1,0 +1,114 @@
+//! Bounds what the requests of HTTP/2 hold together. One connection carries hundreds, a few bytes unpack to a large head, and a client that takes no
+//! answers keeps them all.
+//!
+//! A connection's first request is free, as with HTTP/1, and its next few may use the whole budget. More than that get half of it at most, and
+//! as in `shares` no connection more than is still free.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use crate::message::Request;
+
+/// Pingora's state and buffers, as measured for a request whose small answer waits.
+const REQUEST_BYTES: usize = 64 * 1024;
+/// The client's, ours, and the one that is sent on.
+const COPIES_OF_HEAD: usize = 3;
+const BYTES_PER_FIELD: usize = 128;
+/// An answer that comes in pieces of this size may fill the queues on its way through Pingora.
+const LARGE_PIECE_BYTES: usize = 16 * 1024;
+const QUEUED_BYTES: usize = 512 * 1024;
+/// A few more than browsers have connections of HTTP/1 to a host.
+const FEW: usize = 8;
+
+/// One per edge, shared by its threads.
+pub struct Budget {
+    bytes_max: usize,
+    held_bytes: AtomicUsize,
+}
+
+/// Of one request, until it is dropped.
+pub struct Held {
+    budget: Arc<Budget>,
+    bytes: usize,
+    may_grow: bool,
+}
+
+impl Budget {
+    pub fn new(bytes_max: usize) -> Arc<Budget> {
+        Arc::new(Budget { bytes_max, held_bytes: AtomicUsize::new(0) })
+    }
+
+    /// `others`: requests that its connection has already. `None`: that has its share.
+    pub fn take(self: &Arc<Budget>, request: &Request, others: usize) -> Option<Held> {
+        let mut held = Held { budget: self.clone(), bytes: 0, may_grow: others > 0 };
+        if others == 0 {
+            return Some(held);
+        }
+        let text_bytes = request.target.len() + request.fields.bytes();
+        let bytes = REQUEST_BYTES + COPIES_OF_HEAD * text_bytes + BYTES_PER_FIELD * request.fields.count();
+        let of_all = held.add(bytes);
+        let fits = match others {
+            ..FEW => of_all <= self.bytes_max,
+            FEW.. => of_all + others * bytes <= self.bytes_max / 2,
+        };
+        fits.then_some(held)
+    }
+}
+
+impl Held {
+    pub fn note_piece_of_answer(&mut self, bytes: usize) {
+        if bytes >= LARGE_PIECE_BYTES && std::mem::take(&mut self.may_grow) {
+            self.add(QUEUED_BYTES);
+        }
+    }
+
+    /// Returns what all hold now.
+    fn add(&mut self, bytes: usize) -> usize {
+        self.bytes += bytes;
+        self.budget.held_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.budget.held_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::fields::Fields;
+
+    fn all_of_a_connection(budget: &Arc<Budget>, request: &Request) -> Vec<Held> {
+        (0..).map_while(|others| budget.take(request, others)).collect()
+    }
+
+    #[test]
+    fn connections_get_less_and_less_then_a_few_requests_and_always_one() {
+        let budget = Budget::new(128 * REQUEST_BYTES);
+
+        let greedy: Vec<_> = (0..16).map(|_| all_of_a_connection(&budget, &Request::default())).collect();
+
+        let counts: Vec<_> = greedy.iter().map(Vec::len).collect();
+        assert_eq!(counts, [33, 17, 9, 8, 8, 8, 8, 8, 8, 8, 8, 8, 8, 3, 1, 1]);
+        drop(greedy);
+        assert_eq!(budget.held_bytes.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn large_heads_many_fields_and_large_answers_count_for_more() {
+        let budget = Budget::new(128 * REQUEST_BYTES);
+        let value = "a".repeat(20_000);
+        for fields in [&[("x", value.as_str())][..], &[("x", ""); 420]] {
+            let request = Request { fields: Fields::of(fields), ..Request::default() };
+            assert_eq!(all_of_a_connection(&budget, &request).len(), 17);
+        }
+
+        let mut held = budget.take(&Request::default(), 1).unwrap();
+        for bytes in [100, LARGE_PIECE_BYTES, LARGE_PIECE_BYTES] {
+            held.note_piece_of_answer(bytes);
+        }
+        assert_eq!(budget.held_bytes.load(Ordering::Relaxed), REQUEST_BYTES + QUEUED_BYTES);
+    }
+}

@@ -1,0 +1,74 @@
+//! Answers of HTTP/2 that are whole, and may still lie in their connection's buffers. They keep their part of the `budget` until it takes them.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
+
+use crate::pingora_path::h2_budget::Held;
+
+/// One per connection.
+pub struct Unsent {
+    /// It has no more streams than that, so any older answer is gone.
+    answers_max: usize,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    answers: VecDeque<Held>,
+    is_blocked: bool,
+    task: Option<Waker>,
+}
+
+impl Unsent {
+    pub fn new(answers_max: usize) -> Unsent {
+        Unsent { answers_max, state: Mutex::default() }
+    }
+
+    pub fn count(&self) -> usize {
+        self.state().answers.len()
+    }
+
+    pub fn add(&self, answer: Held) {
+        let mut state = self.state();
+        state.answers.push_back(answer);
+        if state.answers.len() > self.answers_max {
+            state.answers.pop_front();
+        }
+        if let Some(task) = &state.task {
+            task.wake_by_ref();
+        }
+    }
+
+    /// Whether the last attempt to write to the connection had to wait.
+    pub fn note_write(&self, is_blocked: bool) {
+        self.state().is_blocked = is_blocked;
+    }
+
+    /// Runs the connection. In each turn it writes all that it has, unless it is blocked. Must be polled by one task only.
+    pub async fn follow<T>(&self, connection: impl Future<Output = T>) -> T {
+        let mut connection = pin!(connection);
+        poll_fn(|cx| {
+            let polled = connection.as_mut().poll(cx);
+            let mut state = self.state();
+            state.task.get_or_insert_with(|| cx.waker().clone());
+            if !state.is_blocked {
+                state.answers.clear();
+            }
+            polled
+        })
+        .await
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl std::fmt::Debug for Unsent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Unsent(…)")
+    }
+}

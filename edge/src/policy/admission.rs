@@ -1,0 +1,212 @@
+//! Admission: checks a client's credentials against what the directory knows of the sandbox.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use atoll_api::access::{self, AuthorizedSandbox, Caller, Credential, PreviewGrant, SandboxFacts, Target};
+use atoll_api::file_link::SigningSecret;
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::Phase;
+use atoll_api::sandbox_token::Part;
+use atoll_mesh::dial::{self, DirectoryError};
+use tokio::time::timeout;
+
+use crate::message::target::split_query;
+use crate::pingora_path::Doors;
+use crate::policy::cookie::{self, Claim};
+use crate::policy::credentials::Shown;
+use crate::policy::fair_share::Seat;
+use crate::refusal::Refusal;
+use crate::telemetry::audit;
+
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Doors {
+    /// Tries the credentials in order; the first valid one admits the request. If there is none, returns the most
+    /// specific denial. `asked` is the request target for the sandbox.
+    pub(crate) async fn admit(
+        &self,
+        shown: Vec<Shown>,
+        sandbox_id: SandboxId,
+        target: Target,
+        asked: &[u8],
+        grant: Option<PreviewGrant>,
+        issue: impl Fn(&Claim) -> String,
+    ) -> Result<Admitted, Refusal> {
+        let facts = self.facts(sandbox_id).await?;
+        let now = unix_now();
+        let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let (mut denial, mut is_key_unknown) = (Refusal::Unauthorized, false);
+        for shown in shown {
+            // Where nothing is needed nothing is judged, and it may be closed tomorrow.
+            let wins_cookie =
+                matches!(shown, Shown::TokenInQuery(_) | Shown::SignedLabel(_)) && !facts.is_open(target);
+            // Where nothing is needed it may be wrong, and nobody asks.
+            let is_proven = !matches!(shown, Shown::Cookie(_) | Shown::Nothing) && !facts.is_open(target);
+            let credential = match shown {
+                Shown::ApiKey(key) => match self.api_key(&key).await {
+                    Ok(caller) => Credential::Caller(caller),
+                    Err(DirectoryError::NotFound) => {
+                        is_key_unknown = true;
+                        continue;
+                    }
+                    Err(error) => return Err(error.into()),
+                },
+                Shown::Login(login) => match self.login(&login).await {
+                    Ok(caller) => Credential::Caller(caller),
+                    Err(DirectoryError::Unreachable(_)) if denial == Refusal::Unauthorized => {
+                        denial = Refusal::Unreachable;
+                        continue;
+                    }
+                    Err(_) => continue,
+                },
+                Shown::TokenInHeader(hash) | Shown::TokenInQuery(hash) => Credential::PreviewToken(hash),
+                Shown::Cookie(claim) if claim.issued_at_ms() < facts.previews_revoked_at_ms => continue,
+                Shown::Cookie(claim) => Credential::SignedPreview(PreviewGrant {
+                    sandbox_id: claim.sandbox_id,
+                    port: claim.port,
+                    expires_at_ms: claim.expires_at_s.saturating_mul(1000),
+                }),
+                Shown::SignedLabel(_) => match grant.clone() {
+                    Some(grant) => Credential::SignedPreview(grant),
+                    None => continue,
+                },
+                Shown::FileLink(link) => {
+                    let verify =
+                        |secret: &SigningSecret, version| secret.key_of(sandbox_id, version).verify(&link);
+                    match self.signed(&facts, link.is_well_formed(), verify).await? {
+                        Some(grant) => Credential::FileLink(grant),
+                        None => {
+                            if denial == Refusal::Unauthorized {
+                                denial = Refusal::WrongSignature;
+                            }
+                            continue;
+                        }
+                    }
+                }
+                Shown::SandboxToken(token) => {
+                    let verify = |secret: &SigningSecret, version| token.verify(secret, version, sandbox_id);
+                    let could_be_right = token.claims_to_open(sandbox_id, now_ms);
+                    match self.signed(&facts, could_be_right, verify).await {
+                        Ok(Some(grant))
+                            if grant.issuer().is_some_and(|issuer| {
+                                self.directory.has_left(facts.organization_id, issuer)
+                            }) =>
+                        {
+                            continue;
+                        }
+                        Ok(Some(grant)) => Credential::Token(grant, part_of(asked)),
+                        Ok(None) => continue,
+                        Err(reason) => {
+                            denial = reason;
+                            continue;
+                        }
+                    }
+                }
+                Shown::Nothing => Credential::Nothing,
+            };
+            match access::authorize(&credential, &facts, target, now_ms) {
+                Ok(sandbox) => {
+                    let set_cookie = match (wins_cookie, port_of(target)) {
+                        (true, Some(port)) => Some(issue(&Claim {
+                            sandbox_id,
+                            port,
+                            expires_at_s: now.as_secs() + cookie::MAX_AGE_S,
+                        })),
+                        _ => None,
+                    };
+                    let is_running = facts.phase == Phase::Running;
+                    let caller = (target == Target::Daemon).then(|| audit::by(credential, &facts));
+                    let seat =
+                        self.shares.take(facts.organization_id, sandbox_id).ok_or(Refusal::Overloaded)?;
+                    return Ok(Admitted {
+                        sandbox,
+                        seat,
+                        is_running,
+                        is_proven,
+                        is_key_unknown,
+                        set_cookie,
+                        caller,
+                    });
+                }
+                // Keep the first specific reason: the last attempt, without a credential, says less.
+                Err(reason) if denial == Refusal::Unauthorized => denial = reason.into(),
+                Err(_) => {}
+            }
+        }
+        Err(denial)
+    }
+
+    pub(crate) async fn facts(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, Refusal> {
+        if let Some(facts) = self.directory.sandbox_at_hand(sandbox_id) {
+            return Ok(facts);
+        }
+        let found = timeout(DIRECTORY_TIMEOUT, self.directory.sandbox(sandbox_id)).await;
+        Ok(found.map_err(|_| Refusal::Unreachable)??)
+    }
+
+    async fn signed<T>(
+        &self,
+        facts: &SandboxFacts,
+        could_be_right: bool,
+        verify: impl Fn(&SigningSecret, u32) -> Option<T>,
+    ) -> Result<Option<T>, Refusal> {
+        let signing_secret = self.keys.signing_secret();
+        let verify = |version| verify(&signing_secret, version);
+        let judged = dial::signed(self.directory.as_ref(), facts, could_be_right, verify);
+        Ok(timeout(DIRECTORY_TIMEOUT, judged).await.map_err(|_| Refusal::Unreachable)??)
+    }
+
+    pub(crate) async fn api_key(
+        &self,
+        key: &atoll_api::tokens::ApiKey,
+    ) -> Result<atoll_api::access::Caller, DirectoryError> {
+        timeout(DIRECTORY_TIMEOUT, self.directory.api_key(key)).await.unwrap_or_else(|_| Err(slow()))
+    }
+
+    async fn login(
+        &self,
+        login: &atoll_api::tokens::Login,
+    ) -> Result<atoll_api::access::Caller, DirectoryError> {
+        timeout(DIRECTORY_TIMEOUT, self.directory.login(login)).await.unwrap_or_else(|_| Err(slow()))
+    }
+
+    pub(crate) async fn signed_preview(
+        &self,
+        token: &atoll_api::tokens::SignedPreviewToken,
+    ) -> Result<PreviewGrant, DirectoryError> {
+        timeout(DIRECTORY_TIMEOUT, self.directory.signed_preview(token)).await.unwrap_or_else(|_| Err(slow()))
+    }
+}
+
+pub struct Admitted {
+    pub sandbox: AuthorizedSandbox,
+    pub seat: Seat,
+    pub is_running: bool,
+    /// Whether the client itself has put something into the request that opens what is closed to others.
+    pub is_proven: bool,
+    /// Whether it has shown an API key that the cluster does not have.
+    pub is_key_unknown: bool,
+    /// Earned by what the client has shown.
+    pub set_cookie: Option<String>,
+    /// Who uses the toolbox.
+    pub caller: Option<Caller>,
+}
+
+fn slow() -> DirectoryError {
+    DirectoryError::Unreachable("no answer in time".to_owned())
+}
+
+fn part_of(target: &[u8]) -> Part {
+    Part::of(&String::from_utf8_lossy(split_query(target).0))
+}
+
+fn port_of(target: Target) -> Option<u16> {
+    match target {
+        Target::Daemon => Some(access::DAEMON_PORT),
+        Target::Port(port) => Some(port),
+    }
+}
+
+pub fn unix_now() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}

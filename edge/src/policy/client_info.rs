@@ -1,0 +1,139 @@
+//! How a request reached us: as the connection says, or as a proxy in front of us does, if the configuration trusts it.
+
+use std::net::IpAddr;
+
+use http::HeaderValue;
+use ipnet::IpNet;
+
+use crate::message::fields::{Fields, Name};
+use crate::message::validation::parse_host;
+use crate::policy::cookie::Transport;
+
+/// A longer list of addresses is cut off: each proxy adds one, and nobody has that many.
+const ADDRESSES_BYTES_MAX: usize = 1024;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Approach {
+    pub transport: Transport,
+    /// For `X-Forwarded-For`: the client, then the proxies on its way to us.
+    pub addresses: Option<HeaderValue>,
+    /// What a proxy in front of us was asked for, if it may say so.
+    pub host: Option<String>,
+}
+
+impl Default for Approach {
+    fn default() -> Approach {
+        Approach { transport: Transport::Plain, addresses: None, host: None }
+    }
+}
+
+/// Proxies in front of this node, whose `X-Forwarded-For` and `-Proto` are believed.
+#[derive(Debug, Clone, Default)]
+pub struct TrustedProxies {
+    pub networks: Vec<IpNet>,
+    /// Whether their `X-Forwarded-Host` is, too. Many pass on that of their client, with which a page could pose as a program's own.
+    pub tell_host: bool,
+}
+
+/// The other end of a connection.
+pub struct Peer {
+    own: Approach,
+    is_trusted: bool,
+    tells_host: bool,
+}
+
+impl Peer {
+    pub fn new(address: Option<IpAddr>, transport: Transport, proxies: &TrustedProxies) -> Peer {
+        // A listener for both families sees IPv4 clients by their mapped addresses.
+        let address = address.map(|address| address.to_canonical());
+        let addresses = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
+        let is_trusted = |address| proxies.networks.iter().any(|network| network.contains(&address));
+        Peer {
+            own: Approach { transport, addresses, host: None },
+            is_trusted: address.is_some_and(is_trusted),
+            tells_host: proxies.tell_host,
+        }
+    }
+
+    /// Of its request with these fields.
+    pub fn approach(&self, fields: &Fields) -> Approach {
+        if self.is_trusted { self.own.told_by_proxy(fields, self.tells_host) } else { self.own.clone() }
+    }
+}
+
+impl Approach {
+    fn told_by_proxy(&self, fields: &Fields, tells_host: bool) -> Approach {
+        // Of several proxies, the first one wrote the first value.
+        let first = |name| fields.text(name).and_then(|values| values.split(',').next()).map(str::trim);
+        let host = first(Name::ForwardedHost).filter(|_| tells_host).and_then(parse_host);
+        let transport = match first(Name::ForwardedProto) {
+            Some(scheme) if scheme.eq_ignore_ascii_case("https") => Transport::Tls,
+            Some(scheme) if scheme.eq_ignore_ascii_case("http") => Transport::Plain,
+            _ => self.transport,
+        };
+        let told = fields.all(Name::ForwardedFor);
+        let addresses: Vec<&[u8]> = told.chain(self.addresses.as_ref().map(HeaderValue::as_bytes)).collect();
+        let joined = addresses.join(&b", "[..]);
+        let addresses = if joined.len() <= ADDRESSES_BYTES_MAX {
+            HeaderValue::from_bytes(&joined).ok()
+        } else {
+            self.addresses.clone()
+        };
+        Approach { transport, addresses, host: host.map(|host| host.text) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn approach(peer: &str, tell_host: bool, given: &[(&str, &str)]) -> Approach {
+        let networks = vec!["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()];
+        let proxies = TrustedProxies { networks, tell_host };
+        Peer::new(Some(peer.parse().unwrap()), Transport::Plain, &proxies).approach(&Fields::of(given))
+    }
+
+    fn seen(peer: &str, given: &[(&str, &str)]) -> (Transport, String) {
+        let approach = approach(peer, false, given);
+        let addresses = approach.addresses.unwrap().to_str().unwrap().to_owned();
+        (approach.transport, addresses)
+    }
+
+    const TOLD: [(&str, &str); 2] =
+        [("x-forwarded-for", "192.0.2.7, 10.1.1.1"), ("x-forwarded-proto", "HTTPS, http")];
+
+    #[test]
+    fn a_trusted_proxy_is_believed() {
+        for proxy in ["10.0.0.9", "::ffff:10.0.0.9", "fd00::1"] {
+            let (transport, addresses) = seen(proxy, &TOLD);
+            let own = proxy.trim_start_matches("::ffff:");
+            assert_eq!(transport, Transport::Tls);
+            assert_eq!(addresses, format!("192.0.2.7, 10.1.1.1, {own}"));
+        }
+    }
+
+    #[test]
+    fn a_host_is_believed_of_a_trusted_proxy_that_is_known_to_set_it() {
+        let host = |peer, tell_host, told| approach(peer, tell_host, &[("x-forwarded-host", told)]).host;
+
+        assert_eq!(host("10.0.0.9", true, "app.example:8443, inner").as_deref(), Some("app.example:8443"));
+        assert_eq!(host("10.0.0.9", true, "app.example/<b>"), None);
+        assert_eq!(host("10.0.0.9", false, "app.example"), None);
+        assert_eq!(host("192.0.2.1", true, "app.example"), None);
+    }
+
+    #[test]
+    fn nobody_else_is() {
+        for peer in ["192.0.2.1", "11.0.0.1", "::1"] {
+            assert_eq!(seen(peer, &TOLD), (Transport::Plain, peer.to_owned()));
+        }
+    }
+
+    #[test]
+    fn what_a_proxy_says_is_judged_all_the_same() {
+        let long = "1.1.1.1,".repeat(500);
+        let told = [("x-forwarded-for", long.as_str()), ("x-forwarded-proto", "ws")];
+
+        assert_eq!(seen("10.0.0.9", &told), (Transport::Plain, "10.0.0.9".to_owned()));
+    }
+}

@@ -1,0 +1,233 @@
+//! The cookie that keeps a browser's access to a preview after a key in the URL or a signed link has admitted it.
+//!
+//! Name: `daytona-sandbox-auth-{sandbox id or signed token}`, as in the host label.
+//! Value: `{sandbox id}.{port}.{expiry, Unix seconds}.{base64url HMAC-SHA-256}`. The MAC also covers the label, so a
+//! value is valid for one label, one sandbox and one port. It is valid for an hour even if the link expires sooner,
+//! because a page must be able to load its parts. No server stores it, so every node of the cluster must have the same
+//! key.
+
+use atoll_api::ids::SandboxId;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use hmac::{Hmac, Mac};
+use sha2::Sha256;
+
+use crate::message::fields::{Fields, Name};
+use crate::policy::warning;
+
+pub const PREFIX: &str = "daytona-sandbox-auth-";
+pub const MAX_AGE_S: u64 = 3600;
+
+/// Signs cookies. The same on every node of a cluster.
+#[derive(Clone)]
+pub struct CookieKey([u8; 32]);
+
+impl CookieKey {
+    pub fn new(key: [u8; 32]) -> CookieKey {
+        CookieKey(key)
+    }
+
+    fn mac(&self, label: &str, claim: &Claim) -> Hmac<Sha256> {
+        let mut mac = Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC takes a key of any length");
+        mac.update(b"atoll preview cookie 1\0");
+        mac.update(
+            format!("{label}\0{}\0{}\0{}", claim.sandbox_id, claim.port, claim.expires_at_s).as_bytes(),
+        );
+        mac
+    }
+
+    fn mac_of_place(&self, place: &str) -> Hmac<Sha256> {
+        let mut mac = Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC takes a key of any length");
+        mac.update(b"atoll preview page 1\0");
+        mac.update(place.as_bytes());
+        mac
+    }
+
+    /// See [`warning`].
+    pub fn sign_place(&self, place: &str) -> String {
+        URL_SAFE_NO_PAD.encode(self.mac_of_place(place).finalize().into_bytes())
+    }
+
+    pub fn has_signed_place(&self, place: &str, signature: &str) -> bool {
+        let signature = URL_SAFE_NO_PAD.decode(signature).unwrap_or_default();
+        self.mac_of_place(place).verify_slice(&signature).is_ok()
+    }
+}
+
+impl std::fmt::Debug for CookieKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("CookieKey(…)")
+    }
+}
+
+/// The contents of a valid cookie.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Claim {
+    pub sandbox_id: SandboxId,
+    pub port: u16,
+    pub expires_at_s: u64,
+}
+
+impl Claim {
+    pub fn issued_at_ms(&self) -> u64 {
+        self.expires_at_s.saturating_sub(MAX_AGE_S).saturating_mul(1000)
+    }
+}
+
+/// How the client is connected. Cookies that are issued over TLS are never sent over plain HTTP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    Plain,
+    Tls,
+}
+
+impl Transport {
+    pub fn scheme(self) -> &'static str {
+        match self {
+            Transport::Plain => "http",
+            Transport::Tls => "https",
+        }
+    }
+}
+
+/// The whole `Set-Cookie` value.
+pub fn issue(key: &CookieKey, label: &str, claim: &Claim, transport: Transport) -> String {
+    let signature = URL_SAFE_NO_PAD.encode(key.mac(label, claim).finalize().into_bytes());
+    let secure = match transport {
+        Transport::Plain => "",
+        Transport::Tls => "; Secure",
+    };
+    let Claim { sandbox_id, port, expires_at_s } = claim;
+    format!(
+        "{PREFIX}{label}={sandbox_id}.{port}.{expires_at_s}.{signature}; Path=/; Max-Age={MAX_AGE_S}; HttpOnly; SameSite=Lax{secure}"
+    )
+}
+
+/// The claim of the client's cookie for this label and port, if we signed it and it has not expired.
+pub fn verified(key: &CookieKey, fields: &Fields, label: &str, port: u16, now_s: u64) -> Option<Claim> {
+    let name = format!("{PREFIX}{label}");
+    cookies(fields)
+        .filter_map(|cookie| std::str::from_utf8(cookie).ok()?.trim().split_once('='))
+        .filter(|(found, _)| *found == name)
+        .find_map(|(_, value)| verify(key, label, value))
+        .filter(|claim| claim.port == port && now_s < claim.expires_at_s)
+}
+
+fn verify(key: &CookieKey, label: &str, value: &str) -> Option<Claim> {
+    let mut parts = value.splitn(4, '.');
+    let claim = Claim {
+        sandbox_id: parts.next()?.parse().ok()?,
+        port: parts.next()?.parse().ok()?,
+        expires_at_s: parts.next()?.parse().ok()?,
+    };
+    let signature = URL_SAFE_NO_PAD.decode(parts.next()?).ok()?;
+    key.mac(label, &claim).verify_slice(&signature).is_ok().then_some(claim)
+}
+
+/// The `Cookie` header that user code may see: everything but ours. `None` when nothing is left.
+pub fn without_ours(fields: &Fields) -> Option<Vec<u8>> {
+    let kept: Vec<&[u8]> = cookies(fields)
+        .map(<[u8]>::trim_ascii)
+        .filter(|cookie| !cookie.is_empty() && !is_ours(cookie))
+        .collect();
+    (!kept.is_empty()).then(|| kept.join(b"; ".as_slice()))
+}
+
+fn is_ours(cookie: &[u8]) -> bool {
+    // Servers differ in how they treat quotes and case in names, so every such variant of our name is ours.
+    let name = cookie.split(|b| *b == b'=').next().unwrap_or_default();
+    let name: Vec<u8> = name.iter().filter(|b| !b.is_ascii_whitespace() && **b != b'"').copied().collect();
+    name.get(..PREFIX.len()).is_some_and(|head| head.eq_ignore_ascii_case(PREFIX.as_bytes()))
+        || name.eq_ignore_ascii_case(warning::ACCEPTED.as_bytes())
+}
+
+fn cookies(fields: &Fields) -> impl Iterator<Item = &[u8]> {
+    fields.all(Name::Cookie).flat_map(|value| value.split(|b| *b == b';'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use atoll_api::ids::RegionOrdinal;
+
+    const NOW_S: u64 = 1_000;
+
+    fn claim(port: u16) -> Claim {
+        let sandbox_id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]);
+        Claim { sandbox_id, port, expires_at_s: NOW_S + MAX_AGE_S }
+    }
+
+    fn key() -> CookieKey {
+        CookieKey::new([7; 32])
+    }
+
+    fn headers(values: &[&str]) -> Fields {
+        Fields::of(&values.iter().map(|value| ("cookie", *value)).collect::<Vec<_>>())
+    }
+
+    fn pair(label: &str, port: u16) -> String {
+        issue(&key(), label, &claim(port), Transport::Plain).split(';').next().unwrap().to_owned()
+    }
+
+    #[test]
+    fn what_was_issued_is_accepted_until_it_expires() {
+        let headers = headers(&[&format!("a=b; {}", pair("l", 80)), "c=d"]);
+
+        assert_eq!(verified(&key(), &headers, "l", 80, NOW_S), Some(claim(80)));
+        assert_eq!(verified(&key(), &headers, "l", 80, NOW_S + MAX_AGE_S), None);
+    }
+
+    #[test]
+    fn a_cookie_opens_one_label_and_one_port_under_one_key() {
+        let headers = headers(&[&pair("l", 80)]);
+        let renamed = self::headers(&[&pair("l", 80).replace("auth-l", "auth-m")]);
+
+        assert_eq!(verified(&key(), &headers, "l", 81, NOW_S), None);
+        assert_eq!(verified(&key(), &headers, "m", 80, NOW_S), None);
+        assert_eq!(verified(&key(), &renamed, "m", 80, NOW_S), None);
+        assert_eq!(verified(&CookieKey::new([8; 32]), &headers, "l", 80, NOW_S), None);
+    }
+
+    #[test]
+    fn a_changed_or_cut_value_is_nothing() {
+        let good = pair("l", 80);
+        for bad in [
+            good.replace(".80.", ".81."),
+            good[..good.len() - 1].to_owned(),
+            format!("{PREFIX}l="),
+            "x".into(),
+        ] {
+            assert_eq!(verified(&key(), &headers(&[&bad]), "l", 80, NOW_S), None, "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_forged_cookie_before_the_right_one_does_not_hide_it() {
+        let headers = headers(&[&format!("{PREFIX}l=forged; {}", pair("l", 80))]);
+
+        assert!(verified(&key(), &headers, "l", 80, NOW_S).is_some());
+    }
+
+    #[test]
+    fn user_code_sees_every_cookie_but_ours() {
+        for (given, expected) in [
+            (vec!["a=b; daytona-sandbox-auth-x=1; c=d"], Some("a=b; c=d")),
+            (vec!["daytona-sandbox-auth-x=1; daytona-preview-page-accepted=true"], None),
+            (vec!["a=b", "Daytona-Sandbox-Auth-y=2;c=\"d e\""], Some("a=b; c=\"d e\"")),
+            (vec!["\"daytona-sandbox-auth-x\"=1; =; e"], Some("=; e")),
+            (vec![], None),
+        ] {
+            let got = without_ours(&headers(&given));
+            assert_eq!(got.as_deref(), expected.map(str::as_bytes), "{given:?}");
+        }
+    }
+
+    #[test]
+    fn scripts_and_other_sites_never_get_it() {
+        let plain = issue(&key(), "l", &claim(80), Transport::Plain);
+        let tls = issue(&key(), "l", &claim(80), Transport::Tls);
+
+        assert!(plain.ends_with("; Path=/; Max-Age=3600; HttpOnly; SameSite=Lax"), "{plain}");
+        assert!(tls.ends_with("; Secure"), "{tls}");
+    }
+}

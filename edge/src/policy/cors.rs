@@ -1,0 +1,142 @@
+//! Which pages of other origins may use what is behind the edge. Browsers ask before (a preflight, always without credentials) and read
+//! the answer's headers after.
+
+use http::{Method, StatusCode};
+
+use crate::local_reply::Answer;
+use crate::message::fields::{Fields, Name};
+use crate::message::{Request, Response};
+use crate::policy::initiator::Page;
+
+const METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS";
+const PREFLIGHT_COUNTS_S: &str = "86400";
+
+/// For the toolbox and refusals. They accept no cookies, so a page must know a credential.
+pub const OPEN: [(&str, &str); 2] = [
+    ("access-control-allow-origin", "*"),
+    ("access-control-expose-headers", "X-Request-Id, Content-Disposition, Location"),
+];
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Cors {
+    /// What the program in the sandbox says.
+    Untouched,
+    Open,
+    /// No page of another origin asks. Caches must not show the answer to one that does.
+    Closed,
+    /// The page that asks may read the answer, unless the program says who may.
+    Reflected {
+        origin: Vec<u8>,
+        with_cookies: bool,
+    },
+    /// The same for the question that comes before.
+    Preflight(Vec<(&'static str, String)>),
+}
+
+impl Cors {
+    pub fn of_preview(request: &Request, page: Page) -> Cors {
+        let fields = &request.fields;
+        if is_left_to_program(fields) {
+            return Cors::Untouched;
+        }
+        let with_cookies = page.may_send_cookies();
+        match fields.get(Name::Origin) {
+            Some(_) if is_preflight(request) => Cors::Preflight(preflight(fields, with_cookies)),
+            Some(origin) => Cors::Reflected { origin: origin.to_vec(), with_cookies },
+            None => Cors::Closed,
+        }
+    }
+
+    pub fn add_to(&self, response: &mut Response) {
+        let fields = &mut response.fields;
+        match self {
+            Cors::Untouched => {}
+            Cors::Open => {
+                for (name, value) in OPEN {
+                    fields.set_named(name, value);
+                }
+            }
+            _ if fields.has(Name::AccessControlAllowOrigin) => {}
+            Cors::Closed => fields.append(Name::Vary, "Origin"),
+            Cors::Reflected { origin, with_cookies } => {
+                fields.set(Name::AccessControlAllowOrigin, origin);
+                if *with_cookies {
+                    fields.set(Name::AccessControlAllowCredentials, "true");
+                }
+                fields.append(Name::Vary, "Origin");
+            }
+            Cors::Preflight(answer) => {
+                // Browsers take no refusal for an answer, such as that of a program that knows no OPTIONS.
+                response.status = StatusCode::OK;
+                for (name, value) in answer {
+                    fields.set_named(name, value);
+                }
+            }
+        }
+    }
+}
+
+/// Whether the client asks us to leave CORS to the program.
+pub fn is_left_to_program(fields: &Fields) -> bool {
+    fields.get(Name::DisableCors) == Some(b"true")
+}
+
+pub fn is_preflight_for_us(request: &Request) -> bool {
+    is_preflight(request) && !is_left_to_program(&request.fields)
+}
+
+fn is_preflight(request: &Request) -> bool {
+    request.method == Method::OPTIONS
+        && request.fields.has(Name::Origin)
+        && request.fields.has(Name::AccessControlRequestMethod)
+}
+
+/// For the toolbox, and for a preview that does not admit what comes without a credential, as browsers ask.
+pub fn answer_preflight(fields: &Fields, with_cookies: bool) -> Answer {
+    Answer { status: 204, headers: preflight(fields, with_cookies), body: Vec::new() }
+}
+
+/// `with_cookies`: the page may send them. Otherwise it must know a credential.
+fn preflight(fields: &Fields, with_cookies: bool) -> Vec<(&'static str, String)> {
+    let origin = fields.text(Name::Origin).filter(|_| with_cookies).unwrap_or("*");
+    let asked = fields.text(Name::AccessControlRequestHeaders).unwrap_or("Authorization, Content-Type");
+    let mut answer = vec![
+        ("access-control-allow-origin", origin.to_owned()),
+        ("access-control-allow-methods", METHODS.to_owned()),
+        ("access-control-allow-headers", asked.to_owned()),
+        ("access-control-max-age", PREFLIGHT_COUNTS_S.to_owned()),
+        ("vary", "Origin, Access-Control-Request-Headers".to_owned()),
+    ];
+    if with_cookies {
+        answer.push(("access-control-allow-credentials", "true".to_owned()));
+    }
+    answer
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_page_may_send_cookies_but_another_sandboxs() {
+        assert_eq!(Cors::of_preview(&Request::of("GET", &[]), Page::Nobodys), Cors::Closed);
+        let request = Request::of("GET", &[("origin", "https://page")]);
+        let origin = b"https://page".to_vec();
+        for (page, with_cookies) in
+            [(Page::Own, true), (Page::SameSandbox, true), (Page::Elsewhere, true), (Page::Foreign, false)]
+        {
+            let expected = Cors::Reflected { origin: origin.clone(), with_cookies };
+            assert_eq!(Cors::of_preview(&request, page), expected, "{page:?}");
+        }
+    }
+
+    #[test]
+    fn a_program_that_says_who_may_read_has_the_last_word() {
+        let said = Fields::of(&[("access-control-allow-origin", "https://one")]);
+        let mut response = Response::new(StatusCode::OK, said);
+
+        Cors::Reflected { origin: b"https://two".to_vec(), with_cookies: true }.add_to(&mut response);
+
+        assert_eq!(response.fields.as_lines(), ["access-control-allow-origin: https://one"]);
+    }
+}

@@ -1,0 +1,168 @@
+//! The credentials in a request, in the order in which they are tried.
+
+use atoll_api::file_link::FileLink;
+use atoll_api::ids::OrganizationId;
+use atoll_api::preview_host::PreviewSubject;
+use atoll_api::sandbox_token::SandboxToken;
+use atoll_api::tokens::{ApiKey, Login, SignedPreviewToken, TokenHash};
+
+use crate::message::fields::{self, Fields, Name};
+use crate::policy::cookie::Claim;
+
+pub const QUERY_KEY: &str = "DAYTONA_SANDBOX_AUTH_KEY";
+/// For WebSockets of browsers, which cannot send headers.
+pub const QUERY_TOKEN: &str = "daytona_token";
+const KEY_BYTES: usize = "dtn_".len() + 64;
+
+/// One credential that might admit the request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Shown {
+    ApiKey(ApiKey),
+    /// Somebody who has logged in. Opens the toolbox only: programs have such tokens of their own visitors, and must not see ours.
+    Login(Login),
+    SandboxToken(SandboxToken),
+    TokenInHeader(TokenHash),
+    /// Earns a cookie, because the browser's next request will not have the key in its URL.
+    TokenInQuery(TokenHash),
+    Cookie(Claim),
+    /// The host label itself. Earns a cookie, because a page may be in use for longer than its link is valid.
+    SignedLabel(SignedPreviewToken),
+    /// Signed with the sandbox's signing key; admits to the daemon for that file only.
+    FileLink(FileLink),
+    /// Always tried last, as the sandbox may be public.
+    Nothing,
+}
+
+/// `query_key`, `query_token` and `cookie` have been taken from the request already. Bearer tokens that are not ours are ignored: they are meant
+/// for the user's program.
+pub fn shown(
+    fields: &Fields,
+    query_key: Option<&str>,
+    query_token: Option<&str>,
+    cookie: Option<Claim>,
+    subject: Option<&PreviewSubject>,
+    link: Option<FileLink>,
+) -> Vec<Shown> {
+    let mut all = Vec::with_capacity(2);
+    let of_sandbox = |text: &str| text.parse().ok().map(Shown::SandboxToken);
+    // For which somebody acts who has logged in.
+    let organization = fields.text(Name::OrganizationId).and_then(|text| text.parse().ok());
+    let login = |text: &str| {
+        let login = Login::parse(text, organization.map(OrganizationId)).filter(|_| subject.is_none());
+        login.map(Shown::Login)
+    };
+    all.extend(fields.get(Name::Authorization).and_then(bearer).and_then(|text| {
+        text.parse().ok().map(Shown::ApiKey).or_else(|| of_sandbox(text)).or_else(|| login(text))
+    }));
+    let in_header = fields.text(Name::PreviewToken).map(str::trim);
+    all.extend(
+        in_header.map(|text| of_sandbox(text).unwrap_or_else(|| Shown::TokenInHeader(TokenHash::of(text)))),
+    );
+    all.extend(query_token.and_then(of_sandbox));
+    all.extend(query_key.map(|token| Shown::TokenInQuery(TokenHash::of(token))));
+    all.extend(cookie.map(Shown::Cookie));
+    if let Some(PreviewSubject::Signed(token)) = subject {
+        all.push(Shown::SignedLabel(token.clone()));
+    }
+    all.extend(link.map(Shown::FileLink));
+    all.push(Shown::Nothing);
+    all
+}
+
+/// Whether an `Authorization` header may hold a valid API key, or a token that opens this sandbox or another. `is_key_unknown`: the first
+/// was tried as a key, and the cluster has no such one.
+pub fn are_ours(fields: &Fields, is_key_unknown: bool) -> bool {
+    let is_ours = |text: &str| {
+        // Also with something behind it, which a careless script has added.
+        text.get(..KEY_BYTES).is_some_and(|key| key.parse::<ApiKey>().is_ok()) || SandboxToken::begins(text)
+    };
+    fields.all(Name::Authorization).skip(is_key_unknown.into()).filter_map(bearer).any(is_ours)
+}
+
+fn bearer(value: &[u8]) -> Option<&str> {
+    let (scheme, key) = fields::ascii(value)?.trim().split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| key.trim())
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::file_link::FileOperation;
+
+    use super::*;
+
+    #[test]
+    fn credentials_are_tried_bearer_header_query_cookie_label_link_and_then_nothing() {
+        let key = ApiKey::from_random([1; 32]);
+        let label: SignedPreviewToken = "0123456789abcdef".parse().unwrap();
+        let claim = Claim {
+            sandbox_id: "00000000-0000-8000-8000-000000000000".parse().unwrap(),
+            port: 1,
+            expires_at_s: 2,
+        };
+        let headers = Fields::of(&[
+            ("authorization", &format!("bearer {}", key.reveal())),
+            ("x-daytona-preview-token", "h"),
+        ]);
+
+        let link = FileLink {
+            operation: FileOperation::Download,
+            path: "p".into(),
+            expires: "0".into(),
+            signature: "s".into(),
+        };
+
+        let subject = PreviewSubject::Signed(label.clone());
+        let all = shown(&headers, Some("q"), None, Some(claim.clone()), Some(&subject), Some(link.clone()));
+
+        let expected = [
+            Shown::ApiKey(key),
+            Shown::TokenInHeader(TokenHash::of("h")),
+            Shown::TokenInQuery(TokenHash::of("q")),
+            Shown::Cookie(claim),
+            Shown::SignedLabel(label),
+            Shown::FileLink(link),
+            Shown::Nothing,
+        ];
+        assert_eq!(all, expected);
+    }
+
+    #[test]
+    fn a_sandbox_token_may_stand_wherever_clients_put_one() {
+        let token: SandboxToken = "sbx_a.b".parse().unwrap();
+        let expected = [Shown::SandboxToken(token), Shown::Nothing];
+        for (name, value) in [("authorization", "Bearer sbx_a.b"), ("x-daytona-preview-token", " sbx_a.b ")] {
+            assert_eq!(
+                shown(&Fields::of(&[(name, value)]), None, None, None, None, None),
+                expected,
+                "{name}"
+            );
+        }
+        assert_eq!(shown(&Fields::default(), None, Some("sbx_a.b"), None, None, None), expected);
+        assert_eq!(shown(&Fields::default(), None, Some("other"), None, None, None), [Shown::Nothing]);
+    }
+
+    #[test]
+    fn an_authorization_that_is_not_ours_is_no_credential() {
+        for value in ["Basic dXNlcjpwdw==", "Bearer", "Bearer dtn_short", "Token dtn_x"] {
+            assert_eq!(
+                shown(&Fields::of(&[("authorization", value)]), None, None, None, None, None),
+                [Shown::Nothing],
+                "{value}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_login_opens_the_toolbox_and_a_programs_own_visitors_keep_theirs() {
+        let organization = uuid::Uuid::from_u128(7);
+        let given = Fields::of(&[
+            ("authorization", "Bearer eyJ.x.y"),
+            ("x-daytona-organization-id", &organization.to_string()),
+        ]);
+        let login = Login::parse("eyJ.x.y", Some(OrganizationId(organization))).unwrap();
+        assert_eq!(shown(&given, None, None, None, None, None), [Shown::Login(login), Shown::Nothing]);
+
+        let preview = PreviewSubject::Sandbox("00000000-0000-8000-8000-000000000000".parse().unwrap());
+        assert_eq!(shown(&given, None, None, None, Some(&preview), None), [Shown::Nothing]);
+    }
+}

@@ -1,0 +1,110 @@
+//! Where in a sandbox a request goes that was admitted, and what is changed on the way there and back.
+
+use atoll_api::access::{AuthorizedSandbox, Target};
+use atoll_mesh::dial::IdleTimer;
+
+use crate::message::Response;
+use crate::message::fields::{Fields, Name};
+use crate::policy::cors::Cors;
+use crate::policy::fair_share::Seat;
+use crate::policy::headers::{self, Audience, Forwarded};
+use crate::policy::redirect;
+use crate::telemetry::request_info::Visit;
+
+/// What a sandbox says below a path has the origin of the dashboard and its keys. As a page it gets an origin of its own.
+const GUEST_POLICY: &str = "sandbox allow-scripts allow-forms allow-popups allow-modals allow-downloads";
+
+/// They would count for all of that origin.
+const OF_THE_ORIGIN: [&str; 12] = [
+    "set-cookie",
+    "clear-site-data",
+    "strict-transport-security",
+    "alt-svc",
+    "nel",
+    "report-to",
+    "reporting-endpoints",
+    "accept-ch",
+    "critical-ch",
+    "secure-session-registration",
+    "use-as-dictionary",
+    "www-authenticate",
+];
+
+pub struct Destination {
+    pub sandbox: AuthorizedSandbox,
+    pub _seat: Seat,
+    /// As the directory said when the request was admitted.
+    pub is_running: bool,
+    pub audience: Audience,
+    /// The request target for the sandbox.
+    pub target: Vec<u8>,
+    pub idle_timer: IdleTimer,
+    /// The path below which the client sees this place, if it used one.
+    pub prefix: Option<String>,
+    pub cors: Cors,
+    pub set_cookie: Option<String>,
+}
+
+impl Destination {
+    /// Makes the fields of the client's request those that the sandbox gets.
+    pub fn address(&self, request: &mut Fields, visit: &Visit) {
+        let has = |name: &[u8]| self.target.windows(name.len()).any(|part| part.eq_ignore_ascii_case(name));
+        let is_signed = has(b"x-amz-signature=")
+            || request.get(Name::Authorization).is_some_and(|value| value.starts_with(b"AWS4-"));
+        headers::change(request, self.audience, &Forwarded::of(visit, is_signed));
+        if let (Some(prefix), Audience::UserCode { .. }) = (&self.prefix, self.audience) {
+            request.set(Name::ForwardedPrefix, prefix);
+            // What browsers add by themselves for the dashboard's origin, and for programs on other ports of its host.
+            request.remove(Name::Cookie);
+            let authorization = request.get(Name::Authorization);
+            if authorization.is_some_and(|value| !value.to_ascii_lowercase().starts_with(b"bearer ")) {
+                request.remove(Name::Authorization);
+            }
+            // The path may have a token.
+            if let Some(page) = request.text(Name::Referer).filter(|page| page.contains(prefix.as_str())) {
+                request.set(Name::Referer, page.replacen(prefix.as_str(), "", 1));
+            }
+        }
+    }
+
+    /// Makes the sandbox's answer the one that the client gets.
+    pub fn dress(&mut self, response: &mut Response, visit: &Visit) {
+        self.cors.add_to(response);
+        let fields = &mut response.fields;
+        if let Some(moved) = fields.get(Name::Location).and_then(|location| self.moved(location, visit)) {
+            fields.set(Name::Location, moved);
+        }
+        self.tame(fields);
+        if self.prefix.is_some() {
+            fields.append(Name::ContentSecurityPolicy, GUEST_POLICY);
+        }
+        if let Some(set_cookie) = self.set_cookie.take() {
+            fields.append(Name::SetCookie, set_cookie);
+        }
+    }
+
+    /// Also what is said before the answer itself.
+    pub fn tame(&self, response: &mut Fields) {
+        if self.prefix.is_some() {
+            response
+                .remove_if(|name| OF_THE_ORIGIN.iter().any(|its| name.eq_ignore_ascii_case(its.as_bytes())));
+        }
+    }
+
+    /// Where a redirect leads, as the client must be told.
+    fn moved(&self, location: &[u8], visit: &Visit) -> Option<Vec<u8>> {
+        let (scheme, host) = (visit.approach.transport.scheme(), visit.public_host());
+        match (&self.prefix, self.sandbox.target()) {
+            (Some(prefix), target) => {
+                let asked = format!("{scheme}://{host}{}", String::from_utf8_lossy(&self.target));
+                let home = match target {
+                    Target::Port(port) => redirect::of_preview(location, port, scheme, host),
+                    Target::Daemon => None,
+                };
+                redirect::below(home.as_deref().unwrap_or(location), prefix, &asked)
+            }
+            (None, Target::Port(port)) => redirect::of_preview(location, port, scheme, host),
+            (None, Target::Daemon) => None,
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Decides which headers are forwarded to whom. User code is hostile: it gets no credentials of ours, and no forwarding
+//! headers that neither we nor a trusted proxy wrote. Everything else is the program's own, as if we were not there.
+
+use atoll_api::ids::RequestId;
+
+use crate::message::fields::{Fields, Name};
+use crate::message::target;
+use crate::policy::client_info::Approach;
+use crate::policy::cookie;
+use crate::policy::credentials;
+use crate::telemetry::request_info::Visit;
+
+/// Who receives the request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Audience {
+    /// A program in a sandbox that somebody else may have written, and that listens on this port.
+    UserCode { port: u16 },
+    /// Our daemon, which runs inside the user's sandbox.
+    Daemon,
+    /// This node's API, which authenticates the caller itself.
+    Api,
+}
+
+/// What we know of the client and report upstream.
+#[derive(Debug, Clone)]
+pub struct Forwarded<'a> {
+    /// A signature of the request is for the host that the client asked.
+    pub is_signed: bool,
+    /// See [`credentials::are_ours`].
+    pub is_key_unknown: bool,
+    pub approach: &'a Approach,
+    /// What the client calls us.
+    pub host: &'a str,
+    pub request_id: &'a RequestId,
+}
+
+impl<'a> Forwarded<'a> {
+    pub fn of(visit: &'a Visit, is_signed: bool) -> Forwarded<'a> {
+        Forwarded {
+            is_signed,
+            is_key_unknown: visit.is_key_unknown,
+            approach: &visit.approach,
+            host: visit.public_host(),
+            request_id: &visit.request_id,
+        }
+    }
+}
+
+pub fn change(fields: &mut Fields, audience: Audience, forwarded: &Forwarded<'_>) {
+    let has_our_key = credentials::are_ours(fields, forwarded.is_key_unknown);
+    fields.remove_if(|name| is_withheld(name, audience, has_our_key));
+    if let Audience::UserCode { port } = audience {
+        change_for_program(fields, port, forwarded);
+    }
+    if let Some(addresses) = &forwarded.approach.addresses {
+        fields.append(Name::ForwardedFor, addresses);
+    }
+    fields.append(Name::ForwardedProto, forwarded.approach.transport.scheme());
+    fields.append(Name::ForwardedHost, forwarded.host);
+    fields.append(Name::RequestId, forwarded.request_id.as_str());
+}
+
+fn change_for_program(fields: &mut Fields, port: u16, forwarded: &Forwarded<'_>) {
+    if fields.has(Name::Cookie) {
+        // Also joins the several headers that HTTP/2 clients send, because HTTP/1 programs expect one.
+        match cookie::without_ours(fields) {
+            Some(cookies) => fields.set(Name::Cookie, cookies),
+            None => fields.remove(Name::Cookie),
+        }
+    }
+    // Development servers refuse hosts that they don't know.
+    let local = (!forwarded.is_signed).then(|| local_host(port));
+    let home = |local: &String| format!("{}://{local}", forwarded.approach.transport.scheme());
+    if let Some(page) = fields.get(Name::Referer) {
+        fields.set(Name::Referer, referer(page, local.as_ref().map(home), forwarded.host));
+    }
+    if let Some(local) = &local {
+        // Programs compare the page that writes to them with this host, or with the forwarded one: no origin is right for all.
+        if is_of_own_page(fields, forwarded.host) {
+            if fields.has(Name::Upgrade) {
+                fields.set(Name::Origin, home(local));
+            } else {
+                fields.remove(Name::Origin);
+            }
+        }
+        fields.set(Name::Host, local);
+    }
+}
+
+/// The page that a request is for: by the name that its program has, and without the key that has opened it.
+fn referer(given: &[u8], home: Option<String>, asked: &str) -> Vec<u8> {
+    let (page, _) = target::take_query_parameter(given, credentials::QUERY_KEY);
+    let (page, _) = target::take_query_parameter(&page, credentials::QUERY_TOKEN);
+    let own_path = || {
+        let rest = page.strip_prefix(b"https://").or_else(|| page.strip_prefix(b"http://"))?;
+        let (host, path) = rest.split_at_checked(asked.len())?;
+        let is_own = host.eq_ignore_ascii_case(asked.as_bytes()) && path.starts_with(b"/");
+        is_own.then_some(path)
+    };
+    match home.zip(own_path()) {
+        Some((home, path)) => [home.as_bytes(), path].concat(),
+        None => page.to_vec(),
+    }
+}
+
+/// Whether a page of the very host that is asked has sent this, which browsers say of all that writes or opens a WebSocket.
+fn is_of_own_page(fields: &Fields, host: &str) -> bool {
+    let origin = fields.text(Name::Origin).and_then(|origin| origin.split_once("://"));
+    origin.is_some_and(|(_, page)| page.eq_ignore_ascii_case(host))
+}
+
+/// What a program in a sandbox is called by whom it runs beside.
+pub fn local_host(port: u16) -> String {
+    format!("localhost:{port}")
+}
+
+fn is_withheld(name: &[u8], audience: Audience, has_our_key: bool) -> bool {
+    // Longer than any name below, so that the beginning of a longer one is none of them.
+    let mut room = [0; 32];
+    for (plain, byte) in room.iter_mut().zip(name) {
+        // CGI-like servers read `_` as `-`, so a header with either is the same header.
+        *plain = if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
+    }
+    let name = &room[..name.len().min(room.len())];
+    let forwarding = name.starts_with(b"x-forwarded-")
+        || matches!(
+            name,
+            b"forwarded" | b"x-real-ip" | b"x-request-id" | b"x-original-host" | b"x-client-ip"
+        );
+    let internal = name.starts_with(b"x-atoll-");
+    let from_receiver = match (audience, name) {
+        (Audience::UserCode { .. }, b"authorization") => has_our_key,
+        (Audience::UserCode { .. }, name) => name.starts_with(b"x-daytona-"),
+        // The daemon reads the SDK's version, but no cookies.
+        (Audience::Daemon, name) => {
+            matches!(name, b"authorization" | b"proxy-authorization" | b"cookie" | b"x-daytona-preview-token")
+        }
+        (Audience::Api, _) => false,
+    };
+    forwarding || internal || from_receiver
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::policy::client_info::{Peer, TrustedProxies};
+    use crate::policy::cookie::Transport;
+
+    const USER_CODE: Audience = Audience::UserCode { port: 3000 };
+
+    fn seen(given: &[(&str, &str)], audience: Audience) -> Vec<String> {
+        let mut fields = Fields::of(given);
+        let request_id = "r1".parse().unwrap();
+        let approach =
+            Peer::new(Some("192.0.2.1".parse().unwrap()), Transport::Tls, &TrustedProxies::default())
+                .approach(&fields);
+        let forwarded = Forwarded {
+            is_signed: false,
+            is_key_unknown: false,
+            approach: &approach,
+            host: "H:1",
+            request_id: &request_id,
+        };
+        change(&mut fields, audience, &forwarded);
+        let mut lines = fields.as_lines();
+        lines.sort();
+        lines
+    }
+
+    const OURS: [&str; 4] = [
+        "x-forwarded-for: 192.0.2.1",
+        "x-forwarded-host: H:1",
+        "x-forwarded-proto: https",
+        "x-request-id: r1",
+    ];
+
+    #[test]
+    fn user_code_sees_no_credential_and_no_forged_forwarding_header() {
+        let key = atoll_api::tokens::ApiKey::from_random([1; 32]);
+        let ours = format!("bearer  {}", key.reveal());
+        let given = [
+            ("host", "3000-x.preview.example"),
+            ("authorization", ours.as_str()),
+            ("cookie", "daytona-sandbox-auth-a=b"),
+            ("x-daytona-preview-token", "t"),
+            ("x-daytona-organization-id", "o"),
+            ("x-atoll-anything", "i"),
+            ("x-forwarded-for", "6.6.6.6"),
+            ("x_forwarded_for", "6.6.6.6"),
+            ("X-Forwarded-Port", "1"),
+            ("X-DAYTONA-a-name-that-is-longer-than-any-of-ours", "1"),
+            ("forwarded", "for=6.6.6.6"),
+            ("x-real-ip", "6.6.6.6"),
+            ("x-request-id", "bad one"),
+        ];
+
+        let mut expected = vec!["Host: localhost:3000"];
+        expected.extend(OURS);
+        assert_eq!(seen(&given, USER_CODE), expected);
+    }
+
+    #[test]
+    fn user_code_sees_everything_else() {
+        let own = [
+            ("authorization", "Basic dXNlcjpwdw=="),
+            ("proxy-authorization", "Bearer eyJ.x.y"),
+            ("cookie", "a=b"),
+            ("x-custom", "1"),
+        ];
+
+        let lines = seen(&own, USER_CODE);
+
+        for (name, value) in own {
+            assert!(lines.contains(&format!("{name}: {value}")), "{name}: {lines:?}");
+        }
+    }
+
+    #[test]
+    fn a_programs_own_page_writes_to_it_from_home() {
+        let own = [("origin", "https://h:1"), ("referer", "https://h:1/form?DAYTONA_SANDBOX_AUTH_KEY=k&a=b")];
+        let mut expected = vec!["Host: localhost:3000", "referer: https://localhost:3000/form?a=b"];
+        expected.extend(OURS);
+        assert_eq!(seen(&own, USER_CODE), expected);
+
+        let socket = seen(&[own[0], ("upgrade", "websocket")], USER_CODE);
+        assert!(socket.contains(&"origin: https://localhost:3000".to_owned()), "{socket:?}");
+
+        let foreign = [("origin", "https://other"), ("referer", "https://other/a")];
+        let lines = seen(&foreign, USER_CODE);
+        for (name, value) in foreign {
+            assert!(lines.contains(&format!("{name}: {value}")), "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn the_daemon_sees_the_sdks_version_and_no_credential() {
+        let given = [
+            ("authorization", "Bearer x"),
+            ("cookie", "session=1"),
+            ("x-daytona-preview-token", "t"),
+            ("x-daytona-sdk-version", "0.226.1"),
+        ];
+
+        let mut expected = vec!["x-daytona-sdk-version: 0.226.1".to_owned()];
+        expected.extend(OURS.map(str::to_owned));
+        assert_eq!(seen(&given, Audience::Daemon), expected);
+    }
+
+    #[test]
+    fn the_api_sees_the_callers_credential() {
+        let lines = seen(&[("authorization", "Bearer x"), ("x-forwarded-for", "6.6.6.6")], Audience::Api);
+
+        assert!(lines.contains(&"authorization: Bearer x".to_owned()));
+        assert!(!lines.iter().any(|line| line.contains("6.6.6.6")));
+    }
+}

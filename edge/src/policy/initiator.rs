@@ -1,0 +1,108 @@
+//! For which page a browser has sent a request. All previews below one domain are one site to it, so it adds a visitor's cookies to what the page of any
+//! sandbox asks of any other, whatever `SameSite` says.
+
+use atoll_api::preview_host::{PreviewHost, PreviewHostError, PreviewSubject};
+
+use crate::message::fields::{Fields, Name};
+use crate::message::validation::parse_host;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Page {
+    /// No browser, or a person who has typed the address or followed a link.
+    Nobodys,
+    /// A page of the very host that is asked.
+    Own,
+    /// Another port of the same sandbox.
+    SameSandbox,
+    /// No preview at all. Browsers send it only those cookies that a program has marked as meant for other sites.
+    Elsewhere,
+    /// Of another sandbox, or one that does not say whose it is.
+    Foreign,
+}
+
+impl Page {
+    /// `asked`: what the client calls us.
+    pub fn of(fields: &Fields, asked: &str, preview: &PreviewHost, domain: &str) -> Page {
+        let site = fields.text(Name::FetchSite);
+        // No page can write that. A page may hide its name, also from its own host.
+        if site == Some("same-origin") {
+            return Page::Own;
+        }
+        let source = match (fields.text(Name::Origin), fields.text(Name::Referer)) {
+            (Some(origin), _) => origin,
+            (None, _) if is_opened_by_a_person(fields) => return Page::Nobodys,
+            // Scripts, pictures and frames are asked for without an origin.
+            (None, Some(referer)) => referer,
+            (None, None) if matches!(site, Some("same-site" | "cross-site")) => return Page::Foreign,
+            (None, None) => return Page::Nobodys,
+        };
+        let host = source.split_once("://").and_then(|(_, rest)| parse_host(rest.split('/').next()?));
+        let Some(host) = host else { return Page::Foreign };
+        if parse_host(asked).is_some_and(|asked| asked.name == host.name) {
+            return Page::Own;
+        }
+        let is_named = matches!(preview.subject, PreviewSubject::Sandbox(_));
+        match PreviewHost::parse(&host.name, domain) {
+            Ok(page) if is_named && page.subject == preview.subject => Page::SameSandbox,
+            Err(PreviewHostError::NotPreview) => Page::Elsewhere,
+            _ => Page::Foreign,
+        }
+    }
+
+    /// Whether it may read what was asked for with the visitor's cookies.
+    pub fn may_send_cookies(self) -> bool {
+        matches!(self, Page::Own | Page::SameSandbox | Page::Elsewhere)
+    }
+}
+
+/// Browsers say so, but older ones, and all of them on plain HTTP, only as far as they ask for a document.
+pub fn is_opened_by_a_person(fields: &Fields) -> bool {
+    match fields.get(Name::FetchMode) {
+        Some(mode) => {
+            mode == b"navigate" && fields.get(Name::FetchDest).is_none_or(|dest| dest == b"document")
+        }
+        None => fields.has(Name::UpgradeInsecureRequests),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DOMAIN: &str = "p.example";
+    const ID: &str = "00000000-0000-8000-8000-000000000000";
+    const OTHER_ID: &str = "00000000-0000-8000-8000-000000000001";
+
+    #[test]
+    fn a_request_is_for_the_page_that_its_browser_names() {
+        let own = format!("https://8000-{ID}.{DOMAIN}:8443");
+        let sibling = format!("https://3000-{ID}.{DOMAIN}");
+        let foreign = format!("https://8000-{OTHER_ID}.{DOMAIN}");
+        let (script, link) = (("sec-fetch-mode", "no-cors"), ("sec-fetch-mode", "navigate"));
+        let evil = format!("{own}.evil");
+        for (given, expected) in [
+            (vec![], Page::Nobodys),
+            (vec![("origin", own.as_str())], Page::Own),
+            (vec![("origin", &sibling)], Page::SameSandbox),
+            (vec![("origin", &foreign)], Page::Foreign),
+            (vec![("origin", &evil)], Page::Foreign),
+            (vec![("origin", "https://shop.example")], Page::Elsewhere),
+            (vec![("origin", "null")], Page::Foreign),
+            (vec![("origin", "")], Page::Foreign),
+            (vec![("referer", &foreign), link], Page::Nobodys),
+            (vec![("referer", &foreign), link, ("sec-fetch-dest", "document")], Page::Nobodys),
+            (vec![("referer", &foreign), link, ("sec-fetch-dest", "iframe")], Page::Foreign),
+            (vec![("referer", &foreign), ("upgrade-insecure-requests", "1")], Page::Nobodys),
+            (vec![("referer", &foreign)], Page::Foreign),
+            (vec![("origin", "null"), ("sec-fetch-site", "same-origin")], Page::Own),
+            (vec![("referer", &foreign), script], Page::Foreign),
+            (vec![("referer", &own), script], Page::Own),
+            (vec![("sec-fetch-site", "same-site"), script], Page::Foreign),
+            (vec![("sec-fetch-site", "same-origin"), script], Page::Own),
+        ] {
+            let host = format!("8000-{ID}.{DOMAIN}:8443");
+            let preview = PreviewHost::parse(&parse_host(&host).unwrap().name, DOMAIN).unwrap();
+            assert_eq!(Page::of(&Fields::of(&given), &host, &preview, DOMAIN), expected, "{given:?}");
+        }
+    }
+}

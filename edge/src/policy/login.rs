@@ -1,0 +1,85 @@
+//! Lets people who open a private preview log in.
+//!
+//! ```text
+//! preview ──307──▶ dashboard: login, signed token ──▶ preview/.atoll/login?token ──303, cookie──▶ preview
+//! ```
+//! Anybody can send somebody on this way, to a path of their choice. So the token is in no address that a page has.
+
+use atoll_api::access::{Target, is_ours};
+use atoll_api::preview_host::{PreviewHost, PreviewSubject};
+use atoll_api::tokens::SignedPreviewToken;
+use http::Method;
+use url::form_urlencoded::byte_serialize;
+
+use crate::local_reply::Answer;
+use crate::message::Request;
+use crate::message::target::{split_query, take_query_parameter};
+use crate::pingora_path::Doors;
+use crate::policy::cookie::{self, Claim};
+use crate::policy::credentials::{QUERY_KEY, Shown};
+use crate::policy::initiator::is_opened_by_a_person;
+use crate::policy::warning::page_here;
+use crate::refusal::Refusal;
+use crate::telemetry::request_info::Visit;
+
+const RETURN_PATH: &[u8] = b"/.atoll/login";
+
+impl Doors {
+    /// `None`: this is nobody who could log in.
+    pub(crate) fn send_to_login(
+        &self,
+        request: &Request,
+        preview: &PreviewHost,
+        target: &[u8],
+        visit: &Visit,
+    ) -> Option<Answer> {
+        let (page, PreviewSubject::Sandbox(sandbox_id)) = (self.login_page.as_ref()?, &preview.subject)
+        else {
+            return None;
+        };
+        if request.method != Method::GET || is_ours(preview.port) || !is_opened_by_a_person(&request.fields) {
+            return None;
+        }
+        let path: String = byte_serialize(&take_query_parameter(target, QUERY_KEY).0).collect();
+        let host: String = byte_serialize(visit.host.as_ref()?.name.as_bytes()).collect();
+        Some(redirect(307, format!("{page}/{sandbox_id}/{}?host={host}&path={path}", preview.port)))
+    }
+
+    pub(crate) async fn return_from_login(
+        &self,
+        preview: &PreviewHost,
+        target: &[u8],
+        visit: &Visit,
+    ) -> Result<Answer, Refusal> {
+        let token = take_query_parameter(target, "token")
+            .1
+            .and_then(|token| token.parse::<SignedPreviewToken>().ok());
+        let (PreviewSubject::Sandbox(sandbox_id), Some(token), false) =
+            (&preview.subject, token, is_ours(preview.port))
+        else {
+            return Err(Refusal::Unauthorized);
+        };
+        let grant = self.signed_preview(&token).await?;
+        let issue = |claim: &Claim| {
+            cookie::issue(&self.keys.cookie_key(), &sandbox_id.to_string(), claim, visit.approach.transport)
+        };
+        let (shown, port) = (vec![Shown::SignedLabel(token)], Target::Port(preview.port));
+        let admitted = self.admit(shown, *sandbox_id, port, b"/", Some(grant), issue).await?;
+        let mut answer = redirect(303, page_here(take_query_parameter(target, "path").1));
+        answer.headers.extend(admitted.set_cookie.map(|cookie| ("set-cookie", cookie)));
+        Ok(answer)
+    }
+}
+
+pub fn is_return(target: &[u8]) -> bool {
+    split_query(target).0 == RETURN_PATH
+}
+
+fn redirect(status: u16, location: String) -> Answer {
+    let headers = vec![
+        ("location", location),
+        ("cache-control", "no-store".to_owned()),
+        ("content-length", "0".to_owned()),
+    ];
+    Answer { status, headers, body: Vec::new() }
+}

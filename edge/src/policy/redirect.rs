@@ -1,0 +1,98 @@
+//! Where a redirect leads that a program in a sandbox has answered with, as its client must be told.
+
+use url::{Position, Url};
+
+use crate::policy::headers::local_host;
+
+/// For those who see a preview at `public`: programs believe to be on localhost. `None` if it can stay as it is.
+pub fn of_preview(location: &[u8], port: u16, scheme: &str, public: &str) -> Option<Vec<u8>> {
+    // Some believe that they are asked by https, as the visitor is.
+    let (rest, usual_port) = match location.strip_prefix(b"http://") {
+        Some(rest) => (rest, 80),
+        None => (location.strip_prefix(b"https://")?, 443),
+    };
+    let after = |host: &str| {
+        let rest = rest.strip_prefix(host.as_bytes())?;
+        matches!(rest.first(), None | Some(b'/' | b'?' | b'#')).then_some(rest)
+    };
+    let rest = after(&local_host(port)).or_else(|| after("localhost").filter(|_| port == usual_port))?;
+    Some([scheme.as_bytes(), b"://", public.as_bytes(), rest].concat())
+}
+
+/// For those who see a sandbox below the path `prefix`, with a key that opens more on the same host. `asked`: the request's address, but for the prefix.
+/// `None` if it leads to another host.
+pub fn below(location: &[u8], prefix: &str, asked: &str) -> Option<Vec<u8>> {
+    let location = String::from_utf8_lossy(location);
+    // Read as clients do, who understand more than is proper.
+    let read = Url::parse(asked).and_then(|asked| Ok((asked.join(&location)?, asked)));
+    let Ok((to, asked)) = read else { return Some(format!("{prefix}/").into_bytes()) };
+    let is_ours = (to.host_str(), to.port()) == (asked.host_str(), asked.port())
+        && matches!(to.scheme(), "http" | "https");
+    let origin = match Url::parse(&location) {
+        Ok(_) => format!("{}://{}", to.scheme(), &to[Position::BeforeHost..Position::AfterPort]),
+        Err(_) => String::new(),
+    };
+    // Some programs know by `X-Forwarded-Prefix` where they are.
+    let path = &to[Position::BeforePath..];
+    let has_it =
+        path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#']));
+    is_ours.then(|| [&*origin, if has_it { "" } else { prefix }, path].concat().into_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_that_redirects_to_itself_leads_to_its_preview() {
+        for (port, location, expected) in [
+            (3000, "http://localhost:3000/a?b", Some("https://p.example:8443/a?b")),
+            (3000, "http://localhost:3000", Some("https://p.example:8443")),
+            (3000, "https://localhost:3000/a/", Some("https://p.example:8443/a/")),
+            (3000, "http://localhost:3000#x", Some("https://p.example:8443#x")),
+            (80, "http://localhost/a/", Some("https://p.example:8443/a/")),
+            (443, "https://localhost/a/", Some("https://p.example:8443/a/")),
+            (80, "http://localhost:8080/", None),
+            (80, "https://localhost/", None),
+            (3000, "http://localhost:30001/", None),
+            (3000, "http://localhost:3000.evil/", None),
+            (3000, "http://localhost/", None),
+            (3000, "/a", None),
+            (3000, "", None),
+        ] {
+            let got = of_preview(location.as_bytes(), port, "https", "p.example:8443");
+            assert_eq!(got.as_deref(), expected.map(str::as_bytes), "{port} {location}");
+        }
+    }
+
+    #[test]
+    fn no_redirect_of_a_sandbox_leads_out_of_its_toolbox() {
+        for (location, expected) in [
+            ("/a?b#c", "/toolbox/i/a?b#c"),
+            ("a", "/toolbox/i/files/a"),
+            ("/toolbox/i/a", "/toolbox/i/a"),
+            ("/toolbox/ii/a", "/toolbox/i/toolbox/ii/a"),
+            ("http://h:1/a", "http://h:1/toolbox/i/a"),
+            ("https://h:1/a", "https://h:1/toolbox/i/a"),
+            ("HTTP://H:1/a", "http://h:1/toolbox/i/a"),
+            ("//h:1/api/sandbox/x", "/toolbox/i/api/sandbox/x"),
+            ("//u@h:1/api", "/toolbox/i/api"),
+            ("///h:1/api", "/toolbox/i/"),
+            ("/\t/h:1/api", "/toolbox/i/api"),
+            ("\\\\h:1/api", "/toolbox/i/api"),
+            ("/../../api", "/toolbox/i/api"),
+            ("../../../api", "/toolbox/i/api"),
+            ("x/%2E%2e/%2e./%2e%2e/api", "/toolbox/i/api"),
+            ("http://h:1", "http://h:1/toolbox/i/"),
+            ("http://[", "/toolbox/i/"),
+        ] {
+            let got = below(location.as_bytes(), "/toolbox/i", "http://h:1/files/x").unwrap();
+            assert_eq!(String::from_utf8(got).unwrap(), expected, "{location}");
+        }
+        for elsewhere in ["http://h:12/a", "//evil/a", "mailto:a@h"] {
+            assert_eq!(below(elsewhere.as_bytes(), "/toolbox/i", "http://h:1/files/x"), None, "{elsewhere}");
+        }
+        let usual = below(b"https://h:443/api", "/toolbox/i", "http://h/").unwrap();
+        assert_eq!(usual, b"https://h/toolbox/i/api");
+    }
+}

@@ -1,0 +1,344 @@
+//! Finds out what a request is for and whether it may: the API, or a place in a sandbox. Connecting to it comes after that.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use atoll_api::access::{AuthorizedSandbox, Target};
+use atoll_api::ids::SandboxId;
+use atoll_api::preview_host::{PreviewHost, PreviewSubject};
+use atoll_api::sandbox_token::SandboxToken;
+use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, DirectoryError, IdleTimer};
+use http::Method;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+use tracing::Instrument;
+
+use crate::local_reply::{self, Answer};
+use crate::message::Request;
+use crate::message::fields::{Fields, Name};
+use crate::message::target;
+use crate::message::validation::{self, parse_host};
+use crate::pingora_path::Doors;
+use crate::policy::admission::unix_now;
+use crate::policy::cookie;
+use crate::policy::cors::{self, Cors};
+use crate::policy::credentials;
+use crate::policy::destination::Destination;
+use crate::policy::file_link;
+use crate::policy::headers::Audience;
+use crate::policy::initiator::Page;
+use crate::policy::login;
+use crate::policy::route::{self, Route};
+use crate::policy::warning::Warning;
+use crate::refusal::Refusal;
+use crate::telemetry::audit;
+use crate::telemetry::metrics::Door;
+use crate::telemetry::request_info::Visit;
+use crate::telemetry::span;
+
+/// Longer than the dialer's own deadline, so it only matters if the dialer misses that.
+const DIAL_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS + 2_000);
+
+pub enum Received {
+    /// The edge answers by itself.
+    Answered(Answer),
+    Api,
+    Sandbox(Destination),
+}
+
+impl Doors {
+    /// `raw_head`: see [`validation::check`].
+    pub(crate) async fn receive(
+        &self,
+        request: &Request,
+        raw_head: Option<&[u8]>,
+        visit: &mut Visit,
+    ) -> Result<Received, Refusal> {
+        let host = visit.host.insert(validation::check(request, raw_head)?);
+        if self.turns_away {
+            return Err(Refusal::Full);
+        }
+        let origin_form = target::origin_form(&request.target)
+            .ok_or(Refusal::BadRequest("the request target must be a path"))?;
+
+        let route = match route::route(host, &origin_form, &self.preview_domain) {
+            // No custom domain is below that of previews.
+            Ok(preview @ Route::Preview(_)) => preview,
+            route => match self.directory.domain(&host.name) {
+                Some((sandbox_id, port)) => route::of_custom_domain(sandbox_id, port, &origin_form),
+                None => route?,
+            },
+        };
+        visit.door = match &route {
+            Route::Preview(_) | Route::PreviewPath { .. } => Door::PREVIEW,
+            Route::Toolbox { .. } => Door::TOOLBOX,
+            Route::Api => Door::API,
+        };
+        visit.traced.record("atoll.door", visit.door.name());
+        let destination = match route {
+            Route::Preview(preview) if login::is_return(&origin_form) => {
+                return Box::pin(self.return_from_login(&preview, &origin_form, visit))
+                    .await
+                    .map(Received::Answered);
+            }
+            Route::Preview(preview) => {
+                let page = Page::of(&request.fields, visit.public_host(), &preview, &self.preview_domain);
+                let host = self.preview_warning.then(|| visit.public_host().to_owned());
+                let warning = host.as_deref().map(|host| Warning { host, folder: "", keys: &self.keys });
+                if let Some(warning) = &warning
+                    && let Some(answer) =
+                        warning.accepted(request, &origin_form, page, visit.approach.transport)
+                {
+                    return Ok(Received::Answered(answer));
+                }
+                match self.receive_preview(request, &preview, &origin_form, page, visit).await {
+                    // Browsers ask without a credential, and bring it after that.
+                    Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
+                        let answer = cors::answer_preflight(&request.fields, page.may_send_cookies());
+                        return Ok(Received::Answered(answer));
+                    }
+                    Err(Refusal::Unauthorized) => {
+                        let answer = self.send_to_login(request, &preview, &origin_form, visit);
+                        return answer.map(Received::Answered).ok_or(Refusal::Unauthorized);
+                    }
+                    Ok(to) if to.audience != Audience::Daemon => {
+                        match warning.and_then(|warning| warning.before(request, &origin_form)) {
+                            Some(answer) => return Ok(Received::Answered(answer)),
+                            None => to,
+                        }
+                    }
+                    received => received?,
+                }
+            }
+            Route::PreviewPath { preview, prefix, rest } => {
+                if Target::port(preview.port) == Target::Daemon {
+                    return Err(Refusal::NotFound);
+                }
+                if rest.first() != Some(&b'/') {
+                    return Ok(Received::Answered(local_reply::moved(&prefix, rest)));
+                }
+                let page = Page::of(&request.fields, visit.public_host(), &preview, &self.preview_domain);
+                let host = visit.public_host().to_owned();
+                let warning = Warning { host: &host, folder: &prefix, keys: &self.keys };
+                if let Some(answer) = warning.accepted(request, rest, page, visit.approach.transport) {
+                    return Ok(Received::Answered(answer));
+                }
+                // Its pages have an origin of their own, and no cookies.
+                match self.receive_preview(request, &preview, rest, Page::Foreign, visit).await {
+                    Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
+                        return Ok(Received::Answered(cors::answer_preflight(&request.fields, false)));
+                    }
+                    received => {
+                        let to = received?;
+                        if let Some(answer) = warning.before(request, rest) {
+                            return Ok(Received::Answered(answer));
+                        }
+                        Destination { prefix: Some(prefix), set_cookie: None, ..to }
+                    }
+                }
+            }
+            Route::Toolbox { sandbox_id, path, target } => {
+                // The toolbox has no such method, so this is a CORS preflight.
+                if request.method == Method::OPTIONS && !cors::is_left_to_program(&request.fields) {
+                    return Ok(Received::Answered(cors::answer_preflight(&request.fields, false)));
+                }
+                let prefix = path.prefix(&sandbox_id.to_string());
+                self.receive_toolbox(request, sandbox_id, &target, prefix, visit).await?
+            }
+            Route::Api => return Ok(Received::Api),
+        };
+        let sandbox_id = destination.sandbox.sandbox_id();
+        visit.sandbox_id = Some(sandbox_id);
+        visit.traced.record("atoll.sandbox.id", tracing::field::display(sandbox_id));
+        Ok(Received::Sandbox(destination))
+    }
+
+    async fn receive_preview(
+        &self,
+        request: &Request,
+        preview: &PreviewHost,
+        origin_form: &[u8],
+        page: Page,
+        visit: &mut Visit,
+    ) -> Result<Destination, Refusal> {
+        let dialed = Target::port(preview.port);
+        let audience = match dialed {
+            Target::Daemon => Audience::Daemon,
+            Target::Port(port) => Audience::UserCode { port },
+        };
+        let (target, query_key) = target::take_query_parameter(origin_form, credentials::QUERY_KEY);
+        let (target, query_token) = take_token(&target);
+        if dialed == Target::Daemon && target::is_internal_path(&target) {
+            return Err(Refusal::NotFound);
+        }
+        let label = || match &preview.subject {
+            PreviewSubject::Sandbox(id) => id.to_string(),
+            PreviewSubject::Signed(token) => token.reveal().to_owned(),
+        };
+        let cookies_count = match (dialed, page) {
+            (_, Page::Elsewhere | Page::Foreign) => false,
+            // It runs commands, and is no program of the user's.
+            (Target::Daemon, Page::SameSandbox) => false,
+            _ => true,
+        };
+        let cookie = (cookies_count && request.fields.has(Name::Cookie)).then(|| {
+            cookie::verified(
+                &self.keys.cookie_key(),
+                &request.fields,
+                &label(),
+                preview.port,
+                unix_now().as_secs(),
+            )
+        });
+        let cookie = cookie.flatten();
+
+        // Only the directory knows the sandbox of a signed label. If the link has expired, a cookie that outlives it
+        // names the sandbox.
+        let grant = match (&preview.subject, &cookie) {
+            (PreviewSubject::Sandbox(_), _) => None,
+            (PreviewSubject::Signed(token), cookie) => match self.signed_preview(token).await {
+                Ok(grant) => Some(grant),
+                Err(_) if cookie.is_some() => None,
+                Err(DirectoryError::NotFound) => return Err(Refusal::Expired),
+                Err(error) => return Err(error.into()),
+            },
+        };
+        let sandbox_id = match (&preview.subject, &grant, &cookie) {
+            (PreviewSubject::Sandbox(id), _, _) => *id,
+            (PreviewSubject::Signed(_), Some(grant), _) => grant.sandbox_id,
+            (PreviewSubject::Signed(_), None, Some(claim)) => claim.sandbox_id,
+            (PreviewSubject::Signed(_), None, None) => return Err(Refusal::Expired),
+        };
+        let cookie = cookie.filter(|claim| claim.sandbox_id == sandbox_id);
+        let shown = credentials::shown(
+            &request.fields,
+            query_key.as_deref(),
+            query_token.as_deref(),
+            cookie,
+            Some(&preview.subject),
+            None,
+        );
+        let transport = visit.approach.transport;
+        let admitted = self
+            .admit(shown, sandbox_id, dialed, &target, grant, |claim| {
+                cookie::issue(&self.keys.cookie_key(), &label(), claim, transport)
+            })
+            .await?;
+        if let Some(caller) = admitted.caller.filter(|_| audit::is_change(request)) {
+            self.ledger.note(audit::call(caller, sandbox_id, request, &target, visit));
+        }
+        visit.is_key_unknown = admitted.is_key_unknown;
+        if admitted.is_proven
+            && let Some(host) = told_host(&request.fields)
+        {
+            visit.approach.host = Some(host);
+        }
+        Ok(Destination {
+            sandbox: admitted.sandbox,
+            _seat: admitted.seat,
+            is_running: admitted.is_running,
+            audience,
+            target: target.into_owned(),
+            idle_timer: idle_timer(&request.fields),
+            prefix: None,
+            cors: Cors::of_preview(request, page),
+            set_cookie: admitted.set_cookie,
+        })
+    }
+
+    async fn receive_toolbox(
+        &self,
+        request: &Request,
+        sandbox_id: SandboxId,
+        rest: &[u8],
+        prefix: String,
+        visit: &Visit,
+    ) -> Result<Destination, Refusal> {
+        let (target, query_key) = target::take_query_parameter(rest, credentials::QUERY_KEY);
+        let (target, query_token) = take_token(&target);
+        if target::is_internal_path(&target) {
+            return Err(Refusal::NotFound);
+        }
+        span::routed(&*self.traces, &visit.traced, &request.method, span::TOOLBOX_ROUTE);
+        let link = file_link::find(&request.method, &target);
+        let target = match &link {
+            Some(link) => Cow::Owned(file_link::target_of(link)),
+            None => target,
+        };
+        let shown = credentials::shown(
+            &request.fields,
+            query_key.as_deref(),
+            query_token.as_deref(),
+            None,
+            None,
+            link,
+        );
+        let admitted =
+            self.admit(shown, sandbox_id, Target::Daemon, &target, None, |_| String::new()).await?;
+        if let Some(caller) = admitted.caller.filter(|_| audit::is_change(request)) {
+            self.ledger.note(audit::call(caller, sandbox_id, request, &target, visit));
+        }
+        let is_left = cors::is_left_to_program(&request.fields);
+        Ok(Destination {
+            sandbox: admitted.sandbox,
+            _seat: admitted.seat,
+            is_running: admitted.is_running,
+            audience: Audience::Daemon,
+            target: target.into_owned(),
+            idle_timer: idle_timer(&request.fields),
+            prefix: Some(prefix),
+            cors: if is_left { Cors::Untouched } else { Cors::Open },
+            set_cookie: None,
+        })
+    }
+
+    pub(crate) async fn dial(
+        &self,
+        to: &AuthorizedSandbox,
+        idle_timer: IdleTimer,
+        visit: &Visit,
+    ) -> Result<ByteStream, Refusal> {
+        let request_id = &visit.request_id;
+        let span = tracing::info_span!(
+            "request",
+            %request_id,
+            sandbox_id = %to.sandbox_id(),
+            generation = to.generation().0
+        );
+        let dialing = async {
+            let dialed = self.dial.dial(to, request_id, idle_timer).await;
+            dialed.map_err(|error| {
+                tracing::debug!(%error, "dial failed");
+                Refusal::from(error)
+            })
+        };
+        let dialing = dialing.instrument(span).instrument(visit.traced.clone());
+        timeout(DIAL_TIMEOUT, dialing).await.map_err(|_| Refusal::TimedOut)?
+    }
+
+    /// For all but Pingora's plain requests. Its upgrades pass the same `Gate` as those to a sandbox.
+    pub(crate) async fn connect_api(&self) -> Result<ByteStream, Refusal> {
+        let stream = UnixStream::connect(&self.api_socket).await.map_err(|error| {
+            tracing::warn!(%error, socket = %self.api_socket.display(), "API socket is not answering");
+            Refusal::ApiUnavailable
+        })?;
+        Ok(Box::new(stream))
+    }
+}
+
+/// A parameter of this name that holds something else is for the program in the sandbox.
+fn take_token(target: &[u8]) -> (Cow<'_, [u8]>, Option<String>) {
+    let is_token = |value: &str| value.parse::<SandboxToken>().is_ok();
+    target::take_query_parameter_like(target, credentials::QUERY_TOKEN, is_token)
+}
+
+/// Clients that only watch a sandbox send a header, so that they do not keep it from being idle.
+fn idle_timer(fields: &Fields) -> IdleTimer {
+    if fields.says(Name::SkipActivityUpdate, "true") { IdleTimer::Ignore } else { IdleTimer::Reset }
+}
+
+/// By a client's own proxy, which tells the program what it was asked for.
+fn told_host(fields: &Fields) -> Option<String> {
+    let host = fields.text(Name::ForwardedHost).filter(|_| fields.says(Name::TrustForwardedHost, "true"))?;
+    parse_host(host).map(|host| host.text)
+}

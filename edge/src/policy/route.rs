@@ -1,0 +1,147 @@
+//! Routes a request by its host and path alone. A request for a host below the preview domain never reaches the API.
+
+use std::borrow::Cow;
+
+use atoll_api::ids::SandboxId;
+use atoll_api::preview_host::{PreviewHost, PreviewHostError, PreviewSubject};
+
+use crate::message::target::{self, PreviewPath, ToolboxPath, ToolboxTarget};
+use crate::message::validation::Host;
+use crate::refusal::Refusal;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Route<'a> {
+    /// A user's program, or the daemon through its own port.
+    Preview(PreviewHost),
+    /// A user's program, for clients that cannot use the host. `rest` is the request target for it; without a `/` at its beginning, the
+    /// client has left it out.
+    PreviewPath { preview: PreviewHost, prefix: String, rest: &'a [u8] },
+    /// The daemon of a sandbox; `target` is the request target for it.
+    Toolbox { sandbox_id: SandboxId, path: ToolboxPath, target: Cow<'a, [u8]> },
+    /// This node's API, dashboard and manual.
+    Api,
+}
+
+/// Everything there is the program's, but for the proofs by which the cluster gets the domain's certificate.
+pub fn of_custom_domain(sandbox_id: SandboxId, port: u16, target: &[u8]) -> Route<'static> {
+    let is_token = |rest: &[u8]| rest.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
+    match target.strip_prefix(b"/.well-known/acme-challenge/").is_some_and(is_token) {
+        true => Route::Api,
+        false => Route::Preview(PreviewHost { port, subject: PreviewSubject::Sandbox(sandbox_id) }),
+    }
+}
+
+/// `target` is in origin form.
+pub fn route<'a>(host: &Host, target: &'a [u8], preview_domain: &str) -> Result<Route<'a>, Refusal> {
+    match PreviewHost::parse(&host.name, preview_domain) {
+        Ok(preview) => return Ok(Route::Preview(preview)),
+        Err(PreviewHostError::Malformed) => return Err(Refusal::NoSuchPreview),
+        Err(PreviewHostError::NotPreview) => {}
+    }
+    if let Some(PreviewPath { subject, port, rest }) = target::split_preview(target) {
+        let (subject, port) = (String::from_utf8_lossy(subject), String::from_utf8_lossy(port));
+        let preview = PreviewHost::named(&port, &subject).map_err(|_| Refusal::NotFound)?;
+        let prefix = format!("/preview/{subject}/{port}");
+        return Ok(Route::PreviewPath { preview, prefix, rest });
+    }
+    match target::split_toolbox(target) {
+        Some(ToolboxTarget { path, segment, rest }) => {
+            let sandbox_id = std::str::from_utf8(segment).ok().and_then(|id| id.parse().ok());
+            let sandbox_id = sandbox_id.ok_or(Refusal::SandboxNotFound)?;
+            Ok(Route::Toolbox { sandbox_id, path, target: rest })
+        }
+        None => Ok(Route::Api),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::validation::parse_host;
+    use atoll_api::ids::RegionOrdinal;
+    use atoll_api::preview_host::PreviewSubject;
+
+    const DOMAIN: &str = "preview.localhost";
+
+    fn id() -> SandboxId {
+        SandboxId::new(RegionOrdinal::new(1).unwrap(), [4; 14])
+    }
+
+    fn routed<'a>(host: &str, target: &'a str) -> Result<Route<'a>, Refusal> {
+        route(&parse_host(host).unwrap(), target.as_bytes(), DOMAIN)
+    }
+
+    #[test]
+    fn a_preview_host_wins_over_every_path() {
+        let preview = Route::Preview(PreviewHost { port: 3000, subject: PreviewSubject::Sandbox(id()) });
+        for path in ["/", "/api", "/toolbox/x", "/dashboard"] {
+            for host in
+                [format!("3000-{}.preview.localhost", id()), format!("3000-{}.PREVIEW.localhost.:9100", id())]
+            {
+                assert_eq!(routed(&host, path), Ok(preview.clone()), "{host} {path}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_bad_label_below_the_preview_domain_is_nobody() {
+        for host in ["x.preview.localhost", "3000.preview.localhost", "0-0123456789abcdef.preview.localhost"]
+        {
+            assert_eq!(routed(host, "/api/health"), Err(Refusal::NoSuchPreview), "{host}");
+        }
+    }
+
+    #[test]
+    fn the_toolbox_is_a_path_on_any_other_host() {
+        for host in ["127.0.0.1:9100", "localhost", "node-1.example", "[::1]"] {
+            for (path, target) in [
+                (ToolboxPath::Own, "/files?path=/a"),
+                (ToolboxPath::OfTheApi, "/files?path=/a"),
+                (ToolboxPath::V2, "/v2/files?path=/a"),
+            ] {
+                let asked = format!("{}/files?path=/a", path.prefix(&id().to_string()));
+                let target = target.as_bytes().into();
+                let expected = Route::Toolbox { sandbox_id: id(), path, target };
+                assert_eq!(routed(host, &asked), Ok(expected), "{host} {asked}");
+            }
+        }
+        assert_eq!(routed("localhost", "/toolbox/nope/files"), Err(Refusal::SandboxNotFound));
+        assert_eq!(routed("localhost", "/toolbox/%20/files"), Err(Refusal::SandboxNotFound));
+        assert_eq!(routed("localhost", "/api/toolbox/nope/toolbox/files"), Err(Refusal::SandboxNotFound));
+    }
+
+    #[test]
+    fn a_preview_is_a_path_on_any_other_host() {
+        let preview = PreviewHost { port: 3000, subject: PreviewSubject::Sandbox(id()) };
+        let prefix = format!("/preview/{}/3000", id());
+        for rest in ["/a?b", "/", "", "?b"] {
+            let expected = Route::PreviewPath {
+                preview: preview.clone(),
+                prefix: prefix.clone(),
+                rest: rest.as_bytes(),
+            };
+            assert_eq!(routed("127.0.0.1:9100", &format!("{prefix}{rest}")), Ok(expected), "{rest}");
+        }
+        for path in ["/preview/nope/3000/", &format!("/preview/{}/x/", id()), "/preview/%20/3000/"] {
+            assert_eq!(routed("localhost", path), Err(Refusal::NotFound), "{path}");
+        }
+    }
+
+    #[test]
+    fn everything_else_is_the_api() {
+        for path in [
+            "/",
+            "/api",
+            "/api/sandbox",
+            "/dashboard",
+            "/docs/",
+            "/toolbox",
+            "/x",
+            "/api/toolbox/x",
+            "/api/toolbox/x/toolboxes",
+        ] {
+            assert_eq!(routed("localhost", path), Ok(Route::Api), "{path}");
+        }
+        assert_eq!(routed("preview.localhost", "/"), Ok(Route::Api));
+    }
+}

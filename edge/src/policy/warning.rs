@@ -1,0 +1,178 @@
+//! A page before a preview that says whose words come next: if the operator wants one, and always where a preview has the dashboard's address.
+//! Only for people who open a page in a browser, once a day.
+
+use http::Method;
+use http::header::{LOCATION, SET_COOKIE};
+
+use crate::local_reply::{Answer, escaped, html};
+use crate::message::Request;
+use crate::message::fields::{self, Fields, Name};
+use crate::message::target;
+use crate::policy::cookie::Transport;
+use crate::policy::initiator::Page;
+use crate::policy::keys::EdgeKeys;
+
+pub const ACCEPTED: &str = "daytona-preview-page-accepted";
+const ACCEPT_PATH: &str = "/accept-daytona-preview-warning";
+const RETURN_TO: &str = "redirect";
+const DAY_S: u32 = 24 * 3600;
+
+/// The place that people go to.
+pub struct Warning<'a> {
+    /// As the client calls it.
+    pub host: &'a str,
+    /// The path that leads to the preview; empty where the host does.
+    pub folder: &'a str,
+    pub keys: &'a EdgeKeys,
+}
+
+impl Warning<'_> {
+    /// Instead of what the program would answer.
+    pub fn before(&self, request: &Request, target: &[u8]) -> Option<Answer> {
+        let fields = &request.fields;
+        let opens = fields.text(Name::FetchMode) == Some("navigate")
+            || matches!(request.method, Method::GET | Method::HEAD);
+        let is_page = opens
+            && fields.text(Name::Accept).is_some_and(|accepts| accepts.contains("text/html"))
+            && fields.text(Name::UserAgent).is_some_and(|agent| agent.contains("Mozilla"))
+            && fields.text(Name::FetchDest).is_none_or(|dest| dest == "document")
+            && !fields.has(Name::Upgrade);
+        // For programs that say they are browsers, and for proxies that show a page of their own.
+        let skips = fields.get(Name::SkipPreviewWarning) == Some(b"true");
+        (is_page && !skips && !self.was_read(fields)).then(|| self.page(target))
+    }
+
+    /// Other previews may set cookies for this one, too.
+    fn was_read(&self, fields: &Fields) -> bool {
+        let key = self.keys.cookie_key();
+        let cookies = fields.all(Name::Cookie).filter_map(fields::ascii);
+        let mut pairs =
+            cookies.flat_map(|value| value.split(';')).filter_map(|pair| pair.trim().split_once('='));
+        pairs.any(|(name, value)| name == ACCEPTED && key.has_signed_place(&self.place(), value))
+    }
+
+    fn place(&self) -> String {
+        format!("{}{}", self.host.to_ascii_lowercase(), self.folder)
+    }
+
+    fn page(&self, target: &[u8]) -> Answer {
+        let (host, folder) = (escaped(self.host), self.folder);
+        let back = url::form_urlencoded::byte_serialize(target).collect::<String>();
+        html(
+            403,
+            "Preview of a sandbox",
+            &format!(
+                "<p>What <strong>{host}{folder}</strong> shows comes from a program in somebody's sandbox. Enter no password or key there unless you know \
+                 whose it is.</p><form method=post action=\"{folder}{ACCEPT_PATH}?{RETURN_TO}={back}\"><button>Go on</button></form>"
+            ),
+        )
+    }
+
+    /// Whoever has read the page goes on. `None`: this request is for the program. `page`: who asks.
+    pub fn accepted(
+        &self,
+        request: &Request,
+        target: &[u8],
+        page: Page,
+        transport: Transport,
+    ) -> Option<Answer> {
+        let (path, _) = target::split_query(target);
+        let is_asked_by_us = matches!(page, Page::Own | Page::Nobodys);
+        if request.method != Method::POST || path != ACCEPT_PATH.as_bytes() || !is_asked_by_us {
+            return None;
+        }
+        let (_, back) = target::take_query_parameter(target, RETURN_TO);
+        let back = page_here(back);
+        let (folder, value) = (self.folder, self.keys.cookie_key().sign_place(&self.place()));
+        let secure = if transport == Transport::Tls { "; Secure" } else { "" };
+        let cookie =
+            format!("{ACCEPTED}={value}; Path={folder}/; Max-Age={DAY_S}; HttpOnly; SameSite=Lax{secure}");
+        let headers = vec![
+            (LOCATION.as_str(), format!("{folder}{back}")),
+            (SET_COOKIE.as_str(), cookie),
+            ("content-length", "0".to_owned()),
+        ];
+        Some(Answer { status: 303, headers, body: Vec::new() })
+    }
+}
+
+/// A path that leads to a page of the same host, however browsers read it.
+pub fn page_here(back: Option<String>) -> String {
+    let is_here = |back: &String| {
+        let is_plain = back.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+        is_plain && back.starts_with('/') && !back.starts_with("//")
+    };
+    back.filter(is_here).unwrap_or_else(|| "/".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::file_link::SigningSecret;
+
+    use super::*;
+    use crate::policy::cookie::CookieKey;
+
+    const BROWSER: [(&str, &str); 2] = [("accept", "text/html,*/*"), ("user-agent", "Mozilla/5.0 (X11)")];
+
+    fn keys() -> EdgeKeys {
+        EdgeKeys::new(CookieKey::new([7; 32]), SigningSecret::new([8; 32]))
+    }
+
+    fn header(answer: &Answer, name: &str) -> String {
+        answer.headers.iter().find(|(found, _)| *found == name).unwrap().1.clone()
+    }
+
+    #[test]
+    fn only_people_who_open_a_page_are_warned_and_once() {
+        let keys = keys();
+        let warning = Warning { host: "3000-x.p", folder: "", keys: &keys };
+        let with = |more: &[(&'static str, &str)]| Request::of("GET", &[&BROWSER, more].concat());
+        let shown = warning.before(&with(&[]), b"/a?b=\"<c>").unwrap();
+        let page = String::from_utf8(shown.body).unwrap();
+        assert!(page.contains("redirect=%2Fa%3Fb%3D%22%3Cc%3E\"") && page.contains("3000-x.p"), "{page}");
+        for more in [
+            ("sec-fetch-dest", "image"),
+            ("accept", "application/json"),
+            ("user-agent", "python-requests/2"),
+            ("upgrade", "websocket"),
+            ("x-daytona-skip-preview-warning", "true"),
+        ] {
+            assert_eq!(warning.before(&with(&[more]), b"/"), None, "{more:?}");
+        }
+        assert_eq!(warning.before(&Request::of("POST", &BROWSER), b"/"), None);
+        let form = Request::of("POST", &[&BROWSER[..], &[("sec-fetch-mode", "navigate")]].concat());
+        assert!(warning.before(&form, b"/").is_some(), "a form of another page opens this one");
+
+        let accept = format!("{ACCEPT_PATH}?redirect=%2F");
+        let accepted = |warning: &Warning<'_>| {
+            let answer =
+                warning.accepted(&Request::of("POST", &[]), accept.as_bytes(), Page::Own, Transport::Tls);
+            header(&answer.unwrap(), "set-cookie").split(';').next().unwrap().to_owned()
+        };
+        let elsewhere = accepted(&Warning { host: "3000-y.p", ..warning });
+        assert_eq!(warning.before(&with(&[("cookie", &accepted(&warning))]), b"/"), None);
+        for forged in [&elsewhere, "daytona-preview-page-accepted=true", "daytona-preview-page-accepted-x=1"]
+        {
+            assert!(warning.before(&with(&[("cookie", forged)]), b"/").is_some(), "{forged}");
+        }
+    }
+
+    #[test]
+    fn who_goes_on_stays_in_the_place_and_has_read_the_page() {
+        let keys = keys();
+        let warning = Warning { host: "h", folder: "/preview/x/3000", keys: &keys };
+        let by = |page, target: &str| {
+            let answer =
+                warning.accepted(&Request::of("POST", &[]), target.as_bytes(), page, Transport::Plain)?;
+            Some(header(&answer, "location"))
+        };
+        let asked = |back: &str| format!("{ACCEPT_PATH}?redirect={back}");
+        assert_eq!(by(Page::Own, &asked("%2Fa%3Fb%3Dc")).as_deref(), Some("/preview/x/3000/a?b=c"));
+        for elsewhere in ["https://evil", "//evil", "/%5Cevil", "%2F%2Fevil", "/%0Aevil", "", "evil"] {
+            assert_eq!(by(Page::Own, &asked(elsewhere)).as_deref(), Some("/preview/x/3000/"), "{elsewhere}");
+        }
+        assert_eq!(by(Page::Own, ACCEPT_PATH).as_deref(), Some("/preview/x/3000/"));
+        assert_eq!(by(Page::Own, "/other"), None);
+        assert_eq!(by(Page::Foreign, ACCEPT_PATH), None, "another page says it for them");
+    }
+}

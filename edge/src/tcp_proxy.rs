@@ -1,0 +1,173 @@
+//! Carries any protocol to a port of a sandbox, for clients that speak TLS and name `tcp-{port}-{signed token}.{preview domain}` as their server.
+//!
+//! Only a signed link opens it. Whoever makes a sandbox public means its pages, and not a database that trusts all who come from `localhost`.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use atoll_api::access::{Target, is_ours};
+use atoll_api::preview_host::{PreviewHost, PreviewSubject};
+use atoll_api::tokens::SignedPreviewToken;
+use atoll_mesh::dial::{ByteStream, DirectoryError, IdleTimer};
+use atoll_mesh::relay::relay_lingering;
+use http::Method;
+use pingora::listeners::tls::Acceptor;
+use pingora::protocols::l4::ext::TcpKeepalive;
+use pingora::protocols::l4::stream::Stream as L4Stream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{sleep, timeout};
+
+use crate::listener::client_stream::{Client, Share};
+use crate::message::Request;
+use crate::pingora_path::Doors;
+use crate::policy::admission::unix_now;
+use crate::policy::client_info::Peer;
+use crate::policy::credentials::Shown;
+use crate::policy::fair_share::Seat;
+use crate::refusal::Refusal;
+use crate::telemetry::metrics::Door;
+use crate::telemetry::request_info::{Ending, Visit};
+
+const LABEL_PREFIX: &str = "tcp-";
+/// Browsers offer it. They get a preview, with its warning page and its rules for cookies.
+const BROWSERS: &[u8] = b"http/1.1";
+/// A connection may be silent for hours, so only probes show that its client has gone.
+const PROBES: TcpKeepalive = TcpKeepalive {
+    idle: Duration::from_secs(60),
+    interval: Duration::from_secs(15),
+    count: 4,
+    user_timeout: Duration::ZERO,
+};
+/// How long nothing may pass when one side has closed its half.
+const LINGER: Duration = Duration::from_secs(60);
+const LOOK_AT_LINK_EVERY: Duration = Duration::from_secs(2);
+/// A fatal alert of TLS, without its last byte, which says why.
+const ALERT: [u8; 6] = [21, 3, 3, 0, 2, 2];
+const ACCESS_DENIED: u8 = 49;
+const INTERNAL_ERROR: u8 = 80;
+
+/// What a client has asked for in its hello.
+pub struct Wanted {
+    /// `None`: it is a browser.
+    preview: Option<PreviewHost>,
+    /// The one that it likes best. The program must speak it.
+    protocol: Option<Vec<u8>>,
+}
+
+/// A port, and the link that has opened it.
+struct Reached {
+    program: ByteStream,
+    token: SignedPreviewToken,
+    expires_at_ms: u64,
+    _seat: Seat,
+}
+
+/// Reads the hello of TLS and puts it back. `None`: it is for HTTP, or no hello, which the handshake will find.
+pub async fn wanted(stream: &mut L4Stream, preview_domain: &str) -> io::Result<Option<Wanted>> {
+    let (mut acceptor, mut read) = (rustls::server::Acceptor::default(), Vec::with_capacity(2048));
+    let mut given = 0;
+    // rustls refuses a hello of more than 64 KiB.
+    let accepted = loop {
+        if given == read.len() && stream.read_buf(&mut read).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        given += acceptor.read_tls(&mut &read[given..])?;
+        match acceptor.accept() {
+            Ok(None) => {}
+            accepted => break accepted.ok().flatten(),
+        }
+    };
+    stream.rewind(&read);
+    Ok(accepted.and_then(|accepted| {
+        let hello = accepted.client_hello();
+        let host = hello.server_name()?.strip_prefix(LABEL_PREFIX)?;
+        let protocols: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
+        let preview = PreviewHost::parse(host, preview_domain).ok()?;
+        Some(Wanted {
+            preview: (!protocols.contains(&BROWSERS)).then_some(preview),
+            protocol: protocols.first().map(|protocol| protocol.to_vec()),
+        })
+    }))
+}
+
+impl Doors {
+    /// Returns when both sides have closed the connection, one has broken it, or its link has ended.
+    pub(crate) async fn carry_tcp(
+        &self,
+        mut stream: L4Stream,
+        wanted: Wanted,
+        tls: &rustls::ServerConfig,
+        peer: Peer,
+        handshake_timeout: Duration,
+    ) {
+        // For the access log and the counters, which know requests.
+        let request = Request { method: Method::CONNECT, ..Request::default() };
+        let mut visit = Visit::new();
+        visit.begin(self, &request, peer.approach(&request.fields));
+        visit.door = Door::PREVIEW;
+        let (status, sent_bytes) = match self.reach(wanted.preview, &mut visit).await {
+            Ok(Reached { mut program, token, expires_at_ms, _seat }) => {
+                let _ = stream.set_keepalive(&PROBES);
+                let mut tls = tls.clone();
+                tls.alpn_protocols = wanted.protocol.into_iter().collect();
+                let acceptor = Acceptor::from_server_config(Arc::new(tls));
+                match timeout(handshake_timeout, acceptor.tls_handshake(stream)).await {
+                    Ok(Ok(stream)) => {
+                        let mut client = Client::new(Box::new(stream));
+                        client.share(Share::Everything);
+                        tokio::select! {
+                                                    // An error is the ordinary end of a connection.
+                                                    _ = relay_lingering(&mut client, &mut program, LINGER) => {}
+                                                    () = self.until_revoked(&token) => {}
+                        () = sleep(Duration::from_millis(expires_at_ms).saturating_sub(unix_now())) => {}
+                                                }
+                        (101, client.written_bytes())
+                    }
+                    Ok(Err(_)) | Err(_) => (0, 0),
+                }
+            }
+            Err(refusal) => {
+                let status = self.refusal(&request, &visit, &refusal).status;
+                let is_denied = matches!(status, 401 | 403 | 404);
+                let why = if is_denied { ACCESS_DENIED } else { INTERNAL_ERROR };
+                let _ = stream.write_all(&[&ALERT[..], &[why]].concat()).await;
+                let _ = stream.shutdown().await;
+                (status, 0)
+            }
+        };
+        visit.end(self, &Ending { request: &request, status, sent_bytes, error: None });
+    }
+
+    async fn reach(&self, preview: Option<PreviewHost>, visit: &mut Visit) -> Result<Reached, Refusal> {
+        let Some(PreviewHost { port, subject: PreviewSubject::Signed(token) }) = preview else {
+            return Err(Refusal::Unauthorized);
+        };
+        let grant = match self.signed_preview(&token).await {
+            Err(DirectoryError::NotFound) => return Err(Refusal::Expired),
+            grant => grant?,
+        };
+        // The rules would admit a link for any port to a public sandbox.
+        if is_ours(port) || grant.port != port {
+            return Err(Refusal::Unauthorized);
+        }
+        let (sandbox_id, expires_at_ms) = (grant.sandbox_id, grant.expires_at_ms);
+        let shown = vec![Shown::SignedLabel(token.clone())];
+        let admitted =
+            self.admit(shown, sandbox_id, Target::Port(port), b"/", Some(grant), |_| String::new());
+        let admitted = admitted.await?;
+        visit.sandbox_id = Some(sandbox_id);
+        let program = self.dial(&admitted.sandbox, IdleTimer::Reset, visit).await?;
+        Ok(Reached { program, token, expires_at_ms, _seat: admitted.seat })
+    }
+
+    /// A region that cannot be reached ends nothing.
+    async fn until_revoked(&self, token: &SignedPreviewToken) {
+        loop {
+            sleep(LOOK_AT_LINK_EVERY).await;
+            if self.signed_preview(token).await == Err(DirectoryError::NotFound) {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! A line for each request, for operators who want to see them all. It has nothing that may open something, and nothing of what users ask of
+//! their own programs: no query, no token in a path, and of a preview neither host nor path.
+
+use std::fmt;
+
+use atoll_api::ids::SandboxId;
+use atoll_api::tokens::{SignedPreviewToken, SshToken};
+use serde::Serialize;
+
+use crate::telemetry::metrics::Door;
+use crate::telemetry::request_info::{Ending, Visit};
+
+/// A request that is over.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Access {
+    pub request_id: String,
+    /// The client's, then those of the proxies on its way here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<String>,
+    /// `api`, `toolbox` or `preview`; `none` if it was refused before that was known.
+    pub door: &'static str,
+    pub method: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sandbox_id: Option<SandboxId>,
+    /// Absent if the client has gone before there was an answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<u16>,
+    pub sent_bytes: u64,
+    pub took_ms: u64,
+}
+
+/// Must not block.
+pub trait AccessLog: fmt::Debug + Send + Sync + 'static {
+    fn note(&self, access: Access);
+}
+
+const TEXT_CHARS_MAX: usize = 512;
+
+pub(crate) fn access(visit: &Visit, ending: &Ending<'_>, took_ms: u64) -> Access {
+    let path = ending.request.path();
+    let path = if visit.door == Door::TOOLBOX { without_programs_path(&path) } else { &path };
+    let path = visit.door.shows_paths().then(|| without_tokens(path));
+    let addresses = visit.approach.addresses.as_ref().and_then(|addresses| addresses.to_str().ok());
+    Access {
+        request_id: visit.request_id.as_str().to_owned(),
+        addresses: addresses.map(short),
+        door: visit.door.name(),
+        method: short(ending.request.method.as_str()),
+        path,
+        sandbox_id: visit.sandbox_id,
+        status: (ending.status > 0).then_some(ending.status),
+        sent_bytes: ending.sent_bytes as u64,
+        took_ms,
+    }
+}
+
+/// A toolbox also leads to the sandbox's programs, at `…/proxy/PORT/…`.
+fn without_programs_path(path: &str) -> &str {
+    let Some((_, of_program)) = path.split_once("/proxy/") else { return path };
+    let port_end = of_program.find('/').unwrap_or(of_program.len());
+    &path[..path.len() - of_program.len() + port_end]
+}
+
+/// Some routes of the API have one.
+fn without_tokens(path: &str) -> String {
+    let is_token =
+        |word: &str| word.parse::<SignedPreviewToken>().is_ok() || word.parse::<SshToken>().is_ok();
+    let words = path.split('/').map(|word| if is_token(word) { "***" } else { word });
+    short(&words.collect::<Vec<_>>().join("/"))
+}
+
+/// Clients choose these words.
+fn short(text: &str) -> String {
+    text.chars().take(TEXT_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_api::ids::RegionOrdinal;
+
+    use super::*;
+
+    #[test]
+    fn a_token_in_a_path_is_not_shown_and_an_id_is() {
+        let region = RegionOrdinal::new(3).unwrap();
+        let token = SignedPreviewToken::from_random(region, [7; 14]);
+        let id = SandboxId::new(region, [9; 14]);
+        let path = format!("/api/sandbox/{id}/ports/3000/signed-preview-url/{}/expire", token.reveal());
+
+        let shown = without_tokens(&path);
+
+        assert_eq!(shown, format!("/api/sandbox/{id}/ports/3000/signed-preview-url/***/expire"));
+        assert_eq!(without_tokens(&"/é".repeat(1000)).chars().count(), TEXT_CHARS_MAX);
+    }
+
+    #[test]
+    fn of_a_program_behind_a_toolbox_only_the_port_is_shown() {
+        for (path, shown) in [
+            ("/toolbox/i/proxy/3000/users/ada", "/toolbox/i/proxy/3000"),
+            ("/api/toolbox/i/toolbox/proxy/3000/proxy/1/x", "/api/toolbox/i/toolbox/proxy/3000"),
+            ("/toolbox/i/proxy/3000", "/toolbox/i/proxy/3000"),
+            ("/toolbox/i/files/info", "/toolbox/i/files/info"),
+        ] {
+            assert_eq!(without_programs_path(path), shown);
+        }
+    }
+}

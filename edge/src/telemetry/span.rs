@@ -1,0 +1,112 @@
+//! The span of a request, by OpenTelemetry's conventions for HTTP servers. Paths, hosts and addresses are left out: a path or host may contain a
+//! token, and what users ask of their own programs is theirs.
+
+use std::fmt;
+
+use atoll_api::ids::RequestId;
+use atoll_api::trace::{SPANS, TraceParent};
+use http::{Method, Version};
+use tracing::field::{Empty, display};
+use tracing::{Span, info_span};
+
+use crate::message::Request;
+use crate::message::fields::Name;
+use crate::policy::cookie::Transport;
+
+/// In answers of the API to the edge: the route that has served, such as `/api/sandbox/{sandboxId}`.
+pub const ROUTE_HEADER: &str = Name::Route.as_str();
+/// The daemon has the routes, so all its requests have one name here.
+pub const TOOLBOX_ROUTE: &str = "/toolbox/{sandboxId}/{path}";
+
+/// Relates spans to those of other processes. Only the node knows how they are sent, and whether they are.
+pub trait Traces: fmt::Debug + Send + Sync + 'static {
+    /// Makes a span that nothing has happened in yet part of its client's trace.
+    fn continue_from(&self, span: &Span, parent: TraceParent);
+    /// What another process needs in order to continue the span's trace.
+    fn parent(&self, span: &Span) -> Option<TraceParent>;
+    fn rename(&self, span: &Span, name: String);
+}
+
+/// Nothing is traced.
+impl Traces for () {
+    fn continue_from(&self, _span: &Span, _parent: TraceParent) {}
+
+    fn parent(&self, _span: &Span) -> Option<TraceParent> {
+        None
+    }
+
+    fn rename(&self, _span: &Span, _name: String) {}
+}
+
+pub fn begin(traces: &dyn Traces, request: &Request, transport: Transport, request_id: &RequestId) -> Span {
+    let span = info_span!(
+        target: SPANS,
+        "HTTP",
+        "otel.name" = name(&request.method),
+        "otel.kind" = "server",
+        "otel.status_code" = Empty,
+        "error.type" = Empty,
+        "http.request.method" = method(&request.method),
+        "http.response.status_code" = Empty,
+        "http.route" = Empty,
+        "url.scheme" = transport.scheme(),
+        "network.protocol.version" = if request.version == Version::HTTP_2 { "2" } else { "1.1" },
+        "atoll.door" = Empty,
+        "atoll.request.id" = %request_id,
+        "atoll.sandbox.id" = Empty,
+    );
+    if !span.is_disabled()
+        && let Some(parent) = request.fields.text(Name::TraceParent).and_then(|text| text.parse().ok())
+    {
+        traces.continue_from(&span, parent);
+    }
+    span
+}
+
+/// Records the route, and names the span after it.
+pub fn routed(traces: &dyn Traces, span: &Span, request: &Method, route: &str) {
+    if !span.is_disabled() {
+        span.record("http.route", route);
+        traces.rename(span, format!("{} {route}", name(request)));
+    }
+}
+
+/// Ends the span. `status` is 0 if there was no answer.
+pub fn end(span: &mut Span, status: u16) {
+    if status > 0 {
+        span.record("http.response.status_code", i64::from(status));
+    }
+    if status >= 500 {
+        span.record("error.type", display(status));
+        span.record("otel.status_code", "error");
+    }
+    // It counts as ended when it was last left.
+    span.in_scope(|| ());
+    *span = Span::none();
+}
+
+/// Clients can invent methods, but not names for our spans.
+fn method(method: &Method) -> &'static str {
+    const KNOWN: [&str; 9] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS", "CONNECT", "TRACE"];
+    KNOWN.into_iter().find(|known| *known == method.as_str()).unwrap_or("_OTHER")
+}
+
+fn name(of: &Method) -> &'static str {
+    match method(of) {
+        "_OTHER" => "HTTP",
+        known => known,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invented_method_names_no_span() {
+        let invented = Method::from_bytes(b"s3cret").unwrap();
+
+        assert_eq!((method(&invented), name(&invented)), ("_OTHER", "HTTP"));
+        assert_eq!((method(&Method::PATCH), name(&Method::PATCH)), ("PATCH", "PATCH"));
+    }
+}
