@@ -8,18 +8,18 @@ use http::{Method, StatusCode};
 use pingora::protocols::http::date::get_cached_date;
 use tokio::time::Sleep;
 
-use crate::fast_path::framing::body::Body;
-use crate::fast_path::framing::response::{Answered, Broken, Length};
-use crate::fast_path::pool::{Kept, Upstream};
-use crate::listener::client_stream::Client;
-use crate::local_reply::Answer;
+use crate::fast_path::framing::body::BodyReframer;
+use crate::fast_path::framing::response::{BodyLength, Malformed, ResponseHead};
+use crate::fast_path::pool::{Pool, Upstream};
+use crate::listener::client_stream::ClientStream;
+use crate::local_reply::LocalReply;
 use crate::message::fields::Name;
 use crate::message::{Request, Response};
-use crate::pingora_path::Doors;
-use crate::policy::client_info::Approach;
-use crate::policy::resolve::Received;
+use crate::pingora_path::Gateway;
+use crate::policy::client_info::ClientInfo;
+use crate::policy::resolve::Resolution;
 use crate::refusal::Refusal;
-use crate::telemetry::request_info::{Ending, Visit};
+use crate::telemetry::request_info::{Outcome, RequestInfo};
 
 pub mod connection;
 mod exchange;
@@ -32,20 +32,20 @@ const STATUS_LINE_BYTES: usize = 64;
 
 /// One per thread, because each keeps its own connections.
 pub struct Forwarder {
-    pub doors: Arc<Doors>,
-    kept: Kept,
+    pub gateway: Arc<Gateway>,
+    pool: Pool,
 }
 
 /// A request, and what has become of it so far.
-pub struct Asked<'a> {
-    client: &'a mut Client,
+pub struct InFlight<'a> {
+    client: &'a mut ClientStream,
     request: Request,
     body: Vec<u8>,
     /// Whether it is the last one of its connection.
     closes: bool,
     /// Its connection's.
     alarm: Pin<&'a mut Sleep>,
-    visit: Visit,
+    info: RequestInfo,
     sent: Sent,
 }
 
@@ -73,106 +73,115 @@ impl From<Refusal> for Failure {
 }
 
 impl Forwarder {
-    pub fn new(doors: Arc<Doors>, threads: usize) -> Forwarder {
-        Forwarder { doors, kept: Kept::new(threads) }
+    pub fn new(gateway: Arc<Gateway>, threads: usize) -> Forwarder {
+        Forwarder { gateway, pool: Pool::new(threads) }
     }
 
     pub async fn tidy(&self) {
-        self.kept.tidy().await;
+        self.pool.tidy().await;
     }
 
     /// Serves one request. Returns whether the client's connection can serve another one.
-    pub async fn serve(&self, asked: &mut Asked<'_>, approach: Approach) -> bool {
-        asked.visit.begin(&self.doors, &asked.request, approach);
-        let (is_whole, error) = match self.exchange(asked).await {
+    pub async fn serve(&self, in_flight: &mut InFlight<'_>, client_info: ClientInfo) -> bool {
+        in_flight.info.begin(&self.gateway, &in_flight.request, client_info);
+        let (is_whole, error) = match self.exchange(in_flight).await {
             Ok(()) => (true, None),
             Err(Failure::Refused(refusal)) => {
-                asked.closes |= refusal.closes();
-                let answer = self.doors.refusal(&asked.request, &asked.visit, &refusal);
-                (asked.answer(answer).await.is_ok(), Some("refused"))
+                in_flight.closes |= refusal.closes();
+                let reply = self.gateway.refusal(&in_flight.request, &in_flight.info, &refusal);
+                (in_flight.send_reply(reply).await.is_ok(), Some("refused"))
             }
             Err(Failure::ClientGone) => (false, Some("the client has gone")),
             Err(Failure::CutShort) => (false, Some("the program ended before its answer did")),
         };
-        asked.visit.end(
-            &self.doors,
-            &Ending {
-                request: &asked.request,
-                status: asked.sent.status,
-                sent_bytes: asked.sent.body_bytes,
+        in_flight.info.end(
+            &self.gateway,
+            &Outcome {
+                request: &in_flight.request,
+                status: in_flight.sent.status,
+                sent_bytes: in_flight.sent.body_bytes,
                 error: error.as_ref().map(|error| error as _),
             },
         );
-        is_whole && !asked.closes
+        is_whole && !in_flight.closes
     }
 
-    async fn exchange(&self, asked: &mut Asked<'_>) -> Result<(), Failure> {
+    async fn exchange(&self, in_flight: &mut InFlight<'_>) -> Result<(), Failure> {
         // `None`: to the API.
-        let mut to = match self.doors.receive(&asked.request, None, &mut asked.visit).await? {
-            Received::Sandbox(to) => Some(to),
-            Received::Api => None,
-            Received::Answered(answer) => return asked.answer(answer).await,
+        let mut to = match self.gateway.resolve(&in_flight.request, None, &mut in_flight.info).await? {
+            Resolution::Sandbox(to) => Some(to),
+            Resolution::Api => None,
+            Resolution::Reply(reply) => return in_flight.send_reply(reply).await,
         };
-        let key = exchange::key_of(asked, to.as_ref());
-        let (mut upstream, mut answered) = self.ask(asked, to.as_ref(), key).await?;
-        let head = &mut answered.head;
-        head.fields.set(Name::RequestId, asked.visit.request_id.as_str());
+        let key = exchange::key_of(in_flight, to.as_ref());
+        let (mut upstream, mut response) = self.send_request(in_flight, to.as_ref(), key).await?;
+        let head = &mut response.head;
+        head.fields.set(Name::RequestId, in_flight.info.request_id.as_str());
         match &mut to {
-            Some(to) => to.dress(head, &asked.visit),
-            None => self.doors.dress_api(&mut head.fields, &asked.request.method, &asked.visit),
+            Some(to) => to.rewrite_response(head, &in_flight.info),
+            None => self.gateway.rewrite_api_response(
+                &mut head.fields,
+                &in_flight.request.method,
+                &in_flight.info,
+            ),
         }
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
-            return web_socket::carry(asked.client, upstream, answered.head, &mut asked.sent).await;
+            return web_socket::tunnel(in_flight.client, upstream, response.head, &mut in_flight.sent).await;
         }
-        asked.pass_on(&mut upstream, &mut answered).await?;
-        if let Some(key) = key.filter(|_| answered.stays_open) {
-            self.kept.keep(key, upstream);
+        in_flight.forward_response(&mut upstream, &mut response).await?;
+        if let Some(key) = key.filter(|_| response.stays_open) {
+            self.pool.put(key, upstream);
         }
         Ok(())
     }
 }
 
-impl<'a> Asked<'a> {
+impl<'a> InFlight<'a> {
     /// `is_last`: whether the connection ends with it, whatever it says.
     pub fn new(
-        client: &'a mut Client,
+        client: &'a mut ClientStream,
         request: Request,
         body: Vec<u8>,
         is_last: bool,
         alarm: Pin<&'a mut Sleep>,
-    ) -> Asked<'a> {
+    ) -> InFlight<'a> {
         // Whoever asks for a WebSocket may have sent its first bytes, which are no request.
         let closes = is_last || request.fields.says(Name::Connection, "close") || request.opens_web_socket();
-        Asked { client, request, body, closes, alarm, visit: Visit::new(), sent: Sent::default() }
+        InFlight { client, request, body, closes, alarm, info: RequestInfo::new(), sent: Sent::default() }
     }
 
     /// Says something of our own.
-    async fn answer(&mut self, answer: Answer) -> Result<(), Failure> {
-        let mut out = self.on_the_wire(&mut answer.head(&self.visit.request_id), answer.body.len());
+    async fn send_reply(&mut self, reply: LocalReply) -> Result<(), Failure> {
+        let mut out = self.encode_head(&mut reply.head(&self.info.request_id), reply.body.len());
         if self.request.method != Method::HEAD {
-            out.extend_from_slice(&answer.body);
+            out.extend_from_slice(&reply.body);
         }
-        self.sent = Sent { status: answer.status, body_bytes: answer.body.len() };
+        self.sent = Sent { status: reply.status, body_bytes: reply.body.len() };
         self.client.send(&out).await.map_err(|_| Failure::ClientGone)
     }
 
-    async fn pass_on(&mut self, upstream: &mut Upstream, answered: &mut Answered) -> Result<(), Failure> {
-        let Answered { head, length, .. } = answered;
-        if matches!(length, Length::Chunked | Length::UntilClose) {
+    async fn forward_response(
+        &mut self,
+        upstream: &mut Upstream,
+        response: &mut ResponseHead,
+    ) -> Result<(), Failure> {
+        let ResponseHead { head, length, .. } = response;
+        if matches!(length, BodyLength::Chunked | BodyLength::UntilClose) {
             head.fields.append(Name::TransferEncoding, "chunked");
         }
-        let mut body = Body::new(*length);
+        let mut body = BodyReframer::new(*length);
         let uncopied = body.uncopied(&mut upstream.read);
-        let mut out = self.on_the_wire(head, upstream.read.len());
+        let mut out = self.encode_head(head, upstream.read.len());
         let head_bytes = out.len();
-        body.advance(&mut upstream.read, &mut out).map_err(|Broken| Failure::from(Refusal::BrokenAnswer))?;
+        body.advance(&mut upstream.read, &mut out)
+            .map_err(|Malformed| Failure::from(Refusal::InvalidResponse))?;
         self.sent =
             Sent { status: head.status.as_u16(), body_bytes: out.len() - head_bytes + uncopied.len() };
         self.client.send_both(&out, &uncopied).await.map_err(|_| Failure::ClientGone)?;
         // So that its memory takes the next piece.
         drop(uncopied);
 
-        while body != Body::Done {
+        while body != BodyReframer::Done {
             let filled = tokio::select! {
                 biased;
                 filled = upstream.fill() => filled,
@@ -183,9 +192,9 @@ impl<'a> Asked<'a> {
             match filled {
                 Ok(true) => body.advance(&mut upstream.read, &mut out),
                 Ok(false) => body.close(&mut out),
-                Err(_) => Err(Broken),
+                Err(_) => Err(Malformed),
             }
-            .map_err(|Broken| Failure::CutShort)?;
+            .map_err(|Malformed| Failure::CutShort)?;
             self.sent.body_bytes += out.len() + uncopied.len();
             self.client.send_both(&out, &uncopied).await.map_err(|_| Failure::ClientGone)?;
         }
@@ -193,7 +202,7 @@ impl<'a> Asked<'a> {
     }
 
     /// The head of its answer, with room for so much of the body.
-    fn on_the_wire(&self, head: &mut Response, body_bytes: usize) -> Vec<u8> {
+    fn encode_head(&self, head: &mut Response, body_bytes: usize) -> Vec<u8> {
         if !head.fields.has(Name::Date) {
             head.fields.append(Name::Date, get_cached_date());
         }

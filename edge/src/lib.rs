@@ -1,11 +1,11 @@
 //! The HTTP door: takes requests with Pingora and connects to sandboxes by `Dial`. The only crate that uses Pingora.
 //!
 //! A request (`message`, `fields`) is checked (`head`), routed by host and path (`route`, `target`), authorized (`admission`, with
-//! `credentials` and `cookie`), connected (`receive`) and forwarded with the headers that its receiver may see
-//! (`headers`, `cors`, `destination`). `answer` turns refusals into responses and is the only file that maps them to status codes.
+//! `credentials` and `cookie`), connected (`resolve`) and forwarded with the headers that its receiver may see
+//! (`headers`, `cors`, `destination`). `reply` turns refusals into responses and is the only file that maps them to status codes.
 //! `server` listens, `places` limits connections and `budget` the requests of HTTP/2, `accepted` finds the protocol, and `connection` takes requests: `forward` carries out the simple ones, and Pingora the others, by calling `proxy`.
 //! `tcp` carries what is no HTTP.
-//! `visit` is what a request leaves behind in the log, the counters and an operator's collector (`span`); `ledger` notes who changes what,
+//! `info` is what a request leaves behind in the log, the counters and an operator's collector (`span`); `ledger` notes who changes what,
 //! and `access_log` every request.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]

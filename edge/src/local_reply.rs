@@ -12,16 +12,16 @@ use crate::refusal::Refusal;
 
 /// A complete response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct LocalReply {
     pub status: u16,
     pub headers: Vec<(&'static str, String)>,
     pub body: Vec<u8>,
 }
 
-impl Answer {
-    pub fn without_body(mut self) -> Answer {
+impl LocalReply {
+    pub fn without_body(mut self) -> LocalReply {
         self.headers.retain(|(name, _)| !name.starts_with("content-"));
-        Answer { body: Vec::new(), ..self }
+        LocalReply { body: Vec::new(), ..self }
     }
 
     pub fn head(&self, request_id: &RequestId) -> Response {
@@ -86,7 +86,7 @@ fn status(refusal: &Refusal) -> (u16, &'static str, &'static str) {
         Refusal::HeadTooLarge => (431, "Request Header Fields Too Large", "HEADERS_TOO_LARGE"),
         Refusal::Internal => (500, "Internal Server Error", "INTERNAL_SERVER_ERROR"),
         Refusal::PortClosed { .. } => (502, "Bad Gateway", "PORT_CLOSED"),
-        Refusal::BrokenAnswer | Refusal::ApiBroken => (502, "Bad Gateway", "BAD_GATEWAY"),
+        Refusal::InvalidResponse | Refusal::ApiBroken => (502, "Bad Gateway", "BAD_GATEWAY"),
         Refusal::Unreachable | Refusal::ApiUnavailable => (503, "Service Unavailable", "SERVICE_UNAVAILABLE"),
         Refusal::Overloaded | Refusal::Full => (503, "Service Unavailable", "OVERLOADED"),
         Refusal::TimedOut => (504, "Gateway Timeout", "GATEWAY_TIMEOUT"),
@@ -94,7 +94,7 @@ fn status(refusal: &Refusal) -> (u16, &'static str, &'static str) {
 }
 
 /// `path` is without the query, which may hold a secret.
-pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTime) -> Answer {
+pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTime) -> LocalReply {
     let (status, error, code) = status(refusal);
     let (content_type, body) = match format {
         Format::Json => {
@@ -121,14 +121,14 @@ pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTim
         503 => headers.push(("retry-after", RETRY_AFTER_S.to_owned())),
         _ => {}
     }
-    Answer { status, headers, body }
+    LocalReply { status, headers, body }
 }
 
 /// Sends a client to the folder that it has named like a file, with its query, so that relative links lead below it.
-pub fn moved(folder: &str, query: &[u8]) -> Answer {
+pub fn moved(prefix: &str, query: &[u8]) -> LocalReply {
     let query = std::str::from_utf8(query).unwrap_or_default();
-    let location = format!("{folder}/{query}");
-    Answer {
+    let location = format!("{prefix}/{query}");
+    LocalReply {
         status: 308,
         headers: vec![("location", location), ("content-length", "0".to_owned())],
         body: Vec::new(),
@@ -161,7 +161,7 @@ fn page(refusal: &Refusal, status: u16, error: &str) -> String {
 }
 
 /// A page of our own. `body` is HTML.
-pub fn html(status: u16, title: &str, body: &str) -> Answer {
+pub fn html(status: u16, title: &str, body: &str) -> LocalReply {
     let page = document(title, body).into_bytes();
     let headers = vec![
         ("content-type", "text/html; charset=utf-8".to_owned()),
@@ -169,7 +169,7 @@ pub fn html(status: u16, title: &str, body: &str) -> Answer {
         ("cache-control", "no-store".to_owned()),
         ("content-security-policy", format!("{PAGE_POLICY}; form-action 'self'; frame-ancestors 'none'")),
     ];
-    Answer { status, headers, body: page }
+    LocalReply { status, headers, body: page }
 }
 
 const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'";
@@ -190,12 +190,12 @@ pub fn escaped(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn answered(what: Refusal, format: Format) -> Answer {
+    fn answered(what: Refusal, format: Format) -> LocalReply {
         refusal(&what, "/p", format, OffsetDateTime::UNIX_EPOCH)
     }
 
-    fn field<'a>(answer: &'a Answer, name: &str) -> Option<&'a str> {
-        answer.headers.iter().find(|(found, _)| *found == name).map(|(_, value)| value.as_str())
+    fn field<'a>(reply: &'a LocalReply, name: &str) -> Option<&'a str> {
+        reply.headers.iter().find(|(found, _)| *found == name).map(|(_, value)| value.as_str())
     }
 
     #[test]
@@ -225,9 +225,9 @@ mod tests {
 
     #[test]
     fn the_json_body_is_the_one_that_sdks_read() {
-        let answer = answered(Refusal::NotRunning { state: "stopped".into() }, Format::Json);
+        let reply = answered(Refusal::NotRunning { state: "stopped".into() }, Format::Json);
 
-        let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap();
+        let body: serde_json::Value = serde_json::from_slice(&reply.body).unwrap();
         assert_eq!(body["path"], "/p");
         assert_eq!(body["timestamp"], "1970-01-01T00:00:00Z");
         assert_eq!(body["statusCode"], 400);
@@ -244,12 +244,12 @@ mod tests {
 
     #[test]
     fn a_page_says_what_to_do_and_never_runs_anything() {
-        let answer = answered(Refusal::NotRunning { state: "<script>".into() }, Format::Page);
+        let reply = answered(Refusal::NotRunning { state: "<script>".into() }, Format::Page);
 
-        let page = String::from_utf8(answer.body.clone()).unwrap();
+        let page = String::from_utf8(reply.body.clone()).unwrap();
         assert!(page.contains("&lt;script&gt;") && !page.contains("<script"), "{page}");
         assert!(page.contains("Start the sandbox"));
-        assert!(field(&answer, "content-security-policy").is_some());
+        assert!(field(&reply, "content-security-policy").is_some());
     }
 
     #[test]

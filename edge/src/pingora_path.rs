@@ -16,26 +16,26 @@ use pingora::upstreams::peer::HttpPeer;
 use pingora::{Error, ErrorSource, ErrorType};
 use tokio::time::timeout;
 
-use crate::local_reply::{self, Answer, Format};
+use crate::local_reply::{self, Format, LocalReply};
 use crate::message::Request;
 use crate::message::fields::Name;
 use crate::message::target::{self, ToolboxPath};
-use crate::pingora_path::connection_state::OfConnection;
-use crate::pingora_path::h2_budget::{Budget, Held};
+use crate::pingora_path::connection_state::ConnectionState;
+use crate::pingora_path::h2_budget::{H2Budget, Reservation};
 use crate::pingora_path::upstream::Exchange;
 use crate::policy::client_info::{Peer, TrustedProxies};
 use crate::policy::cookie::Transport;
 use crate::policy::cors;
 use crate::policy::destination::Destination;
-use crate::policy::fair_share::Shares;
+use crate::policy::fair_share::FairShare;
 use crate::policy::headers::Audience;
 use crate::policy::keys::EdgeKeys;
-use crate::policy::resolve::Received;
+use crate::policy::resolve::Resolution;
 use crate::refusal::Refusal;
 use crate::telemetry::access_log::AccessLog;
 use crate::telemetry::audit::Ledger;
 use crate::telemetry::metrics::Traffic;
-use crate::telemetry::request_info::{Ending, Visit};
+use crate::telemetry::request_info::{Outcome, RequestInfo};
 use crate::telemetry::span::Traces;
 
 pub mod connection_state;
@@ -50,9 +50,9 @@ const DRAIN_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// What every request needs. Shared by the edge's threads.
 #[derive(Clone)]
-pub struct Doors {
+pub struct Gateway {
     /// Whether these are for connections that have found no place, and refuse every request.
-    pub turns_away: bool,
+    pub rejects_all: bool,
     pub preview_domain: String,
     /// Whether people see a page of ours before a preview.
     pub preview_warning: bool,
@@ -65,32 +65,32 @@ pub struct Doors {
     pub keys: EdgeKeys,
     pub directory: Arc<dyn Directory>,
     pub dial: Arc<dyn Dial>,
-    pub shares: Arc<Shares>,
+    pub fair_share: Arc<FairShare>,
     pub traffic: Traffic,
     pub traces: Arc<dyn Traces>,
     pub ledger: Arc<dyn Ledger>,
     pub access_log: Option<Arc<dyn AccessLog>>,
 }
 
-impl Doors {
+impl Gateway {
     /// A refusal as JSON or as a page, whichever the client expects.
-    pub(crate) fn refusal(&self, request: &Request, visit: &Visit, refusal: &Refusal) -> Answer {
+    pub(crate) fn refusal(&self, request: &Request, info: &RequestInfo, refusal: &Refusal) -> LocalReply {
         // Toolbox clients expect JSON, whatever they say they accept.
         let toolbox = target::split_toolbox(&request.target).map(|toolbox| toolbox.path);
         let format = if toolbox.is_some() { Format::Json } else { Format::wanted_by(&request.fields) };
         let refusal = &if toolbox == Some(ToolboxPath::V2) { refusal.for_v2() } else { refusal.clone() };
         let (path, _) = target::split_query(&request.target);
         let path = String::from_utf8_lossy(&path[..path.len().min(1024)]).into_owned();
-        let mut answer = local_reply::refusal(refusal, &path, format, time::OffsetDateTime::now_utc());
+        let mut reply = local_reply::refusal(refusal, &path, format, time::OffsetDateTime::now_utc());
         // Pages of other origins may read successful responses, so they may read errors, too.
-        let is_preview = visit.host.as_ref().is_some_and(|host| {
+        let is_preview = info.host.as_ref().is_some_and(|host| {
             PreviewHost::parse(&host.name, &self.preview_domain) != Err(PreviewHostError::NotPreview)
         });
         if !is_preview {
-            answer.headers.extend(cors::OPEN.map(|(name, value)| (name, value.to_owned())));
+            reply.headers.extend(cors::OPEN.map(|(name, value)| (name, value.to_owned())));
         }
-        tracing::debug!(request_id = %visit.request_id, status = answer.status, %refusal, "refused");
-        answer
+        tracing::debug!(request_id = %info.request_id, status = reply.status, %refusal, "refused");
+        reply
     }
 }
 
@@ -98,46 +98,56 @@ impl Doors {
 pub struct EdgeProxy {
     pub body_timeout: Duration,
     pub send_timeout: Duration,
-    pub budget: Arc<Budget>,
-    pub doors: Arc<Doors>,
+    pub budget: Arc<H2Budget>,
+    pub gateway: Arc<Gateway>,
 }
 
 /// The context of one request.
-pub struct Exchanged {
+pub struct RequestContext {
     /// As the client sent it.
     pub request: Request,
-    pub visit: Visit,
-    pub journey: Journey,
+    pub info: RequestInfo,
+    pub route: UpstreamRoute,
     /// Only for HTTP/2.
-    held: Option<Held>,
+    reservation: Option<Reservation>,
 }
 
 /// Where the request is forwarded to.
-pub enum Journey {
+pub enum UpstreamRoute {
     /// Not routed, or answered by the edge itself.
-    Here,
+    Local,
     ToApi(Box<HttpPeer>),
     ToSandbox(Box<Destination>, Box<HttpPeer>),
 }
 
 impl EdgeProxy {
-    async fn refuse(&self, session: &mut Session, ctx: &Exchanged, refusal: &Refusal) -> pingora::Result<()> {
+    async fn refuse(
+        &self,
+        session: &mut Session,
+        ctx: &RequestContext,
+        refusal: &Refusal,
+    ) -> pingora::Result<()> {
         if refusal.closes() {
             session.set_keepalive(None);
         }
-        let answer = self.doors.refusal(&ctx.request, &ctx.visit, refusal);
-        self.send(session, ctx, answer).await
+        let reply = self.gateway.refusal(&ctx.request, &ctx.info, refusal);
+        self.send(session, ctx, reply).await
     }
 
-    async fn send(&self, session: &mut Session, ctx: &Exchanged, answer: Answer) -> pingora::Result<()> {
-        let response = convert::of_response(&answer.head(&ctx.visit.request_id))?;
-        let bodiless = answer.body.is_empty() || session.req_header().method == Method::HEAD;
+    async fn send(
+        &self,
+        session: &mut Session,
+        ctx: &RequestContext,
+        reply: LocalReply,
+    ) -> pingora::Result<()> {
+        let response = convert::of_response(&reply.head(&ctx.info.request_id))?;
+        let bodiless = reply.body.is_empty() || session.req_header().method == Method::HEAD;
         let awaits_continue = session.req_header().headers.contains_key(header::EXPECT);
         session.write_response_header(Box::new(response), bodiless).await?;
         if bodiless {
             session.as_downstream_mut().finish_body().await?;
         } else {
-            session.write_response_body(Some(Bytes::from(answer.body)), true).await?;
+            session.write_response_body(Some(Bytes::from(reply.body)), true).await?;
         }
         // Closing with unread bytes resets the connection, and the client may lose the response.
         if !awaits_continue && session.as_downstream().as_http1().is_some() {
@@ -146,32 +156,36 @@ impl EdgeProxy {
         Ok(())
     }
 
-    fn admit_stream(&self, session: &mut Session, ctx: &mut Exchanged) -> bool {
+    fn admit_stream(&self, session: &mut Session, ctx: &mut RequestContext) -> bool {
         // The kernel's timer does not see a client that takes every packet and opens no window.
         session.as_downstream_mut().set_write_timeout(Some(self.send_timeout));
-        let connection = OfConnection::of(session.as_downstream());
-        let requests = connection.map_or(1, |its| its.clock.requests() + its.unsent.count());
-        ctx.held = self.budget.take(&ctx.request, requests.saturating_sub(1));
-        ctx.held.is_some()
+        let connection = ConnectionState::of(session.as_downstream());
+        let requests = connection.map_or(1, |its| its.timer.requests() + its.unsent.count());
+        ctx.reservation = self.budget.take(&ctx.request, requests.saturating_sub(1));
+        ctx.reservation.is_some()
     }
 
     /// Finds out where the request goes, and connects to there. Returns a response if the edge answers by itself.
-    async fn prepare(&self, session: &Session, ctx: &mut Exchanged) -> Result<Option<Answer>, Refusal> {
+    async fn prepare(
+        &self,
+        session: &Session,
+        ctx: &mut RequestContext,
+    ) -> Result<Option<LocalReply>, Refusal> {
         let request = &ctx.request;
         let raw_head = session.as_downstream().as_http1().map(|http1| http1.get_headers_raw_bytes());
         let exchange = if request.opens_web_socket() { Exchange::Upgrade } else { Exchange::Plain };
-        ctx.journey = match self.doors.receive(request, raw_head.as_deref(), &mut ctx.visit).await? {
-            Received::Answered(answer) => return Ok(Some(answer)),
-            Received::Api => Journey::ToApi(Box::new(match exchange {
+        ctx.route = match self.gateway.resolve(request, raw_head.as_deref(), &mut ctx.info).await? {
+            Resolution::Reply(reply) => return Ok(Some(reply)),
+            Resolution::Api => UpstreamRoute::ToApi(Box::new(match exchange {
                 Exchange::Plain => {
-                    upstream::api_peer(&self.doors.api_socket).map_err(|_| Refusal::Internal)?
+                    upstream::api_peer(&self.gateway.api_socket).map_err(|_| Refusal::Internal)?
                 }
-                Exchange::Upgrade => upstream::api_upgrade_peer(self.doors.connect_api().await?),
+                Exchange::Upgrade => upstream::api_upgrade_peer(self.gateway.connect_api().await?),
             })),
-            Received::Sandbox(to) => {
-                let stream = self.doors.dial(&to.sandbox, to.idle_timer, &ctx.visit).await?;
+            Resolution::Sandbox(to) => {
+                let stream = self.gateway.dial(&to.sandbox, to.idle_timer, &ctx.info).await?;
                 let peer = upstream::sandbox_peer(&to.sandbox, stream, exchange);
-                Journey::ToSandbox(Box::new(to), Box::new(peer))
+                UpstreamRoute::ToSandbox(Box::new(to), Box::new(peer))
             }
         };
         Ok(None)
@@ -190,26 +204,36 @@ async fn drain(session: &mut Session) {
 
 #[async_trait]
 impl ProxyHttp for EdgeProxy {
-    type CTX = Exchanged;
+    type CTX = RequestContext;
 
-    fn new_ctx(&self) -> Exchanged {
-        Exchanged { request: Request::default(), visit: Visit::new(), journey: Journey::Here, held: None }
+    fn new_ctx(&self) -> RequestContext {
+        RequestContext {
+            request: Request::default(),
+            info: RequestInfo::new(),
+            route: UpstreamRoute::Local,
+            reservation: None,
+        }
     }
 
     /// No modules: nothing may be compressed or buffered.
     fn init_downstream_modules(&self, _modules: &mut HttpModules) {}
 
-    async fn early_request_filter(&self, session: &mut Session, ctx: &mut Exchanged) -> pingora::Result<()> {
-        if let Some(connection) = OfConnection::of(session.as_downstream()) {
-            connection.clock.received();
+    async fn early_request_filter(
+        &self,
+        session: &mut Session,
+        ctx: &mut RequestContext,
+    ) -> pingora::Result<()> {
+        if let Some(connection) = ConnectionState::of(session.as_downstream()) {
+            connection.timer.received();
         }
         let peer = session.client_addr().and_then(|address| address.as_inet()).map(|address| address.ip());
         let downstream = session.as_downstream_mut();
         let tls = downstream.digest().is_some_and(|digest| digest.ssl_digest.is_some());
         let transport = if tls { Transport::Tls } else { Transport::Plain };
         ctx.request = convert::request(downstream.req_header());
-        let approach = Peer::new(peer, transport, &self.doors.trusted_proxies).approach(&ctx.request.fields);
-        ctx.visit.begin(&self.doors, &ctx.request, approach);
+        let client_info =
+            Peer::new(peer, transport, &self.gateway.trusted_proxies).client_info(&ctx.request.fields);
+        ctx.info.begin(&self.gateway, &ctx.request, client_info);
         // A client that sends its next request early must not lose the response to this one.
         downstream.set_pipelining_enabled(true);
         // Pingora's default of 60 s would cut uploads that pause, and idle WebSockets.
@@ -217,16 +241,16 @@ impl ProxyHttp for EdgeProxy {
         Ok(())
     }
 
-    async fn request_filter(&self, session: &mut Session, ctx: &mut Exchanged) -> pingora::Result<bool> {
+    async fn request_filter(&self, session: &mut Session, ctx: &mut RequestContext) -> pingora::Result<bool> {
         if session.as_downstream().is_http2() && !self.admit_stream(session, ctx) {
             // A body would wait for the client's window, too.
-            let answer = self.doors.refusal(&ctx.request, &ctx.visit, &Refusal::Full).without_body();
-            return self.send(session, ctx, answer).await.map(|()| true);
+            let reply = self.gateway.refusal(&ctx.request, &ctx.info, &Refusal::Full).without_body();
+            return self.send(session, ctx, reply).await.map(|()| true);
         }
         match self.prepare(session, ctx).await {
             Ok(None) => Ok(false),
-            Ok(Some(answer)) => {
-                self.send(session, ctx, answer).await?;
+            Ok(Some(reply)) => {
+                self.send(session, ctx, reply).await?;
                 Ok(true)
             }
             Err(refusal) => {
@@ -239,11 +263,13 @@ impl ProxyHttp for EdgeProxy {
     async fn upstream_peer(
         &self,
         _session: &mut Session,
-        ctx: &mut Exchanged,
+        ctx: &mut RequestContext,
     ) -> pingora::Result<Box<HttpPeer>> {
-        match &ctx.journey {
-            Journey::ToApi(peer) | Journey::ToSandbox(_, peer) => Ok(peer.clone()),
-            Journey::Here => Err(Error::explain(ErrorType::InternalError, "the request was not routed")),
+        match &ctx.route {
+            UpstreamRoute::ToApi(peer) | UpstreamRoute::ToSandbox(_, peer) => Ok(peer.clone()),
+            UpstreamRoute::Local => {
+                Err(Error::explain(ErrorType::InternalError, "the request was not routed"))
+            }
         }
     }
 
@@ -251,10 +277,10 @@ impl ProxyHttp for EdgeProxy {
         &self,
         session: &mut Session,
         upstream_request: &mut RequestHeader,
-        ctx: &mut Exchanged,
+        ctx: &mut RequestContext,
     ) -> pingora::Result<()> {
-        if let Journey::ToSandbox(to, _) = &ctx.journey {
-            convert::change_fields(upstream_request, |fields| to.address(fields, &ctx.visit))?;
+        if let UpstreamRoute::ToSandbox(to, _) = &ctx.route {
+            convert::change_fields(upstream_request, |fields| to.rewrite_request(fields, &ctx.info))?;
             upstream_request.set_raw_path(&to.target)?;
             // Pingora takes it for its own.
             if let (Audience::UserCode { .. }, Some(own)) =
@@ -273,18 +299,18 @@ impl ProxyHttp for EdgeProxy {
         {
             upstream_request.set_raw_path(&origin_form)?;
         }
-        convert::change_fields(upstream_request, |fields| self.doors.address_api(fields, &ctx.visit))
+        convert::change_fields(upstream_request, |fields| self.gateway.rewrite_api_request(fields, &ctx.info))
     }
 
     async fn response_filter(
         &self,
         session: &mut Session,
         response: &mut ResponseHeader,
-        ctx: &mut Exchanged,
+        ctx: &mut RequestContext,
     ) -> pingora::Result<()> {
         if response.status.is_informational() && response.status != http::StatusCode::SWITCHING_PROTOCOLS {
-            if let Journey::ToSandbox(to, _) = &ctx.journey {
-                convert::change_response(response, |response| to.tame(&mut response.fields))?;
+            if let UpstreamRoute::ToSandbox(to, _) = &ctx.route {
+                convert::change_response(response, |response| to.strip_origin_headers(&mut response.fields))?;
             }
             return Ok(());
         }
@@ -292,11 +318,11 @@ impl ProxyHttp for EdgeProxy {
             session.as_downstream_mut().set_read_timeout(None);
         }
         convert::change_response(response, |response| {
-            response.fields.set(Name::RequestId, ctx.visit.request_id.as_str());
-            match &mut ctx.journey {
-                Journey::ToSandbox(to, _) => to.dress(response, &ctx.visit),
-                Journey::ToApi(_) | Journey::Here => {
-                    self.doors.dress_api(&mut response.fields, &ctx.request.method, &ctx.visit);
+            response.fields.set(Name::RequestId, ctx.info.request_id.as_str());
+            match &mut ctx.route {
+                UpstreamRoute::ToSandbox(to, _) => to.rewrite_response(response, &ctx.info),
+                UpstreamRoute::ToApi(_) | UpstreamRoute::Local => {
+                    self.gateway.rewrite_api_response(&mut response.fields, &ctx.request.method, &ctx.info);
                 }
             }
         })
@@ -307,17 +333,22 @@ impl ProxyHttp for EdgeProxy {
         _session: &mut Session,
         piece: &mut Option<Bytes>,
         _is_last: bool,
-        ctx: &mut Exchanged,
+        ctx: &mut RequestContext,
     ) -> pingora::Result<Option<Duration>> {
-        if let (Some(held), Some(piece)) = (&mut ctx.held, piece) {
-            held.note_piece_of_answer(piece.len());
+        if let (Some(reservation), Some(piece)) = (&mut ctx.reservation, piece) {
+            reservation.note_response_chunk(piece.len());
         }
         Ok(None)
     }
 
     /// Called when forwarding fails. If no response has begun, the edge sends an error.
-    async fn fail_to_proxy(&self, session: &mut Session, error: &Error, ctx: &mut Exchanged) -> FailToProxy {
-        let refusal = failure(error, &ctx.journey);
+    async fn fail_to_proxy(
+        &self,
+        session: &mut Session,
+        error: &Error,
+        ctx: &mut RequestContext,
+    ) -> FailToProxy {
+        let refusal = failure(error, &ctx.route);
         let dead = FailToProxy { error_code: 0, can_reuse_downstream: false };
         if session
             .response_written()
@@ -338,36 +369,38 @@ impl ProxyHttp for EdgeProxy {
         }
     }
 
-    async fn logging(&self, session: &mut Session, error: Option<&Error>, ctx: &mut Exchanged) {
-        ctx.visit.end(
-            &self.doors,
-            &Ending {
+    async fn logging(&self, session: &mut Session, error: Option<&Error>, ctx: &mut RequestContext) {
+        ctx.info.end(
+            &self.gateway,
+            &Outcome {
                 request: &ctx.request,
                 status: session.response_written().map_or(0, |response| response.status.as_u16()),
                 sent_bytes: session.body_bytes_sent(),
                 error: error.map(|error| error as _),
             },
         );
-        let Some(OfConnection { clock, unsent }) = OfConnection::of(session.as_downstream()) else { return };
+        let Some(ConnectionState { timer, unsent }) = ConnectionState::of(session.as_downstream()) else {
+            return;
+        };
         if session.as_downstream().is_http2() {
-            clock.stream_answered();
+            timer.stream_responded();
         } else {
-            clock.answered();
+            timer.responded();
         }
-        if let Some(held) = ctx.held.take() {
-            unsent.add(held);
+        if let Some(reservation) = ctx.reservation.take() {
+            unsent.add(reservation);
         }
     }
 
     /// Operators need no error log for clients that disconnect and programs that fail; `logging` records them.
-    fn suppress_error_log(&self, _session: &Session, _ctx: &Exchanged, _error: &Error) -> bool {
+    fn suppress_error_log(&self, _session: &Session, _ctx: &RequestContext, _error: &Error) -> bool {
         true
     }
 
     fn suppress_proxy_warn_log(
         &self,
         _session: &Session,
-        _ctx: &Exchanged,
+        _ctx: &RequestContext,
         _error: &Error,
         _context: ProxyWarnLogContext,
     ) -> bool {
@@ -376,16 +409,16 @@ impl ProxyHttp for EdgeProxy {
 }
 
 /// What to report to the client, or `None` if the client itself is gone.
-fn failure(error: &Error, journey: &Journey) -> Option<Refusal> {
+fn failure(error: &Error, route: &UpstreamRoute) -> Option<Refusal> {
     let timed_out = matches!(error.etype(), ErrorType::ReadTimedout | ErrorType::WriteTimedout);
-    match (error.esource(), journey) {
+    match (error.esource(), route) {
         (ErrorSource::Downstream, _) => match error.etype() {
             ErrorType::ReadTimedout => Some(Refusal::BodyTimedOut),
             ErrorType::ReadError | ErrorType::WriteError | ErrorType::ConnectionClosed => None,
             _ => Some(Refusal::BadRequest("malformed request")),
         },
         (ErrorSource::Upstream, _) if timed_out => Some(Refusal::TimedOut),
-        (ErrorSource::Upstream, Journey::ToSandbox(..)) => Some(Refusal::BrokenAnswer),
+        (ErrorSource::Upstream, UpstreamRoute::ToSandbox(..)) => Some(Refusal::InvalidResponse),
         (ErrorSource::Upstream, _) => match error.etype() {
             ErrorType::ConnectError
             | ErrorType::ConnectRefused

@@ -1,4 +1,4 @@
-//! Why the edge does not forward a request. One enum for the whole door; only `answer` maps it to status codes.
+//! Why the edge does not forward a request. One enum for the whole door; only `reply` maps it to status codes.
 
 use atoll_api::access::Denied;
 use atoll_mesh::dial::{DialError, DirectoryError};
@@ -44,7 +44,7 @@ pub enum Refusal {
     #[error("nothing listens on port {port} in the sandbox")]
     PortClosed { port: u16 },
     #[error("the program in the sandbox closed the connection without a valid answer")]
-    BrokenAnswer,
+    InvalidResponse,
 
     // Nobody must act: the client can retry later.
     #[error("the sandbox cannot be reached now, try again")]

@@ -22,16 +22,16 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
 use crate::fast_path::Forwarder;
-use crate::listener::accepted::{Accepted, Served, Tls};
-use crate::listener::connection_limiter::{Places, Ticket};
-use crate::listener::head_timer::HeadClock;
+use crate::listener::accepted::{AcceptedConnection, Handlers, Tls};
+use crate::listener::connection_limiter::{ConnectionLimiter, Ticket};
+use crate::listener::head_timer::HeadTimer;
 use crate::listener::sockets;
-use crate::pingora_path::h2_budget::Budget;
-use crate::pingora_path::h2_unsent::Unsent;
-use crate::pingora_path::{Doors, EdgeProxy};
+use crate::pingora_path::h2_budget::H2Budget;
+use crate::pingora_path::h2_unsent::UnsentResponses;
+use crate::pingora_path::{EdgeProxy, Gateway};
 use crate::policy::client_info::TrustedProxies;
 use crate::policy::cookie::CookieKey;
-use crate::policy::fair_share::Shares;
+use crate::policy::fair_share::FairShare;
 use crate::policy::keys::EdgeKeys;
 use crate::telemetry::access_log::AccessLog;
 use crate::telemetry::audit::Ledger;
@@ -49,7 +49,7 @@ const API_TRIES: usize = 2;
 /// Of each answer, while its client's connection takes nothing.
 const H2_SEND_BUFFER_BYTES: usize = 64 * 1024;
 /// For a connection without a place to send its request and take the refusal.
-const TURN_AWAY_DEADLINE: Duration = Duration::from_secs(5);
+const REJECT_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct EdgeConfig {
@@ -211,8 +211,8 @@ impl Edge {
         };
 
         let keys = EdgeKeys::new(cookie_key, signing_secret);
-        let doors = Arc::new(Doors {
-            turns_away: false,
+        let gateway = Arc::new(Gateway {
+            rejects_all: false,
             preview_domain,
             preview_warning,
             preview_tcp,
@@ -222,15 +222,15 @@ impl Edge {
             keys: keys.clone(),
             directory,
             dial,
-            shares: Shares::new(limits.connections_max),
+            fair_share: FairShare::new(limits.connections_max),
             traffic,
             traces,
             ledger,
             access_log,
         });
         let acceptor = tls.map(|tls| Arc::new(Tls::new(tls)));
-        let places = Places::new(limits.connections_max);
-        let budget = Budget::new(limits.h2_request_bytes_max);
+        let limiter = ConnectionLimiter::new(limits.connections_max);
+        let budget = H2Budget::new(limits.h2_request_bytes_max);
         let (stop, stopping) = watch::channel(false);
         let (deadline, cut_at) = watch::channel(None);
 
@@ -238,10 +238,10 @@ impl Edge {
         let mut handle = EdgeHandle { local_addrs, keys, stop, deadline, threads: Vec::with_capacity(count) };
         for (index, http) in http_listeners.into_iter().enumerate() {
             let listeners = Listeners { http, https: https_listeners.next().zip(acceptor.clone()) };
-            let lane = Lane {
+            let worker = Worker {
                 threads: count,
-                doors: doors.clone(),
-                places: places.clone(),
+                gateway: gateway.clone(),
+                limiter: limiter.clone(),
                 budget: budget.clone(),
                 limits: limits.clone(),
                 stopping: stopping.clone(),
@@ -252,8 +252,8 @@ impl Edge {
             let thread = thread::Builder::new()
                 .name(format!("atoll-edge-{index}"))
                 .spawn(move || {
-                    match lane.runtime() {
-                        Ok(runtime) => runtime.block_on(lane.run(listeners, started)),
+                    match worker.runtime() {
+                        Ok(runtime) => runtime.block_on(worker.run(listeners, started)),
                         Err(error) => drop(started.send(Err(error))),
                     }
                     let _ = ended.send(());
@@ -318,31 +318,34 @@ struct Port {
 }
 
 /// What serves the connections that have a place, and what turns the others away.
-struct Ways {
-    open: Served,
-    closed: Served,
+struct HandlerSets {
+    admitted: Handlers,
+    rejected: Handlers,
 }
 
 /// The state of one thread.
-struct Lane {
+struct Worker {
     /// How many there are.
     threads: usize,
-    doors: Arc<Doors>,
-    places: Arc<Places>,
-    budget: Arc<Budget>,
+    gateway: Arc<Gateway>,
+    limiter: Arc<ConnectionLimiter>,
+    budget: Arc<H2Budget>,
     limits: EdgeLimits,
     stopping: watch::Receiver<bool>,
     cut_at: watch::Receiver<Option<Instant>>,
 }
 
-impl Lane {
+impl Worker {
     fn runtime(&self) -> anyhow::Result<tokio::runtime::Runtime> {
         tokio::runtime::Builder::new_current_thread().enable_all().build().context("build an edge runtime")
     }
 
     async fn run(self, listeners: Listeners, started: std::sync::mpsc::SyncSender<anyhow::Result<()>>) {
-        let closed = Doors { turns_away: true, preview_tcp: false, ..Doors::clone(&self.doors) };
-        let served = Ways { open: self.served(self.doors.clone()), closed: self.served(Arc::new(closed)) };
+        let rejected = Gateway { rejects_all: true, preview_tcp: false, ..Gateway::clone(&self.gateway) };
+        let handlers = HandlerSets {
+            admitted: self.handlers(self.gateway.clone()),
+            rejected: self.handlers(Arc::new(rejected)),
+        };
         let (http, https) = match listeners.open() {
             Ok(ports) => {
                 let _ = started.send(Ok(()));
@@ -359,21 +362,21 @@ impl Lane {
             match https {
                 Some(https) => {
                     tokio::join!(
-                        self.accept(http, &served, &connections),
-                        self.accept(https, &served, &connections)
+                        self.accept(http, &handlers, &connections),
+                        self.accept(https, &handlers, &connections)
                     );
                 }
-                None => self.accept(http, &served, &connections).await,
+                None => self.accept(http, &handlers, &connections).await,
             }
         };
         tokio::select! {
             () = accepting => {}
-            () = served.open.forwarder.tidy() => {}
+            () = handlers.admitted.forwarder.tidy() => {}
         }
 
         // Wakes connections that wait for their next request; those in a request go on until the deadline.
-        served.open.proxy.http_cleanup().await;
-        served.closed.proxy.http_cleanup().await;
+        handlers.admitted.proxy.http_cleanup().await;
+        handlers.rejected.proxy.http_cleanup().await;
         connections.close();
         let deadline = self.cut_at.borrow().unwrap_or_else(Instant::now);
         if timeout_at(deadline, connections.wait()).await.is_err() {
@@ -382,14 +385,14 @@ impl Lane {
         // Dropping the runtime ends what is left.
     }
 
-    fn served(&self, doors: Arc<Doors>) -> Served {
-        Served {
-            proxy: Arc::new(self.proxy(doors.clone())),
-            forwarder: Arc::new(Forwarder::new(doors, self.threads)),
+    fn handlers(&self, gateway: Arc<Gateway>) -> Handlers {
+        Handlers {
+            proxy: Arc::new(self.proxy(gateway.clone())),
+            forwarder: Arc::new(Forwarder::new(gateway, self.threads)),
         }
     }
 
-    fn proxy(&self, doors: Arc<Doors>) -> HttpProxy<EdgeProxy> {
+    fn proxy(&self, gateway: Arc<Gateway>) -> HttpProxy<EdgeProxy> {
         let conf = ServerConf {
             threads: 1,
             work_stealing: false,
@@ -401,7 +404,7 @@ impl Lane {
             ..ServerConf::default()
         };
         let EdgeLimits { body_timeout, send_timeout, .. } = self.limits;
-        let edge = EdgeProxy { body_timeout, send_timeout, budget: self.budget.clone(), doors };
+        let edge = EdgeProxy { body_timeout, send_timeout, budget: self.budget.clone(), gateway };
         let mut proxy = HttpProxy::new(edge, Arc::new(conf));
         let mut h2 = pingora::protocols::http::v2::server::default_h2_options();
         h2.max_concurrent_streams(self.limits.h2_streams_max);
@@ -415,7 +418,7 @@ impl Lane {
     }
 
     /// Accepts connections until the edge stops, then closes the port.
-    async fn accept(&self, port: Port, served: &Ways, connections: &TaskTracker) {
+    async fn accept(&self, port: Port, handlers: &HandlerSets, connections: &TaskTracker) {
         let mut stopping = self.stopping.clone();
         loop {
             let accepted = tokio::select! {
@@ -428,17 +431,17 @@ impl Lane {
                     // The limit does not apply while stopping, so that accepted connections are still served.
                     let ticket = tokio::select! {
                         biased;
-                        ticket = self.places.ticket() => ticket,
+                        ticket = self.limiter.ticket() => ticket,
                         _ = stopping.wait_for(|stop| *stop) => None,
                     };
-                    self.serve(tcp, from, &port, ticket, served, connections);
+                    self.serve(tcp, from, &port, ticket, handlers, connections);
                 }
                 Err(error) => accept_failed(&error).await,
             }
         }
         // Connections that the kernel has already queued would be reset when the listener closes.
         while let Ok(Ok((tcp, from))) = timeout(Duration::ZERO, port.listener.accept()).await {
-            self.serve(tcp, from, &port, None, served, connections);
+            self.serve(tcp, from, &port, None, handlers, connections);
         }
     }
 
@@ -448,42 +451,42 @@ impl Lane {
         from: SocketAddr,
         port: &Port,
         ticket: Option<Ticket>,
-        served: &Ways,
+        handlers: &HandlerSets,
         connections: &TaskTracker,
     ) {
         // The kernel's timer holds for every protocol, and costs a request nothing.
         let send_timeout_ms = u32::try_from(self.limits.send_timeout.as_millis()).unwrap_or(u32::MAX);
         let _ = rustix::net::sockopt::set_tcp_user_timeout(&tcp, send_timeout_ms);
-        let mut accepted = Accepted {
-            served: served.open.clone(),
+        let mut accepted = AcceptedConnection {
+            handlers: handlers.admitted.clone(),
             from,
             tls: port.tls.clone(),
             handshake_timeout: self.limits.handshake_timeout,
-            clock: Arc::new(HeadClock::new(self.limits.head_timeout, self.limits.idle_timeout)),
-            unsent: Arc::new(Unsent::new(self.limits.h2_streams_max as usize)),
+            timer: Arc::new(HeadTimer::new(self.limits.head_timeout, self.limits.idle_timeout)),
+            unsent: Arc::new(UnsentResponses::new(self.limits.h2_streams_max as usize)),
             stopping: self.stopping.clone(),
         };
-        let (places, closed, patience) =
-            (self.places.clone(), served.closed.clone(), self.limits.queue_timeout);
+        let (limiter, rejected, queue_timeout) =
+            (self.limiter.clone(), handlers.rejected.clone(), self.limits.queue_timeout);
         connections.spawn(async move {
-            let place = match ticket {
+            let permit = match ticket {
                 Some(ticket) => {
                     // A copy, as the connection's own must not have been marked as seen.
                     let mut stopping = accepted.stopping.clone();
                     tokio::select! {
                         biased;
-                        place = places.take(ticket, accepted.clock.clone(), patience) => Some(place),
+                        permit = limiter.take(ticket, accepted.timer.clone(), queue_timeout) => Some(permit),
                         _ = stopping.wait_for(|stop| *stop) => None,
                     }
                 }
                 None => None,
             };
-            match place {
-                Some(Err(_turned_away)) => {
-                    accepted.served = closed;
-                    let _ = Box::pin(timeout(TURN_AWAY_DEADLINE, accepted.serve(tcp))).await;
+            match permit {
+                Some(Err(_rejected)) => {
+                    accepted.handlers = rejected;
+                    let _ = Box::pin(timeout(REJECT_DEADLINE, accepted.serve(tcp))).await;
                 }
-                _place => accepted.serve(tcp).await,
+                _permit => accepted.serve(tcp).await,
             }
         });
     }

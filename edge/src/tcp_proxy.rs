@@ -18,16 +18,16 @@ use pingora::protocols::l4::stream::Stream as L4Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
-use crate::listener::client_stream::{Client, Share};
+use crate::listener::client_stream::{ClientStream, ReadLimit};
 use crate::message::Request;
-use crate::pingora_path::Doors;
+use crate::pingora_path::Gateway;
 use crate::policy::admission::unix_now;
 use crate::policy::client_info::Peer;
-use crate::policy::credentials::Shown;
-use crate::policy::fair_share::Seat;
+use crate::policy::credentials::Presented;
+use crate::policy::fair_share::RequestPermit;
 use crate::refusal::Refusal;
-use crate::telemetry::metrics::Door;
-use crate::telemetry::request_info::{Ending, Visit};
+use crate::telemetry::metrics::Endpoint;
+use crate::telemetry::request_info::{Outcome, RequestInfo};
 
 const LABEL_PREFIX: &str = "tcp-";
 /// Browsers offer it. They get a preview, with its warning page and its rules for cookies.
@@ -48,7 +48,7 @@ const ACCESS_DENIED: u8 = 49;
 const INTERNAL_ERROR: u8 = 80;
 
 /// What a client has asked for in its hello.
-pub struct Wanted {
+pub struct TcpRequest {
     /// `None`: it is a browser.
     preview: Option<PreviewHost>,
     /// The one that it likes best. The program must speak it.
@@ -56,15 +56,15 @@ pub struct Wanted {
 }
 
 /// A port, and the link that has opened it.
-struct Reached {
+struct OpenPort {
     program: ByteStream,
     token: SignedPreviewToken,
     expires_at_ms: u64,
-    _seat: Seat,
+    _permit: RequestPermit,
 }
 
 /// Reads the hello of TLS and puts it back. `None`: it is for HTTP, or no hello, which the handshake will find.
-pub async fn wanted(stream: &mut L4Stream, preview_domain: &str) -> io::Result<Option<Wanted>> {
+pub async fn peek_hello(stream: &mut L4Stream, preview_domain: &str) -> io::Result<Option<TcpRequest>> {
     let (mut acceptor, mut read) = (rustls::server::Acceptor::default(), Vec::with_capacity(2048));
     let mut given = 0;
     // rustls refuses a hello of more than 64 KiB.
@@ -84,38 +84,38 @@ pub async fn wanted(stream: &mut L4Stream, preview_domain: &str) -> io::Result<O
         let host = hello.server_name()?.strip_prefix(LABEL_PREFIX)?;
         let protocols: Vec<&[u8]> = hello.alpn().into_iter().flatten().collect();
         let preview = PreviewHost::parse(host, preview_domain).ok()?;
-        Some(Wanted {
+        Some(TcpRequest {
             preview: (!protocols.contains(&BROWSERS)).then_some(preview),
             protocol: protocols.first().map(|protocol| protocol.to_vec()),
         })
     }))
 }
 
-impl Doors {
+impl Gateway {
     /// Returns when both sides have closed the connection, one has broken it, or its link has ended.
-    pub(crate) async fn carry_tcp(
+    pub(crate) async fn proxy_tcp(
         &self,
         mut stream: L4Stream,
-        wanted: Wanted,
+        requested: TcpRequest,
         tls: &rustls::ServerConfig,
         peer: Peer,
         handshake_timeout: Duration,
     ) {
         // For the access log and the counters, which know requests.
         let request = Request { method: Method::CONNECT, ..Request::default() };
-        let mut visit = Visit::new();
-        visit.begin(self, &request, peer.approach(&request.fields));
-        visit.door = Door::PREVIEW;
-        let (status, sent_bytes) = match self.reach(wanted.preview, &mut visit).await {
-            Ok(Reached { mut program, token, expires_at_ms, _seat }) => {
+        let mut info = RequestInfo::new();
+        info.begin(self, &request, peer.client_info(&request.fields));
+        info.endpoint = Endpoint::PREVIEW;
+        let (status, sent_bytes) = match self.reach(requested.preview, &mut info).await {
+            Ok(OpenPort { mut program, token, expires_at_ms, _permit }) => {
                 let _ = stream.set_keepalive(&PROBES);
                 let mut tls = tls.clone();
-                tls.alpn_protocols = wanted.protocol.into_iter().collect();
+                tls.alpn_protocols = requested.protocol.into_iter().collect();
                 let acceptor = Acceptor::from_server_config(Arc::new(tls));
                 match timeout(handshake_timeout, acceptor.tls_handshake(stream)).await {
                     Ok(Ok(stream)) => {
-                        let mut client = Client::new(Box::new(stream));
-                        client.share(Share::Everything);
+                        let mut client = ClientStream::new(Box::new(stream));
+                        client.set_read_limit(ReadLimit::Unlimited);
                         tokio::select! {
                                                     // An error is the ordinary end of a connection.
                                                     _ = relay_lingering(&mut client, &mut program, LINGER) => {}
@@ -128,7 +128,7 @@ impl Doors {
                 }
             }
             Err(refusal) => {
-                let status = self.refusal(&request, &visit, &refusal).status;
+                let status = self.refusal(&request, &info, &refusal).status;
                 let is_denied = matches!(status, 401 | 403 | 404);
                 let why = if is_denied { ACCESS_DENIED } else { INTERNAL_ERROR };
                 let _ = stream.write_all(&[&ALERT[..], &[why]].concat()).await;
@@ -136,10 +136,10 @@ impl Doors {
                 (status, 0)
             }
         };
-        visit.end(self, &Ending { request: &request, status, sent_bytes, error: None });
+        info.end(self, &Outcome { request: &request, status, sent_bytes, error: None });
     }
 
-    async fn reach(&self, preview: Option<PreviewHost>, visit: &mut Visit) -> Result<Reached, Refusal> {
+    async fn reach(&self, preview: Option<PreviewHost>, info: &mut RequestInfo) -> Result<OpenPort, Refusal> {
         let Some(PreviewHost { port, subject: PreviewSubject::Signed(token) }) = preview else {
             return Err(Refusal::Unauthorized);
         };
@@ -152,13 +152,13 @@ impl Doors {
             return Err(Refusal::Unauthorized);
         }
         let (sandbox_id, expires_at_ms) = (grant.sandbox_id, grant.expires_at_ms);
-        let shown = vec![Shown::SignedLabel(token.clone())];
+        let presented = vec![Presented::SignedLabel(token.clone())];
         let admitted =
-            self.admit(shown, sandbox_id, Target::Port(port), b"/", Some(grant), |_| String::new());
+            self.admit(presented, sandbox_id, Target::Port(port), b"/", Some(grant), |_| String::new());
         let admitted = admitted.await?;
-        visit.sandbox_id = Some(sandbox_id);
-        let program = self.dial(&admitted.sandbox, IdleTimer::Reset, visit).await?;
-        Ok(Reached { program, token, expires_at_ms, _seat: admitted.seat })
+        info.sandbox_id = Some(sandbox_id);
+        let program = self.dial(&admitted.sandbox, IdleTimer::Reset, info).await?;
+        Ok(OpenPort { program, token, expires_at_ms, _permit: admitted.permit })
     }
 
     /// A region that cannot be reached ends nothing.

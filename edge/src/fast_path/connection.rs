@@ -14,23 +14,23 @@ use tokio::sync::watch;
 use tokio::task::unconstrained;
 use tokio::time::sleep;
 
-use crate::fast_path::framing::request::{HEAD_BYTES_MAX, Next, next};
-use crate::fast_path::{Asked, Forwarder};
-use crate::listener::client_stream::{Client, Share};
-use crate::listener::head_timer::HeadClock;
+use crate::fast_path::framing::request::{Dispatch, HEAD_BYTES_MAX, classify};
+use crate::fast_path::{Forwarder, InFlight};
+use crate::listener::client_stream::{ClientStream, ReadLimit};
+use crate::listener::head_timer::HeadTimer;
 use crate::message::validation::may_be_whole;
 use crate::pingora_path::EdgeProxy;
 use crate::policy::client_info::Peer;
 
 /// A client that has sent a request before it could see that we stop is still served.
 const LAST_CALL: Duration = Duration::from_millis(100);
-/// Only counts for connections that Pingora keeps. Ours have the `HeadClock`.
+/// Only counts for connections that Pingora keeps. Ours have the `HeadTimer`.
 const PINGORA_KEEPALIVE_S: u64 = 60;
 
 pub struct Connection {
     pub proxy: Arc<HttpProxy<EdgeProxy>>,
     pub forwarder: Arc<Forwarder>,
-    pub clock: Arc<HeadClock>,
+    pub timer: Arc<HeadTimer>,
     pub peer: Peer,
     /// Changes once, to `true`, and has not been marked as seen.
     pub stopping: watch::Receiver<bool>,
@@ -39,22 +39,23 @@ pub struct Connection {
 impl Connection {
     /// Returns when the connection is closed.
     pub async fn serve(self, stream: Stream) {
-        let mut client = Client::new(stream);
+        let mut client = ClientStream::new(stream);
         // Both serve all of its requests: setting one up for each would take locks and timers.
         let (mut last_call, mut alarm) = (pin!(self.last_call()), pin!(sleep(Duration::ZERO)));
-        while let Some(request) = self.next(&mut client, last_call.as_mut()).await {
-            let goes_on = match request {
-                Next::Simple { request, head_bytes, body_bytes } => {
-                    self.clock.received();
+        while let Some(request) = self.next_request(&mut client, last_call.as_mut()).await {
+            let keep_alive = match request {
+                Dispatch::FastPath { request, head_bytes, body_bytes } => {
+                    self.timer.received();
                     let body = client.unread()[head_bytes..][..body_bytes].to_vec();
                     client.skip(head_bytes + body_bytes);
-                    let approach = self.peer.approach(&request.fields);
-                    let mut asked = Asked::new(&mut client, request, body, self.stops(), alarm.as_mut());
-                    let goes_on = self.forwarder.serve(&mut asked, approach).await;
-                    self.clock.answered();
-                    goes_on
+                    let client_info = self.peer.client_info(&request.fields);
+                    let mut in_flight =
+                        InFlight::new(&mut client, request, body, self.stops(), alarm.as_mut());
+                    let keep_alive = self.forwarder.serve(&mut in_flight, client_info).await;
+                    self.timer.responded();
+                    keep_alive
                 }
-                Next::Other(share) => match Box::pin(self.proxy(client, share)).await {
+                Dispatch::Pingora(limit) => match Box::pin(self.proxy(client, limit)).await {
                     Some(returned) => {
                         client = returned;
                         true
@@ -62,7 +63,7 @@ impl Connection {
                     None => return,
                 },
             };
-            if !goes_on {
+            if !keep_alive {
                 break;
             }
         }
@@ -91,11 +92,11 @@ impl Connection {
     }
 
     /// `None`: the client has gone, or we stop.
-    async fn next(
+    async fn next_request(
         &self,
-        client: &mut Client,
+        client: &mut ClientStream,
         mut last_call: Pin<&mut impl Future<Output = ()>>,
-    ) -> Option<Next> {
+    ) -> Option<Dispatch> {
         client.rest();
         let mut seen = 0;
         loop {
@@ -107,7 +108,7 @@ impl Connection {
             let unread = client.unread();
             if !unread.is_empty()
                 && (unread.len() >= HEAD_BYTES_MAX || may_be_whole(unread, seen))
-                && let Some(request) = next(unread, &self.forwarder.doors.preview_domain)
+                && let Some(request) = classify(unread, &self.forwarder.gateway.preview_domain)
             {
                 return Some(request);
             }
@@ -124,19 +125,19 @@ impl Connection {
     }
 
     /// Returns the connection if there may be another request.
-    async fn proxy(&self, mut client: Client, share: Share) -> Option<Client> {
-        client.share(share);
-        if share == Share::Everything {
-            client.limit_heads(self.clock.clone());
-            self.clock.expect_head();
+    async fn proxy(&self, mut client: ClientStream, limit: ReadLimit) -> Option<ClientStream> {
+        client.set_read_limit(limit);
+        if limit == ReadLimit::Unlimited {
+            client.limit_heads(self.timer.clone());
+            self.timer.expect_head();
         }
         let mut session = ServerSession::new_http1(Box::new(client));
         session.set_keepalive((!self.stops()).then_some(PINGORA_KEEPALIVE_S));
         let (mut stream, mut settings) =
             self.proxy.process_new_http(session, &self.stopping).await?.consume();
-        if share == Share::Everything {
+        if limit == ReadLimit::Unlimited {
             loop {
-                self.clock.expect_head();
+                self.timer.expect_head();
                 let mut session = ServerSession::new_http1(stream);
                 if let Some(settings) = settings {
                     settings.apply_to_session(&mut session);
@@ -144,7 +145,7 @@ impl Connection {
                 (stream, settings) = self.proxy.process_new_http(session, &self.stopping).await?.consume();
             }
         }
-        let client = stream.into_any().downcast::<Client>().ok()?;
-        client.is_shared_out().then_some(*client)
+        let client = stream.into_any().downcast::<ClientStream>().ok()?;
+        client.is_limit_reached().then_some(*client)
     }
 }

@@ -9,10 +9,10 @@ use bytes::Buf;
 use http::Method;
 use tokio::time::{Instant, Sleep};
 
-use super::framing::response::{Answered, Broken, HEAD_BYTES_MAX};
-use super::pool::{Key, Upstream};
-use super::{Asked, Failure, Forwarder};
-use crate::listener::client_stream::Client;
+use super::framing::response::{HEAD_BYTES_MAX, Malformed, ResponseHead};
+use super::pool::{PoolKey, Upstream};
+use super::{Failure, Forwarder, InFlight};
+use crate::listener::client_stream::ClientStream;
 use crate::message::Request;
 use crate::message::fields::Name;
 use crate::message::validation::may_be_whole;
@@ -25,41 +25,41 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const REQUEST_LINE_BYTES: usize = 32;
 
 /// Why a program gave no answer.
-enum Unanswered {
+enum NoResponse {
     /// Not a single byte came.
     Silence,
-    Broken,
+    Malformed,
     ClientGone,
 }
 
 impl Forwarder {
     /// On a connection that was kept under this key, or on a new one. `to`: `None` is the API.
-    pub(super) async fn ask(
+    pub(super) async fn send_request(
         &self,
-        asked: &mut Asked<'_>,
+        in_flight: &mut InFlight<'_>,
         to: Option<&Destination>,
-        key: Option<Key>,
-    ) -> Result<(Upstream, Answered), Failure> {
-        let wire = self.on_the_wire(asked, to, key.is_some());
-        let Asked { client, request, visit, alarm, .. } = asked;
-        let failure = |unanswered| match (unanswered, to) {
-            (Unanswered::ClientGone, _) => Failure::ClientGone,
-            (Unanswered::Silence | Unanswered::Broken, Some(_)) => Refusal::BrokenAnswer.into(),
-            (Unanswered::Silence | Unanswered::Broken, None) => Refusal::ApiBroken.into(),
+        key: Option<PoolKey>,
+    ) -> Result<(Upstream, ResponseHead), Failure> {
+        let wire = self.encode_request(in_flight, to, key.is_some());
+        let InFlight { client, request, info, alarm, .. } = in_flight;
+        let failure = |reason| match (reason, to) {
+            (NoResponse::ClientGone, _) => Failure::ClientGone,
+            (NoResponse::Silence | NoResponse::Malformed, Some(_)) => Refusal::InvalidResponse.into(),
+            (NoResponse::Silence | NoResponse::Malformed, None) => Refusal::ApiBroken.into(),
         };
-        let kept = key.filter(|_| to.is_none_or(|to| to.is_running)).and_then(|key| self.kept.take(&key));
+        let kept = key.filter(|_| to.is_none_or(|to| to.is_running)).and_then(|key| self.pool.take(&key));
         if let Some(upstream) = kept {
-            let rests = self.until_it_rests(to, visit.started.into(), alarm.as_mut());
-            match first_answer(client, upstream, &wire, request, rests).await {
+            let rests = self.until_sandbox_stops(to, info.started.into(), alarm.as_mut());
+            match read_response_head(client, upstream, &wire, request, rests).await {
                 // The connection was closed while the request was on its way.
-                Err(Unanswered::Silence) if request.method.is_idempotent() => {}
-                answered => return answered.map_err(failure),
+                Err(NoResponse::Silence) if request.method.is_idempotent() => {}
+                response => return response.map_err(failure),
             }
         }
         let dialing = async {
             match to {
-                Some(to) => self.doors.dial(&to.sandbox, to.idle_timer, visit).await,
-                None => self.doors.connect_api().await,
+                Some(to) => self.gateway.dial(&to.sandbox, to.idle_timer, info).await,
+                None => self.gateway.connect_api().await,
             }
         };
         let dialed = tokio::select! {
@@ -67,20 +67,25 @@ impl Forwarder {
             dialed = Box::pin(dialing) => dialed?,
             () = client.gone() => return Err(Failure::ClientGone),
         };
-        first_answer(client, Upstream::new(dialed), &wire, request, pending()).await.map_err(failure)
+        read_response_head(client, Upstream::new(dialed), &wire, request, pending()).await.map_err(failure)
     }
 
     /// From here on the request's fields are its receiver's.
-    fn on_the_wire(&self, asked: &mut Asked<'_>, to: Option<&Destination>, is_kept: bool) -> Vec<u8> {
-        let Asked { request, body, visit, .. } = asked;
+    fn encode_request(
+        &self,
+        in_flight: &mut InFlight<'_>,
+        to: Option<&Destination>,
+        is_kept: bool,
+    ) -> Vec<u8> {
+        let InFlight { request, body, info, .. } = in_flight;
         request.fields.remove(Name::Connection);
         if !is_kept {
             let option = if request.opens_web_socket() { "Upgrade" } else { "close" };
             request.fields.append(Name::Connection, option);
         }
         match to {
-            Some(to) => to.address(&mut request.fields, visit),
-            None => self.doors.address_api(&mut request.fields, visit),
+            Some(to) => to.rewrite_request(&mut request.fields, info),
+            None => self.gateway.rewrite_api_request(&mut request.fields, info),
         }
         let target = to.map_or(&request.target, |to| &to.target);
         let mut wire =
@@ -92,13 +97,18 @@ impl Forwarder {
 
     /// Returns when a sandbox no longer runs. What was sent to it waits there until somebody starts it, which dialing does.
     /// `alarm` may still be set for an earlier request.
-    async fn until_it_rests(&self, to: Option<&Destination>, asked: Instant, mut alarm: Pin<&mut Sleep>) {
+    async fn until_sandbox_stops(
+        &self,
+        to: Option<&Destination>,
+        started: Instant,
+        mut alarm: Pin<&mut Sleep>,
+    ) {
         let Some(to) = to else { return pending().await };
-        let mut due = asked + LOOK_EVERY;
+        let mut due = started + LOOK_EVERY;
         loop {
             alarm.as_mut().await;
             if alarm.deadline() >= due {
-                let facts = Box::pin(self.doors.facts(to.sandbox.sandbox_id())).await;
+                let facts = Box::pin(self.gateway.facts(to.sandbox.sandbox_id())).await;
                 if facts.is_ok_and(|facts| facts.phase != Phase::Running) {
                     return;
                 }
@@ -110,29 +120,30 @@ impl Forwarder {
 }
 
 /// Under which its connection is kept. `None`: it has one of its own, as a program may close a kept one at any time. The API does not.
-pub(super) fn key_of(asked: &Asked<'_>, to: Option<&Destination>) -> Option<Key> {
-    let may_be_repeated = matches!(asked.request.method, Method::GET | Method::HEAD) && asked.body.is_empty();
+pub(super) fn key_of(in_flight: &InFlight<'_>, to: Option<&Destination>) -> Option<PoolKey> {
+    let may_be_repeated =
+        matches!(in_flight.request.method, Method::GET | Method::HEAD) && in_flight.body.is_empty();
     match to {
-        _ if asked.request.opens_web_socket() => None,
-        Some(to) => may_be_repeated.then(|| Key::of(to)),
-        None => Some(Key::Api),
+        _ if in_flight.request.opens_web_socket() => None,
+        Some(to) => may_be_repeated.then(|| PoolKey::of(to)),
+        None => Some(PoolKey::Api),
     }
 }
 
-/// Passes on what is said before the answer. `in_vain`: returns when nothing more can come.
-async fn first_answer(
-    client: &mut Client,
+/// Passes on what is said before the answer. `abandon`: returns when nothing more can come.
+async fn read_response_head(
+    client: &mut ClientStream,
     mut upstream: Upstream,
     wire: &[u8],
     request: &Request,
-    in_vain: impl Future<Output = ()>,
-) -> Result<(Upstream, Answered), Unanswered> {
-    let mut in_vain = pin!(in_vain);
+    abandon: impl Future<Output = ()>,
+) -> Result<(Upstream, ResponseHead), NoResponse> {
+    let mut abandon = pin!(abandon);
     tokio::select! {
         biased;
         // An error shows when reading, too, and there may be an answer although not all was taken.
         _ = upstream.send(wire) => {}
-        () = client.gone() => return Err(Unanswered::ClientGone),
+        () = client.gone() => return Err(NoResponse::ClientGone),
     }
     let (mut has_spoken, mut seen) = (false, 0);
     loop {
@@ -140,22 +151,22 @@ async fn first_answer(
         upstream.read.advance(blank);
         let read = &upstream.read;
         if (read.len() > HEAD_BYTES_MAX || (!read.is_empty() && may_be_whole(read, seen)))
-            && let Some(answered) =
-                Answered::parse(read, &request.method).map_err(|Broken| Unanswered::Broken)?
+            && let Some(response) =
+                ResponseHead::parse(read, &request.method).map_err(|Malformed| NoResponse::Malformed)?
         {
-            upstream.read.advance(answered.head_bytes);
+            upstream.read.advance(response.head_bytes);
             seen = 0;
-            match answered.head.status.as_u16() {
-                101 if request.opens_web_socket() => return Ok((upstream, answered)),
-                101 => return Err(Unanswered::Broken),
+            match response.head.status.as_u16() {
+                101 if request.opens_web_socket() => return Ok((upstream, response)),
+                101 => return Err(NoResponse::Malformed),
                 // Nobody has asked whether to go on.
                 100 => {}
                 102..200 => {
                     let mut early = Vec::new();
-                    answered.head.write(&mut early);
-                    client.send(&early).await.map_err(|_| Unanswered::ClientGone)?;
+                    response.head.write(&mut early);
+                    client.send(&early).await.map_err(|_| NoResponse::ClientGone)?;
                 }
-                _ => return Ok((upstream, answered)),
+                _ => return Ok((upstream, response)),
             }
             continue;
         }
@@ -163,13 +174,13 @@ async fn first_answer(
         let filled = tokio::select! {
             biased;
             filled = upstream.fill() => filled,
-            () = client.gone() => return Err(Unanswered::ClientGone),
-            () = &mut in_vain, if !has_spoken => return Err(Unanswered::Silence),
+            () = client.gone() => return Err(NoResponse::ClientGone),
+            () = &mut abandon, if !has_spoken => return Err(NoResponse::Silence),
         };
         match filled {
             Ok(true) => has_spoken = true,
-            Ok(false) | Err(_) if has_spoken => return Err(Unanswered::Broken),
-            Ok(false) | Err(_) => return Err(Unanswered::Silence),
+            Ok(false) | Err(_) if has_spoken => return Err(NoResponse::Malformed),
+            Ok(false) | Err(_) => return Err(NoResponse::Silence),
         }
     }
 }

@@ -96,7 +96,7 @@ impl Upstream {
 
 /// No two of these share a connection. A sandbox that was moved or has begun anew has another generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Key {
+pub enum PoolKey {
     Api,
     Sandbox {
         sandbox_id: SandboxId,
@@ -107,9 +107,9 @@ pub enum Key {
     },
 }
 
-impl Key {
-    pub fn of(to: &Destination) -> Key {
-        Key::Sandbox {
+impl PoolKey {
+    pub fn of(to: &Destination) -> PoolKey {
+        PoolKey::Sandbox {
             sandbox_id: to.sandbox.sandbox_id(),
             generation: to.sandbox.generation(),
             target: to.sandbox.target(),
@@ -118,17 +118,17 @@ impl Key {
     }
 }
 
-pub struct Kept {
+pub struct Pool {
     of_port_max: usize,
-    idle: Mutex<HashMap<Key, Vec<(Instant, Upstream)>>>,
+    idle: Mutex<HashMap<PoolKey, Vec<(Instant, Upstream)>>>,
     /// The first one was kept.
     begins: Notify,
 }
 
-impl Kept {
+impl Pool {
     /// For one of so many threads.
-    pub fn new(threads: usize) -> Kept {
-        Kept {
+    pub fn new(threads: usize) -> Pool {
+        Pool {
             of_port_max: KEPT_BY_THREAD.max(KEPT_MAX / threads),
             idle: Mutex::default(),
             begins: Notify::new(),
@@ -136,7 +136,7 @@ impl Kept {
     }
 
     /// The one that was used last.
-    pub fn take(&self, key: &Key) -> Option<Upstream> {
+    pub fn take(&self, key: &PoolKey) -> Option<Upstream> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let of_key = idle.get_mut(key)?;
         while let Some((since, mut upstream)) = of_key.pop() {
@@ -147,7 +147,7 @@ impl Kept {
         None
     }
 
-    pub fn keep(&self, key: Key, mut upstream: Upstream) {
+    pub fn put(&self, key: PoolKey, mut upstream: Upstream) {
         if !upstream.read.is_empty() || upstream.failed.is_some() {
             return;
         }
@@ -157,7 +157,7 @@ impl Kept {
             self.begins.notify_one();
         }
         let of_key = idle.entry(key).or_default();
-        if of_key.len() < if key == Key::Api { KEPT_OF_API_MAX } else { self.of_port_max } {
+        if of_key.len() < if key == PoolKey::Api { KEPT_OF_API_MAX } else { self.of_port_max } {
             of_key.push((Instant::now(), upstream));
         }
     }
@@ -191,8 +191,8 @@ mod tests {
 
     use super::*;
 
-    fn key(sandbox: u8, generation: u64, port: u16, counts_as_use: bool) -> Key {
-        Key::Sandbox {
+    fn key(sandbox: u8, generation: u64, port: u16, counts_as_use: bool) -> PoolKey {
+        PoolKey::Sandbox {
             sandbox_id: SandboxId::new(RegionOrdinal::new(0).unwrap(), [sandbox; 14]),
             generation: Generation(generation),
             target: Target::Port(port),
@@ -222,53 +222,53 @@ mod tests {
 
     #[tokio::test]
     async fn no_two_sandboxes_generations_or_ports_share_a_connection() {
-        let kept = Kept::new(1);
+        let pool = Pool::new(1);
         let (upstream, _far) = connected();
-        kept.keep(key(1, 1, 80, true), upstream);
+        pool.put(key(1, 1, 80, true), upstream);
 
         for other in [key(2, 1, 80, true), key(1, 2, 80, true), key(1, 1, 81, true), key(1, 1, 80, false)] {
-            assert!(kept.take(&other).is_none(), "{other:?}");
+            assert!(pool.take(&other).is_none(), "{other:?}");
         }
-        assert!(kept.take(&key(1, 1, 80, true)).is_some());
-        assert!(kept.take(&key(1, 1, 80, true)).is_none(), "it serves one request at a time");
+        assert!(pool.take(&key(1, 1, 80, true)).is_some());
+        assert!(pool.take(&key(1, 1, 80, true)).is_none(), "it serves one request at a time");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_that_is_no_longer_good_is_not_used() {
-        let kept = Kept::new(1);
+        let pool = Pool::new(1);
         let key = key(1, 1, 80, true);
 
         let (upstream, closed) = connected();
-        kept.keep(key, upstream);
+        pool.put(key, upstream);
         drop(closed);
-        assert!(kept.take(&key).is_none(), "closed by the program");
+        assert!(pool.take(&key).is_none(), "closed by the program");
 
         let (upstream, mut speaks) = connected();
-        kept.keep(key, upstream);
+        pool.put(key, upstream);
         speaks.write_all(b"HTTP/1.1 200 OK\r\n").await.unwrap();
-        assert!(kept.take(&key).is_none(), "an answer to nobody's question");
+        assert!(pool.take(&key).is_none(), "an answer to nobody's question");
 
         let (upstream, _far) = connected();
-        kept.keep(key, upstream);
+        pool.put(key, upstream);
         tokio::time::advance(KEPT_FOR).await;
-        assert!(kept.take(&key).is_none(), "old");
+        assert!(pool.take(&key).is_none(), "old");
     }
 
     #[tokio::test(start_paused = true)]
     async fn idle_connections_are_closed_by_and_by() {
-        let kept = Kept::new(1);
+        let pool = Pool::new(1);
         let (upstream, mut far) = connected();
         let tidying = async {
             tokio::select! {
-                () = kept.tidy() => {}
+                () = pool.tidy() => {}
                 () = sleep(2 * KEPT_FOR) => {}
             }
         };
 
-        kept.keep(key(1, 1, 80, true), upstream);
+        pool.put(key(1, 1, 80, true), upstream);
         tidying.await;
 
         assert_eq!(far.read(&mut [0]).now_or_never().unwrap().unwrap(), 0);
-        assert!(kept.idle.lock().unwrap().is_empty());
+        assert!(pool.idle.lock().unwrap().is_empty());
     }
 }

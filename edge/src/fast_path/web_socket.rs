@@ -4,13 +4,13 @@ use atoll_mesh::relay::relay_until_one_ends;
 
 use super::pool::Upstream;
 use super::{Failure, Sent};
-use crate::listener::client_stream::{Client, Share};
+use crate::listener::client_stream::{ClientStream, ReadLimit};
 use crate::message::Response;
 use crate::message::fields::Name;
 
 /// Returns when one side has closed it.
-pub(super) async fn carry(
-    client: &mut Client,
+pub(super) async fn tunnel(
+    client: &mut ClientStream,
     upstream: Upstream,
     mut accepted: Response,
     sent: &mut Sent,
@@ -24,7 +24,7 @@ pub(super) async fn carry(
     client.send(&out).await.map_err(|_| Failure::ClientGone)?;
     drop((accepted, out, early));
 
-    client.share(Share::Everything);
+    client.set_read_limit(ReadLimit::Unlimited);
     client.rest();
     let before = client.written_bytes();
     let relayed = relay_until_one_ends(client, &mut program).await;

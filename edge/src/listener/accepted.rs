@@ -18,11 +18,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::fast_path::Forwarder;
 use crate::fast_path::connection::Connection;
-use crate::listener::client_stream::Client;
-use crate::listener::head_timer::HeadClock;
+use crate::listener::client_stream::ClientStream;
+use crate::listener::head_timer::HeadTimer;
 use crate::pingora_path::EdgeProxy;
-use crate::pingora_path::connection_state::OfConnection;
-use crate::pingora_path::h2_unsent::Unsent;
+use crate::pingora_path::connection_state::ConnectionState;
+use crate::pingora_path::h2_unsent::UnsentResponses;
 use crate::policy::client_info::Peer;
 use crate::policy::cookie::Transport;
 use crate::tcp_proxy;
@@ -32,7 +32,7 @@ const GOAWAY_GRACE: Duration = Duration::from_secs(2);
 
 /// What serves the connections of one thread.
 #[derive(Clone)]
-pub struct Served {
+pub struct Handlers {
     pub proxy: Arc<HttpProxy<EdgeProxy>>,
     pub forwarder: Arc<Forwarder>,
 }
@@ -52,17 +52,17 @@ impl Tls {
     }
 }
 
-pub struct Accepted {
-    pub served: Served,
+pub struct AcceptedConnection {
+    pub handlers: Handlers,
     pub from: SocketAddr,
     pub tls: Option<Arc<Tls>>,
     pub handshake_timeout: Duration,
-    pub clock: Arc<HeadClock>,
-    pub unsent: Arc<Unsent>,
+    pub timer: Arc<HeadTimer>,
+    pub unsent: Arc<UnsentResponses>,
     pub stopping: watch::Receiver<bool>,
 }
 
-impl Accepted {
+impl AcceptedConnection {
     /// Returns when the connection is closed. A task is as large as the most that it ever holds, so the handshake and Pingora are boxed.
     pub async fn serve(self, tcp: TcpStream) {
         let (from, stream) = (self.from, self.described(tcp));
@@ -75,28 +75,36 @@ impl Accepted {
             },
         };
         let peer = self.peer();
-        let Accepted { served: Served { proxy, forwarder }, clock, unsent, stopping, .. } = self;
-        clock.connected();
+        let AcceptedConnection { handlers: Handlers { proxy, forwarder }, timer, unsent, stopping, .. } =
+            self;
+        timer.connected();
         if stream.selected_alpn_proto() == Some(ALPN::H2) {
-            return Box::pin(serve_h2(&proxy, stream, &clock, unsent, stopping)).await;
+            return Box::pin(serve_h2(&proxy, stream, &timer, unsent, stopping)).await;
         }
-        let requests = Connection { proxy, forwarder, clock: clock.clone(), peer, stopping }.serve(stream);
+        let requests = Connection { proxy, forwarder, timer: timer.clone(), peer, stopping }.serve(stream);
         tokio::select! {
             biased;
             // First: a client that never pauses leaves nothing of the task's turn.
-            () = clock.run_out() => tracing::debug!(%from, "no whole request came in time"),
+            () = timer.run_out() => tracing::debug!(%from, "no whole request came in time"),
             () = requests => {}
         }
     }
 
     /// `None`: it was not for HTTP, and is over.
     async fn shake_hands(&self, mut stream: L4Stream, tls: &Tls) -> anyhow::Result<Option<Stream>> {
-        let (doors, deadline) = (&self.served.forwarder.doors, Instant::now() + self.handshake_timeout);
-        if doors.preview_tcp {
-            let hello = timeout_at(deadline, tcp_proxy::wanted(&mut stream, &doors.preview_domain)).await;
-            if let Some(wanted) = hello.context("no hello in time")?? {
-                Box::pin(doors.carry_tcp(stream, wanted, &tls.config, self.peer(), self.handshake_timeout))
-                    .await;
+        let (gateway, deadline) = (&self.handlers.forwarder.gateway, Instant::now() + self.handshake_timeout);
+        if gateway.preview_tcp {
+            let hello =
+                timeout_at(deadline, tcp_proxy::peek_hello(&mut stream, &gateway.preview_domain)).await;
+            if let Some(requested) = hello.context("no hello in time")?? {
+                Box::pin(gateway.proxy_tcp(
+                    stream,
+                    requested,
+                    &tls.config,
+                    self.peer(),
+                    self.handshake_timeout,
+                ))
+                .await;
                 return Ok(None);
             }
         }
@@ -106,7 +114,7 @@ impl Accepted {
 
     fn peer(&self) -> Peer {
         let transport = if self.tls.is_some() { Transport::Tls } else { Transport::Plain };
-        Peer::new(Some(self.from.ip()), transport, &self.served.forwarder.doors.trusted_proxies)
+        Peer::new(Some(self.from.ip()), transport, &self.handlers.forwarder.gateway.trusted_proxies)
     }
 
     /// Attaches the client's address, which Pingora would not know otherwise, and what each request must find.
@@ -117,7 +125,7 @@ impl Accepted {
         let mut stream: L4Stream = tcp.into();
         stream.set_socket_digest(digest);
         stream.set_proxy_digest(
-            OfConnection { clock: self.clock.clone(), unsent: self.unsent.clone() }.into_digest(),
+            ConnectionState { timer: self.timer.clone(), unsent: self.unsent.clone() }.into_digest(),
         );
         stream
     }
@@ -127,20 +135,20 @@ impl Accepted {
 async fn serve_h2(
     proxy: &Arc<HttpProxy<EdgeProxy>>,
     stream: Stream,
-    clock: &HeadClock,
-    unsent: Arc<Unsent>,
+    timer: &HeadTimer,
+    unsent: Arc<UnsentResponses>,
     mut stopping: watch::Receiver<bool>,
 ) {
     let (go_away, told) = watch::channel(false);
-    let client = Box::new(Client::of_h2(stream, unsent.clone()));
+    let client = Box::new(ClientStream::of_h2(stream, unsent.clone()));
     let mut served = pin!(unsent.follow(proxy.process_new(client, &told)));
     let is_unwanted = tokio::select! {
         biased;
-        () = clock.run_out() => true,
+        () = timer.run_out() => true,
         _ = served.as_mut() => return,
         _ = stopping.changed() => false,
     };
     go_away.send_replace(true);
     // Who stops has a deadline of its own.
-    while timeout(GOAWAY_GRACE, served.as_mut()).await.is_err() && (!is_unwanted || clock.requests() > 0) {}
+    while timeout(GOAWAY_GRACE, served.as_mut()).await.is_err() && (!is_unwanted || timer.requests() > 0) {}
 }

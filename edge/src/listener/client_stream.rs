@@ -18,10 +18,10 @@ use pingora::protocols::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
-use crate::listener::head_timer::HeadClock;
+use crate::listener::head_timer::HeadTimer;
 use crate::local_reply::ENDLESS_HEAD;
 use crate::message::validation;
-use crate::pingora_path::h2_unsent::Unsent;
+use crate::pingora_path::h2_unsent::UnsentResponses;
 
 /// A client may send this much before it has its answer. After that we notice only when writing that it has gone.
 const EARLY_BYTES_MAX: usize = 64 * 1024;
@@ -31,40 +31,40 @@ const READ_BYTES: usize = 4 * 1024;
 const UNFINISHED_HEAD_BYTES_MAX: usize = validation::HEAD_BYTES_MAX + 2 * validation::TARGET_BYTES_MAX;
 
 #[derive(Debug)]
-pub struct Client {
+pub struct ClientStream {
     stream: Stream,
     /// Read from the connection, and not yet by anybody.
     unread: BytesMut,
-    share: Share,
+    limit: ReadLimit,
     /// Says whether its reader is in a head. Without it, heads are not limited.
-    clock: Option<Arc<HeadClock>>,
+    timer: Option<Arc<HeadTimer>>,
     /// Is told whether writing has to wait.
-    unsent: Option<Arc<Unsent>>,
+    unsent: Option<Arc<UnsentResponses>>,
     written_bytes: usize,
 }
 
-/// How much a reader of the [`Client`] gets.
+/// How much a reader of the [`ClientStream`] gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Share {
+pub enum ReadLimit {
     Bytes(u64),
     /// Whatever comes, to the end of the connection.
-    Everything,
+    Unlimited,
 }
 
-impl Client {
-    pub fn new(stream: Stream) -> Client {
-        Client {
+impl ClientStream {
+    pub fn new(stream: Stream) -> ClientStream {
+        ClientStream {
             stream,
             unread: BytesMut::new(),
-            share: Share::Bytes(0),
-            clock: None,
+            limit: ReadLimit::Bytes(0),
+            timer: None,
             unsent: None,
             written_bytes: 0,
         }
     }
 
-    pub fn of_h2(stream: Stream, unsent: Arc<Unsent>) -> Client {
-        Client { share: Share::Everything, unsent: Some(unsent), ..Client::new(stream) }
+    pub fn of_h2(stream: Stream, unsent: Arc<UnsentResponses>) -> ClientStream {
+        ClientStream { limit: ReadLimit::Unlimited, unsent: Some(unsent), ..ClientStream::new(stream) }
     }
 
     pub fn unread(&self) -> &[u8] {
@@ -131,16 +131,16 @@ impl Client {
     }
 
     /// Sets how much the next reader gets.
-    pub fn share(&mut self, share: Share) {
-        self.share = share;
+    pub fn set_read_limit(&mut self, limit: ReadLimit) {
+        self.limit = limit;
     }
 
-    pub fn limit_heads(&mut self, clock: Arc<HeadClock>) {
-        self.clock = Some(clock);
+    pub fn limit_heads(&mut self, timer: Arc<HeadTimer>) {
+        self.timer = Some(timer);
     }
 
     fn count_head(&self, bytes: usize) -> usize {
-        self.clock.as_ref().map_or(0, |clock| clock.count_head(bytes))
+        self.timer.as_ref().map_or(0, |timer| timer.count_head(bytes))
     }
 
     fn watched<T>(&mut self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
@@ -152,8 +152,8 @@ impl Client {
     }
 
     /// Whether a reader has taken all of its share.
-    pub fn is_shared_out(&self) -> bool {
-        self.share == Share::Bytes(0)
+    pub fn is_limit_reached(&self) -> bool {
+        self.limit == ReadLimit::Bytes(0)
     }
 
     /// Only the end of the connection is news for a reader that has had its share.
@@ -167,16 +167,16 @@ impl Client {
     }
 }
 
-impl AsyncRead for Client {
+impl AsyncRead for ClientStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let share = match self.share {
-            Share::Bytes(0) => return self.poll_end(cx),
-            Share::Bytes(bytes) => usize::try_from(bytes).unwrap_or(usize::MAX),
-            Share::Everything => usize::MAX,
+        let limit = match self.limit {
+            ReadLimit::Bytes(0) => return self.poll_end(cx),
+            ReadLimit::Bytes(bytes) => usize::try_from(bytes).unwrap_or(usize::MAX),
+            ReadLimit::Unlimited => usize::MAX,
         };
         if self.count_head(0) > UNFINISHED_HEAD_BYTES_MAX {
             // As far as it goes without waiting.
@@ -185,19 +185,19 @@ impl AsyncRead for Client {
             return Poll::Ready(Err(io::Error::other("the head has no end")));
         }
         let taken = if self.unread.is_empty() {
-            if share >= buf.remaining() {
+            if limit >= buf.remaining() {
                 let before = buf.filled().len();
                 ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
                 buf.filled().len() - before
             } else {
-                let mut part = ReadBuf::new(buf.initialize_unfilled_to(share));
+                let mut part = ReadBuf::new(buf.initialize_unfilled_to(limit));
                 ready!(Pin::new(&mut self.stream).poll_read(cx, &mut part))?;
                 let read = part.filled().len();
                 buf.advance(read);
                 read
             }
         } else {
-            let taken = share.min(self.unread.len()).min(buf.remaining());
+            let taken = limit.min(self.unread.len()).min(buf.remaining());
             buf.put_slice(&self.unread[..taken]);
             self.unread.advance(taken);
             // Its reader has a copy now.
@@ -205,14 +205,14 @@ impl AsyncRead for Client {
             taken
         };
         self.count_head(taken);
-        if let Share::Bytes(left) = &mut self.share {
+        if let ReadLimit::Bytes(left) = &mut self.limit {
             *left -= taken as u64;
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for Client {
+impl AsyncWrite for ClientStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = ready!(self.watched(|stream| stream.poll_write(cx, bytes)))?;
         self.written_bytes = self.written_bytes.wrapping_add(written);
@@ -243,19 +243,19 @@ impl AsyncWrite for Client {
 // What Pingora asks of a connection, answered by the one beneath.
 
 #[async_trait]
-impl Shutdown for Client {
+impl Shutdown for ClientStream {
     async fn shutdown(&mut self) {
         self.close().await;
     }
 }
 
-impl UniqueID for Client {
+impl UniqueID for ClientStream {
     fn id(&self) -> UniqueIDType {
         self.stream.id()
     }
 }
 
-impl Ssl for Client {
+impl Ssl for ClientStream {
     fn get_ssl_digest(&self) -> Option<Arc<SslDigest>> {
         self.stream.get_ssl_digest()
     }
@@ -265,25 +265,25 @@ impl Ssl for Client {
     }
 }
 
-impl GetTimingDigest for Client {
+impl GetTimingDigest for ClientStream {
     fn get_timing_digest(&self) -> Vec<Option<TimingDigest>> {
         self.stream.get_timing_digest()
     }
 }
 
-impl GetProxyDigest for Client {
+impl GetProxyDigest for ClientStream {
     fn get_proxy_digest(&self) -> Option<Arc<ProxyDigest>> {
         self.stream.get_proxy_digest()
     }
 }
 
-impl GetSocketDigest for Client {
+impl GetSocketDigest for ClientStream {
     fn get_socket_digest(&self) -> Option<Arc<SocketDigest>> {
         self.stream.get_socket_digest()
     }
 }
 
-impl Peek for Client {}
+impl Peek for ClientStream {}
 
 #[cfg(test)]
 mod tests {
@@ -295,16 +295,16 @@ mod tests {
     #[tokio::test]
     async fn a_reader_gets_its_share_and_the_next_request_stays() {
         let (near, mut far) = tokio::io::duplex(64);
-        let mut client = Client::new(Box::new(near));
+        let mut client = ClientStream::new(Box::new(near));
         far.write_all(b"one").await.unwrap();
         assert!(client.fill().await.unwrap());
         far.write_all(b"two").await.unwrap();
         let mut got = [0; 8];
 
-        client.share(Share::Bytes(5));
+        client.set_read_limit(ReadLimit::Bytes(5));
         assert_eq!(client.read(&mut got).await.unwrap(), 3);
         assert_eq!(client.read(&mut got[3..]).await.unwrap(), 2);
-        assert!(client.is_shared_out());
+        assert!(client.is_limit_reached());
         assert!(client.read(&mut got[5..]).now_or_never().is_none());
 
         assert_eq!(&got[..5], b"onetw");
@@ -317,7 +317,7 @@ mod tests {
     #[tokio::test]
     async fn a_client_that_sends_without_end_is_not_read_without_end() {
         let (near, mut far) = tokio::io::duplex(1024 * 1024);
-        let mut client = Client::new(Box::new(near));
+        let mut client = ClientStream::new(Box::new(near));
         far.write_all(&vec![0; 1024 * 1024]).await.unwrap();
 
         assert!(client.gone().now_or_never().is_none());

@@ -9,28 +9,28 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use crate::listener::head_timer::HeadClock;
+use crate::listener::head_timer::HeadTimer;
 
 /// Connections that queue or are being turned away. More wait in the kernel's queue.
 const QUEUED_MAX: usize = 256;
 /// A client that has been idle for less is likely to be sending its next request.
 const IDLE_AT_LEAST: Duration = Duration::from_secs(1);
 /// Each time, all connections are looked at.
-const MAKE_ROOM_EVERY: Duration = Duration::from_millis(100);
+const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One per edge, shared by its threads.
-pub struct Places {
+pub struct ConnectionLimiter {
     free: Arc<Semaphore>,
     queue: Arc<Semaphore>,
     /// Each that queues holds a clone.
     waiters: Arc<()>,
-    taken: Mutex<Taken>,
+    active: Mutex<Active>,
 }
 
-struct Taken {
-    clocks: HashMap<u64, Arc<HeadClock>>,
+struct Active {
+    timers: HashMap<u64, Arc<HeadTimer>>,
     next: u64,
-    make_room_at: Instant,
+    next_eviction_at: Instant,
 }
 
 /// What a connection needs to have a task.
@@ -40,24 +40,24 @@ pub enum Ticket {
 }
 
 /// Of one connection, until it is dropped.
-pub struct Place {
-    places: Arc<Places>,
+pub struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
     number: u64,
     _permit: OwnedSemaphorePermit,
 }
 
 /// Keeps its spot in the queue until it is dropped.
-pub struct TurnedAway {
+pub struct Rejected {
     _spot: OwnedSemaphorePermit,
 }
 
-impl Places {
-    pub fn new(count: usize) -> Arc<Places> {
-        Arc::new(Places {
+impl ConnectionLimiter {
+    pub fn new(count: usize) -> Arc<ConnectionLimiter> {
+        Arc::new(ConnectionLimiter {
             free: Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS))),
             queue: Arc::new(Semaphore::new(QUEUED_MAX)),
             waiters: Arc::default(),
-            taken: Mutex::new(Taken { clocks: HashMap::new(), next: 0, make_room_at: Instant::now() }),
+            active: Mutex::new(Active { timers: HashMap::new(), next: 0, next_eviction_at: Instant::now() }),
         })
     }
 
@@ -70,26 +70,26 @@ impl Places {
         }
     }
 
-    /// `clock` is the connection's, by which it is closed when it is idle and others need its place.
+    /// `timer` is the connection's, by which it is closed when it is idle and others need its place.
     pub async fn take(
-        self: Arc<Places>,
+        self: Arc<ConnectionLimiter>,
         ticket: Ticket,
-        clock: Arc<HeadClock>,
-        patience: Duration,
-    ) -> Result<Place, TurnedAway> {
+        timer: Arc<HeadTimer>,
+        queue_timeout: Duration,
+    ) -> Result<ConnectionPermit, Rejected> {
         let permit = match ticket {
             Ticket::Free(permit) => permit,
             Ticket::Queued(spot) => {
-                let freed = Box::pin(timeout(patience, self.until_free())).await;
-                freed.ok().flatten().ok_or(TurnedAway { _spot: spot })?
+                let freed = Box::pin(timeout(queue_timeout, self.until_free())).await;
+                freed.ok().flatten().ok_or(Rejected { _spot: spot })?
             }
         };
-        let mut taken = self.taken();
-        let number = taken.next;
-        taken.next += 1;
-        taken.clocks.insert(number, clock);
-        drop(taken);
-        Ok(Place { places: self, number, _permit: permit })
+        let mut active = self.active();
+        let number = active.next;
+        active.next += 1;
+        active.timers.insert(number, timer);
+        drop(active);
+        Ok(ConnectionPermit { limiter: self, number, _permit: permit })
     }
 
     async fn until_free(&self) -> Option<OwnedSemaphorePermit> {
@@ -97,36 +97,36 @@ impl Places {
         let mut freed = pin!(self.free.clone().acquire_owned());
         loop {
             if self.free.available_permits() == 0 {
-                self.make_room();
+                self.evict_idle();
             }
-            if let Ok(permit) = timeout(MAKE_ROOM_EVERY, freed.as_mut()).await {
+            if let Ok(permit) = timeout(EVICTION_INTERVAL, freed.as_mut()).await {
                 return permit.ok();
             }
         }
     }
 
     /// For as many as there are in the queue.
-    fn make_room(&self) {
-        let (now, mut taken) = (Instant::now(), self.taken());
-        if now < taken.make_room_at {
+    fn evict_idle(&self) {
+        let (now, mut active) = (Instant::now(), self.active());
+        if now < active.next_eviction_at {
             return;
         }
-        taken.make_room_at = now + MAKE_ROOM_EVERY;
-        let idle = taken.clocks.values().filter_map(|clock| Some((clock.idle_since()?, clock)));
+        active.next_eviction_at = now + EVICTION_INTERVAL;
+        let idle = active.timers.values().filter_map(|timer| Some((timer.idle_since()?, timer)));
         let mut idle: Vec<_> = idle.filter(|(since, _)| *since + IDLE_AT_LEAST <= now).collect();
         idle.sort_unstable_by_key(|(since, _)| *since);
-        for (since, clock) in idle.into_iter().take(Arc::strong_count(&self.waiters) - 1) {
-            clock.dismiss(since);
+        for (since, timer) in idle.into_iter().take(Arc::strong_count(&self.waiters) - 1) {
+            timer.dismiss(since);
         }
     }
 
-    fn taken(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    fn active(&self) -> MutexGuard<'_, Active> {
+        self.active.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.places.taken().clocks.remove(&self.number);
+        self.limiter.active().timers.remove(&self.number);
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 
 /// One per connection. It runs while we wait for the head of a request, and is stopped during the request.
 #[derive(Debug)]
-pub struct HeadClock {
+pub struct HeadTimer {
     head_timeout: Duration,
     idle_timeout: Duration,
     state: Mutex<State>,
@@ -34,10 +34,10 @@ struct State {
     task: Option<Waker>,
 }
 
-impl HeadClock {
-    /// Stopped until [`HeadClock::connected`].
-    pub fn new(head_timeout: Duration, idle_timeout: Duration) -> HeadClock {
-        HeadClock {
+impl HeadTimer {
+    /// Stopped until [`HeadTimer::connected`].
+    pub fn new(head_timeout: Duration, idle_timeout: Duration) -> HeadTimer {
+        HeadTimer {
             head_timeout,
             idle_timeout,
             state: Mutex::default(),
@@ -59,18 +59,18 @@ impl HeadClock {
     }
 
     /// Starts the wait for the next request of HTTP/1.
-    pub fn answered(&self) {
+    pub fn responded(&self) {
         self.wait(self.idle_timeout);
     }
 
     /// One of HTTP/2, which has an idle timeout of its own.
-    pub fn stream_answered(&self) {
+    pub fn stream_responded(&self) {
         let mut state = self.state();
         state.requests = state.requests.saturating_sub(1);
         state.idle_since = (state.requests == 0).then(Instant::now);
     }
 
-    /// What is read from now until [`HeadClock::received`] counts as one head.
+    /// What is read from now until [`HeadTimer::received`] counts as one head.
     pub fn expect_head(&self) {
         self.state().head_bytes = Some(0);
     }

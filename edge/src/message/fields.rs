@@ -114,10 +114,10 @@ impl Fields {
 
     /// In the place of the first one of this name, and instead of all.
     pub fn set(&mut self, name: Name, value: impl AsRef<[u8]>) {
-        let place = self.has(name).then(|| self.lines.iter().position(|line| line.known == Some(name)));
+        let position = self.has(name).then(|| self.lines.iter().position(|line| line.known == Some(name)));
         self.remove(name);
         let line = self.line(name.as_str().as_bytes(), Some(name), value.as_ref());
-        self.lines.insert(place.flatten().unwrap_or(self.lines.len()), line);
+        self.lines.insert(position.flatten().unwrap_or(self.lines.len()), line);
     }
 
     pub fn set_named(&mut self, name: &'static str, value: &str) {

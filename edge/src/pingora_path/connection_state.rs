@@ -6,15 +6,15 @@ use pingora::http::ResponseHeader;
 use pingora::protocols::http::ServerSession;
 use pingora::protocols::raw_connect::ProxyDigest;
 
-use crate::listener::head_timer::HeadClock;
-use crate::pingora_path::h2_unsent::Unsent;
+use crate::listener::head_timer::HeadTimer;
+use crate::pingora_path::h2_unsent::UnsentResponses;
 
-pub struct OfConnection {
-    pub clock: Arc<HeadClock>,
-    pub unsent: Arc<Unsent>,
+pub struct ConnectionState {
+    pub timer: Arc<HeadTimer>,
+    pub unsent: Arc<UnsentResponses>,
 }
 
-impl OfConnection {
+impl ConnectionState {
     /// A `ProxyDigest` is the only data of ours that Pingora passes from a connection to its requests, also with TLS
     /// and HTTP/2. Pingora itself uses it for proxies on the way to an upstream, of which we have none.
     pub fn into_digest(self) -> ProxyDigest {
@@ -22,7 +22,7 @@ impl OfConnection {
         ProxyDigest::new(Box::new(unused), Some(Box::new(self)))
     }
 
-    pub fn of(downstream: &ServerSession) -> Option<&OfConnection> {
+    pub fn of(downstream: &ServerSession) -> Option<&ConnectionState> {
         downstream.digest()?.proxy_digest.as_deref()?.user_data.as_ref()?.downcast_ref()
     }
 }

@@ -2,7 +2,7 @@
 //! answers keeps them all.
 //!
 //! A connection's first request is free, as with HTTP/1, and its next few may use the whole budget. More than that get half of it at most, and
-//! as in `shares` no connection more than is still free.
+//! as in `fair_share` no connection more than is still free.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,42 +21,42 @@ const QUEUED_BYTES: usize = 512 * 1024;
 const FEW: usize = 8;
 
 /// One per edge, shared by its threads.
-pub struct Budget {
+pub struct H2Budget {
     bytes_max: usize,
     held_bytes: AtomicUsize,
 }
 
 /// Of one request, until it is dropped.
-pub struct Held {
-    budget: Arc<Budget>,
+pub struct Reservation {
+    budget: Arc<H2Budget>,
     bytes: usize,
     may_grow: bool,
 }
 
-impl Budget {
-    pub fn new(bytes_max: usize) -> Arc<Budget> {
-        Arc::new(Budget { bytes_max, held_bytes: AtomicUsize::new(0) })
+impl H2Budget {
+    pub fn new(bytes_max: usize) -> Arc<H2Budget> {
+        Arc::new(H2Budget { bytes_max, held_bytes: AtomicUsize::new(0) })
     }
 
     /// `others`: requests that its connection has already. `None`: that has its share.
-    pub fn take(self: &Arc<Budget>, request: &Request, others: usize) -> Option<Held> {
-        let mut held = Held { budget: self.clone(), bytes: 0, may_grow: others > 0 };
+    pub fn take(self: &Arc<H2Budget>, request: &Request, others: usize) -> Option<Reservation> {
+        let mut reservation = Reservation { budget: self.clone(), bytes: 0, may_grow: others > 0 };
         if others == 0 {
-            return Some(held);
+            return Some(reservation);
         }
         let text_bytes = request.target.len() + request.fields.bytes();
         let bytes = REQUEST_BYTES + COPIES_OF_HEAD * text_bytes + BYTES_PER_FIELD * request.fields.count();
-        let of_all = held.add(bytes);
+        let of_all = reservation.add(bytes);
         let fits = match others {
             ..FEW => of_all <= self.bytes_max,
             FEW.. => of_all + others * bytes <= self.bytes_max / 2,
         };
-        fits.then_some(held)
+        fits.then_some(reservation)
     }
 }
 
-impl Held {
-    pub fn note_piece_of_answer(&mut self, bytes: usize) {
+impl Reservation {
+    pub fn note_response_chunk(&mut self, bytes: usize) {
         if bytes >= LARGE_PIECE_BYTES && std::mem::take(&mut self.may_grow) {
             self.add(QUEUED_BYTES);
         }
@@ -69,7 +69,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.budget.held_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -80,13 +80,13 @@ mod tests {
     use super::*;
     use crate::message::fields::Fields;
 
-    fn all_of_a_connection(budget: &Arc<Budget>, request: &Request) -> Vec<Held> {
+    fn all_of_a_connection(budget: &Arc<H2Budget>, request: &Request) -> Vec<Reservation> {
         (0..).map_while(|others| budget.take(request, others)).collect()
     }
 
     #[test]
     fn connections_get_less_and_less_then_a_few_requests_and_always_one() {
-        let budget = Budget::new(128 * REQUEST_BYTES);
+        let budget = H2Budget::new(128 * REQUEST_BYTES);
 
         let greedy: Vec<_> = (0..16).map(|_| all_of_a_connection(&budget, &Request::default())).collect();
 
@@ -98,16 +98,16 @@ mod tests {
 
     #[test]
     fn large_heads_many_fields_and_large_answers_count_for_more() {
-        let budget = Budget::new(128 * REQUEST_BYTES);
+        let budget = H2Budget::new(128 * REQUEST_BYTES);
         let value = "a".repeat(20_000);
         for fields in [&[("x", value.as_str())][..], &[("x", ""); 420]] {
             let request = Request { fields: Fields::of(fields), ..Request::default() };
             assert_eq!(all_of_a_connection(&budget, &request).len(), 17);
         }
 
-        let mut held = budget.take(&Request::default(), 1).unwrap();
+        let mut reservation = budget.take(&Request::default(), 1).unwrap();
         for bytes in [100, LARGE_PIECE_BYTES, LARGE_PIECE_BYTES] {
-            held.note_piece_of_answer(bytes);
+            reservation.note_response_chunk(bytes);
         }
         assert_eq!(budget.held_bytes.load(Ordering::Relaxed), REQUEST_BYTES + QUEUED_BYTES);
     }

@@ -6,36 +6,36 @@ use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
-use crate::pingora_path::h2_budget::Held;
+use crate::pingora_path::h2_budget::Reservation;
 
 /// One per connection.
-pub struct Unsent {
+pub struct UnsentResponses {
     /// It has no more streams than that, so any older answer is gone.
-    answers_max: usize,
+    responses_max: usize,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    answers: VecDeque<Held>,
+    responses: VecDeque<Reservation>,
     is_blocked: bool,
     task: Option<Waker>,
 }
 
-impl Unsent {
-    pub fn new(answers_max: usize) -> Unsent {
-        Unsent { answers_max, state: Mutex::default() }
+impl UnsentResponses {
+    pub fn new(responses_max: usize) -> UnsentResponses {
+        UnsentResponses { responses_max, state: Mutex::default() }
     }
 
     pub fn count(&self) -> usize {
-        self.state().answers.len()
+        self.state().responses.len()
     }
 
-    pub fn add(&self, answer: Held) {
+    pub fn add(&self, response: Reservation) {
         let mut state = self.state();
-        state.answers.push_back(answer);
-        if state.answers.len() > self.answers_max {
-            state.answers.pop_front();
+        state.responses.push_back(response);
+        if state.responses.len() > self.responses_max {
+            state.responses.pop_front();
         }
         if let Some(task) = &state.task {
             task.wake_by_ref();
@@ -55,7 +55,7 @@ impl Unsent {
             let mut state = self.state();
             state.task.get_or_insert_with(|| cx.waker().clone());
             if !state.is_blocked {
-                state.answers.clear();
+                state.responses.clear();
             }
             polled
         })
@@ -67,7 +67,7 @@ impl Unsent {
     }
 }
 
-impl std::fmt::Debug for Unsent {
+impl std::fmt::Debug for UnsentResponses {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Unsent(…)")
     }

@@ -11,24 +11,24 @@ use atoll_mesh::dial::{self, DirectoryError};
 use tokio::time::timeout;
 
 use crate::message::target::split_query;
-use crate::pingora_path::Doors;
+use crate::pingora_path::Gateway;
 use crate::policy::cookie::{self, Claim};
-use crate::policy::credentials::Shown;
-use crate::policy::fair_share::Seat;
+use crate::policy::credentials::Presented;
+use crate::policy::fair_share::RequestPermit;
 use crate::refusal::Refusal;
 use crate::telemetry::audit;
 
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Doors {
+impl Gateway {
     /// Tries the credentials in order; the first valid one admits the request. If there is none, returns the most
-    /// specific denial. `asked` is the request target for the sandbox.
+    /// specific denial. `request_target` is the request target for the sandbox.
     pub(crate) async fn admit(
         &self,
-        shown: Vec<Shown>,
+        presented: Vec<Presented>,
         sandbox_id: SandboxId,
         target: Target,
-        asked: &[u8],
+        request_target: &[u8],
         grant: Option<PreviewGrant>,
         issue: impl Fn(&Claim) -> String,
     ) -> Result<Admitted, Refusal> {
@@ -36,14 +36,15 @@ impl Doors {
         let now = unix_now();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
         let (mut denial, mut is_key_unknown) = (Refusal::Unauthorized, false);
-        for shown in shown {
+        for presented in presented {
             // Where nothing is needed nothing is judged, and it may be closed tomorrow.
-            let wins_cookie =
-                matches!(shown, Shown::TokenInQuery(_) | Shown::SignedLabel(_)) && !facts.is_open(target);
+            let wins_cookie = matches!(presented, Presented::TokenInQuery(_) | Presented::SignedLabel(_))
+                && !facts.is_open(target);
             // Where nothing is needed it may be wrong, and nobody asks.
-            let is_proven = !matches!(shown, Shown::Cookie(_) | Shown::Nothing) && !facts.is_open(target);
-            let credential = match shown {
-                Shown::ApiKey(key) => match self.api_key(&key).await {
+            let is_proven =
+                !matches!(presented, Presented::Cookie(_) | Presented::Nothing) && !facts.is_open(target);
+            let credential = match presented {
+                Presented::ApiKey(key) => match self.api_key(&key).await {
                     Ok(caller) => Credential::Caller(caller),
                     Err(DirectoryError::NotFound) => {
                         is_key_unknown = true;
@@ -51,7 +52,7 @@ impl Doors {
                     }
                     Err(error) => return Err(error.into()),
                 },
-                Shown::Login(login) => match self.login(&login).await {
+                Presented::Login(login) => match self.login(&login).await {
                     Ok(caller) => Credential::Caller(caller),
                     Err(DirectoryError::Unreachable(_)) if denial == Refusal::Unauthorized => {
                         denial = Refusal::Unreachable;
@@ -59,18 +60,20 @@ impl Doors {
                     }
                     Err(_) => continue,
                 },
-                Shown::TokenInHeader(hash) | Shown::TokenInQuery(hash) => Credential::PreviewToken(hash),
-                Shown::Cookie(claim) if claim.issued_at_ms() < facts.previews_revoked_at_ms => continue,
-                Shown::Cookie(claim) => Credential::SignedPreview(PreviewGrant {
+                Presented::TokenInHeader(hash) | Presented::TokenInQuery(hash) => {
+                    Credential::PreviewToken(hash)
+                }
+                Presented::Cookie(claim) if claim.issued_at_ms() < facts.previews_revoked_at_ms => continue,
+                Presented::Cookie(claim) => Credential::SignedPreview(PreviewGrant {
                     sandbox_id: claim.sandbox_id,
                     port: claim.port,
                     expires_at_ms: claim.expires_at_s.saturating_mul(1000),
                 }),
-                Shown::SignedLabel(_) => match grant.clone() {
+                Presented::SignedLabel(_) => match grant.clone() {
                     Some(grant) => Credential::SignedPreview(grant),
                     None => continue,
                 },
-                Shown::FileLink(link) => {
+                Presented::FileLink(link) => {
                     let verify =
                         |secret: &SigningSecret, version| secret.key_of(sandbox_id, version).verify(&link);
                     match self.signed(&facts, link.is_well_formed(), verify).await? {
@@ -83,7 +86,7 @@ impl Doors {
                         }
                     }
                 }
-                Shown::SandboxToken(token) => {
+                Presented::SandboxToken(token) => {
                     let verify = |secret: &SigningSecret, version| token.verify(secret, version, sandbox_id);
                     let could_be_right = token.claims_to_open(sandbox_id, now_ms);
                     match self.signed(&facts, could_be_right, verify).await {
@@ -94,7 +97,7 @@ impl Doors {
                         {
                             continue;
                         }
-                        Ok(Some(grant)) => Credential::Token(grant, part_of(asked)),
+                        Ok(Some(grant)) => Credential::Token(grant, part_of(request_target)),
                         Ok(None) => continue,
                         Err(reason) => {
                             denial = reason;
@@ -102,7 +105,7 @@ impl Doors {
                         }
                     }
                 }
-                Shown::Nothing => Credential::Nothing,
+                Presented::Nothing => Credential::Nothing,
             };
             match access::authorize(&credential, &facts, target, now_ms) {
                 Ok(sandbox) => {
@@ -116,11 +119,11 @@ impl Doors {
                     };
                     let is_running = facts.phase == Phase::Running;
                     let caller = (target == Target::Daemon).then(|| audit::by(credential, &facts));
-                    let seat =
-                        self.shares.take(facts.organization_id, sandbox_id).ok_or(Refusal::Overloaded)?;
+                    let permit =
+                        self.fair_share.take(facts.organization_id, sandbox_id).ok_or(Refusal::Overloaded)?;
                     return Ok(Admitted {
                         sandbox,
-                        seat,
+                        permit,
                         is_running,
                         is_proven,
                         is_key_unknown,
@@ -152,8 +155,8 @@ impl Doors {
     ) -> Result<Option<T>, Refusal> {
         let signing_secret = self.keys.signing_secret();
         let verify = |version| verify(&signing_secret, version);
-        let judged = dial::signed(self.directory.as_ref(), facts, could_be_right, verify);
-        Ok(timeout(DIRECTORY_TIMEOUT, judged).await.map_err(|_| Refusal::Unreachable)??)
+        let verified = dial::signed(self.directory.as_ref(), facts, could_be_right, verify);
+        Ok(timeout(DIRECTORY_TIMEOUT, verified).await.map_err(|_| Refusal::Unreachable)??)
     }
 
     pub(crate) async fn api_key(
@@ -180,7 +183,7 @@ impl Doors {
 
 pub struct Admitted {
     pub sandbox: AuthorizedSandbox,
-    pub seat: Seat,
+    pub permit: RequestPermit,
     pub is_running: bool,
     /// Whether the client itself has put something into the request that opens what is closed to others.
     pub is_proven: bool,

@@ -13,7 +13,7 @@ use crate::policy::cookie::Transport;
 const ADDRESSES_BYTES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Approach {
+pub struct ClientInfo {
     pub transport: Transport,
     /// For `X-Forwarded-For`: the client, then the proxies on its way to us.
     pub addresses: Option<HeaderValue>,
@@ -21,9 +21,9 @@ pub struct Approach {
     pub host: Option<String>,
 }
 
-impl Default for Approach {
-    fn default() -> Approach {
-        Approach { transport: Transport::Plain, addresses: None, host: None }
+impl Default for ClientInfo {
+    fn default() -> ClientInfo {
+        ClientInfo { transport: Transport::Plain, addresses: None, host: None }
     }
 }
 
@@ -37,7 +37,7 @@ pub struct TrustedProxies {
 
 /// The other end of a connection.
 pub struct Peer {
-    own: Approach,
+    own: ClientInfo,
     is_trusted: bool,
     tells_host: bool,
 }
@@ -49,20 +49,20 @@ impl Peer {
         let addresses = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
         let is_trusted = |address| proxies.networks.iter().any(|network| network.contains(&address));
         Peer {
-            own: Approach { transport, addresses, host: None },
+            own: ClientInfo { transport, addresses, host: None },
             is_trusted: address.is_some_and(is_trusted),
             tells_host: proxies.tell_host,
         }
     }
 
     /// Of its request with these fields.
-    pub fn approach(&self, fields: &Fields) -> Approach {
+    pub fn client_info(&self, fields: &Fields) -> ClientInfo {
         if self.is_trusted { self.own.told_by_proxy(fields, self.tells_host) } else { self.own.clone() }
     }
 }
 
-impl Approach {
-    fn told_by_proxy(&self, fields: &Fields, tells_host: bool) -> Approach {
+impl ClientInfo {
+    fn told_by_proxy(&self, fields: &Fields, tells_host: bool) -> ClientInfo {
         // Of several proxies, the first one wrote the first value.
         let first = |name| fields.text(name).and_then(|values| values.split(',').next()).map(str::trim);
         let host = first(Name::ForwardedHost).filter(|_| tells_host).and_then(parse_host);
@@ -79,7 +79,7 @@ impl Approach {
         } else {
             self.addresses.clone()
         };
-        Approach { transport, addresses, host: host.map(|host| host.text) }
+        ClientInfo { transport, addresses, host: host.map(|host| host.text) }
     }
 }
 
@@ -87,16 +87,16 @@ impl Approach {
 mod tests {
     use super::*;
 
-    fn approach(peer: &str, tell_host: bool, given: &[(&str, &str)]) -> Approach {
+    fn client_info(peer: &str, tell_host: bool, given: &[(&str, &str)]) -> ClientInfo {
         let networks = vec!["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()];
         let proxies = TrustedProxies { networks, tell_host };
-        Peer::new(Some(peer.parse().unwrap()), Transport::Plain, &proxies).approach(&Fields::of(given))
+        Peer::new(Some(peer.parse().unwrap()), Transport::Plain, &proxies).client_info(&Fields::of(given))
     }
 
     fn seen(peer: &str, given: &[(&str, &str)]) -> (Transport, String) {
-        let approach = approach(peer, false, given);
-        let addresses = approach.addresses.unwrap().to_str().unwrap().to_owned();
-        (approach.transport, addresses)
+        let client_info = client_info(peer, false, given);
+        let addresses = client_info.addresses.unwrap().to_str().unwrap().to_owned();
+        (client_info.transport, addresses)
     }
 
     const TOLD: [(&str, &str); 2] =
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn a_host_is_believed_of_a_trusted_proxy_that_is_known_to_set_it() {
-        let host = |peer, tell_host, told| approach(peer, tell_host, &[("x-forwarded-host", told)]).host;
+        let host = |peer, tell_host, told| client_info(peer, tell_host, &[("x-forwarded-host", told)]).host;
 
         assert_eq!(host("10.0.0.9", true, "app.example:8443, inner").as_deref(), Some("app.example:8443"));
         assert_eq!(host("10.0.0.9", true, "app.example/<b>"), None);

@@ -36,21 +36,21 @@ impl CookieKey {
         mac
     }
 
-    fn mac_of_place(&self, place: &str) -> Hmac<Sha256> {
+    fn mac_of_scope(&self, scope: &str) -> Hmac<Sha256> {
         let mut mac = Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC takes a key of any length");
         mac.update(b"atoll preview page 1\0");
-        mac.update(place.as_bytes());
+        mac.update(scope.as_bytes());
         mac
     }
 
     /// See [`warning`].
-    pub fn sign_place(&self, place: &str) -> String {
-        URL_SAFE_NO_PAD.encode(self.mac_of_place(place).finalize().into_bytes())
+    pub fn sign_scope(&self, scope: &str) -> String {
+        URL_SAFE_NO_PAD.encode(self.mac_of_scope(scope).finalize().into_bytes())
     }
 
-    pub fn has_signed_place(&self, place: &str, signature: &str) -> bool {
+    pub fn has_signed_scope(&self, scope: &str, signature: &str) -> bool {
         let signature = URL_SAFE_NO_PAD.decode(signature).unwrap_or_default();
-        self.mac_of_place(place).verify_slice(&signature).is_ok()
+        self.mac_of_scope(scope).verify_slice(&signature).is_ok()
     }
 }
 

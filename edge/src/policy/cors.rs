@@ -3,10 +3,10 @@
 
 use http::{Method, StatusCode};
 
-use crate::local_reply::Answer;
+use crate::local_reply::LocalReply;
 use crate::message::fields::{Fields, Name};
 use crate::message::{Request, Response};
-use crate::policy::initiator::Page;
+use crate::policy::initiator::Initiator;
 
 const METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS";
 const PREFLIGHT_COUNTS_S: &str = "86400";
@@ -34,7 +34,7 @@ pub enum Cors {
 }
 
 impl Cors {
-    pub fn of_preview(request: &Request, page: Page) -> Cors {
+    pub fn of_preview(request: &Request, page: Initiator) -> Cors {
         let fields = &request.fields;
         if is_left_to_program(fields) {
             return Cors::Untouched;
@@ -65,10 +65,10 @@ impl Cors {
                 }
                 fields.append(Name::Vary, "Origin");
             }
-            Cors::Preflight(answer) => {
+            Cors::Preflight(headers) => {
                 // Browsers take no refusal for an answer, such as that of a program that knows no OPTIONS.
                 response.status = StatusCode::OK;
-                for (name, value) in answer {
+                for (name, value) in headers {
                     fields.set_named(name, value);
                 }
             }
@@ -92,25 +92,25 @@ fn is_preflight(request: &Request) -> bool {
 }
 
 /// For the toolbox, and for a preview that does not admit what comes without a credential, as browsers ask.
-pub fn answer_preflight(fields: &Fields, with_cookies: bool) -> Answer {
-    Answer { status: 204, headers: preflight(fields, with_cookies), body: Vec::new() }
+pub fn preflight_reply(fields: &Fields, with_cookies: bool) -> LocalReply {
+    LocalReply { status: 204, headers: preflight(fields, with_cookies), body: Vec::new() }
 }
 
 /// `with_cookies`: the page may send them. Otherwise it must know a credential.
 fn preflight(fields: &Fields, with_cookies: bool) -> Vec<(&'static str, String)> {
     let origin = fields.text(Name::Origin).filter(|_| with_cookies).unwrap_or("*");
-    let asked = fields.text(Name::AccessControlRequestHeaders).unwrap_or("Authorization, Content-Type");
-    let mut answer = vec![
+    let requested = fields.text(Name::AccessControlRequestHeaders).unwrap_or("Authorization, Content-Type");
+    let mut headers = vec![
         ("access-control-allow-origin", origin.to_owned()),
         ("access-control-allow-methods", METHODS.to_owned()),
-        ("access-control-allow-headers", asked.to_owned()),
+        ("access-control-allow-headers", requested.to_owned()),
         ("access-control-max-age", PREFLIGHT_COUNTS_S.to_owned()),
         ("vary", "Origin, Access-Control-Request-Headers".to_owned()),
     ];
     if with_cookies {
-        answer.push(("access-control-allow-credentials", "true".to_owned()));
+        headers.push(("access-control-allow-credentials", "true".to_owned()));
     }
-    answer
+    headers
 }
 
 #[cfg(test)]
@@ -119,12 +119,15 @@ mod tests {
 
     #[test]
     fn every_page_may_send_cookies_but_another_sandboxs() {
-        assert_eq!(Cors::of_preview(&Request::of("GET", &[]), Page::Nobodys), Cors::Closed);
+        assert_eq!(Cors::of_preview(&Request::of("GET", &[]), Initiator::User), Cors::Closed);
         let request = Request::of("GET", &[("origin", "https://page")]);
         let origin = b"https://page".to_vec();
-        for (page, with_cookies) in
-            [(Page::Own, true), (Page::SameSandbox, true), (Page::Elsewhere, true), (Page::Foreign, false)]
-        {
+        for (page, with_cookies) in [
+            (Initiator::Own, true),
+            (Initiator::SameSandbox, true),
+            (Initiator::Elsewhere, true),
+            (Initiator::Foreign, false),
+        ] {
             let expected = Cors::Reflected { origin: origin.clone(), with_cookies };
             assert_eq!(Cors::of_preview(&request, page), expected, "{page:?}");
         }

@@ -16,7 +16,7 @@ const KEY_BYTES: usize = "dtn_".len() + 64;
 
 /// One credential that might admit the request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Shown {
+pub enum Presented {
     ApiKey(ApiKey),
     /// Somebody who has logged in. Opens the toolbox only: programs have such tokens of their own visitors, and must not see ours.
     Login(Login),
@@ -35,37 +35,38 @@ pub enum Shown {
 
 /// `query_key`, `query_token` and `cookie` have been taken from the request already. Bearer tokens that are not ours are ignored: they are meant
 /// for the user's program.
-pub fn shown(
+pub fn presented(
     fields: &Fields,
     query_key: Option<&str>,
     query_token: Option<&str>,
     cookie: Option<Claim>,
     subject: Option<&PreviewSubject>,
     link: Option<FileLink>,
-) -> Vec<Shown> {
+) -> Vec<Presented> {
     let mut all = Vec::with_capacity(2);
-    let of_sandbox = |text: &str| text.parse().ok().map(Shown::SandboxToken);
+    let of_sandbox = |text: &str| text.parse().ok().map(Presented::SandboxToken);
     // For which somebody acts who has logged in.
     let organization = fields.text(Name::OrganizationId).and_then(|text| text.parse().ok());
     let login = |text: &str| {
         let login = Login::parse(text, organization.map(OrganizationId)).filter(|_| subject.is_none());
-        login.map(Shown::Login)
+        login.map(Presented::Login)
     };
     all.extend(fields.get(Name::Authorization).and_then(bearer).and_then(|text| {
-        text.parse().ok().map(Shown::ApiKey).or_else(|| of_sandbox(text)).or_else(|| login(text))
+        text.parse().ok().map(Presented::ApiKey).or_else(|| of_sandbox(text)).or_else(|| login(text))
     }));
     let in_header = fields.text(Name::PreviewToken).map(str::trim);
     all.extend(
-        in_header.map(|text| of_sandbox(text).unwrap_or_else(|| Shown::TokenInHeader(TokenHash::of(text)))),
+        in_header
+            .map(|text| of_sandbox(text).unwrap_or_else(|| Presented::TokenInHeader(TokenHash::of(text)))),
     );
     all.extend(query_token.and_then(of_sandbox));
-    all.extend(query_key.map(|token| Shown::TokenInQuery(TokenHash::of(token))));
-    all.extend(cookie.map(Shown::Cookie));
+    all.extend(query_key.map(|token| Presented::TokenInQuery(TokenHash::of(token))));
+    all.extend(cookie.map(Presented::Cookie));
     if let Some(PreviewSubject::Signed(token)) = subject {
-        all.push(Shown::SignedLabel(token.clone()));
+        all.push(Presented::SignedLabel(token.clone()));
     }
-    all.extend(link.map(Shown::FileLink));
-    all.push(Shown::Nothing);
+    all.extend(link.map(Presented::FileLink));
+    all.push(Presented::Nothing);
     all
 }
 
@@ -112,16 +113,17 @@ mod tests {
         };
 
         let subject = PreviewSubject::Signed(label.clone());
-        let all = shown(&headers, Some("q"), None, Some(claim.clone()), Some(&subject), Some(link.clone()));
+        let all =
+            presented(&headers, Some("q"), None, Some(claim.clone()), Some(&subject), Some(link.clone()));
 
         let expected = [
-            Shown::ApiKey(key),
-            Shown::TokenInHeader(TokenHash::of("h")),
-            Shown::TokenInQuery(TokenHash::of("q")),
-            Shown::Cookie(claim),
-            Shown::SignedLabel(label),
-            Shown::FileLink(link),
-            Shown::Nothing,
+            Presented::ApiKey(key),
+            Presented::TokenInHeader(TokenHash::of("h")),
+            Presented::TokenInQuery(TokenHash::of("q")),
+            Presented::Cookie(claim),
+            Presented::SignedLabel(label),
+            Presented::FileLink(link),
+            Presented::Nothing,
         ];
         assert_eq!(all, expected);
     }
@@ -129,24 +131,27 @@ mod tests {
     #[test]
     fn a_sandbox_token_may_stand_wherever_clients_put_one() {
         let token: SandboxToken = "sbx_a.b".parse().unwrap();
-        let expected = [Shown::SandboxToken(token), Shown::Nothing];
+        let expected = [Presented::SandboxToken(token), Presented::Nothing];
         for (name, value) in [("authorization", "Bearer sbx_a.b"), ("x-daytona-preview-token", " sbx_a.b ")] {
             assert_eq!(
-                shown(&Fields::of(&[(name, value)]), None, None, None, None, None),
+                presented(&Fields::of(&[(name, value)]), None, None, None, None, None),
                 expected,
                 "{name}"
             );
         }
-        assert_eq!(shown(&Fields::default(), None, Some("sbx_a.b"), None, None, None), expected);
-        assert_eq!(shown(&Fields::default(), None, Some("other"), None, None, None), [Shown::Nothing]);
+        assert_eq!(presented(&Fields::default(), None, Some("sbx_a.b"), None, None, None), expected);
+        assert_eq!(
+            presented(&Fields::default(), None, Some("other"), None, None, None),
+            [Presented::Nothing]
+        );
     }
 
     #[test]
     fn an_authorization_that_is_not_ours_is_no_credential() {
         for value in ["Basic dXNlcjpwdw==", "Bearer", "Bearer dtn_short", "Token dtn_x"] {
             assert_eq!(
-                shown(&Fields::of(&[("authorization", value)]), None, None, None, None, None),
-                [Shown::Nothing],
+                presented(&Fields::of(&[("authorization", value)]), None, None, None, None, None),
+                [Presented::Nothing],
                 "{value}"
             );
         }
@@ -160,9 +165,12 @@ mod tests {
             ("x-daytona-organization-id", &organization.to_string()),
         ]);
         let login = Login::parse("eyJ.x.y", Some(OrganizationId(organization))).unwrap();
-        assert_eq!(shown(&given, None, None, None, None, None), [Shown::Login(login), Shown::Nothing]);
+        assert_eq!(
+            presented(&given, None, None, None, None, None),
+            [Presented::Login(login), Presented::Nothing]
+        );
 
         let preview = PreviewSubject::Sandbox("00000000-0000-8000-8000-000000000000".parse().unwrap());
-        assert_eq!(shown(&given, None, None, None, Some(&preview), None), [Shown::Nothing]);
+        assert_eq!(presented(&given, None, None, None, Some(&preview), None), [Presented::Nothing]);
     }
 }

@@ -6,10 +6,10 @@ use atoll_mesh::dial::IdleTimer;
 use crate::message::Response;
 use crate::message::fields::{Fields, Name};
 use crate::policy::cors::Cors;
-use crate::policy::fair_share::Seat;
+use crate::policy::fair_share::RequestPermit;
 use crate::policy::headers::{self, Audience, Forwarded};
 use crate::policy::redirect;
-use crate::telemetry::request_info::Visit;
+use crate::telemetry::request_info::RequestInfo;
 
 /// What a sandbox says below a path has the origin of the dashboard and its keys. As a page it gets an origin of its own.
 const GUEST_POLICY: &str = "sandbox allow-scripts allow-forms allow-popups allow-modals allow-downloads";
@@ -32,7 +32,7 @@ const OF_THE_ORIGIN: [&str; 12] = [
 
 pub struct Destination {
     pub sandbox: AuthorizedSandbox,
-    pub _seat: Seat,
+    pub _permit: RequestPermit,
     /// As the directory said when the request was admitted.
     pub is_running: bool,
     pub audience: Audience,
@@ -47,11 +47,11 @@ pub struct Destination {
 
 impl Destination {
     /// Makes the fields of the client's request those that the sandbox gets.
-    pub fn address(&self, request: &mut Fields, visit: &Visit) {
+    pub fn rewrite_request(&self, request: &mut Fields, info: &RequestInfo) {
         let has = |name: &[u8]| self.target.windows(name.len()).any(|part| part.eq_ignore_ascii_case(name));
         let is_signed = has(b"x-amz-signature=")
             || request.get(Name::Authorization).is_some_and(|value| value.starts_with(b"AWS4-"));
-        headers::change(request, self.audience, &Forwarded::of(visit, is_signed));
+        headers::change(request, self.audience, &Forwarded::of(info, is_signed));
         if let (Some(prefix), Audience::UserCode { .. }) = (&self.prefix, self.audience) {
             request.set(Name::ForwardedPrefix, prefix);
             // What browsers add by themselves for the dashboard's origin, and for programs on other ports of its host.
@@ -68,13 +68,13 @@ impl Destination {
     }
 
     /// Makes the sandbox's answer the one that the client gets.
-    pub fn dress(&mut self, response: &mut Response, visit: &Visit) {
+    pub fn rewrite_response(&mut self, response: &mut Response, info: &RequestInfo) {
         self.cors.add_to(response);
         let fields = &mut response.fields;
-        if let Some(moved) = fields.get(Name::Location).and_then(|location| self.moved(location, visit)) {
+        if let Some(moved) = fields.get(Name::Location).and_then(|location| self.moved(location, info)) {
             fields.set(Name::Location, moved);
         }
-        self.tame(fields);
+        self.strip_origin_headers(fields);
         if self.prefix.is_some() {
             fields.append(Name::ContentSecurityPolicy, GUEST_POLICY);
         }
@@ -84,7 +84,7 @@ impl Destination {
     }
 
     /// Also what is said before the answer itself.
-    pub fn tame(&self, response: &mut Fields) {
+    pub fn strip_origin_headers(&self, response: &mut Fields) {
         if self.prefix.is_some() {
             response
                 .remove_if(|name| OF_THE_ORIGIN.iter().any(|its| name.eq_ignore_ascii_case(its.as_bytes())));
@@ -92,16 +92,16 @@ impl Destination {
     }
 
     /// Where a redirect leads, as the client must be told.
-    fn moved(&self, location: &[u8], visit: &Visit) -> Option<Vec<u8>> {
-        let (scheme, host) = (visit.approach.transport.scheme(), visit.public_host());
+    fn moved(&self, location: &[u8], info: &RequestInfo) -> Option<Vec<u8>> {
+        let (scheme, host) = (info.client_info.transport.scheme(), info.public_host());
         match (&self.prefix, self.sandbox.target()) {
             (Some(prefix), target) => {
-                let asked = format!("{scheme}://{host}{}", String::from_utf8_lossy(&self.target));
+                let request_url = format!("{scheme}://{host}{}", String::from_utf8_lossy(&self.target));
                 let home = match target {
                     Target::Port(port) => redirect::of_preview(location, port, scheme, host),
                     Target::Daemon => None,
                 };
-                redirect::below(home.as_deref().unwrap_or(location), prefix, &asked)
+                redirect::below(home.as_deref().unwrap_or(location), prefix, &request_url)
             }
             (None, Target::Port(port)) => redirect::of_preview(location, port, scheme, host),
             (None, Target::Daemon) => None,

@@ -15,7 +15,7 @@ const GUARANTEED: usize = 8;
 /// While less than this part is in use, nobody asks whose requests they are, which spares the threads a lock.
 const CALM_BELOW_ONE_IN: usize = 32;
 
-pub struct Shares {
+pub struct FairShare {
     capacity: usize,
     in_progress: AtomicUsize,
     counts: Mutex<Counts>,
@@ -28,22 +28,26 @@ struct Counts {
 }
 
 /// Of one request, until it is dropped.
-pub struct Seat {
-    shares: Arc<Shares>,
+pub struct RequestPermit {
+    fair_share: Arc<FairShare>,
     counted_for: Option<(OrganizationId, SandboxId)>,
 }
 
-impl Shares {
-    pub fn new(capacity: usize) -> Arc<Shares> {
-        Arc::new(Shares { capacity, in_progress: AtomicUsize::new(0), counts: Mutex::default() })
+impl FairShare {
+    pub fn new(capacity: usize) -> Arc<FairShare> {
+        Arc::new(FairShare { capacity, in_progress: AtomicUsize::new(0), counts: Mutex::default() })
     }
 
     /// `None`: they have their share.
-    pub fn take(self: &Arc<Shares>, organization_id: OrganizationId, sandbox_id: SandboxId) -> Option<Seat> {
+    pub fn take(
+        self: &Arc<FairShare>,
+        organization_id: OrganizationId,
+        sandbox_id: SandboxId,
+    ) -> Option<RequestPermit> {
         let others = self.in_progress.fetch_add(1, Ordering::Relaxed);
-        let mut seat = Seat { shares: self.clone(), counted_for: None };
+        let mut permit = RequestPermit { fair_share: self.clone(), counted_for: None };
         if others < self.capacity / CALM_BELOW_ONE_IN {
-            return Some(seat);
+            return Some(permit);
         }
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         let of_organization = counts.organizations.get(&organization_id).copied().unwrap_or(0);
@@ -55,19 +59,19 @@ impl Shares {
         }
         counts.organizations.insert(organization_id, of_organization + 1);
         counts.sandboxes.insert(sandbox_id, of_sandbox + 1);
-        seat.counted_for = Some((organization_id, sandbox_id));
-        Some(seat)
+        permit.counted_for = Some((organization_id, sandbox_id));
+        Some(permit)
     }
 }
 
-impl Drop for Seat {
+impl Drop for RequestPermit {
     fn drop(&mut self) {
         if let Some((organization_id, sandbox_id)) = self.counted_for {
-            let mut counts = self.shares.counts.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut counts = self.fair_share.counts.lock().unwrap_or_else(PoisonError::into_inner);
             count_down(&mut counts.organizations, organization_id);
             count_down(&mut counts.sandboxes, sandbox_id);
         }
-        self.shares.in_progress.fetch_sub(1, Ordering::Relaxed);
+        self.fair_share.in_progress.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -83,22 +87,22 @@ mod tests {
 
     use super::*;
 
-    fn all_for(shares: &Arc<Shares>, organization: u128, sandbox: u8) -> Vec<Seat> {
+    fn all_for(fair_share: &Arc<FairShare>, organization: u128, sandbox: u8) -> Vec<RequestPermit> {
         let organization_id = OrganizationId(uuid::Uuid::from_u128(organization));
         let sandbox_id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [sandbox; 14]);
-        std::iter::from_fn(|| shares.take(organization_id, sandbox_id)).collect()
+        std::iter::from_fn(|| fair_share.take(organization_id, sandbox_id)).collect()
     }
 
     #[test]
     fn an_organization_leaves_room_for_others_however_many_sandboxes_it_has() {
-        let shares = Shares::new(1_000);
+        let fair_share = FairShare::new(1_000);
 
-        let greedy: Vec<_> = (0..200).map(|sandbox| all_for(&shares, 1, sandbox)).collect();
+        let greedy: Vec<_> = (0..200).map(|sandbox| all_for(&fair_share, 1, sandbox)).collect();
 
         assert_eq!([greedy[0].len(), greedy[1].len(), greedy[199].len()], [677, 108, 0]);
-        assert_eq!(all_for(&shares, 2, 200).len(), 129);
+        assert_eq!(all_for(&fair_share, 2, 200).len(), 129);
         drop(greedy);
-        assert_eq!(all_for(&shares, 1, 0).len(), 677);
-        assert!(shares.counts.lock().unwrap().sandboxes.is_empty());
+        assert_eq!(all_for(&fair_share, 1, 0).len(), 677);
+        assert!(fair_share.counts.lock().unwrap().sandboxes.is_empty());
     }
 }

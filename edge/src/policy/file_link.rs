@@ -9,7 +9,7 @@ use http::Method;
 use crate::message::target;
 
 /// Where clients of either interface put their links.
-const PLACES: [(&str, FileOperation); 4] = [
+const LINK_PATHS: [(&str, FileOperation); 4] = [
     ("/files/download", FileOperation::Download),
     ("/files/upload-v2", FileOperation::Upload),
     ("/v2/files/download", FileOperation::Download),
@@ -20,7 +20,7 @@ const PLACES: [(&str, FileOperation); 4] = [
 /// not count, because two parsers could read different values.
 pub fn find(method: &Method, target: &[u8]) -> Option<FileLink> {
     let (path, query) = target::split_query(target);
-    let (_, operation) = PLACES
+    let (_, operation) = LINK_PATHS
         .into_iter()
         .find(|(place, operation)| path == place.as_bytes() && method == operation.method())?;
     let only = |wanted: &str| {

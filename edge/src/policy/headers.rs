@@ -5,10 +5,10 @@ use atoll_api::ids::RequestId;
 
 use crate::message::fields::{Fields, Name};
 use crate::message::target;
-use crate::policy::client_info::Approach;
+use crate::policy::client_info::ClientInfo;
 use crate::policy::cookie;
 use crate::policy::credentials;
-use crate::telemetry::request_info::Visit;
+use crate::telemetry::request_info::RequestInfo;
 
 /// Who receives the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,20 +28,20 @@ pub struct Forwarded<'a> {
     pub is_signed: bool,
     /// See [`credentials::are_ours`].
     pub is_key_unknown: bool,
-    pub approach: &'a Approach,
+    pub client_info: &'a ClientInfo,
     /// What the client calls us.
     pub host: &'a str,
     pub request_id: &'a RequestId,
 }
 
 impl<'a> Forwarded<'a> {
-    pub fn of(visit: &'a Visit, is_signed: bool) -> Forwarded<'a> {
+    pub fn of(info: &'a RequestInfo, is_signed: bool) -> Forwarded<'a> {
         Forwarded {
             is_signed,
-            is_key_unknown: visit.is_key_unknown,
-            approach: &visit.approach,
-            host: visit.public_host(),
-            request_id: &visit.request_id,
+            is_key_unknown: info.is_key_unknown,
+            client_info: &info.client_info,
+            host: info.public_host(),
+            request_id: &info.request_id,
         }
     }
 }
@@ -52,10 +52,10 @@ pub fn change(fields: &mut Fields, audience: Audience, forwarded: &Forwarded<'_>
     if let Audience::UserCode { port } = audience {
         change_for_program(fields, port, forwarded);
     }
-    if let Some(addresses) = &forwarded.approach.addresses {
+    if let Some(addresses) = &forwarded.client_info.addresses {
         fields.append(Name::ForwardedFor, addresses);
     }
-    fields.append(Name::ForwardedProto, forwarded.approach.transport.scheme());
+    fields.append(Name::ForwardedProto, forwarded.client_info.transport.scheme());
     fields.append(Name::ForwardedHost, forwarded.host);
     fields.append(Name::RequestId, forwarded.request_id.as_str());
 }
@@ -70,7 +70,7 @@ fn change_for_program(fields: &mut Fields, port: u16, forwarded: &Forwarded<'_>)
     }
     // Development servers refuse hosts that they don't know.
     let local = (!forwarded.is_signed).then(|| local_host(port));
-    let home = |local: &String| format!("{}://{local}", forwarded.approach.transport.scheme());
+    let home = |local: &String| format!("{}://{local}", forwarded.client_info.transport.scheme());
     if let Some(page) = fields.get(Name::Referer) {
         fields.set(Name::Referer, referer(page, local.as_ref().map(home), forwarded.host));
     }
@@ -88,13 +88,13 @@ fn change_for_program(fields: &mut Fields, port: u16, forwarded: &Forwarded<'_>)
 }
 
 /// The page that a request is for: by the name that its program has, and without the key that has opened it.
-fn referer(given: &[u8], home: Option<String>, asked: &str) -> Vec<u8> {
+fn referer(given: &[u8], home: Option<String>, public_host: &str) -> Vec<u8> {
     let (page, _) = target::take_query_parameter(given, credentials::QUERY_KEY);
     let (page, _) = target::take_query_parameter(&page, credentials::QUERY_TOKEN);
     let own_path = || {
         let rest = page.strip_prefix(b"https://").or_else(|| page.strip_prefix(b"http://"))?;
-        let (host, path) = rest.split_at_checked(asked.len())?;
-        let is_own = host.eq_ignore_ascii_case(asked.as_bytes()) && path.starts_with(b"/");
+        let (host, path) = rest.split_at_checked(public_host.len())?;
+        let is_own = host.eq_ignore_ascii_case(public_host.as_bytes()) && path.starts_with(b"/");
         is_own.then_some(path)
     };
     match home.zip(own_path()) {
@@ -151,13 +151,13 @@ mod tests {
     fn seen(given: &[(&str, &str)], audience: Audience) -> Vec<String> {
         let mut fields = Fields::of(given);
         let request_id = "r1".parse().unwrap();
-        let approach =
+        let client_info =
             Peer::new(Some("192.0.2.1".parse().unwrap()), Transport::Tls, &TrustedProxies::default())
-                .approach(&fields);
+                .client_info(&fields);
         let forwarded = Forwarded {
             is_signed: false,
             is_key_unknown: false,
-            approach: &approach,
+            client_info: &client_info,
             host: "H:1",
             request_id: &request_id,
         };

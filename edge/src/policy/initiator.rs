@@ -7,9 +7,9 @@ use crate::message::fields::{Fields, Name};
 use crate::message::validation::parse_host;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Page {
+pub enum Initiator {
     /// No browser, or a person who has typed the address or followed a link.
-    Nobodys,
+    User,
     /// A page of the very host that is asked.
     Own,
     /// Another port of the same sandbox.
@@ -20,38 +20,38 @@ pub enum Page {
     Foreign,
 }
 
-impl Page {
-    /// `asked`: what the client calls us.
-    pub fn of(fields: &Fields, asked: &str, preview: &PreviewHost, domain: &str) -> Page {
+impl Initiator {
+    /// `public_host`: what the client calls us.
+    pub fn of(fields: &Fields, public_host: &str, preview: &PreviewHost, domain: &str) -> Initiator {
         let site = fields.text(Name::FetchSite);
         // No page can write that. A page may hide its name, also from its own host.
         if site == Some("same-origin") {
-            return Page::Own;
+            return Initiator::Own;
         }
         let source = match (fields.text(Name::Origin), fields.text(Name::Referer)) {
             (Some(origin), _) => origin,
-            (None, _) if is_opened_by_a_person(fields) => return Page::Nobodys,
+            (None, _) if is_opened_by_a_person(fields) => return Initiator::User,
             // Scripts, pictures and frames are asked for without an origin.
             (None, Some(referer)) => referer,
-            (None, None) if matches!(site, Some("same-site" | "cross-site")) => return Page::Foreign,
-            (None, None) => return Page::Nobodys,
+            (None, None) if matches!(site, Some("same-site" | "cross-site")) => return Initiator::Foreign,
+            (None, None) => return Initiator::User,
         };
         let host = source.split_once("://").and_then(|(_, rest)| parse_host(rest.split('/').next()?));
-        let Some(host) = host else { return Page::Foreign };
-        if parse_host(asked).is_some_and(|asked| asked.name == host.name) {
-            return Page::Own;
+        let Some(host) = host else { return Initiator::Foreign };
+        if parse_host(public_host).is_some_and(|public_host| public_host.name == host.name) {
+            return Initiator::Own;
         }
         let is_named = matches!(preview.subject, PreviewSubject::Sandbox(_));
         match PreviewHost::parse(&host.name, domain) {
-            Ok(page) if is_named && page.subject == preview.subject => Page::SameSandbox,
-            Err(PreviewHostError::NotPreview) => Page::Elsewhere,
-            _ => Page::Foreign,
+            Ok(page) if is_named && page.subject == preview.subject => Initiator::SameSandbox,
+            Err(PreviewHostError::NotPreview) => Initiator::Elsewhere,
+            _ => Initiator::Foreign,
         }
     }
 
     /// Whether it may read what was asked for with the visitor's cookies.
     pub fn may_send_cookies(self) -> bool {
-        matches!(self, Page::Own | Page::SameSandbox | Page::Elsewhere)
+        matches!(self, Initiator::Own | Initiator::SameSandbox | Initiator::Elsewhere)
     }
 }
 
@@ -81,28 +81,28 @@ mod tests {
         let (script, link) = (("sec-fetch-mode", "no-cors"), ("sec-fetch-mode", "navigate"));
         let evil = format!("{own}.evil");
         for (given, expected) in [
-            (vec![], Page::Nobodys),
-            (vec![("origin", own.as_str())], Page::Own),
-            (vec![("origin", &sibling)], Page::SameSandbox),
-            (vec![("origin", &foreign)], Page::Foreign),
-            (vec![("origin", &evil)], Page::Foreign),
-            (vec![("origin", "https://shop.example")], Page::Elsewhere),
-            (vec![("origin", "null")], Page::Foreign),
-            (vec![("origin", "")], Page::Foreign),
-            (vec![("referer", &foreign), link], Page::Nobodys),
-            (vec![("referer", &foreign), link, ("sec-fetch-dest", "document")], Page::Nobodys),
-            (vec![("referer", &foreign), link, ("sec-fetch-dest", "iframe")], Page::Foreign),
-            (vec![("referer", &foreign), ("upgrade-insecure-requests", "1")], Page::Nobodys),
-            (vec![("referer", &foreign)], Page::Foreign),
-            (vec![("origin", "null"), ("sec-fetch-site", "same-origin")], Page::Own),
-            (vec![("referer", &foreign), script], Page::Foreign),
-            (vec![("referer", &own), script], Page::Own),
-            (vec![("sec-fetch-site", "same-site"), script], Page::Foreign),
-            (vec![("sec-fetch-site", "same-origin"), script], Page::Own),
+            (vec![], Initiator::User),
+            (vec![("origin", own.as_str())], Initiator::Own),
+            (vec![("origin", &sibling)], Initiator::SameSandbox),
+            (vec![("origin", &foreign)], Initiator::Foreign),
+            (vec![("origin", &evil)], Initiator::Foreign),
+            (vec![("origin", "https://shop.example")], Initiator::Elsewhere),
+            (vec![("origin", "null")], Initiator::Foreign),
+            (vec![("origin", "")], Initiator::Foreign),
+            (vec![("referer", &foreign), link], Initiator::User),
+            (vec![("referer", &foreign), link, ("sec-fetch-dest", "document")], Initiator::User),
+            (vec![("referer", &foreign), link, ("sec-fetch-dest", "iframe")], Initiator::Foreign),
+            (vec![("referer", &foreign), ("upgrade-insecure-requests", "1")], Initiator::User),
+            (vec![("referer", &foreign)], Initiator::Foreign),
+            (vec![("origin", "null"), ("sec-fetch-site", "same-origin")], Initiator::Own),
+            (vec![("referer", &foreign), script], Initiator::Foreign),
+            (vec![("referer", &own), script], Initiator::Own),
+            (vec![("sec-fetch-site", "same-site"), script], Initiator::Foreign),
+            (vec![("sec-fetch-site", "same-origin"), script], Initiator::Own),
         ] {
             let host = format!("8000-{ID}.{DOMAIN}:8443");
             let preview = PreviewHost::parse(&parse_host(&host).unwrap().name, DOMAIN).unwrap();
-            assert_eq!(Page::of(&Fields::of(&given), &host, &preview, DOMAIN), expected, "{given:?}");
+            assert_eq!(Initiator::of(&Fields::of(&given), &host, &preview, DOMAIN), expected, "{given:?}");
         }
     }
 }

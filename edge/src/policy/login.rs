@@ -11,28 +11,28 @@ use atoll_api::tokens::SignedPreviewToken;
 use http::Method;
 use url::form_urlencoded::byte_serialize;
 
-use crate::local_reply::Answer;
+use crate::local_reply::LocalReply;
 use crate::message::Request;
 use crate::message::target::{split_query, take_query_parameter};
-use crate::pingora_path::Doors;
+use crate::pingora_path::Gateway;
 use crate::policy::cookie::{self, Claim};
-use crate::policy::credentials::{QUERY_KEY, Shown};
+use crate::policy::credentials::{Presented, QUERY_KEY};
 use crate::policy::initiator::is_opened_by_a_person;
 use crate::policy::warning::page_here;
 use crate::refusal::Refusal;
-use crate::telemetry::request_info::Visit;
+use crate::telemetry::request_info::RequestInfo;
 
 const RETURN_PATH: &[u8] = b"/.atoll/login";
 
-impl Doors {
+impl Gateway {
     /// `None`: this is nobody who could log in.
     pub(crate) fn send_to_login(
         &self,
         request: &Request,
         preview: &PreviewHost,
         target: &[u8],
-        visit: &Visit,
-    ) -> Option<Answer> {
+        info: &RequestInfo,
+    ) -> Option<LocalReply> {
         let (page, PreviewSubject::Sandbox(sandbox_id)) = (self.login_page.as_ref()?, &preview.subject)
         else {
             return None;
@@ -41,7 +41,7 @@ impl Doors {
             return None;
         }
         let path: String = byte_serialize(&take_query_parameter(target, QUERY_KEY).0).collect();
-        let host: String = byte_serialize(visit.host.as_ref()?.name.as_bytes()).collect();
+        let host: String = byte_serialize(info.host.as_ref()?.name.as_bytes()).collect();
         Some(redirect(307, format!("{page}/{sandbox_id}/{}?host={host}&path={path}", preview.port)))
     }
 
@@ -49,8 +49,8 @@ impl Doors {
         &self,
         preview: &PreviewHost,
         target: &[u8],
-        visit: &Visit,
-    ) -> Result<Answer, Refusal> {
+        info: &RequestInfo,
+    ) -> Result<LocalReply, Refusal> {
         let token = take_query_parameter(target, "token")
             .1
             .and_then(|token| token.parse::<SignedPreviewToken>().ok());
@@ -61,13 +61,13 @@ impl Doors {
         };
         let grant = self.signed_preview(&token).await?;
         let issue = |claim: &Claim| {
-            cookie::issue(&self.keys.cookie_key(), &sandbox_id.to_string(), claim, visit.approach.transport)
+            cookie::issue(&self.keys.cookie_key(), &sandbox_id.to_string(), claim, info.client_info.transport)
         };
-        let (shown, port) = (vec![Shown::SignedLabel(token)], Target::Port(preview.port));
-        let admitted = self.admit(shown, *sandbox_id, port, b"/", Some(grant), issue).await?;
-        let mut answer = redirect(303, page_here(take_query_parameter(target, "path").1));
-        answer.headers.extend(admitted.set_cookie.map(|cookie| ("set-cookie", cookie)));
-        Ok(answer)
+        let (presented, port) = (vec![Presented::SignedLabel(token)], Target::Port(preview.port));
+        let admitted = self.admit(presented, *sandbox_id, port, b"/", Some(grant), issue).await?;
+        let mut reply = redirect(303, page_here(take_query_parameter(target, "path").1));
+        reply.headers.extend(admitted.set_cookie.map(|cookie| ("set-cookie", cookie)));
+        Ok(reply)
     }
 }
 
@@ -75,11 +75,11 @@ pub fn is_return(target: &[u8]) -> bool {
     split_query(target).0 == RETURN_PATH
 }
 
-fn redirect(status: u16, location: String) -> Answer {
+fn redirect(status: u16, location: String) -> LocalReply {
     let headers = vec![
         ("location", location),
         ("cache-control", "no-store".to_owned()),
         ("content-length", "0".to_owned()),
     ];
-    Answer { status, headers, body: Vec::new() }
+    LocalReply { status, headers, body: Vec::new() }
 }

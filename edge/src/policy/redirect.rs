@@ -19,14 +19,15 @@ pub fn of_preview(location: &[u8], port: u16, scheme: &str, public: &str) -> Opt
     Some([scheme.as_bytes(), b"://", public.as_bytes(), rest].concat())
 }
 
-/// For those who see a sandbox below the path `prefix`, with a key that opens more on the same host. `asked`: the request's address, but for the prefix.
+/// For those who see a sandbox below the path `prefix`, with a key that opens more on the same host. `request_url`: the request's address, but for the prefix.
 /// `None` if it leads to another host.
-pub fn below(location: &[u8], prefix: &str, asked: &str) -> Option<Vec<u8>> {
+pub fn below(location: &[u8], prefix: &str, request_url: &str) -> Option<Vec<u8>> {
     let location = String::from_utf8_lossy(location);
     // Read as clients do, who understand more than is proper.
-    let read = Url::parse(asked).and_then(|asked| Ok((asked.join(&location)?, asked)));
-    let Ok((to, asked)) = read else { return Some(format!("{prefix}/").into_bytes()) };
-    let is_ours = (to.host_str(), to.port()) == (asked.host_str(), asked.port())
+    let read =
+        Url::parse(request_url).and_then(|request_url| Ok((request_url.join(&location)?, request_url)));
+    let Ok((to, request_url)) = read else { return Some(format!("{prefix}/").into_bytes()) };
+    let is_ours = (to.host_str(), to.port()) == (request_url.host_str(), request_url.port())
         && matches!(to.scheme(), "http" | "https");
     let origin = match Url::parse(&location) {
         Ok(_) => format!("{}://{}", to.scheme(), &to[Position::BeforeHost..Position::AfterPort]),

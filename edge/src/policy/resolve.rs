@@ -13,12 +13,12 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tracing::Instrument;
 
-use crate::local_reply::{self, Answer};
+use crate::local_reply::{self, LocalReply};
 use crate::message::Request;
 use crate::message::fields::{Fields, Name};
 use crate::message::target;
 use crate::message::validation::{self, parse_host};
-use crate::pingora_path::Doors;
+use crate::pingora_path::Gateway;
 use crate::policy::admission::unix_now;
 use crate::policy::cookie;
 use crate::policy::cors::{self, Cors};
@@ -26,36 +26,36 @@ use crate::policy::credentials;
 use crate::policy::destination::Destination;
 use crate::policy::file_link;
 use crate::policy::headers::Audience;
-use crate::policy::initiator::Page;
+use crate::policy::initiator::Initiator;
 use crate::policy::login;
 use crate::policy::route::{self, Route};
 use crate::policy::warning::Warning;
 use crate::refusal::Refusal;
 use crate::telemetry::audit;
-use crate::telemetry::metrics::Door;
-use crate::telemetry::request_info::Visit;
+use crate::telemetry::metrics::Endpoint;
+use crate::telemetry::request_info::RequestInfo;
 use crate::telemetry::span;
 
 /// Longer than the dialer's own deadline, so it only matters if the dialer misses that.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS + 2_000);
 
-pub enum Received {
+pub enum Resolution {
     /// The edge answers by itself.
-    Answered(Answer),
+    Reply(LocalReply),
     Api,
     Sandbox(Destination),
 }
 
-impl Doors {
+impl Gateway {
     /// `raw_head`: see [`validation::check`].
-    pub(crate) async fn receive(
+    pub(crate) async fn resolve(
         &self,
         request: &Request,
         raw_head: Option<&[u8]>,
-        visit: &mut Visit,
-    ) -> Result<Received, Refusal> {
-        let host = visit.host.insert(validation::check(request, raw_head)?);
-        if self.turns_away {
+        info: &mut RequestInfo,
+    ) -> Result<Resolution, Refusal> {
+        let host = info.host.insert(validation::check(request, raw_head)?);
+        if self.rejects_all {
             return Err(Refusal::Full);
         }
         let origin_form = target::origin_form(&request.target)
@@ -69,41 +69,41 @@ impl Doors {
                 None => route?,
             },
         };
-        visit.door = match &route {
-            Route::Preview(_) | Route::PreviewPath { .. } => Door::PREVIEW,
-            Route::Toolbox { .. } => Door::TOOLBOX,
-            Route::Api => Door::API,
+        info.endpoint = match &route {
+            Route::Preview(_) | Route::PreviewPath { .. } => Endpoint::PREVIEW,
+            Route::Toolbox { .. } => Endpoint::TOOLBOX,
+            Route::Api => Endpoint::API,
         };
-        visit.traced.record("atoll.door", visit.door.name());
+        info.traced.record("atoll.door", info.endpoint.name());
         let destination = match route {
             Route::Preview(preview) if login::is_return(&origin_form) => {
-                return Box::pin(self.return_from_login(&preview, &origin_form, visit))
+                return Box::pin(self.return_from_login(&preview, &origin_form, info))
                     .await
-                    .map(Received::Answered);
+                    .map(Resolution::Reply);
             }
             Route::Preview(preview) => {
-                let page = Page::of(&request.fields, visit.public_host(), &preview, &self.preview_domain);
-                let host = self.preview_warning.then(|| visit.public_host().to_owned());
-                let warning = host.as_deref().map(|host| Warning { host, folder: "", keys: &self.keys });
+                let page = Initiator::of(&request.fields, info.public_host(), &preview, &self.preview_domain);
+                let host = self.preview_warning.then(|| info.public_host().to_owned());
+                let warning = host.as_deref().map(|host| Warning { host, prefix: "", keys: &self.keys });
                 if let Some(warning) = &warning
-                    && let Some(answer) =
-                        warning.accepted(request, &origin_form, page, visit.approach.transport)
+                    && let Some(reply) =
+                        warning.accepted(request, &origin_form, page, info.client_info.transport)
                 {
-                    return Ok(Received::Answered(answer));
+                    return Ok(Resolution::Reply(reply));
                 }
-                match self.receive_preview(request, &preview, &origin_form, page, visit).await {
+                match self.resolve_preview(request, &preview, &origin_form, page, info).await {
                     // Browsers ask without a credential, and bring it after that.
                     Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
-                        let answer = cors::answer_preflight(&request.fields, page.may_send_cookies());
-                        return Ok(Received::Answered(answer));
+                        let reply = cors::preflight_reply(&request.fields, page.may_send_cookies());
+                        return Ok(Resolution::Reply(reply));
                     }
                     Err(Refusal::Unauthorized) => {
-                        let answer = self.send_to_login(request, &preview, &origin_form, visit);
-                        return answer.map(Received::Answered).ok_or(Refusal::Unauthorized);
+                        let reply = self.send_to_login(request, &preview, &origin_form, info);
+                        return reply.map(Resolution::Reply).ok_or(Refusal::Unauthorized);
                     }
                     Ok(to) if to.audience != Audience::Daemon => {
                         match warning.and_then(|warning| warning.before(request, &origin_form)) {
-                            Some(answer) => return Ok(Received::Answered(answer)),
+                            Some(reply) => return Ok(Resolution::Reply(reply)),
                             None => to,
                         }
                     }
@@ -115,23 +115,23 @@ impl Doors {
                     return Err(Refusal::NotFound);
                 }
                 if rest.first() != Some(&b'/') {
-                    return Ok(Received::Answered(local_reply::moved(&prefix, rest)));
+                    return Ok(Resolution::Reply(local_reply::moved(&prefix, rest)));
                 }
-                let page = Page::of(&request.fields, visit.public_host(), &preview, &self.preview_domain);
-                let host = visit.public_host().to_owned();
-                let warning = Warning { host: &host, folder: &prefix, keys: &self.keys };
-                if let Some(answer) = warning.accepted(request, rest, page, visit.approach.transport) {
-                    return Ok(Received::Answered(answer));
+                let page = Initiator::of(&request.fields, info.public_host(), &preview, &self.preview_domain);
+                let host = info.public_host().to_owned();
+                let warning = Warning { host: &host, prefix: &prefix, keys: &self.keys };
+                if let Some(reply) = warning.accepted(request, rest, page, info.client_info.transport) {
+                    return Ok(Resolution::Reply(reply));
                 }
                 // Its pages have an origin of their own, and no cookies.
-                match self.receive_preview(request, &preview, rest, Page::Foreign, visit).await {
+                match self.resolve_preview(request, &preview, rest, Initiator::Foreign, info).await {
                     Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
-                        return Ok(Received::Answered(cors::answer_preflight(&request.fields, false)));
+                        return Ok(Resolution::Reply(cors::preflight_reply(&request.fields, false)));
                     }
                     received => {
                         let to = received?;
-                        if let Some(answer) = warning.before(request, rest) {
-                            return Ok(Received::Answered(answer));
+                        if let Some(reply) = warning.before(request, rest) {
+                            return Ok(Resolution::Reply(reply));
                         }
                         Destination { prefix: Some(prefix), set_cookie: None, ..to }
                     }
@@ -140,26 +140,26 @@ impl Doors {
             Route::Toolbox { sandbox_id, path, target } => {
                 // The toolbox has no such method, so this is a CORS preflight.
                 if request.method == Method::OPTIONS && !cors::is_left_to_program(&request.fields) {
-                    return Ok(Received::Answered(cors::answer_preflight(&request.fields, false)));
+                    return Ok(Resolution::Reply(cors::preflight_reply(&request.fields, false)));
                 }
                 let prefix = path.prefix(&sandbox_id.to_string());
-                self.receive_toolbox(request, sandbox_id, &target, prefix, visit).await?
+                self.resolve_toolbox(request, sandbox_id, &target, prefix, info).await?
             }
-            Route::Api => return Ok(Received::Api),
+            Route::Api => return Ok(Resolution::Api),
         };
         let sandbox_id = destination.sandbox.sandbox_id();
-        visit.sandbox_id = Some(sandbox_id);
-        visit.traced.record("atoll.sandbox.id", tracing::field::display(sandbox_id));
-        Ok(Received::Sandbox(destination))
+        info.sandbox_id = Some(sandbox_id);
+        info.traced.record("atoll.sandbox.id", tracing::field::display(sandbox_id));
+        Ok(Resolution::Sandbox(destination))
     }
 
-    async fn receive_preview(
+    async fn resolve_preview(
         &self,
         request: &Request,
         preview: &PreviewHost,
         origin_form: &[u8],
-        page: Page,
-        visit: &mut Visit,
+        page: Initiator,
+        info: &mut RequestInfo,
     ) -> Result<Destination, Refusal> {
         let dialed = Target::port(preview.port);
         let audience = match dialed {
@@ -176,9 +176,9 @@ impl Doors {
             PreviewSubject::Signed(token) => token.reveal().to_owned(),
         };
         let cookies_count = match (dialed, page) {
-            (_, Page::Elsewhere | Page::Foreign) => false,
+            (_, Initiator::Elsewhere | Initiator::Foreign) => false,
             // It runs commands, and is no program of the user's.
-            (Target::Daemon, Page::SameSandbox) => false,
+            (Target::Daemon, Initiator::SameSandbox) => false,
             _ => true,
         };
         let cookie = (cookies_count && request.fields.has(Name::Cookie)).then(|| {
@@ -210,7 +210,7 @@ impl Doors {
             (PreviewSubject::Signed(_), None, None) => return Err(Refusal::Expired),
         };
         let cookie = cookie.filter(|claim| claim.sandbox_id == sandbox_id);
-        let shown = credentials::shown(
+        let presented = credentials::presented(
             &request.fields,
             query_key.as_deref(),
             query_token.as_deref(),
@@ -218,24 +218,24 @@ impl Doors {
             Some(&preview.subject),
             None,
         );
-        let transport = visit.approach.transport;
+        let transport = info.client_info.transport;
         let admitted = self
-            .admit(shown, sandbox_id, dialed, &target, grant, |claim| {
+            .admit(presented, sandbox_id, dialed, &target, grant, |claim| {
                 cookie::issue(&self.keys.cookie_key(), &label(), claim, transport)
             })
             .await?;
         if let Some(caller) = admitted.caller.filter(|_| audit::is_change(request)) {
-            self.ledger.note(audit::call(caller, sandbox_id, request, &target, visit));
+            self.ledger.note(audit::call(caller, sandbox_id, request, &target, info));
         }
-        visit.is_key_unknown = admitted.is_key_unknown;
+        info.is_key_unknown = admitted.is_key_unknown;
         if admitted.is_proven
             && let Some(host) = told_host(&request.fields)
         {
-            visit.approach.host = Some(host);
+            info.client_info.host = Some(host);
         }
         Ok(Destination {
             sandbox: admitted.sandbox,
-            _seat: admitted.seat,
+            _permit: admitted.permit,
             is_running: admitted.is_running,
             audience,
             target: target.into_owned(),
@@ -246,26 +246,26 @@ impl Doors {
         })
     }
 
-    async fn receive_toolbox(
+    async fn resolve_toolbox(
         &self,
         request: &Request,
         sandbox_id: SandboxId,
         rest: &[u8],
         prefix: String,
-        visit: &Visit,
+        info: &RequestInfo,
     ) -> Result<Destination, Refusal> {
         let (target, query_key) = target::take_query_parameter(rest, credentials::QUERY_KEY);
         let (target, query_token) = take_token(&target);
         if target::is_internal_path(&target) {
             return Err(Refusal::NotFound);
         }
-        span::routed(&*self.traces, &visit.traced, &request.method, span::TOOLBOX_ROUTE);
+        span::routed(&*self.traces, &info.traced, &request.method, span::TOOLBOX_ROUTE);
         let link = file_link::find(&request.method, &target);
         let target = match &link {
             Some(link) => Cow::Owned(file_link::target_of(link)),
             None => target,
         };
-        let shown = credentials::shown(
+        let presented = credentials::presented(
             &request.fields,
             query_key.as_deref(),
             query_token.as_deref(),
@@ -274,14 +274,14 @@ impl Doors {
             link,
         );
         let admitted =
-            self.admit(shown, sandbox_id, Target::Daemon, &target, None, |_| String::new()).await?;
+            self.admit(presented, sandbox_id, Target::Daemon, &target, None, |_| String::new()).await?;
         if let Some(caller) = admitted.caller.filter(|_| audit::is_change(request)) {
-            self.ledger.note(audit::call(caller, sandbox_id, request, &target, visit));
+            self.ledger.note(audit::call(caller, sandbox_id, request, &target, info));
         }
         let is_left = cors::is_left_to_program(&request.fields);
         Ok(Destination {
             sandbox: admitted.sandbox,
-            _seat: admitted.seat,
+            _permit: admitted.permit,
             is_running: admitted.is_running,
             audience: Audience::Daemon,
             target: target.into_owned(),
@@ -296,9 +296,9 @@ impl Doors {
         &self,
         to: &AuthorizedSandbox,
         idle_timer: IdleTimer,
-        visit: &Visit,
+        info: &RequestInfo,
     ) -> Result<ByteStream, Refusal> {
-        let request_id = &visit.request_id;
+        let request_id = &info.request_id;
         let span = tracing::info_span!(
             "request",
             %request_id,
@@ -312,7 +312,7 @@ impl Doors {
                 Refusal::from(error)
             })
         };
-        let dialing = dialing.instrument(span).instrument(visit.traced.clone());
+        let dialing = dialing.instrument(span).instrument(info.traced.clone());
         timeout(DIAL_TIMEOUT, dialing).await.map_err(|_| Refusal::TimedOut)?
     }
 

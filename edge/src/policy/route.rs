@@ -99,10 +99,10 @@ mod tests {
                 (ToolboxPath::OfTheApi, "/files?path=/a"),
                 (ToolboxPath::V2, "/v2/files?path=/a"),
             ] {
-                let asked = format!("{}/files?path=/a", path.prefix(&id().to_string()));
+                let request_target = format!("{}/files?path=/a", path.prefix(&id().to_string()));
                 let target = target.as_bytes().into();
                 let expected = Route::Toolbox { sandbox_id: id(), path, target };
-                assert_eq!(routed(host, &asked), Ok(expected), "{host} {asked}");
+                assert_eq!(routed(host, &request_target), Ok(expected), "{host} {request_target}");
             }
         }
         assert_eq!(routed("localhost", "/toolbox/nope/files"), Err(Refusal::SandboxNotFound));

@@ -4,12 +4,12 @@
 use http::Method;
 use http::header::{LOCATION, SET_COOKIE};
 
-use crate::local_reply::{Answer, escaped, html};
+use crate::local_reply::{LocalReply, escaped, html};
 use crate::message::Request;
 use crate::message::fields::{self, Fields, Name};
 use crate::message::target;
 use crate::policy::cookie::Transport;
-use crate::policy::initiator::Page;
+use crate::policy::initiator::Initiator;
 use crate::policy::keys::EdgeKeys;
 
 pub const ACCEPTED: &str = "daytona-preview-page-accepted";
@@ -22,13 +22,13 @@ pub struct Warning<'a> {
     /// As the client calls it.
     pub host: &'a str,
     /// The path that leads to the preview; empty where the host does.
-    pub folder: &'a str,
+    pub prefix: &'a str,
     pub keys: &'a EdgeKeys,
 }
 
 impl Warning<'_> {
     /// Instead of what the program would answer.
-    pub fn before(&self, request: &Request, target: &[u8]) -> Option<Answer> {
+    pub fn before(&self, request: &Request, target: &[u8]) -> Option<LocalReply> {
         let fields = &request.fields;
         let opens = fields.text(Name::FetchMode) == Some("navigate")
             || matches!(request.method, Method::GET | Method::HEAD);
@@ -48,22 +48,22 @@ impl Warning<'_> {
         let cookies = fields.all(Name::Cookie).filter_map(fields::ascii);
         let mut pairs =
             cookies.flat_map(|value| value.split(';')).filter_map(|pair| pair.trim().split_once('='));
-        pairs.any(|(name, value)| name == ACCEPTED && key.has_signed_place(&self.place(), value))
+        pairs.any(|(name, value)| name == ACCEPTED && key.has_signed_scope(&self.scope(), value))
     }
 
-    fn place(&self) -> String {
-        format!("{}{}", self.host.to_ascii_lowercase(), self.folder)
+    fn scope(&self) -> String {
+        format!("{}{}", self.host.to_ascii_lowercase(), self.prefix)
     }
 
-    fn page(&self, target: &[u8]) -> Answer {
-        let (host, folder) = (escaped(self.host), self.folder);
+    fn page(&self, target: &[u8]) -> LocalReply {
+        let (host, prefix) = (escaped(self.host), self.prefix);
         let back = url::form_urlencoded::byte_serialize(target).collect::<String>();
         html(
             403,
             "Preview of a sandbox",
             &format!(
-                "<p>What <strong>{host}{folder}</strong> shows comes from a program in somebody's sandbox. Enter no password or key there unless you know \
-                 whose it is.</p><form method=post action=\"{folder}{ACCEPT_PATH}?{RETURN_TO}={back}\"><button>Go on</button></form>"
+                "<p>What <strong>{host}{prefix}</strong> shows comes from a program in somebody's sandbox. Enter no password or key there unless you know \
+                 whose it is.</p><form method=post action=\"{prefix}{ACCEPT_PATH}?{RETURN_TO}={back}\"><button>Go on</button></form>"
             ),
         )
     }
@@ -73,26 +73,26 @@ impl Warning<'_> {
         &self,
         request: &Request,
         target: &[u8],
-        page: Page,
+        page: Initiator,
         transport: Transport,
-    ) -> Option<Answer> {
+    ) -> Option<LocalReply> {
         let (path, _) = target::split_query(target);
-        let is_asked_by_us = matches!(page, Page::Own | Page::Nobodys);
+        let is_asked_by_us = matches!(page, Initiator::Own | Initiator::User);
         if request.method != Method::POST || path != ACCEPT_PATH.as_bytes() || !is_asked_by_us {
             return None;
         }
         let (_, back) = target::take_query_parameter(target, RETURN_TO);
         let back = page_here(back);
-        let (folder, value) = (self.folder, self.keys.cookie_key().sign_place(&self.place()));
+        let (prefix, value) = (self.prefix, self.keys.cookie_key().sign_scope(&self.scope()));
         let secure = if transport == Transport::Tls { "; Secure" } else { "" };
         let cookie =
-            format!("{ACCEPTED}={value}; Path={folder}/; Max-Age={DAY_S}; HttpOnly; SameSite=Lax{secure}");
+            format!("{ACCEPTED}={value}; Path={prefix}/; Max-Age={DAY_S}; HttpOnly; SameSite=Lax{secure}");
         let headers = vec![
-            (LOCATION.as_str(), format!("{folder}{back}")),
+            (LOCATION.as_str(), format!("{prefix}{back}")),
             (SET_COOKIE.as_str(), cookie),
             ("content-length", "0".to_owned()),
         ];
-        Some(Answer { status: 303, headers, body: Vec::new() })
+        Some(LocalReply { status: 303, headers, body: Vec::new() })
     }
 }
 
@@ -118,17 +118,17 @@ mod tests {
         EdgeKeys::new(CookieKey::new([7; 32]), SigningSecret::new([8; 32]))
     }
 
-    fn header(answer: &Answer, name: &str) -> String {
-        answer.headers.iter().find(|(found, _)| *found == name).unwrap().1.clone()
+    fn header(reply: &LocalReply, name: &str) -> String {
+        reply.headers.iter().find(|(found, _)| *found == name).unwrap().1.clone()
     }
 
     #[test]
     fn only_people_who_open_a_page_are_warned_and_once() {
         let keys = keys();
-        let warning = Warning { host: "3000-x.p", folder: "", keys: &keys };
+        let warning = Warning { host: "3000-x.p", prefix: "", keys: &keys };
         let with = |more: &[(&'static str, &str)]| Request::of("GET", &[&BROWSER, more].concat());
-        let shown = warning.before(&with(&[]), b"/a?b=\"<c>").unwrap();
-        let page = String::from_utf8(shown.body).unwrap();
+        let presented = warning.before(&with(&[]), b"/a?b=\"<c>").unwrap();
+        let page = String::from_utf8(presented.body).unwrap();
         assert!(page.contains("redirect=%2Fa%3Fb%3D%22%3Cc%3E\"") && page.contains("3000-x.p"), "{page}");
         for more in [
             ("sec-fetch-dest", "image"),
@@ -145,9 +145,13 @@ mod tests {
 
         let accept = format!("{ACCEPT_PATH}?redirect=%2F");
         let accepted = |warning: &Warning<'_>| {
-            let answer =
-                warning.accepted(&Request::of("POST", &[]), accept.as_bytes(), Page::Own, Transport::Tls);
-            header(&answer.unwrap(), "set-cookie").split(';').next().unwrap().to_owned()
+            let reply = warning.accepted(
+                &Request::of("POST", &[]),
+                accept.as_bytes(),
+                Initiator::Own,
+                Transport::Tls,
+            );
+            header(&reply.unwrap(), "set-cookie").split(';').next().unwrap().to_owned()
         };
         let elsewhere = accepted(&Warning { host: "3000-y.p", ..warning });
         assert_eq!(warning.before(&with(&[("cookie", &accepted(&warning))]), b"/"), None);
@@ -160,19 +164,23 @@ mod tests {
     #[test]
     fn who_goes_on_stays_in_the_place_and_has_read_the_page() {
         let keys = keys();
-        let warning = Warning { host: "h", folder: "/preview/x/3000", keys: &keys };
+        let warning = Warning { host: "h", prefix: "/preview/x/3000", keys: &keys };
         let by = |page, target: &str| {
-            let answer =
+            let reply =
                 warning.accepted(&Request::of("POST", &[]), target.as_bytes(), page, Transport::Plain)?;
-            Some(header(&answer, "location"))
+            Some(header(&reply, "location"))
         };
         let asked = |back: &str| format!("{ACCEPT_PATH}?redirect={back}");
-        assert_eq!(by(Page::Own, &asked("%2Fa%3Fb%3Dc")).as_deref(), Some("/preview/x/3000/a?b=c"));
+        assert_eq!(by(Initiator::Own, &asked("%2Fa%3Fb%3Dc")).as_deref(), Some("/preview/x/3000/a?b=c"));
         for elsewhere in ["https://evil", "//evil", "/%5Cevil", "%2F%2Fevil", "/%0Aevil", "", "evil"] {
-            assert_eq!(by(Page::Own, &asked(elsewhere)).as_deref(), Some("/preview/x/3000/"), "{elsewhere}");
+            assert_eq!(
+                by(Initiator::Own, &asked(elsewhere)).as_deref(),
+                Some("/preview/x/3000/"),
+                "{elsewhere}"
+            );
         }
-        assert_eq!(by(Page::Own, ACCEPT_PATH).as_deref(), Some("/preview/x/3000/"));
-        assert_eq!(by(Page::Own, "/other"), None);
-        assert_eq!(by(Page::Foreign, ACCEPT_PATH), None, "another page says it for them");
+        assert_eq!(by(Initiator::Own, ACCEPT_PATH).as_deref(), Some("/preview/x/3000/"));
+        assert_eq!(by(Initiator::Own, "/other"), None);
+        assert_eq!(by(Initiator::Foreign, ACCEPT_PATH), None, "another page says it for them");
     }
 }

@@ -7,8 +7,8 @@ use atoll_api::ids::SandboxId;
 use atoll_api::tokens::{SignedPreviewToken, SshToken};
 use serde::Serialize;
 
-use crate::telemetry::metrics::Door;
-use crate::telemetry::request_info::{Ending, Visit};
+use crate::telemetry::metrics::Endpoint;
+use crate::telemetry::request_info::{Outcome, RequestInfo};
 
 /// A request that is over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -39,20 +39,20 @@ pub trait AccessLog: fmt::Debug + Send + Sync + 'static {
 
 const TEXT_CHARS_MAX: usize = 512;
 
-pub(crate) fn access(visit: &Visit, ending: &Ending<'_>, took_ms: u64) -> Access {
-    let path = ending.request.path();
-    let path = if visit.door == Door::TOOLBOX { without_programs_path(&path) } else { &path };
-    let path = visit.door.shows_paths().then(|| without_tokens(path));
-    let addresses = visit.approach.addresses.as_ref().and_then(|addresses| addresses.to_str().ok());
+pub(crate) fn access(info: &RequestInfo, outcome: &Outcome<'_>, took_ms: u64) -> Access {
+    let path = outcome.request.path();
+    let path = if info.endpoint == Endpoint::TOOLBOX { without_programs_path(&path) } else { &path };
+    let path = info.endpoint.shows_paths().then(|| without_tokens(path));
+    let addresses = info.client_info.addresses.as_ref().and_then(|addresses| addresses.to_str().ok());
     Access {
-        request_id: visit.request_id.as_str().to_owned(),
+        request_id: info.request_id.as_str().to_owned(),
         addresses: addresses.map(short),
-        door: visit.door.name(),
-        method: short(ending.request.method.as_str()),
+        door: info.endpoint.name(),
+        method: short(outcome.request.method.as_str()),
         path,
-        sandbox_id: visit.sandbox_id,
-        status: (ending.status > 0).then_some(ending.status),
-        sent_bytes: ending.sent_bytes as u64,
+        sandbox_id: info.sandbox_id,
+        status: (outcome.status > 0).then_some(outcome.status),
+        sent_bytes: outcome.sent_bytes as u64,
         took_ms,
     }
 }
@@ -90,21 +90,21 @@ mod tests {
         let id = SandboxId::new(region, [9; 14]);
         let path = format!("/api/sandbox/{id}/ports/3000/signed-preview-url/{}/expire", token.reveal());
 
-        let shown = without_tokens(&path);
+        let presented = without_tokens(&path);
 
-        assert_eq!(shown, format!("/api/sandbox/{id}/ports/3000/signed-preview-url/***/expire"));
+        assert_eq!(presented, format!("/api/sandbox/{id}/ports/3000/signed-preview-url/***/expire"));
         assert_eq!(without_tokens(&"/é".repeat(1000)).chars().count(), TEXT_CHARS_MAX);
     }
 
     #[test]
     fn of_a_program_behind_a_toolbox_only_the_port_is_shown() {
-        for (path, shown) in [
+        for (path, presented) in [
             ("/toolbox/i/proxy/3000/users/ada", "/toolbox/i/proxy/3000"),
             ("/api/toolbox/i/toolbox/proxy/3000/proxy/1/x", "/api/toolbox/i/toolbox/proxy/3000"),
             ("/toolbox/i/proxy/3000", "/toolbox/i/proxy/3000"),
             ("/toolbox/i/files/info", "/toolbox/i/files/info"),
         ] {
-            assert_eq!(without_programs_path(path), shown);
+            assert_eq!(without_programs_path(path), presented);
         }
     }
 }

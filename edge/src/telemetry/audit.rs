@@ -8,7 +8,7 @@ use http::Method;
 
 use crate::message::Request;
 use crate::message::fields::Name;
-use crate::telemetry::request_info::Visit;
+use crate::telemetry::request_info::RequestInfo;
 
 /// A call that may change something, as it is passed on.
 #[derive(Debug, Clone)]
@@ -34,7 +34,7 @@ impl Ledger for () {
 
 /// Whoever shows no key is known by what they show instead.
 pub(crate) fn by(credential: Credential, sandbox: &SandboxFacts) -> Caller {
-    let shown = match credential {
+    let presented = match credential {
         Credential::Caller(caller) => return caller,
         Credential::PreviewToken(_) => "a preview token",
         Credential::SignedPreview(_) => "a signed preview",
@@ -45,7 +45,7 @@ pub(crate) fn by(credential: Credential, sandbox: &SandboxFacts) -> Caller {
         Credential::Nothing => "nothing",
     };
     let nobody = Caller::nobody();
-    Caller { organization_id: sandbox.organization_id, key_name: shown.to_owned(), ..nobody }
+    Caller { organization_id: sandbox.organization_id, key_name: presented.to_owned(), ..nobody }
 }
 
 /// Whether it may change something. A terminal begins with a GET, too.
@@ -58,7 +58,7 @@ pub(crate) fn call(
     sandbox_id: SandboxId,
     request: &Request,
     target: &[u8],
-    visit: &Visit,
+    info: &RequestInfo,
 ) -> ToolboxCall {
     let path = target.split(|byte| *byte == b'?').next().unwrap_or_default();
     let text = |value: &http::HeaderValue| value.to_str().ok().map(str::to_owned);
@@ -66,7 +66,7 @@ pub(crate) fn call(
         caller,
         sandbox_id,
         path: String::from_utf8_lossy(path).into_owned(),
-        addresses: visit.approach.addresses.as_ref().and_then(text),
+        addresses: info.client_info.addresses.as_ref().and_then(text),
         user_agent: request.fields.text(Name::UserAgent).map(str::to_owned),
     }
 }

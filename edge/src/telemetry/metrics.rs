@@ -15,43 +15,43 @@ const BUCKETS: [f64; 13] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 
 /// Clones count together.
 #[derive(Debug, Clone)]
 pub struct Traffic {
-    requests: Family<Answered, Counter>,
-    seconds: Family<Door, Histogram>,
-    /// In the order of [`DOORS`].
-    members: Arc<[Members; DOORS.len()]>,
+    requests: Family<RequestLabels, Counter>,
+    seconds: Family<Endpoint, Histogram>,
+    /// In the order of [`ENDPOINTS`].
+    series: Arc<[Series; ENDPOINTS.len()]>,
 }
 
 /// One door's members of the families, each from its first use on. Looking them up would take locks that all threads share.
 #[derive(Debug, Default)]
-struct Members {
+struct Series {
     /// In the order of [`CODES`].
     requests: [OnceLock<Counter>; CODES.len()],
     seconds: OnceLock<Histogram>,
 }
 
-const DOORS: [Door; 4] = [Door::PREVIEW, Door::TOOLBOX, Door::API, Door::NONE];
+const ENDPOINTS: [Endpoint; 4] = [Endpoint::PREVIEW, Endpoint::TOOLBOX, Endpoint::API, Endpoint::NONE];
 /// The first: the client has gone before there was a status.
 const CODES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
 
 /// A program in a sandbox may answer any status, so only the status's class is a label.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Answered {
+struct RequestLabels {
     door: &'static str,
     code: &'static str,
 }
 
 /// What a request was for, as its host and path say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub(crate) struct Door {
+pub(crate) struct Endpoint {
     door: &'static str,
 }
 
-impl Door {
-    pub(crate) const API: Door = Door { door: "api" };
-    pub(crate) const TOOLBOX: Door = Door { door: "toolbox" };
-    pub(crate) const PREVIEW: Door = Door { door: "preview" };
+impl Endpoint {
+    pub(crate) const API: Endpoint = Endpoint { door: "api" };
+    pub(crate) const TOOLBOX: Endpoint = Endpoint { door: "toolbox" };
+    pub(crate) const PREVIEW: Endpoint = Endpoint { door: "preview" };
     /// Refused before that was known.
-    pub(crate) const NONE: Door = Door { door: "none" };
+    pub(crate) const NONE: Endpoint = Endpoint { door: "none" };
 
     pub(crate) fn name(self) -> &'static str {
         self.door
@@ -59,7 +59,7 @@ impl Door {
 
     /// Whether its paths are ours, and not those of users' programs.
     pub(crate) fn shows_paths(self) -> bool {
-        self == Door::API || self == Door::TOOLBOX
+        self == Endpoint::API || self == Endpoint::TOOLBOX
     }
 }
 
@@ -68,7 +68,7 @@ impl Default for Traffic {
         Traffic {
             requests: Family::default(),
             seconds: Family::new_with_constructor(|| Histogram::new(BUCKETS)),
-            members: Arc::default(),
+            series: Arc::default(),
         }
     }
 }
@@ -89,17 +89,17 @@ impl Traffic {
     }
 
     /// `took` is `None` for a connection that became something else than an answer.
-    pub(crate) fn count(&self, door: Door, status: u16, took: Option<Duration>) {
-        let Some((_, members)) = DOORS.iter().zip(&*self.members).find(|(its, _)| **its == door) else {
+    pub(crate) fn count(&self, endpoint: Endpoint, status: u16, took: Option<Duration>) {
+        let Some((_, series)) = ENDPOINTS.iter().zip(&*self.series).find(|(its, _)| **its == endpoint) else {
             return;
         };
         let class = if status < 600 { usize::from(status / 100) } else { 0 };
-        let answered = Answered { door: door.door, code: CODES[class] };
-        members.requests[class].get_or_init(|| self.requests.get_or_create(&answered).clone()).inc();
+        let labels = RequestLabels { door: endpoint.door, code: CODES[class] };
+        series.requests[class].get_or_init(|| self.requests.get_or_create(&labels).clone()).inc();
         if let Some(took) = took {
-            members
+            series
                 .seconds
-                .get_or_init(|| self.seconds.get_or_create(&door).clone())
+                .get_or_init(|| self.seconds.get_or_create(&endpoint).clone())
                 .observe(took.as_secs_f64());
         }
     }

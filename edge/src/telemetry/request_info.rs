@@ -8,19 +8,19 @@ use tracing::Span;
 use crate::message::Request;
 use crate::message::fields::Name;
 use crate::message::validation::Host;
-use crate::pingora_path::Doors;
-use crate::policy::client_info::Approach;
+use crate::pingora_path::Gateway;
+use crate::policy::client_info::ClientInfo;
 use crate::telemetry::access_log;
-use crate::telemetry::metrics::Door;
+use crate::telemetry::metrics::Endpoint;
 use crate::telemetry::span;
 
-pub struct Visit {
+pub struct RequestInfo {
     pub started: Instant,
     pub request_id: RequestId,
-    pub approach: Approach,
+    pub client_info: ClientInfo,
     /// Known when the head has been checked.
     pub host: Option<Host>,
-    pub door: Door,
+    pub endpoint: Endpoint,
     /// Whose program or daemon it is for, once it may go there.
     pub sandbox_id: Option<SandboxId>,
     /// What looks like an API key is none of this cluster, and so the program's own.
@@ -30,7 +30,7 @@ pub struct Visit {
 }
 
 /// How a request ended.
-pub struct Ending<'a> {
+pub struct Outcome<'a> {
     pub request: &'a Request,
     /// 0 if there was no answer.
     pub status: u16,
@@ -38,42 +38,42 @@ pub struct Ending<'a> {
     pub error: Option<&'a dyn std::fmt::Display>,
 }
 
-impl Visit {
-    pub fn new() -> Visit {
-        Visit {
+impl RequestInfo {
+    pub fn new() -> RequestInfo {
+        RequestInfo {
             started: Instant::now(),
             request_id: RequestId::from_random(rand::random()),
-            approach: Approach::default(),
+            client_info: ClientInfo::default(),
             host: None,
-            door: Door::NONE,
+            endpoint: Endpoint::NONE,
             sandbox_id: None,
             is_key_unknown: false,
             traced: Span::none(),
         }
     }
 
-    pub fn begin(&mut self, doors: &Doors, request: &Request, approach: Approach) {
+    pub fn begin(&mut self, gateway: &Gateway, request: &Request, client_info: ClientInfo) {
         if let Some(request_id) = request.fields.text(Name::RequestId).and_then(|text| text.parse().ok()) {
             self.request_id = request_id;
         }
-        self.traced = span::begin(&*doors.traces, request, approach.transport, &self.request_id);
-        self.approach = approach;
+        self.traced = span::begin(&*gateway.traces, request, client_info.transport, &self.request_id);
+        self.client_info = client_info;
     }
 
     /// What the client calls us: the host that a trusted proxy was asked for, or the request's own.
     pub fn public_host(&self) -> &str {
         let own = self.host.as_ref().map_or("", |host| host.text.as_str());
-        self.approach.host.as_deref().unwrap_or(own)
+        self.client_info.host.as_deref().unwrap_or(own)
     }
 
-    pub fn end(&mut self, doors: &Doors, ending: &Ending<'_>) {
-        let Ending { request, status, sent_bytes, error } = *ending;
+    pub fn end(&mut self, gateway: &Gateway, outcome: &Outcome<'_>) {
+        let Outcome { request, status, sent_bytes, error } = *outcome;
         let elapsed = self.started.elapsed();
-        doors.traffic.count(self.door, status, (status != 101).then_some(elapsed));
+        gateway.traffic.count(self.endpoint, status, (status != 101).then_some(elapsed));
         span::end(&mut self.traced, status);
         let took_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-        if let Some(log) = &doors.access_log {
-            log.note(access_log::access(self, ending, took_ms));
+        if let Some(log) = &gateway.access_log {
+            log.note(access_log::access(self, outcome, took_ms));
         }
         tracing::debug!(
             request_id = %self.request_id,

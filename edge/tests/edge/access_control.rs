@@ -104,8 +104,8 @@ async fn a_port_that_is_open_to_all_gives_nobody_a_cookie_for_later() {
     let world = World::new().await;
     for key in ["anything", PREVIEW_TOKEN] {
         let path = format!("/?DAYTONA_SANDBOX_AUTH_KEY={key}");
-        let answer = world.send(get_from(&preview(3000, PUBLIC), &path)).await;
-        assert_eq!((answer.status, answer.header("set-cookie")), (200, None));
+        let response = world.send(get_from(&preview(3000, PUBLIC), &path)).await;
+        assert_eq!((response.status, response.header("set-cookie")), (200, None));
     }
 }
 
@@ -154,10 +154,10 @@ async fn user_code_sees_no_credential_of_ours_and_no_forged_header() {
 async fn a_request_without_a_usable_id_is_given_one() {
     let world = World::new().await;
 
-    let answer = world.send(get_from(&preview(3000, PUBLIC), "/").header("x-request-id", "not one!")).await;
+    let response = world.send(get_from(&preview(3000, PUBLIC), "/").header("x-request-id", "not one!")).await;
 
-    let id = answer.header("x-request-id").unwrap();
-    assert_eq!((id.len(), answer.saw("x-request-id").as_deref()), (32, Some(id)));
+    let id = response.header("x-request-id").unwrap();
+    assert_eq!((id.len(), response.saw("x-request-id").as_deref()), (32, Some(id)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -179,13 +179,13 @@ async fn each_way_to_fail_has_its_status_and_its_words() {
     for (error, status, words) in cases {
         world.dial.set(PUBLIC, 3000, Err(error.clone()));
 
-        let answer = world.send(get_from(&preview(3000, PUBLIC), "/")).await;
+        let response = world.send(get_from(&preview(3000, PUBLIC), "/")).await;
 
-        let message = answer.json()["message"].as_str().unwrap().to_owned();
-        assert_eq!(answer.status, status, "{error}");
+        let message = response.json()["message"].as_str().unwrap().to_owned();
+        assert_eq!(response.status, status, "{error}");
         assert!(message.contains(words), "{error}: {message}");
         assert!(!message.contains("10.0.0.7") && !message.contains("secret"), "{message}");
-        assert_eq!(answer.header("retry-after").is_some(), status == 503, "{error}");
+        assert_eq!(response.header("retry-after").is_some(), status == 503, "{error}");
     }
     assert_eq!(world.send(get_from(&preview(3000, 99), "/")).await.status, 404);
     world.directory.region_down.store(true, Ordering::SeqCst);
@@ -211,8 +211,8 @@ async fn a_bad_preview_label_never_reaches_the_api() {
     let world = World::new().await;
 
     for host in ["x.preview.localhost", "0-x.PREVIEW.localhost:80", "3000.preview.localhost."] {
-        let answer = world.send(get_from(host, "/api/health")).await;
-        assert_eq!((answer.status, answer.header("x-app")), (404, None), "{host}");
+        let response = world.send(get_from(host, "/api/health")).await;
+        assert_eq!((response.status, response.header("x-app")), (404, None), "{host}");
     }
 }
 
@@ -220,9 +220,9 @@ async fn a_bad_preview_label_never_reaches_the_api() {
 async fn hosts_are_case_insensitive() {
     let world = World::new().await;
 
-    let answer = world.send(get_from(&preview(3000, PUBLIC).to_uppercase(), "/")).await;
+    let response = world.send(get_from(&preview(3000, PUBLIC).to_uppercase(), "/")).await;
 
-    assert_eq!(answer.status, 200);
+    assert_eq!(response.status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -253,14 +253,18 @@ async fn the_toolbox_forwards_path_and_query_byte_for_byte() {
 
     for path in toolbox_paths(id) {
         for rest in ["/files/a%2Fb//c?path=/tmp/x&q=%zz+", "/", "/process/pty/%E2%82%AC", "/x?y?z"] {
-            let answer = world
+            let response = world
                 .send(
                     get_from("127.0.0.1:9100", &format!("{path}{rest}"))
                         .header("authorization", bearer(&key_of(1))),
                 )
                 .await;
-            assert_eq!((answer.status, answer.json()["target"].as_str()), (200, Some(rest)), "{answer:?}");
-            assert_eq!(answer.saw("authorization"), None);
+            assert_eq!(
+                (response.status, response.json()["target"].as_str()),
+                (200, Some(rest)),
+                "{response:?}"
+            );
+            assert_eq!(response.saw("authorization"), None);
         }
     }
     assert_eq!(world.dial.dialed.lock().unwrap()[0], (id, Target::Daemon));
@@ -331,8 +335,8 @@ async fn a_signed_link_opens_its_file_and_nothing_else() {
             ("another operation", right.replace("/files/download", "/files/info")),
             ("a key of the future", link(1, FileOperation::Download, "/tmp/x", "0")),
         ] {
-            let answer = world.send(get(PRIVATE, &target)).await;
-            assert_eq!(answer.status, 401, "{what}: {answer:?}");
+            let response = world.send(get(PRIVATE, &target)).await;
+            assert_eq!(response.status, 401, "{what}: {response:?}");
         }
         let deleted = world.send(get(PRIVATE, &right).method("DELETE")).await;
         let another_sandbox = world.send(get(PUBLIC, &right)).await;
@@ -414,14 +418,14 @@ async fn the_daemons_redirects_stay_below_the_toolbox_path() {
     let world = World::new().await;
 
     for path in toolbox_paths(sandbox_id(PRIVATE)) {
-        let answer = world
+        let response = world
             .send(
                 get_from("localhost", &format!("{path}/redirect"))
                     .header("authorization", bearer(&key_of(1))),
             )
             .await;
 
-        assert_eq!(answer.header("location"), Some(format!("{path}/elsewhere?x=1").as_str()));
+        assert_eq!(response.header("location"), Some(format!("{path}/elsewhere?x=1").as_str()));
     }
 }
 
@@ -429,12 +433,16 @@ async fn the_daemons_redirects_stay_below_the_toolbox_path() {
 async fn nothing_that_a_sandbox_says_is_a_page_of_the_dashboards_origin() {
     let world = World::new().await;
     let id = sandbox_id(PRIVATE);
-    let policy = |answer: &Answer| answer.header("content-security-policy").unwrap_or_default().to_owned();
+    let policy =
+        |response: &FullResponse| response.header("content-security-policy").unwrap_or_default().to_owned();
 
     for path in [&toolbox_paths(id)[..], &["/api/anything".to_owned(), "/v2/blob".to_owned()]].concat() {
-        let answer =
+        let response =
             world.send(get_from("localhost", &path).header("authorization", bearer(&key_of(1)))).await;
-        assert!(policy(&answer).starts_with("sandbox") && !policy(&answer).contains("same-origin"), "{path}");
+        assert!(
+            policy(&response).starts_with("sandbox") && !policy(&response).contains("same-origin"),
+            "{path}"
+        );
     }
     let preview = world.send(get_from(&preview(3000, PUBLIC), "/")).await;
     assert_eq!(policy(&preview), "", "it has an origin of its own");
@@ -525,26 +533,27 @@ async fn browsers_may_use_the_toolbox_from_any_origin() {
                 .header("access-control-request-headers", "authorization,x-daytona-source"),
         )
         .await;
-    let answer = world.send(get_from("localhost", &target).header("authorization", bearer(&key_of(1)))).await;
+    let response =
+        world.send(get_from("localhost", &target).header("authorization", bearer(&key_of(1)))).await;
     let denied = world.send(get_from("localhost", &target)).await;
 
     assert_eq!(preflight.status, 204);
     assert_eq!(preflight.header("access-control-allow-headers"), Some("authorization,x-daytona-source"));
-    for answer in [&preflight, &answer, &denied] {
-        assert_eq!(answer.header("access-control-allow-origin"), Some("*"));
+    for response in [&preflight, &response, &denied] {
+        assert_eq!(response.header("access-control-allow-origin"), Some("*"));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie() {
     let world = World::new().await;
-    let ask = |port, n, origin: &str| get_from(&preview(port, n), "/").header("origin", origin);
+    let request = |port, n, origin: &str| get_from(&preview(port, n), "/").header("origin", origin);
     let preflight = |n, origin: &str| {
-        let asked = ask(3000, n, origin).method("OPTIONS").header("access-control-request-method", "PUT");
+        let asked = request(3000, n, origin).method("OPTIONS").header("access-control-request-method", "PUT");
         asked.header("access-control-request-headers", "x-mine")
     };
-    let allowed = |answer: &Answer| {
-        let header = |name| answer.header(name).map(str::to_owned);
+    let allowed = |response: &FullResponse| {
+        let header = |name| response.header(name).map(str::to_owned);
         (header("access-control-allow-origin"), header("access-control-allow-credentials").is_some())
     };
     const ELSEWHERE: &str = "https://a.example";
@@ -560,10 +569,10 @@ async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie() {
         (PUBLIC, "null", ("*", false)),
         (PRIVATE, own.as_str(), (own.as_str(), true)),
     ] {
-        let answer = world.send(preflight(n, origin)).await;
-        assert!([200, 204].contains(&answer.status), "{answer:?}");
-        assert_eq!(answer.header("access-control-allow-headers"), Some("x-mine"));
-        assert_eq!(allowed(&answer), (Some(allows.0.to_owned()), allows.1), "{n} {origin}");
+        let response = world.send(preflight(n, origin)).await;
+        assert!([200, 204].contains(&response.status), "{response:?}");
+        assert_eq!(response.header("access-control-allow-headers"), Some("x-mine"));
+        assert_eq!(allowed(&response), (Some(allows.0.to_owned()), allows.1), "{n} {origin}");
     }
     let left = world.send(preflight(PUBLIC, ELSEWHERE).header("x-daytona-disable-cors", "true")).await;
     assert_eq!((left.json()["method"].as_str(), allowed(&left)), (Some("OPTIONS"), (None, false)));
@@ -571,26 +580,26 @@ async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie() {
     assert_eq!(allowed(&own_words), (Some("https://theirs".to_owned()), false), "the program answers itself");
 
     let token =
-        world.send(ask(3000, PRIVATE, ELSEWHERE).header("x-daytona-preview-token", PREVIEW_TOKEN)).await;
+        world.send(request(3000, PRIVATE, ELSEWHERE).header("x-daytona-preview-token", PREVIEW_TOKEN)).await;
     assert_eq!((token.status, allowed(&token)), (200, both(ELSEWHERE)));
-    let open = world.send(ask(3000, PUBLIC, ELSEWHERE)).await;
+    let open = world.send(request(3000, PUBLIC, ELSEWHERE)).await;
     assert_eq!(allowed(&open), both(ELSEWHERE));
-    let open = world.send(ask(3000, PUBLIC, &neighbour)).await;
+    let open = world.send(request(3000, PUBLIC, &neighbour)).await;
     assert_eq!(allowed(&open), (Some(neighbour.clone()), false));
     let first = world.send(get_from(&preview(3000, PRIVATE), "/?DAYTONA_SANDBOX_AUTH_KEY=right")).await;
     let cookie = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
     for origin in [ELSEWHERE, &neighbour] {
-        let foreign = world.send(ask(3000, PRIVATE, origin).header("cookie", &cookie)).await;
+        let foreign = world.send(request(3000, PRIVATE, origin).header("cookie", &cookie)).await;
         assert_eq!((foreign.status, allowed(&foreign)), (401, (None, false)));
     }
-    let same_sandbox = world.send(ask(3000, PRIVATE, &own).header("cookie", &cookie)).await;
+    let same_sandbox = world.send(request(3000, PRIVATE, &own).header("cookie", &cookie)).await;
     assert_eq!(allowed(&same_sandbox), both(&own));
     let link = format!("3000-{SIGNED}.{DOMAIN}");
     for cookie in [None, Some(&cookie)] {
         let linked = get_from(&link, "/").header("origin", &neighbour);
         let linked = cookie.into_iter().fold(linked, |linked, cookie| linked.header("cookie", cookie));
-        let answer = world.send(linked).await;
-        assert_eq!((answer.status, allowed(&answer)), (200, (Some(neighbour.clone()), false)));
+        let response = world.send(linked).await;
+        assert_eq!((response.status, allowed(&response)), (200, (Some(neighbour.clone()), false)));
     }
 }
 
@@ -608,8 +617,8 @@ async fn a_web_socket_is_not_opened_by_the_cookie_for_another_sandboxs_page() {
 
     for (page, status) in [(host.clone(), 101), (preview(5173, PRIVATE), 101), (preview(3000, PUBLIC), 401)] {
         let mut client = world.client().await;
-        let answer = client.open(open(format!("http://{page}")), Default::default()).await;
-        assert_eq!(answer.status(), status, "{page}");
+        let response = client.open(open(format!("http://{page}")), Default::default()).await;
+        assert_eq!(response.status(), status, "{page}");
     }
 }
 
@@ -643,9 +652,9 @@ async fn of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_
     let seen = async |method, values: &[&str]| {
         let request = get_from(&preview(3000, PUBLIC), "/").method(method);
         let request = values.iter().fold(request, |request, value| request.header("authorization", *value));
-        let answer = world.send(request).await;
-        assert_eq!(answer.status, 200);
-        answer.saw("authorization")
+        let response = world.send(request).await;
+        assert_eq!(response.status, 200);
+        response.saw("authorization")
     };
 
     // The second is Pingora's.
@@ -674,12 +683,12 @@ async fn a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_the
     // The second is Pingora's.
     for method in ["GET", "PROPFIND"] {
         let request = get_from(&format!("3000-{SIGNED}.{DOMAIN}"), "/").method(method);
-        let answer = world
+        let response = world
             .send(own.iter().fold(request, |request, (name, value)| request.header(*name, *value)))
             .await;
 
         for (name, value) in own {
-            assert_eq!(answer.saw(name).as_deref(), Some(value), "{method}");
+            assert_eq!(response.saw(name).as_deref(), Some(value), "{method}");
         }
     }
 }
@@ -687,13 +696,13 @@ async fn a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_the
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clients_own_proxy_may_say_what_it_was_asked_for() {
     let world = World::new().await;
-    let ask = |n, key: &str| {
+    let request = |n, key: &str| {
         let told = get_from(&preview(3000, n), "/").header("x-daytona-preview-token", key);
         told.header("x-forwarded-host", "app.example").header("x-daytona-trust-forwarded-host", "true")
     };
 
-    let known = world.send(ask(PRIVATE, PREVIEW_TOKEN)).await;
-    let anybody = world.send(ask(PUBLIC, "wrong")).await;
+    let known = world.send(request(PRIVATE, PREVIEW_TOKEN)).await;
+    let anybody = world.send(request(PUBLIC, "wrong")).await;
 
     assert_eq!(known.saw("x-forwarded-host").as_deref(), Some("app.example"));
     assert_eq!(anybody.saw("x-forwarded-host"), Some(preview(3000, PUBLIC)));
@@ -721,8 +730,8 @@ async fn two_sandboxes_never_share_a_connection() {
 
     for _ in 0..50 {
         for (n, name) in [(2, "two"), (3, "three")] {
-            let answer = client.send(get_from(&preview(3000, n), "/")).await;
-            assert_eq!(answer.json()["app"], name);
+            let response = client.send(get_from(&preview(3000, n), "/")).await;
+            assert_eq!(response.json()["app"], name);
         }
     }
 

@@ -18,7 +18,7 @@ async fn the_api_gets_the_request_with_our_forwarding_headers() {
     let mut client = world.client().await;
 
     for target in ["/api/sandbox?labels=%7B%7D", "/", "/dashboard/x", "/api"] {
-        let answer = client
+        let response = client
             .send(
                 get_from("node1.example:9100", target)
                     .header("authorization", "Bearer anything")
@@ -27,14 +27,14 @@ async fn the_api_gets_the_request_with_our_forwarding_headers() {
             )
             .await;
         assert_eq!(
-            (answer.json()["app"].as_str(), answer.json()["target"].as_str()),
+            (response.json()["app"].as_str(), response.json()["target"].as_str()),
             (Some("api"), Some(target))
         );
-        assert_eq!(answer.saw("authorization").as_deref(), Some("Bearer anything"));
-        assert_eq!(answer.saw("x-daytona-source").as_deref(), Some("cli"));
-        assert_eq!(answer.saw("x-forwarded-for").as_deref(), Some("127.0.0.1"));
-        assert_eq!(answer.saw("x-forwarded-host").as_deref(), Some("node1.example:9100"));
-        assert!(answer.header("x-request-id").is_some());
+        assert_eq!(response.saw("authorization").as_deref(), Some("Bearer anything"));
+        assert_eq!(response.saw("x-daytona-source").as_deref(), Some("cli"));
+        assert_eq!(response.saw("x-forwarded-for").as_deref(), Some("127.0.0.1"));
+        assert_eq!(response.saw("x-forwarded-host").as_deref(), Some("node1.example:9100"));
+        assert!(response.header("x-request-id").is_some());
     }
 }
 
@@ -47,10 +47,10 @@ async fn a_body_that_comes_with_its_head_ends_where_the_next_request_begins() {
             format!("PUT {folder}/first HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n", body.len());
         let second = format!("GET {folder}/second HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
 
-        let answers = raw(world.http, [first, body, second].concat().as_bytes()).await;
+        let responses = raw(world.http, [first, body, second].concat().as_bytes()).await;
 
-        assert_eq!(answers.matches("HTTP/1.1 200").count(), 2, "{answers}");
-        assert!(answers.contains("/first\"") && answers.contains("/second\""), "{answers}");
+        assert_eq!(responses.matches("HTTP/1.1 200").count(), 2, "{responses}");
+        assert!(responses.contains("/first\"") && responses.contains("/second\""), "{responses}");
     }
 }
 
@@ -109,11 +109,11 @@ async fn without_an_api_the_edge_still_answers() {
     };
     let edge = Edge::start(config, None, world.directory.clone(), world.dial.clone()).unwrap();
 
-    let answer =
+    let response =
         Client::connect(edge.local_addrs().http).await.send(get_from("localhost", "/api/health")).await;
 
-    assert_eq!((answer.status, answer.header("retry-after")), (503, Some("1")));
-    assert_eq!(answer.json()["source"], "DAYTONA_PROXY");
+    assert_eq!((response.status, response.header("retry-after")), (503, Some("1")));
+    assert_eq!(response.json()["source"], "DAYTONA_PROXY");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,12 +7,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::tls::{ask, h2, server};
+use crate::tls::{h2, send_h2, server};
 use crate::world::*;
 
 /// Nobody is turned away.
-pub fn with_places(connections_max: usize) -> EdgeLimits {
-    EdgeLimits { connections_max, queue_timeout: PATIENCE, ..EdgeLimits::default() }
+pub fn with_connection_limit(connections_max: usize) -> EdgeLimits {
+    EdgeLimits { connections_max, queue_timeout: TIMEOUT, ..EdgeLimits::default() }
 }
 
 fn by_h2(target: &str) -> http::Request<()> {
@@ -21,31 +21,32 @@ fn by_h2(target: &str) -> http::Request<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_burst_above_the_limit_waits_its_turn() {
-    let world = World::with(None, with_places(4)).await;
+    let world = World::with(None, with_connection_limit(4)).await;
     let request = format!("GET / HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", preview(3000, PUBLIC));
 
-    let answers = futures_util::future::join_all((0..40).map(|_| raw(world.http, request.as_bytes()))).await;
+    let responses =
+        futures_util::future::join_all((0..40).map(|_| raw(world.http, request.as_bytes()))).await;
 
-    assert!(answers.iter().all(|answer| answer.starts_with("HTTP/1.1 200")), "{answers:?}");
+    assert!(responses.iter().all(|response| response.starts_with("HTTP/1.1 200")), "{responses:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_connection_is_closed_for_a_newcomer() {
-    let world = World::with(Some(server()), with_places(1)).await;
+    let world = World::with(Some(server()), with_connection_limit(1)).await;
     let host = preview(3000, PUBLIC);
 
     let mut kept = world.client().await;
     assert_eq!(kept.send(get_from(&host, "/")).await.status, 200);
     let idle_h2 = h2(&world, &host).await;
     kept.closed().await;
-    assert_eq!(ask(&idle_h2, by_h2("/")).await.0.status, 200);
+    assert_eq!(send_h2(&idle_h2, by_h2("/")).await.0.status, 200);
 
     assert_eq!(world.send(get_from(&host, "/")).await.status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn so_is_one_whose_head_never_ends() {
-    let world = World::with(None, with_places(1)).await;
+    let world = World::with(None, with_connection_limit(1)).await;
     let host = preview(3000, PUBLIC);
     let mut slow = TcpStream::connect(world.http).await.unwrap();
     slow.write_all(format!("HEAD / HTTP/1.1\r\nHost: {host}\r\n\r\nGET / HT").as_bytes()).await.unwrap();
@@ -53,12 +54,12 @@ async fn so_is_one_whose_head_never_ends() {
 
     assert_eq!(world.send(get_from(&host, "/")).await.status, 200);
 
-    assert!(timeout(PATIENCE, slow.read_to_end(&mut Vec::new())).await.is_ok());
+    assert!(timeout(TIMEOUT, slow.read_to_end(&mut Vec::new())).await.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_an_idle_one_the_newcomer_is_told_to_try_again_and_nothing_is_cut() {
-    let limits = EdgeLimits { queue_timeout: Duration::from_millis(1_500), ..with_places(2) };
+    let limits = EdgeLimits { queue_timeout: Duration::from_millis(1_500), ..with_connection_limit(2) };
     let world = World::with(Some(server()), limits).await;
     let host = preview(3000, PUBLIC);
     let mut busy = world.client().await;
@@ -69,9 +70,9 @@ async fn without_an_idle_one_the_newcomer_is_told_to_try_again_and_nothing_is_cu
         // That one of its requests is over does not make it idle.
         let (held, _) = busy_h2.clone().send_request(by_h2("/held"), true).unwrap();
         world.app.held.notified().await;
-        assert_eq!(ask(&busy_h2, by_h2("/")).await.0.status, 200);
+        assert_eq!(send_h2(&busy_h2, by_h2("/")).await.0.status, 200);
         let (plain, (secure, _)) = tokio::join!(world.send(get_from(&host, "/")), async {
-            ask(&h2(&world, &host).await, by_h2("/")).await
+            send_h2(&h2(&world, &host).await, by_h2("/")).await
         });
         assert_eq!((plain.status, plain.header("retry-after")), (503, Some("1")));
         assert_eq!(
@@ -79,7 +80,7 @@ async fn without_an_idle_one_the_newcomer_is_told_to_try_again_and_nothing_is_cu
             (Some("close"), &"OVERLOADED".into())
         );
         assert_eq!((secure.status.as_u16(), secure.headers.contains_key("retry-after")), (503, true));
-        world.app.go_on.notify_waiters();
+        world.app.release.notify_waiters();
         held.await.unwrap()
     };
     let (first, second) = tokio::join!(busy.send(get_from(&host, "/held")), newcomers);

@@ -19,18 +19,18 @@ async fn a_request_in_progress_finishes_and_idle_connections_close() {
     world.app.held.notified().await;
     let (address, app) = (world.http, world.app.clone());
 
-    let stopped = tokio::spawn(world.edge.shutdown(PATIENCE));
+    let stopped = tokio::spawn(world.edge.shutdown(TIMEOUT));
     idle.closed().await;
     let refused = async {
         while TcpStream::connect(address).await.is_ok() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, refused).await.expect("no new connections");
-    app.go_on.notify_one();
+    tokio::time::timeout(TIMEOUT, refused).await.expect("no new connections");
+    app.release.notify_one();
 
     assert_eq!(asked.await.unwrap().body, "done");
-    tokio::time::timeout(PATIENCE, stopped).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, stopped).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,7 +42,7 @@ async fn what_outlives_the_deadline_is_cut() {
 
     world.edge.shutdown(Duration::from_millis(100)).await;
 
-    assert!(began.elapsed() < PATIENCE);
+    assert!(began.elapsed() < TIMEOUT);
     drop(response);
     client.closed().await;
 }

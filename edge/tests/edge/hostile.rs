@@ -6,11 +6,11 @@ use atoll_edge::EdgeLimits;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::connection_limit::with_places;
+use crate::connection_limit::with_connection_limit;
 use crate::world::*;
 
-fn status(answer: &str) -> &str {
-    answer.split(' ').nth(1).unwrap_or("no answer")
+fn status(response: &str) -> &str {
+    response.split(' ').nth(1).unwrap_or("no answer")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -73,9 +73,9 @@ async fn ambiguous_heads_are_refused_and_never_forwarded() {
         // `Connection: close` ends those which the edge could answer and keep.
         let request = request.replacen("\r\n\r\n", "\r\nConnection: close\r\n\r\n", 1);
 
-        let answer = raw(world.http, request.as_bytes()).await;
+        let response = raw(world.http, request.as_bytes()).await;
 
-        assert_eq!(status(&answer), expected, "{what}: {answer}");
+        assert_eq!(status(&response), expected, "{what}: {response}");
     }
     assert!(world.dial.dialed.lock().unwrap().is_empty(), "something reached a sandbox");
     assert_eq!(world.send(get_from(&host, "/")).await.status, 200);
@@ -87,10 +87,10 @@ async fn an_absolute_target_is_forwarded_as_a_path() {
     for host in [preview(3000, PUBLIC), "localhost".to_owned()] {
         let request = format!("GET http://{host}/a?b HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
 
-        let answer = raw(world.http, request.as_bytes()).await;
+        let response = raw(world.http, request.as_bytes()).await;
 
-        assert_eq!(status(&answer), "200", "{answer}");
-        assert!(answer.contains(r#""target":"/a?b""#), "{answer}");
+        assert_eq!(status(&response), "200", "{response}");
+        assert!(response.contains(r#""target":"/a?b""#), "{response}");
     }
 }
 
@@ -115,17 +115,17 @@ async fn a_smuggled_second_request_is_judged_like_any_other() {
         "GET /one HTTP/1.1\r\nHost: {public}\r\n\r\nGET /two HTTP/1.1\r\nHost: {private}\r\nConnection: close\r\n\r\n"
     );
 
-    let answers = raw(world.http, request.as_bytes()).await;
+    let responses = raw(world.http, request.as_bytes()).await;
 
-    assert!(answers.starts_with("HTTP/1.1 200"), "{answers}");
-    assert!(answers.contains("HTTP/1.1 401") && !answers.contains(r#""target":"/two""#), "{answers}");
+    assert!(responses.starts_with("HTTP/1.1 200"), "{responses}");
+    assert!(responses.contains("HTTP/1.1 401") && !responses.contains(r#""target":"/two""#), "{responses}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_websocket_upgrades_reach_a_sandbox() {
     let world = World::new().await;
 
-    let answer = world
+    let response = world
         .send(
             get_from(&preview(3000, PUBLIC), "/")
                 .header("upgrade", "atoll-channel")
@@ -133,7 +133,7 @@ async fn only_websocket_upgrades_reach_a_sandbox() {
         )
         .await;
 
-    assert_eq!((answer.status, answer.saw("upgrade")), (200, None));
+    assert_eq!((response.status, response.saw("upgrade")), (200, None));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -151,9 +151,13 @@ async fn a_program_that_answers_nonsense_or_nothing_is_a_502() {
             let _ = tcp.write_all(bytes.as_bytes()).await;
         });
 
-        let answer = world.send(get_from(&preview(3000, PUBLIC), "/")).await;
+        let response = world.send(get_from(&preview(3000, PUBLIC), "/")).await;
 
-        assert_eq!((answer.status, answer.json()["code"].as_str()), (502, Some("BAD_GATEWAY")), "{bytes}");
+        assert_eq!(
+            (response.status, response.json()["code"].as_str()),
+            (502, Some("BAD_GATEWAY")),
+            "{bytes}"
+        );
     }
 }
 
@@ -170,10 +174,10 @@ async fn a_refused_upload_still_gets_its_answer() {
     .await
     .unwrap();
     tcp.write_all(&body).await.unwrap();
-    let mut answer = Vec::new();
-    tokio::time::timeout(PATIENCE, tcp.read_to_end(&mut answer)).await.unwrap().unwrap();
+    let mut response = Vec::new();
+    tokio::time::timeout(TIMEOUT, tcp.read_to_end(&mut response)).await.unwrap().unwrap();
 
-    assert_eq!(status(&String::from_utf8_lossy(&answer)), "401");
+    assert_eq!(status(&String::from_utf8_lossy(&response)), "401");
 }
 
 /// Whether the edge closes the connection, while the client sends one more byte of a header now and then.
@@ -189,12 +193,12 @@ async fn dripping_is_cut(tcp: &mut (impl tokio::io::AsyncRead + tokio::io::Async
             }
         }
     };
-    tokio::time::timeout(PATIENCE, cut).await.expect("the connection is cut");
+    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is cut");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_head_without_end_is_not_read_far_beyond_the_limit() {
-    let world = World::with(None, EdgeLimits { head_timeout: 2 * PATIENCE, ..EdgeLimits::default() }).await;
+    let world = World::with(None, EdgeLimits { head_timeout: 2 * TIMEOUT, ..EdgeLimits::default() }).await;
     let host = preview(3000, PUBLIC);
     let endless = format!("GET / HTTP/1.1\r\nHost: {host}\r\nX: {}", "y".repeat(200_000));
     // After this one the connection is Pingora's. Its body counts for no head.
@@ -205,7 +209,7 @@ async fn a_head_without_end_is_not_read_far_beyond_the_limit() {
 
     for before in ["", &chunked] {
         let mut tcp = TcpStream::connect(world.http).await.unwrap();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         if !before.is_empty() {
             tcp.write_all(before.as_bytes()).await.unwrap();
             assert_eq!(tcp.read(&mut [0; 9]).await.unwrap(), 9);
@@ -213,10 +217,10 @@ async fn a_head_without_end_is_not_read_far_beyond_the_limit() {
         }
         let _ = tcp.write_all(endless.as_bytes()).await;
         // What is left unread makes the end a reset.
-        let _ = tokio::time::timeout(PATIENCE, tcp.read_to_end(&mut answers)).await.expect("it is cut");
+        let _ = tokio::time::timeout(TIMEOUT, tcp.read_to_end(&mut responses)).await.expect("it is cut");
 
-        let answers = String::from_utf8_lossy(&answers);
-        assert!(answers.contains("HTTP/1.1 431"), "{answers}");
+        let responses = String::from_utf8_lossy(&responses);
+        assert!(responses.contains("HTTP/1.1 431"), "{responses}");
     }
 }
 
@@ -241,7 +245,7 @@ async fn empty_lines_without_a_pause_are_no_request() {
 
     let cut = async { while tcp.write_all(lines.as_bytes()).await.is_ok() {} };
 
-    tokio::time::timeout(PATIENCE, cut).await.expect("the connection is cut");
+    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is cut");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -256,9 +260,9 @@ async fn a_kept_connection_is_cut_when_its_next_head_is_not_whole_in_time() {
     silent.closed().await;
     let request = format!("HEAD / HTTP/1.1\r\nHost: {host}\r\n\r\n");
     dripping.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"\r\n\r\n") {
-        answer.push(tokio::time::timeout(PATIENCE, dripping.read_u8()).await.unwrap().unwrap());
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n\r\n") {
+        response.push(tokio::time::timeout(TIMEOUT, dripping.read_u8()).await.unwrap().unwrap());
     }
     dripping.write_all(b"GET / HTTP/1.1\r\nX: ").await.unwrap();
     dripping_is_cut(&mut dripping).await;
@@ -272,32 +276,32 @@ async fn a_request_may_take_longer_than_a_head() {
     let mut client = world.client().await;
 
     let (app, host) = (world.app.clone(), preview(3000, PUBLIC));
-    let answered = tokio::spawn(async move { client.send(get_from(&host, "/held")).await.status });
+    let responded = tokio::spawn(async move { client.send(get_from(&host, "/held")).await.status });
     app.held.notified().await;
     // Time itself is what is tested here.
     tokio::time::sleep(HEAD_TIMEOUT * 3).await;
-    app.go_on.notify_one();
+    app.release.notify_one();
 
-    assert_eq!(answered.await.unwrap(), 200);
+    assert_eq!(responded.await.unwrap(), 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sandbox_whose_answers_never_end_leaves_room_for_others() {
-    let world = World::with(None, with_places(12)).await;
+    let world = World::with(None, with_connection_limit(12)).await;
     let mut held = Vec::new();
 
     for number in 0..30 {
         let mut client = world.client().await;
         let method = if number < 20 { "GET" } else { "POST" };
-        let answer =
+        let response =
             client.open(get_from(&preview(3000, PUBLIC), "/sse").method(method), Default::default()).await;
         let expected = if number < 8 { (200, false) } else { (503, true) };
         assert_eq!(
-            (answer.status().as_u16(), answer.headers().contains_key("retry-after")),
+            (response.status().as_u16(), response.headers().contains_key("retry-after")),
             expected,
             "{number}"
         );
-        held.push((client, answer));
+        held.push((client, response));
     }
 
     assert_eq!(world.send(get_from(&preview(3000, 3), "/")).await.status, 200);
@@ -313,14 +317,14 @@ async fn a_body_that_stops_coming_is_answered_and_cut() {
         World::with(None, EdgeLimits { body_timeout: Duration::from_millis(200), ..EdgeLimits::default() })
             .await;
 
-    let answer = raw(world.http, half_an_upload().as_bytes()).await;
+    let response = raw(world.http, half_an_upload().as_bytes()).await;
 
-    assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 408"), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request() {
-    let world = World::with(None, with_places(1)).await;
+    let world = World::with(None, with_connection_limit(1)).await;
     let endless = format!("GET /sse HTTP/1.1\r\nHost: {}\r\n\r\n", preview(3000, PUBLIC));
 
     for sent in ["", "GET / HT", &half_an_upload(), &endless] {
@@ -328,14 +332,14 @@ async fn a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request()
         tcp.write_all(sent.as_bytes()).await.unwrap();
         tcp.shutdown().await.unwrap();
 
-        assert!(tokio::time::timeout(PATIENCE, tcp.read_to_end(&mut Vec::new())).await.is_ok(), "{sent:?}");
+        assert!(tokio::time::timeout(TIMEOUT, tcp.read_to_end(&mut Vec::new())).await.is_ok(), "{sent:?}");
         assert_eq!(world.send(get_from(&preview(3000, PUBLIC), "/")).await.status, 200);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_takes_nothing_of_its_answer_gives_its_place_up() {
-    let limits = EdgeLimits { send_timeout: Duration::from_secs(1), ..with_places(1) };
+    let limits = EdgeLimits { send_timeout: Duration::from_secs(1), ..with_connection_limit(1) };
     let world = World::with(None, limits).await;
     let host = preview(3000, PUBLIC);
 

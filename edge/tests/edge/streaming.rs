@@ -22,14 +22,14 @@ async fn web_socket(world: &World, host: &str, path: &str) -> WebSocketStream<Tc
     request.headers_mut().insert("authorization", bearer(&key_of(1)).parse().unwrap());
     let tcp = TcpStream::connect(world.http).await.unwrap();
     tcp.set_nodelay(true).unwrap();
-    let upgraded = tokio::time::timeout(PATIENCE, tokio_tungstenite::client_async(request, tcp)).await;
+    let upgraded = tokio::time::timeout(TIMEOUT, tokio_tungstenite::client_async(request, tcp)).await;
     upgraded.expect("an answer to the upgrade").expect("the upgrade succeeds").0
 }
 
 async fn echo(socket: &mut WebSocketStream<TcpStream>, message: Message) {
     socket.send(message.clone()).await.unwrap();
-    let answer = tokio::time::timeout(PATIENCE, socket.next()).await.unwrap().unwrap().unwrap();
-    assert_eq!(answer, message);
+    let response = tokio::time::timeout(TIMEOUT, socket.next()).await.unwrap().unwrap().unwrap();
+    assert_eq!(response, message);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -38,9 +38,9 @@ async fn an_event_arrives_while_the_answer_is_open() {
     let mut client = world.client().await;
 
     let mut response = client.open(get_from(&preview(3000, PUBLIC), "/sse"), Bytes::new()).await;
-    let first = tokio::time::timeout(PATIENCE, response.body_mut().frame()).await.unwrap().unwrap().unwrap();
-    world.app.go_on.notify_one();
-    let second = tokio::time::timeout(PATIENCE, response.body_mut().frame()).await.unwrap().unwrap().unwrap();
+    let first = tokio::time::timeout(TIMEOUT, response.body_mut().frame()).await.unwrap().unwrap().unwrap();
+    world.app.release.notify_one();
+    let second = tokio::time::timeout(TIMEOUT, response.body_mut().frame()).await.unwrap().unwrap().unwrap();
 
     assert_eq!(first.into_data().unwrap(), "data: first\n\n");
     assert_eq!(second.into_data().unwrap(), "data: second\n\n");
@@ -94,10 +94,10 @@ async fn a_chunked_upload_arrives_whole() {
         tcp.write_all(b"3\r\nabc\r\n").await.unwrap();
     }
     tcp.write_all(b"0\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    tokio::time::timeout(PATIENCE, tcp.read_to_string(&mut answer)).await.unwrap().unwrap();
+    let mut response = String::new();
+    tokio::time::timeout(TIMEOUT, tcp.read_to_string(&mut response)).await.unwrap().unwrap();
 
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("300 "), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("300 "), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -111,10 +111,10 @@ async fn a_client_that_waits_for_100_continue_gets_it() {
 
     tcp.write_all(head.as_bytes()).await.unwrap();
     let mut first = [0; 12];
-    tokio::time::timeout(PATIENCE, tcp.read_exact(&mut first)).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, tcp.read_exact(&mut first)).await.unwrap().unwrap();
     tcp.write_all(b"abc").await.unwrap();
     let mut rest = String::new();
-    tokio::time::timeout(PATIENCE, tcp.read_to_string(&mut rest)).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, tcp.read_to_string(&mut rest)).await.unwrap().unwrap();
 
     assert_eq!(&first, b"HTTP/1.1 100");
     assert!(rest.contains("HTTP/1.1 200"), "{rest}");
@@ -142,13 +142,13 @@ async fn a_frame_that_comes_with_the_upgrade_arrives_and_the_clients_end_closes_
     let (masked, echoed) = (b"\x81\x82\0\0\0\0hi", b"\r\n\r\n\x81\x02hi");
 
     tcp.write_all(&[head.as_bytes(), masked].concat()).await.unwrap();
-    let mut answer = Vec::new();
-    while !answer.ends_with(echoed) {
-        assert!(tokio::time::timeout(PATIENCE, tcp.read_buf(&mut answer)).await.unwrap().unwrap() > 0);
+    let mut response = Vec::new();
+    while !response.ends_with(echoed) {
+        assert!(tokio::time::timeout(TIMEOUT, tcp.read_buf(&mut response)).await.unwrap().unwrap() > 0);
     }
     tcp.shutdown().await.unwrap();
 
-    assert!(answer.starts_with(b"HTTP/1.1 101"));
+    assert!(response.starts_with(b"HTTP/1.1 101"));
     let access = &world.accesses.all(1).await[0];
     assert_eq!((access.status, access.sent_bytes), (Some(101), 4));
 }
@@ -159,10 +159,10 @@ async fn what_follows_an_upgrade_that_was_not_accepted_is_no_request() {
     let host = preview(3000, PUBLIC);
     let both = upgrade_of(&host, "/first") + &format!("GET /second HTTP/1.1\r\nHost: {host}\r\n\r\n");
 
-    let answer = raw(world.http, both.as_bytes()).await;
+    let response = raw(world.http, both.as_bytes()).await;
 
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("/first"), "{answer}");
-    assert!(!answer.contains("/second"), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("/first"), "{response}");
+    assert!(!response.contains("/second"), "{response}");
 }
 
 fn upgrade_of(host: &str, path: &str) -> String {
@@ -207,8 +207,8 @@ async fn two_hundred_requests_at_once_all_succeed() {
         let world = world.clone();
         requests.spawn(async move {
             let target = format!("/{n}");
-            let answer = world.send(get_from(&preview(3000, 2 + n % 10), &target)).await;
-            assert_eq!((answer.status, answer.json()["target"].as_str()), (200, Some(target.as_str())));
+            let response = world.send(get_from(&preview(3000, 2 + n % 10), &target)).await;
+            assert_eq!((response.status, response.json()["target"].as_str()), (200, Some(target.as_str())));
         });
     }
 

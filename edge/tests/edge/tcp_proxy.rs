@@ -37,10 +37,10 @@ async fn a_signed_link_opens_its_port_to_any_protocol() {
         let mut tls = offer(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), protocols).await.unwrap();
         assert_eq!(tls.get_ref().1.alpn_protocol(), protocols.first().map(|first| first.as_bytes()));
         let (mut greeting, mut count) = ([0; 6], String::new());
-        timeout(PATIENCE, tls.read_exact(&mut greeting)).await.unwrap().unwrap();
+        timeout(TIMEOUT, tls.read_exact(&mut greeting)).await.unwrap().unwrap();
         tls.write_all(&vec![0; 3_000_000]).await.unwrap();
         tls.shutdown().await.unwrap();
-        timeout(PATIENCE, tls.read_to_string(&mut count)).await.unwrap().unwrap();
+        timeout(TIMEOUT, tls.read_to_string(&mut count)).await.unwrap().unwrap();
 
         assert_eq!((&greeting, count.as_str()), (b"hello ", "3000000"));
     }
@@ -59,7 +59,7 @@ async fn a_connection_ends_with_its_link() {
 
     world.directory.signed_links_ended.store(true, Ordering::SeqCst);
 
-    assert!(timeout(PATIENCE, tls.read_to_end(&mut Vec::new())).await.is_ok());
+    assert!(timeout(TIMEOUT, tls.read_to_end(&mut Vec::new())).await.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -103,6 +103,6 @@ async fn a_hello_that_stops_or_never_ends_is_cut() {
         let mut tcp = TcpStream::connect(world.https.unwrap()).await.unwrap();
         let _ = tcp.write_all(sent).await;
 
-        assert!(timeout(PATIENCE, tcp.read_to_end(&mut Vec::new())).await.is_ok());
+        assert!(timeout(TIMEOUT, tcp.read_to_end(&mut Vec::new())).await.is_ok());
     }
 }

@@ -51,15 +51,15 @@ pub async fn h2(world: &World, host: &str) -> h2::client::SendRequest<Bytes> {
     sender.ready().await.unwrap()
 }
 
-pub async fn ask(
+pub async fn send_h2(
     sender: &h2::client::SendRequest<Bytes>,
     request: http::Request<()>,
 ) -> (http::response::Parts, Vec<u8>) {
     let mut sender = sender.clone().ready().await.unwrap();
     let (response, _) = sender.send_request(request, true).unwrap();
-    let (head, mut body) = tokio::time::timeout(PATIENCE, response).await.unwrap().unwrap().into_parts();
+    let (head, mut body) = tokio::time::timeout(TIMEOUT, response).await.unwrap().unwrap().into_parts();
     let mut bytes = Vec::new();
-    while let Some(chunk) = tokio::time::timeout(PATIENCE, body.data()).await.unwrap() {
+    while let Some(chunk) = tokio::time::timeout(TIMEOUT, body.data()).await.unwrap() {
         let chunk = chunk.unwrap();
         body.flow_control().release_capacity(chunk.len()).unwrap();
         bytes.extend_from_slice(&chunk);
@@ -78,9 +78,9 @@ async fn http2_serves_previews_toolbox_and_api() {
         .header("authorization", "Bearer x")
         .header("cookie", "a=1")
         .header("cookie", "b=2");
-    let (head, body) = ask(&sender, opened.body(()).unwrap()).await;
-    let (denied, denial) = ask(&sender, request("/").body(()).unwrap()).await;
-    let (large, bytes) = ask(
+    let (head, body) = send_h2(&sender, opened.body(()).unwrap()).await;
+    let (denied, denial) = send_h2(&sender, request("/").body(()).unwrap()).await;
+    let (large, bytes) = send_h2(
         &sender,
         request("/download/3000000").header("x-daytona-preview-token", "right").body(()).unwrap(),
     )
@@ -106,7 +106,7 @@ async fn http2_carries_many_requests_at_once() {
     let asked = (0..100).map(|n| {
         let request = http::Request::builder().uri(format!("https://localhost/api/{n}")).body(()).unwrap();
         let sender = &sender;
-        async move { (n, ask(sender, request).await) }
+        async move { (n, send_h2(sender, request).await) }
     });
     for (n, (head, body)) in futures_util::future::join_all(asked).await {
         let seen: serde_json::Value = serde_json::from_slice(&body).unwrap();
@@ -129,9 +129,9 @@ async fn http1_over_tls_works_as_well() {
     tokio::spawn(connection);
 
     let request = get_from("localhost", "/api").body(http_body_util::Empty::new()).unwrap();
-    let answer = Answer::read(sender.send_request(request).await.unwrap()).await;
+    let response = FullResponse::read(sender.send_request(request).await.unwrap()).await;
 
-    assert_eq!((answer.status, answer.saw("x-forwarded-proto").as_deref()), (200, Some("https")));
+    assert_eq!((response.status, response.saw("x-forwarded-proto").as_deref()), (200, Some("https")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,7 +141,7 @@ async fn a_handshake_that_does_not_come_is_cut() {
     let world = World::with(Some(server()), limits).await;
 
     let mut silent = TcpStream::connect(world.https.unwrap()).await.unwrap();
-    let ended = tokio::time::timeout(PATIENCE, silent.read(&mut [0; 1])).await;
+    let ended = tokio::time::timeout(TIMEOUT, silent.read(&mut [0; 1])).await;
 
     assert!(matches!(ended, Ok(Ok(0) | Err(_))));
 }
@@ -156,13 +156,13 @@ async fn an_http2_connection_that_asks_for_nothing_is_cut_and_one_that_has_asked
     let request = || http::Request::builder().uri(format!("https://{host}/")).body(()).unwrap();
 
     let used = h2(&world, &host).await;
-    assert_eq!(ask(&used, request()).await.0.status, 200);
+    assert_eq!(send_h2(&used, request()).await.0.status, 200);
     let mut silent = connect(&world, &host, "h2").await;
     // The server's settings come, and then the end.
-    let ended = tokio::time::timeout(PATIENCE, silent.read_to_end(&mut Vec::new())).await;
+    let ended = tokio::time::timeout(TIMEOUT, silent.read_to_end(&mut Vec::new())).await;
 
     assert!(ended.is_ok(), "the silent connection stays open");
-    assert_eq!(ask(&used, request()).await.0.status, 200);
+    assert_eq!(send_h2(&used, request()).await.0.status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -174,10 +174,10 @@ async fn an_http2_connection_has_so_many_requests_at_once_and_is_closed_when_it_
     let connection = tokio::spawn(connection);
 
     let request = http::Request::builder().uri("https://localhost/api").body(()).unwrap();
-    assert_eq!(ask(&sender, request).await.0.status, 200);
+    assert_eq!(send_h2(&sender, request).await.0.status, 200);
 
     assert_eq!(sender.current_max_send_streams(), 7);
-    assert!(tokio::time::timeout(PATIENCE, connection).await.is_ok(), "it stays open");
+    assert!(tokio::time::timeout(TIMEOUT, connection).await.is_ok(), "it stays open");
 }
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -202,26 +202,26 @@ async fn http2_requests_whose_answers_nobody_takes_hold_a_share_of_a_budget() {
     let world = World::with(Some(server()), limits).await;
     let host = preview(3000, PUBLIC);
     let request = |path| http::Request::builder().uri(format!("https://{host}{path}")).body(()).unwrap();
-    let (mut deaf, mut answers) = (deaf_h2(&world, &host).await, Vec::new());
+    let (mut deaf, mut responses) = (deaf_h2(&world, &host).await, Vec::new());
 
     for _ in 0..100 {
         deaf = deaf.ready().await.unwrap();
-        answers.push(deaf.send_request(request("/"), true).unwrap().0.await.unwrap());
+        responses.push(deaf.send_request(request("/"), true).unwrap().0.await.unwrap());
     }
 
-    let (served, refused) = answers.split_at_mut(32);
-    assert!(served.iter().all(|answer| answer.status() == 200));
-    for answer in refused {
-        assert!(answer.status() == 503 && answer.headers().contains_key("retry-after"), "{answer:?}");
+    let (served, refused) = responses.split_at_mut(32);
+    assert!(served.iter().all(|response| response.status() == 200));
+    for response in refused {
+        assert!(response.status() == 503 && response.headers().contains_key("retry-after"), "{response:?}");
         let body = async {
-            while let Some(piece) = answer.body_mut().data().await {
+            while let Some(piece) = response.body_mut().data().await {
                 piece.unwrap();
             }
         };
-        tokio::time::timeout(PATIENCE, body).await.expect("it waits for no window");
+        tokio::time::timeout(TIMEOUT, body).await.expect("it waits for no window");
     }
     let neighbour = h2(&world, &host).await;
-    let asked = futures_util::future::join_all((0..8).map(|_| ask(&neighbour, request("/")))).await;
+    let asked = futures_util::future::join_all((0..8).map(|_| send_h2(&neighbour, request("/")))).await;
     assert!(asked.iter().all(|(head, _)| head.status == 200));
 }
 
@@ -263,7 +263,7 @@ async fn an_http2_answer_that_gets_no_window_is_cut() {
         let mut deaf = deaf_h2(&world, &host).await;
         let mut body = deaf.send_request(request, true).unwrap().0.await.unwrap().into_body();
 
-        let cut = tokio::time::timeout(PATIENCE, body.data()).await.expect("it is cut");
+        let cut = tokio::time::timeout(TIMEOUT, body.data()).await.expect("it is cut");
 
         assert!(cut.unwrap().unwrap_err().is_reset());
     }
@@ -278,13 +278,14 @@ async fn a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on() {
     let value = "a".repeat(2_000);
     let bomb = (0..100).fold(request(), |request, _| request.header("x", &value)).body(()).unwrap();
 
-    let (answer, _) = h2(&world, &host).await.send_request(bomb, true).unwrap();
+    let (response, _) = h2(&world, &host).await.send_request(bomb, true).unwrap();
 
     // The edge may end the connection instead.
-    let status = tokio::time::timeout(PATIENCE, answer).await.unwrap().map(|answer| answer.status().as_u16());
+    let status =
+        tokio::time::timeout(TIMEOUT, response).await.unwrap().map(|response| response.status().as_u16());
     assert!(matches!(status, Ok(431) | Err(_)), "{status:?}");
     assert!(world.dial.dialed.lock().unwrap().is_empty());
-    assert_eq!(ask(&h2(&world, &host).await, request().body(()).unwrap()).await.0.status, 200);
+    assert_eq!(send_h2(&h2(&world, &host).await, request().body(()).unwrap()).await.0.status, 200);
 }
 
 /// Whoever begins requests and takes them back keeps below every limit of open ones.
@@ -305,7 +306,7 @@ async fn a_flood_of_requests_that_are_taken_back_hurts_nobody_else() {
         stream.send_reset(h2::Reason::CANCEL);
     }
 
-    assert_eq!(ask(&neighbour, request("/")).await.0.status, 200);
+    assert_eq!(send_h2(&neighbour, request("/")).await.0.status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -314,7 +315,7 @@ async fn a_head_without_end_is_cut_on_http2_too() {
     const SENT_BYTES_MAX: usize = 4 << 20;
     let world = World::with(Some(server()), EdgeLimits::default()).await;
     let host = preview(3000, PUBLIC);
-    let (mut answers, mut asks) = tokio::io::split(connect(&world, &host, "h2").await);
+    let (mut responses, mut writer) = tokio::io::split(connect(&world, &host, "h2").await);
     // GET / by https, and then `x: aaa…` again and again, but never the end of the head.
     let begin = [PREFACE, &frame(4, 0, 0, &[]), &frame(1, 0, 1, &[0x82, 0x84, 0x87])];
     let field = [&[0, 1, b'x', 0x7f, 0x81, 0x7c][..], &[b'a'; 16_000]].concat();
@@ -322,18 +323,18 @@ async fn a_head_without_end_is_cut_on_http2_too() {
 
     let flooding = async {
         let mut sent = 0;
-        let _ = asks.write_all(&begin.concat()).await;
-        while asks.write_all(&more).await.is_ok() && asks.flush().await.is_ok() {
+        let _ = writer.write_all(&begin.concat()).await;
+        while writer.write_all(&more).await.is_ok() && writer.flush().await.is_ok() {
             sent += more.len();
             assert!(sent < SENT_BYTES_MAX, "nobody cuts it");
         }
     };
-    let ended = async { answers.read_to_end(&mut Vec::new()).await };
+    let ended = async { responses.read_to_end(&mut Vec::new()).await };
     let cut = async {
         tokio::select! {
             () = flooding => {}
             _ = ended => {}
         }
     };
-    tokio::time::timeout(PATIENCE, cut).await.expect("the connection is cut");
+    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is cut");
 }

@@ -15,8 +15,8 @@ async fn connections_after(methods: &[&str]) -> usize {
         let mut client = world.client().await;
         let begun = Instant::now();
         for method in methods {
-            let answer = client.send(get_from(&preview(3000, PUBLIC), "/").method(*method)).await;
-            assert_eq!(answer.status, 200);
+            let response = client.send(get_from(&preview(3000, PUBLIC), "/").method(*method)).await;
+            assert_eq!(response.status, 200);
         }
         // On a machine that stood still meanwhile, some were closed as idle.
         if begun.elapsed() < Duration::from_secs(1) {
@@ -60,8 +60,8 @@ async fn a_request_that_meets_a_closing_connection_is_sent_again() {
     let mut client = world.client().await;
 
     for _ in 0..20 {
-        let answer = client.send(get_from(&preview(3000, PUBLIC), "/")).await;
-        assert_eq!((answer.status, &answer.body[..]), (200, &b"ok"[..]));
+        let response = client.send(get_from(&preview(3000, PUBLIC), "/")).await;
+        assert_eq!((response.status, &response.body[..]), (200, &b"ok"[..]));
     }
 }
 
@@ -76,9 +76,9 @@ async fn a_request_that_meets_a_sandbox_being_paused_is_sent_again() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         world.directory.paused.store(true, Ordering::SeqCst);
     };
-    let (answer, ()) = tokio::join!(client.send(get_from(&preview(3000, PUBLIC), "/")), pauses);
+    let (response, ()) = tokio::join!(client.send(get_from(&preview(3000, PUBLIC), "/")), pauses);
 
-    assert_eq!((answer.status, &answer.body[..]), (200, &b"ok"[..]));
+    assert_eq!((response.status, &response.body[..]), (200, &b"ok"[..]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -97,11 +97,11 @@ async fn requests_that_come_at_once_are_answered_in_turn_whoever_serves_them() {
         request("GET", "/6", "Connection: close\r\n"),
     ];
 
-    let answers = raw(world.http, requests.concat().as_bytes()).await;
+    let responses = raw(world.http, requests.concat().as_bytes()).await;
 
     let targets: Vec<_> =
-        answers.split(r#""target":""#).skip(1).map(|rest| rest.split('"').next().unwrap()).collect();
-    assert_eq!(targets, ["/1", "/2", "/3", "/4", "/5", "/6"], "{answers}");
+        responses.split(r#""target":""#).skip(1).map(|rest| rest.split('"').next().unwrap()).collect();
+    assert_eq!(targets, ["/1", "/2", "/3", "/4", "/5", "/6"], "{responses}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,19 +112,19 @@ async fn a_program_hears_that_its_visitor_has_gone() {
     let request = format!("GET / HTTP/1.1\r\nHost: {}\r\n\r\n", preview(3000, PUBLIC));
     let begun: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nx";
 
-    for answer in [&b""[..], begun] {
-        let mut visitor = TcpStream::connect(world.http).await.unwrap();
-        visitor.write_all(request.as_bytes()).await.unwrap();
-        let (mut program, _) = tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+    for response in [&b""[..], begun] {
+        let mut client = TcpStream::connect(world.http).await.unwrap();
+        client.write_all(request.as_bytes()).await.unwrap();
+        let (mut program, _) = tokio::time::timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
         let mut head = [0; 4096];
         assert!(program.read(&mut head).await.unwrap() > 0);
-        program.write_all(answer).await.unwrap();
-        if !answer.is_empty() {
-            visitor.read_exact(&mut [0; 20]).await.unwrap();
+        program.write_all(response).await.unwrap();
+        if !response.is_empty() {
+            client.read_exact(&mut [0; 20]).await.unwrap();
         }
-        drop(visitor);
+        drop(client);
 
-        let ended = tokio::time::timeout(PATIENCE, program.read(&mut head)).await.expect("it is told");
+        let ended = tokio::time::timeout(TIMEOUT, program.read(&mut head)).await.expect("it is told");
         assert!(matches!(ended, Ok(0) | Err(_)));
     }
 }

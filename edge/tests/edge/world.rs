@@ -37,7 +37,7 @@ pub const SIGNED_EXPIRED: &str = "00bbbbbbbbbbbbbb";
 pub const SIGNED_FOR_PUBLIC: &str = "00ffffffffffffff";
 pub const SIGNED_FOR_DAEMON: &str = "00dddddddddddddd";
 /// A wait that only ever runs out when a test fails.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub fn sandbox_id(n: u8) -> SandboxId {
     SandboxId::new(RegionOrdinal::new(0).unwrap(), [n; 14])
@@ -73,7 +73,7 @@ impl Accesses {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, noted).await.expect("all are noted")
+        tokio::time::timeout(TIMEOUT, noted).await.expect("all are noted")
     }
 }
 
@@ -144,7 +144,7 @@ impl World {
     }
 
     /// One request on a connection of its own.
-    pub async fn send(&self, request: http::request::Builder) -> Answer {
+    pub async fn send(&self, request: http::request::Builder) -> FullResponse {
         self.client().await.send(request).await
     }
 }
@@ -178,40 +178,40 @@ impl Client {
         Client { sender }
     }
 
-    pub async fn send(&mut self, request: http::request::Builder) -> Answer {
+    pub async fn send(&mut self, request: http::request::Builder) -> FullResponse {
         self.send_body(request, Bytes::new()).await
     }
 
-    pub async fn send_body(&mut self, request: http::request::Builder, body: Bytes) -> Answer {
-        Answer::read(self.open(request, body).await).await
+    pub async fn send_body(&mut self, request: http::request::Builder, body: Bytes) -> FullResponse {
+        FullResponse::read(self.open(request, body).await).await
     }
 
     /// The answer's head, while the body is still to come.
     pub async fn open(&mut self, request: http::request::Builder, body: Bytes) -> http::Response<Incoming> {
         let request = request.body(Full::new(body)).unwrap();
         self.sender.ready().await.expect("the edge keeps the connection");
-        tokio::time::timeout(PATIENCE, self.sender.send_request(request)).await.unwrap().unwrap()
+        tokio::time::timeout(TIMEOUT, self.sender.send_request(request)).await.unwrap().unwrap()
     }
 
     /// Resolves when the server has closed the connection.
     pub async fn closed(&mut self) {
         let closed = async { while self.sender.ready().await.is_ok() {} };
-        tokio::time::timeout(PATIENCE, closed).await.expect("the connection is closed");
+        tokio::time::timeout(TIMEOUT, closed).await.expect("the connection is closed");
     }
 }
 
 #[derive(Debug)]
-pub struct Answer {
+pub struct FullResponse {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Bytes,
 }
 
-impl Answer {
-    pub async fn read(response: http::Response<Incoming>) -> Answer {
+impl FullResponse {
+    pub async fn read(response: http::Response<Incoming>) -> FullResponse {
         let (head, body) = response.into_parts();
-        let body = tokio::time::timeout(PATIENCE, body.collect()).await.unwrap().unwrap().to_bytes();
-        Answer { status: head.status.as_u16(), headers: head.headers, body }
+        let body = tokio::time::timeout(TIMEOUT, body.collect()).await.unwrap().unwrap().to_bytes();
+        FullResponse { status: head.status.as_u16(), headers: head.headers, body }
     }
 
     pub fn json(&self) -> Value {
@@ -233,10 +233,10 @@ pub async fn raw(address: SocketAddr, bytes: &[u8]) -> String {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut tcp = TcpStream::connect(address).await.unwrap();
     tcp.write_all(bytes).await.unwrap();
-    let mut answer = Vec::new();
-    let read = tokio::time::timeout(PATIENCE, tcp.read_to_end(&mut answer)).await;
-    assert!(read.is_ok(), "the connection stays open after {:?}", String::from_utf8_lossy(&answer));
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut response = Vec::new();
+    let read = tokio::time::timeout(TIMEOUT, tcp.read_to_end(&mut response)).await;
+    assert!(read.is_ok(), "the connection stays open after {:?}", String::from_utf8_lossy(&response));
+    String::from_utf8_lossy(&response).into_owned()
 }
 
 #[derive(Default)]
@@ -346,7 +346,7 @@ impl Dial for FakeDial {
 pub struct App {
     pub name: String,
     /// Lets a held answer go on.
-    pub go_on: Arc<Notify>,
+    pub release: Arc<Notify>,
     /// Requests that arrived at a held answer.
     pub held: Arc<Notify>,
     pub connections: Arc<AtomicUsize>,
@@ -421,7 +421,7 @@ async fn mirror(State(app): State<App>, request: Request) -> Response {
 async fn sse(State(app): State<App>) -> Response {
     let first = futures_util::stream::once(async { Ok::<_, std::io::Error>(Bytes::from("data: first\n\n")) });
     let second = futures_util::stream::once(async move {
-        app.go_on.notified().await;
+        app.release.notified().await;
         Ok(Bytes::from("data: second\n\n"))
     });
     ([(header::CONTENT_TYPE, "text/event-stream")], Body::from_stream(first.chain(second))).into_response()
@@ -429,7 +429,7 @@ async fn sse(State(app): State<App>) -> Response {
 
 async fn held(State(app): State<App>) -> String {
     app.held.notify_one();
-    app.go_on.notified().await;
+    app.release.notified().await;
     "done".into()
 }
 
@@ -466,12 +466,12 @@ async fn ws(upgrade: WebSocketUpgrade, headers: HeaderMap) -> Response {
     upgrade.on_upgrade(move |mut socket| async move {
         while let Some(Ok(message)) = socket.next().await {
             use axum::extract::ws::Message;
-            let answer = match message {
+            let response = match message {
                 Message::Text(text) if text.as_str() == "authorization?" => Message::text(seen.to_string()),
                 message @ (Message::Text(_) | Message::Binary(_)) => message,
                 _ => continue,
             };
-            if socket.send(answer).await.is_err() {
+            if socket.send(response).await.is_err() {
                 return;
             }
         }

@@ -4,7 +4,7 @@
 use bytes::{Buf, BytesMut};
 use httparse::{EMPTY_HEADER, Status};
 
-use crate::fast_path::framing::response::{Broken, Length};
+use crate::fast_path::framing::response::{BodyLength, Malformed};
 
 const SIZE_LINE_BYTES_MAX: usize = 1024;
 /// Less is copied: that costs less than a write of two parts.
@@ -13,17 +13,17 @@ const TRAILERS_MAX: usize = 64;
 const TRAILERS_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Body {
+pub enum BodyReframer {
     /// So many bytes are to come.
     Counted(u64),
-    Chunks(Part),
+    Chunks(ChunkPart),
     UntilClose,
     Done,
 }
 
 /// What of a chunked body is to come next.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum ChunkPart {
     Size,
     Data(u64),
     /// The line's end after a chunk.
@@ -31,22 +31,22 @@ pub enum Part {
     Trailers,
 }
 
-impl Body {
-    pub fn new(length: Length) -> Body {
+impl BodyReframer {
+    pub fn new(length: BodyLength) -> BodyReframer {
         match length {
-            Length::Bytes(0) => Body::Done,
-            Length::Bytes(bytes) => Body::Counted(bytes),
-            Length::Chunked => Body::Chunks(Part::Size),
-            Length::UntilClose => Body::UntilClose,
+            BodyLength::Bytes(0) => BodyReframer::Done,
+            BodyLength::Bytes(bytes) => BodyReframer::Counted(bytes),
+            BodyLength::Chunked => BodyReframer::Chunks(ChunkPart::Size),
+            BodyLength::UntilClose => BodyReframer::UntilClose,
         }
     }
 
     /// What has come, if it is much and the client gets it as it is. Nothing of this body is left in `from` then.
     pub fn uncopied(&mut self, from: &mut BytesMut) -> BytesMut {
         match *self {
-            Body::Counted(left) if from.len() >= UNCOPIED_BYTES_MIN => {
+            BodyReframer::Counted(left) if from.len() >= UNCOPIED_BYTES_MIN => {
                 let bytes = from.split_to(within(left, from));
-                *self = Body::new(Length::Bytes(left - bytes.len() as u64));
+                *self = BodyReframer::new(BodyLength::Bytes(left - bytes.len() as u64));
                 bytes
             }
             _ => BytesMut::new(),
@@ -54,78 +54,79 @@ impl Body {
     }
 
     /// Moves what has come from `from` to the end of `to`. What is left in `from` is incomplete, or not of this body.
-    pub fn advance(&mut self, from: &mut BytesMut, to: &mut Vec<u8>) -> Result<(), Broken> {
+    pub fn advance(&mut self, from: &mut BytesMut, to: &mut Vec<u8>) -> Result<(), Malformed> {
         loop {
             let part = match self {
-                Body::Done => return Ok(()),
+                BodyReframer::Done => return Ok(()),
                 _ if from.is_empty() => return Ok(()),
-                Body::Counted(left) => {
+                BodyReframer::Counted(left) => {
                     let bytes = within(*left, from);
                     to.extend_from_slice(&from[..bytes]);
                     from.advance(bytes);
                     *left -= bytes as u64;
                     if *left == 0 {
-                        *self = Body::Done;
+                        *self = BodyReframer::Done;
                     }
                     return Ok(());
                 }
-                Body::UntilClose => {
+                BodyReframer::UntilClose => {
                     let bytes = from.len();
                     chunk(&from[..bytes], to);
                     from.clear();
                     return Ok(());
                 }
-                Body::Chunks(part) => part,
+                BodyReframer::Chunks(part) => part,
             };
             match part {
-                Part::Size => match httparse::parse_chunk_size(from) {
+                ChunkPart::Size => match httparse::parse_chunk_size(from) {
                     Ok(Status::Complete((bytes, size))) => {
                         from.advance(bytes);
-                        *part = if size == 0 { Part::Trailers } else { Part::Data(size) };
+                        *part = if size == 0 { ChunkPart::Trailers } else { ChunkPart::Data(size) };
                     }
                     Ok(Status::Partial) if from.len() <= SIZE_LINE_BYTES_MAX => return Ok(()),
-                    Ok(Status::Partial) | Err(_) => return Err(Broken),
+                    Ok(Status::Partial) | Err(_) => return Err(Malformed),
                 },
-                Part::Data(left) => {
+                ChunkPart::Data(left) => {
                     let bytes = within(*left, from);
                     chunk(&from[..bytes], to);
                     from.advance(bytes);
                     *left -= bytes as u64;
                     if *left == 0 {
-                        *part = Part::End;
+                        *part = ChunkPart::End;
                     }
                 }
-                Part::End => match &from[..] {
+                ChunkPart::End => match &from[..] {
                     [b'\r', b'\n', ..] => {
                         from.advance(2);
-                        *part = Part::Size;
+                        *part = ChunkPart::Size;
                     }
                     [b'\r'] => return Ok(()),
-                    _ => return Err(Broken),
+                    _ => return Err(Malformed),
                 },
-                Part::Trailers => match httparse::parse_headers(from, &mut [EMPTY_HEADER; TRAILERS_MAX]) {
+                ChunkPart::Trailers => match httparse::parse_headers(from, &mut [EMPTY_HEADER; TRAILERS_MAX])
+                {
                     Ok(Status::Complete((bytes, _))) => {
                         from.advance(bytes);
                         to.extend_from_slice(LAST_CHUNK);
-                        *self = Body::Done;
+                        *self = BodyReframer::Done;
                     }
                     Ok(Status::Partial) if from.len() <= TRAILERS_BYTES_MAX => return Ok(()),
-                    Ok(Status::Partial) | Err(_) => return Err(Broken),
+                    Ok(Status::Partial) | Err(_) => return Err(Malformed),
                 },
             }
         }
     }
 
     /// The program has closed the connection.
-    pub fn close(&mut self, to: &mut Vec<u8>) -> Result<(), Broken> {
+    pub fn close(&mut self, to: &mut Vec<u8>) -> Result<(), Malformed> {
         match self {
-            Body::Done => Ok(()),
-            Body::UntilClose => {
+            BodyReframer::Done => Ok(()),
+            BodyReframer::UntilClose => {
                 to.extend_from_slice(LAST_CHUNK);
-                *self = Body::Done;
+                *self = BodyReframer::Done;
                 Ok(())
             }
-            Body::Counted(_) | Body::Chunks(_) => Err(Broken),
+            BodyReframer::Counted(_) | BodyReframer::Chunks(_) => Err(Malformed),
         }
     }
 }
@@ -149,8 +150,8 @@ mod tests {
     use super::*;
 
     /// Gives the body to the client in pieces of at most `piece` bytes. Returns what the client gets, and what is left over.
-    fn passed(length: Length, wire: &[u8], piece: usize) -> Result<(Vec<u8>, Vec<u8>), Broken> {
-        let (mut body, mut from, mut to) = (Body::new(length), BytesMut::new(), Vec::new());
+    fn passed(length: BodyLength, wire: &[u8], piece: usize) -> Result<(Vec<u8>, Vec<u8>), Malformed> {
+        let (mut body, mut from, mut to) = (BodyReframer::new(length), BytesMut::new(), Vec::new());
         for bytes in wire.chunks(piece) {
             from.extend_from_slice(bytes);
             body.advance(&mut from, &mut to)?;
@@ -193,27 +194,27 @@ mod tests {
             wire.extend_from_slice(format!("0\r\n{trailers}\r\nnext").as_bytes());
             let whole = chunks.concat();
 
-            let (chunked, left) = passed(Length::Chunked, &wire, piece).unwrap();
+            let (chunked, left) = passed(BodyLength::Chunked, &wire, piece).unwrap();
             prop_assert_eq!(content(&chunked), &whole[..]);
             prop_assert_eq!(left, b"next");
 
-            let (until_close, _) = passed(Length::UntilClose, &whole, piece).unwrap();
+            let (until_close, _) = passed(BodyLength::UntilClose, &whole, piece).unwrap();
             prop_assert_eq!(content(&until_close), &whole[..]);
 
             let counted = [&whole[..], b"next"].concat();
-            let (same, left) = passed(Length::Bytes(whole.len() as u64), &counted, piece).unwrap();
+            let (same, left) = passed(BodyLength::Bytes(whole.len() as u64), &counted, piece).unwrap();
             prop_assert_eq!((same, &left[..]), (whole, &b"next"[..]));
         }
     }
 
     #[test]
     fn what_is_passed_on_uncopied_ends_where_its_body_does() {
-        let (mut body, mut from) = (Body::Counted(15_000), BytesMut::zeroed(10_000));
-        assert_eq!((body.uncopied(&mut from).len(), &body), (10_000, &Body::Counted(5_000)));
+        let (mut body, mut from) = (BodyReframer::Counted(15_000), BytesMut::zeroed(10_000));
+        assert_eq!((body.uncopied(&mut from).len(), &body), (10_000, &BodyReframer::Counted(5_000)));
 
         from.resize(6_000, 0);
-        assert_eq!((body.uncopied(&mut from).len(), body, from.len()), (5_000, Body::Done, 1_000));
-        assert!(Body::new(Length::Chunked).uncopied(&mut BytesMut::zeroed(10_000)).is_empty());
+        assert_eq!((body.uncopied(&mut from).len(), body, from.len()), (5_000, BodyReframer::Done, 1_000));
+        assert!(BodyReframer::new(BodyLength::Chunked).uncopied(&mut BytesMut::zeroed(10_000)).is_empty());
     }
 
     #[test]
@@ -227,10 +228,10 @@ mod tests {
             "0\r\nno colon\r\n\r\n",
             "5\r\nhell",
         ] {
-            assert_eq!(passed(Length::Chunked, wire.as_bytes(), 3), Err(Broken), "{wire:?}");
+            assert_eq!(passed(BodyLength::Chunked, wire.as_bytes(), 3), Err(Malformed), "{wire:?}");
         }
         let long = format!("5;{}", "x".repeat(2 * SIZE_LINE_BYTES_MAX));
-        assert_eq!(passed(Length::Chunked, long.as_bytes(), 64), Err(Broken));
-        assert_eq!(passed(Length::Bytes(5), b"hell", 64), Err(Broken));
+        assert_eq!(passed(BodyLength::Chunked, long.as_bytes(), 64), Err(Malformed));
+        assert_eq!(passed(BodyLength::Bytes(5), b"hell", 64), Err(Malformed));
     }
 }

@@ -6,7 +6,7 @@ use std::mem::MaybeUninit;
 use http::{Method, Version};
 use httparse::Status;
 
-use crate::listener::client_stream::Share;
+use crate::listener::client_stream::ReadLimit;
 use crate::message::Request;
 use crate::message::fields::{self, Fields, Name};
 use crate::message::target::split_toolbox;
@@ -15,38 +15,38 @@ use crate::message::target::split_toolbox;
 const HEADERS_MAX: usize = 64;
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;
 
-pub enum Next {
+pub enum Dispatch {
     /// For a preview or the API, and all of it has come. One for a preview may open a WebSocket.
-    Simple {
+    FastPath {
         request: Request,
         head_bytes: usize,
         body_bytes: usize,
     },
-    Other(Share),
+    Pingora(ReadLimit),
 }
 
 /// What stands at the beginning of `bytes`. `None`: its head is not complete.
-pub fn next(bytes: &[u8], preview_domain: &str) -> Option<Next> {
+pub fn classify(bytes: &[u8], preview_domain: &str) -> Option<Dispatch> {
     let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut []);
     let head_bytes = match parsed.parse_with_uninit_headers(bytes, &mut headers) {
         Ok(Status::Complete(head_bytes)) => head_bytes,
         Ok(Status::Partial) if bytes.len() < HEAD_BYTES_MAX => return None,
-        Ok(Status::Partial) | Err(_) => return Some(Next::Other(Share::Everything)),
+        Ok(Status::Partial) | Err(_) => return Some(Dispatch::Pingora(ReadLimit::Unlimited)),
     };
     let fields = Fields::parsed(parsed.headers, head_bytes);
     let Some(length) = length(&fields).filter(|_| parsed.version == Some(1)) else {
-        return Some(Next::Other(Share::Everything));
+        return Some(Dispatch::Pingora(ReadLimit::Unlimited));
     };
     let upgrades = fields.has(Name::Upgrade);
     if let Some(body_bytes) = usize::try_from(length).ok().filter(|body| *body <= bytes.len() - head_bytes)
         && !(upgrades && body_bytes > 0)
-        && let Some(request) = simple(&parsed, fields, preview_domain)
+        && let Some(request) = fast_path_request(&parsed, fields, preview_domain)
     {
-        return Some(Next::Simple { request, head_bytes, body_bytes });
+        return Some(Dispatch::FastPath { request, head_bytes, body_bytes });
     }
     let whole = length.checked_add(head_bytes as u64).filter(|_| !upgrades);
-    Some(Next::Other(whole.map_or(Share::Everything, Share::Bytes)))
+    Some(Dispatch::Pingora(whole.map_or(ReadLimit::Unlimited, ReadLimit::Bytes)))
 }
 
 /// Of the body. `None` if only whoever reads it finds its end, or could find another one than we do.
@@ -56,7 +56,11 @@ fn length(fields: &Fields) -> Option<u64> {
     (lengths.next().is_none() && !fields.has(Name::TransferEncoding)).then_some(length)
 }
 
-fn simple(parsed: &httparse::Request<'_, '_>, fields: Fields, preview_domain: &str) -> Option<Request> {
+fn fast_path_request(
+    parsed: &httparse::Request<'_, '_>,
+    fields: Fields,
+    preview_domain: &str,
+) -> Option<Request> {
     let method = match parsed.method? {
         "GET" => Method::GET,
         "HEAD" => Method::HEAD,
@@ -69,10 +73,10 @@ fn simple(parsed: &httparse::Request<'_, '_>, fields: Fields, preview_domain: &s
     let target = parsed.path.map(str::as_bytes).filter(|target| is_plain(target))?;
     let is_for_api =
         target.starts_with(b"/api/") && split_toolbox(target).is_none() && !fields.has(Name::Upgrade);
-    let is_simple = (is_below(fields.get(Name::Host)?, preview_domain.as_bytes()) || is_for_api)
+    let is_eligible = (is_below(fields.get(Name::Host)?, preview_domain.as_bytes()) || is_for_api)
         && fields.all(Name::Host).count() == 1
-        && asks_nothing_unusual(&method, &fields);
-    is_simple.then(|| Request {
+        && has_only_supported_options(&method, &fields);
+    is_eligible.then(|| Request {
         method,
         version: Version::HTTP_11,
         target: target.to_vec(),
@@ -88,7 +92,7 @@ fn is_plain(target: &[u8]) -> bool {
 }
 
 /// Nothing but an answer, or a WebSocket.
-fn asks_nothing_unusual(method: &Method, fields: &Fields) -> bool {
+fn has_only_supported_options(method: &Method, fields: &Fields) -> bool {
     let mut says_upgrade = false;
     for option in fields.all(Name::Connection) {
         let is = |text: &[u8]| option.eq_ignore_ascii_case(text);
@@ -125,8 +129,8 @@ mod tests {
 
     const HOST: &str = "Host: 3000-x.P.example:80\r\n";
 
-    fn judged(method: &str, fields: &str) -> Next {
-        next(format!("{method} /a%2Fb?c HTTP/1.1\r\n{fields}\r\nrest").as_bytes(), "p.example").unwrap()
+    fn classified(method: &str, fields: &str) -> Dispatch {
+        classify(format!("{method} /a%2Fb?c HTTP/1.1\r\n{fields}\r\nrest").as_bytes(), "p.example").unwrap()
     }
 
     #[test]
@@ -140,7 +144,8 @@ mod tests {
             ("GET", "Connection: keep-alive, Upgrade\r\nUpgrade: WebSocket\r\n"),
         ] {
             let fields = format!("{HOST}X-Mine: a\r\nx-mine: b\r\n{fields}");
-            let Next::Simple { request, head_bytes, body_bytes: 0 } = judged(method, &fields) else {
+            let Dispatch::FastPath { request, head_bytes, body_bytes: 0 } = classified(method, &fields)
+            else {
                 panic!("{method} {fields}")
             };
 
@@ -152,14 +157,14 @@ mod tests {
 
     #[test]
     fn a_request_to_the_api_is_simple_if_its_body_has_come() {
-        let is_simple = |path: &str, fields: &str| {
+        let is_eligible = |path: &str, fields: &str| {
             let bytes = format!("PUT {path} HTTP/1.1\r\nHost: node\r\n{fields}\r\nbody and more");
-            matches!(next(bytes.as_bytes(), "p.example"), Some(Next::Simple { body_bytes: 4, .. }))
+            matches!(classify(bytes.as_bytes(), "p.example"), Some(Dispatch::FastPath { body_bytes: 4, .. }))
         };
-        assert!(is_simple("/api/sandbox", "Content-Length: 4\r\n"));
-        assert!(!is_simple("/api/sandbox", "Content-Length: 40\r\n"));
+        assert!(is_eligible("/api/sandbox", "Content-Length: 4\r\n"));
+        assert!(!is_eligible("/api/sandbox", "Content-Length: 40\r\n"));
         for toolbox in ["/api/toolbox/x/toolbox/files", "/api/v2/toolbox/x/files"] {
-            assert!(!is_simple(toolbox, "Content-Length: 4\r\n"), "{toolbox}");
+            assert!(!is_eligible(toolbox, "Content-Length: 4\r\n"), "{toolbox}");
         }
     }
 
@@ -190,8 +195,8 @@ mod tests {
             ("OPTIONS", "Host: 1-x.p.example\r\n", 0),
         ] {
             let head_bytes = format!("{method} /a%2Fb?c HTTP/1.1\r\n{fields}\r\n").len() as u64;
-            let Next::Other(share) = judged(method, fields) else { panic!("{method} {fields}") };
-            assert_eq!(share, Share::Bytes(head_bytes + body_bytes), "{method} {fields}");
+            let Dispatch::Pingora(limit) = classified(method, fields) else { panic!("{method} {fields}") };
+            assert_eq!(limit, ReadLimit::Bytes(head_bytes + body_bytes), "{method} {fields}");
         }
     }
 
@@ -212,25 +217,31 @@ mod tests {
             "Bad Header: 1\r\n",
             " Folded: 1\r\n",
         ] {
-            let judged = judged("GET", &format!("{HOST}{fields}"));
-            assert!(matches!(judged, Next::Other(Share::Everything)), "{fields}");
+            let classified = classified("GET", &format!("{HOST}{fields}"));
+            assert!(matches!(classified, Dispatch::Pingora(ReadLimit::Unlimited)), "{fields}");
         }
         for bytes in ["GET / HTTP/1.0\r\n\r\n", "PRI * HTTP/2.0\r\n\r\n", "nonsense\r\n\r\n", "\0"] {
             assert!(
-                matches!(next(bytes.as_bytes(), "p.example"), Some(Next::Other(Share::Everything))),
+                matches!(
+                    classify(bytes.as_bytes(), "p.example"),
+                    Some(Dispatch::Pingora(ReadLimit::Unlimited))
+                ),
                 "{bytes}"
             );
         }
         let endless = format!("GET / HTTP/1.1\r\nX: {}", "y".repeat(HEAD_BYTES_MAX));
-        assert!(matches!(next(endless.as_bytes(), "p.example"), Some(Next::Other(Share::Everything))));
+        assert!(matches!(
+            classify(endless.as_bytes(), "p.example"),
+            Some(Dispatch::Pingora(ReadLimit::Unlimited))
+        ));
     }
 
     #[test]
     fn a_head_is_judged_when_it_is_whole() {
         let whole = format!("GET / HTTP/1.1\r\n{HOST}\r\n");
         for end in 0..whole.len() {
-            assert!(next(&whole.as_bytes()[..end], "p.example").is_none(), "{end}");
+            assert!(classify(&whole.as_bytes()[..end], "p.example").is_none(), "{end}");
         }
-        assert!(matches!(next(whole.as_bytes(), "p.example"), Some(Next::Simple { .. })));
+        assert!(matches!(classify(whole.as_bytes(), "p.example"), Some(Dispatch::FastPath { .. })));
     }
 }

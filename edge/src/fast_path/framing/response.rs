@@ -16,17 +16,17 @@ const HOP_BY_HOP: [Name; 4] =
     [Name::Connection, Name::KeepAlive, Name::ProxyConnection, Name::TransferEncoding];
 
 #[derive(Debug)]
-pub struct Answered {
+pub struct ResponseHead {
     /// Without what is only for us.
     pub head: Response,
     pub head_bytes: usize,
-    pub length: Length,
+    pub length: BodyLength,
     /// Whether the program says that it takes another request on this connection.
     pub stays_open: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Length {
+pub enum BodyLength {
     Bytes(u64),
     Chunked,
     UntilClose,
@@ -34,11 +34,11 @@ pub enum Length {
 
 /// The program does not speak HTTP/1, or says two things about the length of its answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Broken;
+pub struct Malformed;
 
-impl Answered {
+impl ResponseHead {
     /// `None`: the head is not complete.
-    pub fn parse(bytes: &[u8], method: &Method) -> Result<Option<Answered>, Broken> {
+    pub fn parse(bytes: &[u8], method: &Method) -> Result<Option<ResponseHead>, Malformed> {
         let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
         let mut parsed = httparse::Response::new(&mut []);
         let mut parser = ParserConfig::default();
@@ -47,25 +47,25 @@ impl Answered {
         let head_bytes = match parser.parse_response_with_uninit_headers(&mut parsed, bytes, &mut headers) {
             Ok(Status::Complete(head_bytes)) => head_bytes,
             Ok(Status::Partial) if bytes.len() <= HEAD_BYTES_MAX => return Ok(None),
-            Ok(Status::Partial) | Err(_) => return Err(Broken),
+            Ok(Status::Partial) | Err(_) => return Err(Malformed),
         };
-        let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(Broken)?;
+        let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(Malformed)?;
         let mut fields = Fields::parsed(parsed.headers, head_bytes);
         let length = length(&fields, status.as_u16(), method)?;
         let ends = options(&fields, Name::Connection)
             .any(|option| option.eq_ignore_ascii_case(b"close") || option.eq_ignore_ascii_case(b"upgrade"));
-        let stays_open = parsed.version == Some(1) && length != Length::UntilClose && !ends;
+        let stays_open = parsed.version == Some(1) && length != BodyLength::UntilClose && !ends;
         for name in HOP_BY_HOP {
             fields.remove(name);
         }
-        if length == Length::Chunked {
+        if length == BodyLength::Chunked {
             fields.remove(Name::ContentLength);
         }
         let mut head = Response::new(status, fields);
         if let Some(reason) = parsed.reason.filter(|reason| *reason != head.reason) {
             head.reason = reason.to_owned().into();
         }
-        Ok(Some(Answered { head, head_bytes, length, stays_open }))
+        Ok(Some(ResponseHead { head, head_bytes, length, stays_open }))
     }
 }
 
@@ -74,24 +74,24 @@ fn options(fields: &Fields, name: Name) -> impl Iterator<Item = &[u8]> {
     fields.all(name).flat_map(|value| value.split(|b| *b == b',')).map(<[u8]>::trim_ascii)
 }
 
-fn length(fields: &Fields, status: u16, method: &Method) -> Result<Length, Broken> {
+fn length(fields: &Fields, status: u16, method: &Method) -> Result<BodyLength, Malformed> {
     // Some programs say it twice, and mean it once.
     if !fields.all(Name::TransferEncoding).all(|coding| coding.eq_ignore_ascii_case(b"chunked")) {
-        return Err(Broken);
+        return Err(Malformed);
     }
     let mut told = None;
     for value in options(fields, Name::ContentLength) {
-        let bytes = fields::number(value).ok_or(Broken)?;
+        let bytes = fields::number(value).ok_or(Malformed)?;
         if told.replace(bytes).is_some_and(|before| before != bytes) {
-            return Err(Broken);
+            return Err(Malformed);
         }
     }
     Ok(match (status, told) {
-        _ if *method == Method::HEAD => Length::Bytes(0),
-        (100..200 | 204 | 304, _) => Length::Bytes(0),
-        _ if fields.has(Name::TransferEncoding) => Length::Chunked,
-        (_, Some(bytes)) => Length::Bytes(bytes),
-        (_, None) => Length::UntilClose,
+        _ if *method == Method::HEAD => BodyLength::Bytes(0),
+        (100..200 | 204 | 304, _) => BodyLength::Bytes(0),
+        _ if fields.has(Name::TransferEncoding) => BodyLength::Chunked,
+        (_, Some(bytes)) => BodyLength::Bytes(bytes),
+        (_, None) => BodyLength::UntilClose,
     })
 }
 
@@ -99,30 +99,37 @@ fn length(fields: &Fields, status: u16, method: &Method) -> Result<Length, Broke
 mod tests {
     use super::*;
 
-    fn parsed(head: &str) -> Result<Option<Answered>, Broken> {
-        Answered::parse(format!("{head}\r\nbody").as_bytes(), &Method::GET)
+    fn parsed(head: &str) -> Result<Option<ResponseHead>, Malformed> {
+        ResponseHead::parse(format!("{head}\r\nbody").as_bytes(), &Method::GET)
     }
 
     #[test]
     fn an_answers_length_is_what_its_head_says() {
         for (head, length, stays_open) in [
-            ("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n", Length::Bytes(4), true),
-            ("HTTP/1.1 200 OK\r\nContent-Length: 4, 4\r\nContent-Length: 4\r\n", Length::Bytes(4), true),
-            ("HTTP/1.1 200\r\nTransfer-Encoding: Chunked\r\nContent-Length: 4\r\n", Length::Chunked, true),
-            ("HTTP/1.1 200 OK\r\n", Length::UntilClose, false),
-            ("HTTP/1.0 200 OK\r\nContent-Length: 4\r\n", Length::Bytes(4), false),
-            ("HTTP/1.1 200 OK\r\nContent-Length: 4\r\nConnection: x, Close\r\n", Length::Bytes(4), false),
-            ("HTTP/1.1 204 No Content\r\n", Length::Bytes(0), true),
-            ("HTTP/1.1 304 Not Modified\r\nContent-Length: 4\r\n", Length::Bytes(0), true),
-            ("HTTP/1.1 103 Early Hints\r\n", Length::Bytes(0), true),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n", BodyLength::Bytes(4), true),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 4, 4\r\nContent-Length: 4\r\n", BodyLength::Bytes(4), true),
+            (
+                "HTTP/1.1 200\r\nTransfer-Encoding: Chunked\r\nContent-Length: 4\r\n",
+                BodyLength::Chunked,
+                true,
+            ),
+            ("HTTP/1.1 200 OK\r\n", BodyLength::UntilClose, false),
+            ("HTTP/1.0 200 OK\r\nContent-Length: 4\r\n", BodyLength::Bytes(4), false),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 4\r\nConnection: x, Close\r\n", BodyLength::Bytes(4), false),
+            ("HTTP/1.1 204 No Content\r\n", BodyLength::Bytes(0), true),
+            ("HTTP/1.1 304 Not Modified\r\nContent-Length: 4\r\n", BodyLength::Bytes(0), true),
+            ("HTTP/1.1 103 Early Hints\r\n", BodyLength::Bytes(0), true),
         ] {
             let response = parsed(head).unwrap().unwrap();
             assert_eq!((response.length, response.stays_open), (length, stays_open), "{head}");
             assert_eq!(response.head_bytes, head.len() + 2);
         }
-        let head = Answered::parse(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n", &Method::HEAD);
+        let head = ResponseHead::parse(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n", &Method::HEAD);
         let head = head.unwrap().unwrap();
-        assert_eq!((head.length, head.head.fields.text(Name::ContentLength)), (Length::Bytes(0), Some("4")));
+        assert_eq!(
+            (head.length, head.head.fields.text(Name::ContentLength)),
+            (BodyLength::Bytes(0), Some("4"))
+        );
     }
 
     #[test]
@@ -136,7 +143,7 @@ mod tests {
             "HTTP/1.1 099 Too Early\r\n",
             "SSH-2.0-x\r\n",
         ] {
-            assert_eq!(parsed(head).unwrap_err(), Broken, "{head}");
+            assert_eq!(parsed(head).unwrap_err(), Malformed, "{head}");
         }
     }
 
