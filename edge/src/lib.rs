@@ -11,6 +11,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
 mod fast_path;
+mod gateway;
 mod listener;
 mod local_reply;
 mod message;

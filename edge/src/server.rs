@@ -22,13 +22,14 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
 use crate::fast_path::Forwarder;
+use crate::gateway::Gateway;
 use crate::listener::accepted::{AcceptedConnection, Handlers, Tls};
 use crate::listener::connection_limiter::{ConnectionLimiter, Ticket};
 use crate::listener::head_timer::HeadTimer;
 use crate::listener::sockets;
+use crate::pingora_path::EdgeProxy;
 use crate::pingora_path::h2_budget::H2Budget;
 use crate::pingora_path::h2_unsent::UnsentResponses;
-use crate::pingora_path::{EdgeProxy, Gateway};
 use crate::policy::client_info::TrustedProxies;
 use crate::policy::cookie::CookieKey;
 use crate::policy::fair_share::FairShare;

@@ -18,9 +18,9 @@ use pingora::protocols::l4::stream::Stream as L4Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
+use crate::gateway::Gateway;
 use crate::listener::client_stream::{ClientStream, ReadLimit};
 use crate::message::Request;
-use crate::pingora_path::Gateway;
 use crate::policy::admission::unix_now;
 use crate::policy::client_info::Peer;
 use crate::policy::credentials::Presented;

@@ -10,8 +10,8 @@ use atoll_api::sandbox_token::Part;
 use atoll_mesh::dial::{self, DirectoryError};
 use tokio::time::timeout;
 
+use crate::gateway::Gateway;
 use crate::message::target::split_query;
-use crate::pingora_path::Gateway;
 use crate::policy::cookie::{self, Claim};
 use crate::policy::credentials::Presented;
 use crate::policy::fair_share::RequestPermit;

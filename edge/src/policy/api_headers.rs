@@ -2,8 +2,8 @@
 
 use http::Method;
 
+use crate::gateway::Gateway;
 use crate::message::fields::{Fields, Name};
-use crate::pingora_path::Gateway;
 use crate::policy::headers::{self, Audience, Forwarded};
 use crate::telemetry::request_info::RequestInfo;
 use crate::telemetry::span;

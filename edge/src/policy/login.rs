@@ -11,10 +11,10 @@ use atoll_api::tokens::SignedPreviewToken;
 use http::Method;
 use url::form_urlencoded::byte_serialize;
 
+use crate::gateway::Gateway;
 use crate::local_reply::LocalReply;
 use crate::message::Request;
 use crate::message::target::{split_query, take_query_parameter};
-use crate::pingora_path::Gateway;
 use crate::policy::cookie::{self, Claim};
 use crate::policy::credentials::{Presented, QUERY_KEY};
 use crate::policy::initiator::is_opened_by_a_person;

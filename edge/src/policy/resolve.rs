@@ -13,12 +13,12 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 use tracing::Instrument;
 
+use crate::gateway::Gateway;
 use crate::local_reply::{self, LocalReply};
 use crate::message::Request;
 use crate::message::fields::{Fields, Name};
 use crate::message::target;
 use crate::message::validation::{self, parse_host};
-use crate::pingora_path::Gateway;
 use crate::policy::admission::unix_now;
 use crate::policy::cookie;
 use crate::policy::cors::{self, Cors};

@@ -5,10 +5,10 @@ use std::time::Instant;
 use atoll_api::ids::{RequestId, SandboxId};
 use tracing::Span;
 
+use crate::gateway::Gateway;
 use crate::message::Request;
 use crate::message::fields::Name;
 use crate::message::validation::Host;
-use crate::pingora_path::Gateway;
 use crate::policy::client_info::ClientInfo;
 use crate::telemetry::access_log;
 use crate::telemetry::metrics::Endpoint;

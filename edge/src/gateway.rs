@@ -1,0 +1,67 @@
+//! The configuration and services that every request needs, on either path. Most methods of [`Gateway`] are in `policy`.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use atoll_api::preview_host::{PreviewHost, PreviewHostError};
+use atoll_mesh::dial::{Dial, Directory};
+
+use crate::local_reply::{self, Format, LocalReply};
+use crate::message::Request;
+use crate::message::target::{self, ToolboxPath};
+use crate::policy::client_info::TrustedProxies;
+use crate::policy::cors;
+use crate::policy::fair_share::FairShare;
+use crate::policy::keys::EdgeKeys;
+use crate::refusal::Refusal;
+use crate::telemetry::access_log::AccessLog;
+use crate::telemetry::audit::Ledger;
+use crate::telemetry::metrics::Traffic;
+use crate::telemetry::request_info::RequestInfo;
+use crate::telemetry::span::Traces;
+
+/// What every request needs. Shared by the edge's threads.
+#[derive(Clone)]
+pub struct Gateway {
+    /// Whether these are for connections that have found no place, and refuse every request.
+    pub rejects_all: bool,
+    pub preview_domain: String,
+    /// Whether people see a page of ours before a preview.
+    pub preview_warning: bool,
+    /// Whether a signed link also opens its port to other protocols than HTTP.
+    pub preview_tcp: bool,
+    /// Where browsers are sent that come to a private preview without a credential. `None`: they are refused.
+    pub login_page: Option<String>,
+    pub trusted_proxies: TrustedProxies,
+    pub api_socket: PathBuf,
+    pub keys: EdgeKeys,
+    pub directory: Arc<dyn Directory>,
+    pub dial: Arc<dyn Dial>,
+    pub fair_share: Arc<FairShare>,
+    pub traffic: Traffic,
+    pub traces: Arc<dyn Traces>,
+    pub ledger: Arc<dyn Ledger>,
+    pub access_log: Option<Arc<dyn AccessLog>>,
+}
+
+impl Gateway {
+    /// A refusal as JSON or as a page, whichever the client expects.
+    pub(crate) fn refusal(&self, request: &Request, info: &RequestInfo, refusal: &Refusal) -> LocalReply {
+        // Toolbox clients expect JSON, whatever they say they accept.
+        let toolbox = target::split_toolbox(&request.target).map(|toolbox| toolbox.path);
+        let format = if toolbox.is_some() { Format::Json } else { Format::wanted_by(&request.fields) };
+        let refusal = &if toolbox == Some(ToolboxPath::V2) { refusal.for_v2() } else { refusal.clone() };
+        let (path, _) = target::split_query(&request.target);
+        let path = String::from_utf8_lossy(&path[..path.len().min(1024)]).into_owned();
+        let mut reply = local_reply::refusal(refusal, &path, format, time::OffsetDateTime::now_utc());
+        // Pages of other origins may read successful responses, so they may read errors, too.
+        let is_preview = info.host.as_ref().is_some_and(|host| {
+            PreviewHost::parse(&host.name, &self.preview_domain) != Err(PreviewHostError::NotPreview)
+        });
+        if !is_preview {
+            reply.headers.extend(cors::OPEN.map(|(name, value)| (name, value.to_owned())));
+        }
+        tracing::debug!(request_id = %info.request_id, status = reply.status, %refusal, "refused");
+        reply
+    }
+}
