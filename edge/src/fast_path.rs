@@ -1,5 +1,8 @@
-//! Forwards simple requests, which most are: to a preview or the API, by HTTP/1.1, with no body or one that has come with the head. The same rules
-//! as for Pingora's callbacks in `proxy` apply; what it saves is time, and memory. Requests that may be sent twice use connections that are kept open.
+//! Forwards common HTTP/1.1 requests without Pingora, which saves CPU time and memory.
+//!
+//! A request is eligible if it is for a preview or the API and its body, if any, arrived together with its
+//! head. The fast path applies the same `policy` as `pingora_path`. Requests that are safe to retry use
+//! pooled upstream connections.
 
 use std::pin::Pin;
 use std::sync::Arc;

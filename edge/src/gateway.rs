@@ -1,4 +1,5 @@
-//! The configuration and services that every request needs, on either path. Most methods of [`Gateway`] are in `policy`.
+//! The configuration and services that every request needs, on either path. Most methods of [`Gateway`] are
+//! in `policy`.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,12 +1,15 @@
-//! The HTTP door: takes requests with Pingora and connects to sandboxes by `Dial`. The only crate that uses Pingora.
+//! The HTTP reverse proxy in front of a node's API and of all sandboxes. This is the only crate that uses
+//! Pingora.
 //!
-//! A request (`message`, `fields`) is checked (`head`), routed by host and path (`route`, `target`), authorized (`admission`, with
-//! `credentials` and `cookie`), connected (`resolve`) and forwarded with the headers that its receiver may see
-//! (`headers`, `cors`, `destination`). `reply` turns refusals into responses and is the only file that maps them to status codes.
-//! `server` listens, `places` limits connections and `budget` the requests of HTTP/2, `accepted` finds the protocol, and `connection` takes requests: `forward` carries out the simple ones, and Pingora the others, by calling `proxy`.
-//! `tcp` carries what is no HTTP.
-//! `info` is what a request leaves behind in the log, the counters and an operator's collector (`span`); `ledger` notes who changes what,
-//! and `access_log` every request.
+//! `server` runs the worker threads, and `listener` accepts connections and terminates TLS. A request then
+//! takes one of two paths:
+//!
+//! - `fast_path` forwards common HTTP/1.1 requests for previews and the API without Pingora.
+//! - `pingora_path` serves all other requests: HTTP/2, the toolbox, streamed uploads and unusual headers.
+//!
+//! Both paths represent a request with the types in `message`, call `policy` to route, authorize and rewrite
+//! it, and report it to `telemetry`. A request that is not forwarded ends in a `refusal`, which `local_reply`
+//! maps to a status code. `tcp_proxy` forwards TLS connections that do not carry HTTP.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 

@@ -1,4 +1,5 @@
-//! Turns a refusal into a response, with a JSON body or a page. The only file that maps refusals to status codes.
+//! Responses that the edge generates itself, as JSON or HTML. This is the only file that maps refusals to
+//! status codes.
 
 use atoll_api::ids::RequestId;
 use http::StatusCode;

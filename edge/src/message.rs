@@ -1,4 +1,5 @@
-//! The heads of requests and answers as the rules read and change them, whoever has parsed them. `proxy::heads` translates Pingora's.
+//! The request and response heads that `policy` works on, independent of the parser. `pingora_path::convert`
+//! converts from and to the types of Pingora.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Pingora's callbacks, which handle one request from its head to the last byte. `forward` does the same for simple requests without Pingora.
+//! Pingora's proxy callbacks. They serve HTTP/2 and every HTTP/1 request that `fast_path` does not take.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Routing, authorization and header rewriting. The fast path and the Pingora path both call this code, so they treat a request alike.
+//! Routing, authorization and header rewriting. The fast path and the Pingora path both call this code, so
+//! they treat a request alike.
 
 pub mod admission;
 pub mod api_headers;

@@ -1,4 +1,4 @@
-//! Why the edge does not forward a request. One enum for the whole door; only `reply` maps it to status codes.
+//! The reasons why the edge does not forward a request. Only `local_reply` maps them to status codes.
 
 use atoll_api::access::Denied;
 use atoll_mesh::dial::{DialError, DirectoryError};

@@ -1,7 +1,9 @@
-//! The edge's threads. Each has its own runtime, listeners and proxy, and serves the connections that it accepts.
+//! Starts and stops the edge. Each worker thread has its own runtime, listeners and proxies, and serves the
+//! connections that it accepts.
 //!
-//!   accept ──place──▶ TLS handshake ──▶ requests … ──▶ closed
-//!      └─ stop: take what the kernel has queued, close the listeners, let requests finish, cut the rest at the deadline
+//! A connection waits for a permit, completes the TLS handshake and then serves requests. On shutdown, a
+//! worker accepts the connections that the kernel has already queued, closes its listeners and drains
+//! requests until the deadline.
 
 use std::io;
 use std::net::SocketAddr;
@@ -107,7 +109,7 @@ pub struct EdgeLimits {
     pub idle_timeout: Duration,
     /// Maximum concurrent requests on one HTTP/2 connection.
     pub h2_streams_max: u32,
-    /// What the requests of all HTTP/2 connections may hold: see `budget`.
+    /// What the requests of all HTTP/2 connections may hold: see `pingora_path::h2_budget`.
     pub h2_request_bytes_max: usize,
     /// An HTTP/2 connection without a request is closed after this.
     pub h2_idle_timeout: Duration,

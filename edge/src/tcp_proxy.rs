@@ -1,6 +1,8 @@
-//! Carries any protocol to a port of a sandbox, for clients that speak TLS and name `tcp-{port}-{signed token}.{preview domain}` as their server.
+//! Proxies TCP to a sandbox port for TLS clients whose server name (SNI) is `tcp-{port}-{signed
+//! token}.{preview domain}`.
 //!
-//! Only a signed link opens it. Whoever makes a sandbox public means its pages, and not a database that trusts all who come from `localhost`.
+//! A signed link is always required. Making a sandbox public exposes its web pages, but must not expose a
+//! database that trusts connections from `localhost`.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! A client's HTTP/1 connection, request by request: the simple ones are forwarded here, Pingora serves the others.
+//! The request loop of an HTTP/1 client connection. It dispatches each request to the fast path or to
+//! Pingora.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

@@ -1,4 +1,5 @@
-//! Sends a simple request to its program or to the API, and waits for the head of the answer.
+//! Sends a request upstream and reads the response head. Retries on a new connection if a pooled connection
+//! turns out to be closed.
 
 use std::future::pending;
 use std::pin::{Pin, pin};

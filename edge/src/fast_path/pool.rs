@@ -1,4 +1,4 @@
-//! Connections to programs in sandboxes, and to the API, that wait for their next request, as nginx keeps them to its upstreams. Each thread has its own.
+//! A per-thread pool of idle keep-alive connections to sandbox ports and to the API.
 
 use std::collections::HashMap;
 use std::future::poll_fn;

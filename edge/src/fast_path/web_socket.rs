@@ -1,4 +1,5 @@
-//! Carries a WebSocket that a program has accepted. Pages keep theirs open for hours, so one that is silent holds no buffer.
+//! Tunnels a WebSocket after the upstream has accepted the upgrade. Browsers keep WebSockets open for hours,
+//! so an idle tunnel holds no buffer.
 
 use atoll_mesh::relay::relay_until_one_ends;
 

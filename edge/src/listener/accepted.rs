@@ -1,4 +1,5 @@
-//! A connection from its first byte on: the handshake of TLS, and who serves what is spoken after it.
+//! Handles an accepted connection: completes the TLS handshake, then hands the connection to HTTP/1, HTTP/2
+//! or the TCP proxy.
 
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;

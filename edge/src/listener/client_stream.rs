@@ -1,5 +1,6 @@
-//! A client's HTTP/1 connection, from which we and Pingora take turns in reading requests. Pingora gets no byte of a request that is not its own,
-//! so whatever a client sends early stays here. One of HTTP/2 is Pingora's alone, and only watched.
+//! A buffered client connection from which the fast path and Pingora take turns reading HTTP/1 requests. A
+//! read limit keeps Pingora from consuming pipelined bytes that belong to the next request. For HTTP/2 the
+//! stream only reports whether writes are blocked.
 
 use std::future::poll_fn;
 use std::io;

@@ -1,5 +1,5 @@
-//! Who gets one of the limited connections. When all are taken a newcomer queues for a short time, and those that have been idle longest
-//! are closed for it. If none is idle it is turned away, with an answer.
+//! Limits the number of open client connections. At the limit, a new connection queues briefly while the
+//! longest-idle connections are closed. If no connection is idle, the new connection is rejected with 503.
 
 use std::collections::HashMap;
 use std::pin::pin;

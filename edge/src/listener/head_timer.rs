@@ -1,6 +1,6 @@
-//! Limits how long a client may hold a connection without sending a request. Pingora's timeout restarts with every byte
-//! and does not run between the requests of a kept-alive connection, so a slow or idle client could occupy one of the
-//! limited connections indefinitely.
+//! Limits how long a client may hold a connection without sending a complete request head. Pingora's timeout
+//! restarts with every byte and does not run between keep-alive requests, so a slow or idle client could
+//! otherwise hold a connection permit indefinitely.
 
 use std::future::poll_fn;
 use std::pin::pin;

@@ -1,4 +1,4 @@
-//! Listening sockets: one per thread on the same port, and a clear error if another process uses the port.
+//! Binds one `SO_REUSEPORT` listener per worker thread, and fails if another process uses the port.
 
 use std::net::{SocketAddr, TcpListener};
 

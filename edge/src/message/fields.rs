@@ -1,7 +1,8 @@
-//! The header fields of a request or an answer, in the order and spelling in which they came.
+//! The header fields of a request or response, in their original order and case.
 //!
-//! The rules ask some thirty times for each request, mostly for fields that it lacks. Here that costs the test of one bit, and all fields share
-//! one buffer. Hash maps with an allocation for each name and value took a fifth of the time that a small preview spends outside the kernel.
+//! The policy looks up about thirty fields per request, and most are absent. Here a miss costs one bit test,
+//! and all fields share one buffer. Hash maps with an allocation per name and value took a fifth of the
+//! user-space time of a small preview request.
 
 mod name;
 

@@ -1,5 +1,5 @@
-//! The request target, handled as bytes, because it must reach the sandbox exactly as it was sent, apart from what is
-//! removed here.
+//! Parses and edits the request target as bytes. Apart from the parameters removed here, the target must
+//! reach the sandbox exactly as the client sent it.
 
 use std::borrow::Cow;
 

@@ -1,5 +1,5 @@
-//! Ensures that every server behind us reads a request as we do. Pure checks of the request head: whatever two parsers
-//! could read differently is refused, not repaired.
+//! Validates a request head to prevent request smuggling. A head that two parsers could interpret differently
+//! is rejected, not repaired.
 
 use http::{Method, Version};
 

@@ -1,4 +1,4 @@
-//! What the requests that Pingora serves know of their connection.
+//! Per-connection state that the Pingora callbacks can reach from a request.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Translates between Pingora's heads and those that the rules work on.
+//! Converts between Pingora's header types and those in `message`.
 
 use bytes::Bytes;
 use pingora::http::{HeaderNameVariant, RequestHeader, ResponseHeader};

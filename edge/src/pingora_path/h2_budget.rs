@@ -1,8 +1,9 @@
-//! Bounds what the requests of HTTP/2 hold together. One connection carries hundreds, a few bytes unpack to a large head, and a client that takes no
-//! answers keeps them all.
+//! Bounds the total memory held by HTTP/2 requests. One connection carries hundreds of streams, HPACK expands
+//! a few bytes to a large head, and a client that reads no responses keeps all of them in memory.
 //!
-//! A connection's first request is free, as with HTTP/1, and its next few may use the whole budget. More than that get half of it at most, and
-//! as in `fair_share` no connection more than is still free.
+//! A connection's first request is free, as with HTTP/1, and its next few may use the whole budget. Further
+//! requests share half of the budget, and, as in `policy::fair_share`, no connection gets more than is still
+//! free.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,5 @@
-//! Answers of HTTP/2 that are whole, and may still lie in their connection's buffers. They keep their part of the `budget` until it takes them.
+//! Tracks HTTP/2 responses that are complete but may still be in the connection's send buffers. They keep
+//! their `h2_budget` reservation until they have been written.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;

@@ -1,4 +1,5 @@
-//! Admission: checks a client's credentials against what the directory knows of the sandbox.
+//! Authenticates and authorizes a request by checking its credentials against the directory's record of the
+//! sandbox.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,4 @@
-//! What is changed of a request on its way to this node's API, and of the answer on its way back.
+//! Rewrites the headers of requests to this node's API and of its responses.
 
 use http::Method;
 

@@ -1,4 +1,5 @@
-//! How a request reached us: as the connection says, or as a proxy in front of us does, if the configuration trusts it.
+//! Determines the client's address, scheme and requested host, from the connection or from the
+//! `X-Forwarded-*` headers of a trusted proxy.
 
 use std::net::IpAddr;
 

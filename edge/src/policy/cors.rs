@@ -1,5 +1,5 @@
-//! Which pages of other origins may use what is behind the edge. Browsers ask before (a preflight, always without credentials) and read
-//! the answer's headers after.
+//! CORS for previews and the toolbox: replies to preflight requests, which carry no credentials, and adds the
+//! response headers.
 
 use http::{Method, StatusCode};
 

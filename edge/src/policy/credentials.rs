@@ -1,4 +1,4 @@
-//! The credentials in a request, in the order in which they are tried.
+//! Extracts the credentials from a request, in the order in which they are tried.
 
 use atoll_api::file_link::FileLink;
 use atoll_api::ids::OrganizationId;

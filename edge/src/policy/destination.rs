@@ -1,4 +1,4 @@
-//! Where in a sandbox a request goes that was admitted, and what is changed on the way there and back.
+//! The sandbox port that an authorized request goes to, and the header rewriting in both directions.
 
 use atoll_api::access::{AuthorizedSandbox, Target};
 use atoll_mesh::dial::IdleTimer;

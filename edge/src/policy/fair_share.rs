@@ -1,5 +1,6 @@
-//! Keeps one sandbox, or one organization, from taking all requests that a node can have in progress. Each may have a multiple of what is
-//! still free, like the ports of a switch with a shared buffer (dynamic thresholds): much while it is alone, and never the last of it.
+//! Keeps one sandbox or organization from using all of a node's concurrent requests. Each may use a multiple
+//! of the capacity that is still free, like the dynamic thresholds of a shared-buffer switch. A single tenant
+//! can therefore use most of the capacity, but never all of it.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -1,5 +1,6 @@
-//! Decides which headers are forwarded to whom. User code is hostile: it gets no credentials of ours, and no forwarding
-//! headers that neither we nor a trusted proxy wrote. Everything else is the program's own, as if we were not there.
+//! Decides which request headers each kind of upstream receives. User code is untrusted: it receives no Atoll
+//! credentials, and only those forwarding headers that the edge or a trusted proxy wrote. All other headers
+//! pass through unchanged.
 
 use atoll_api::ids::RequestId;
 

@@ -1,5 +1,6 @@
-//! For which page a browser has sent a request. All previews below one domain are one site to it, so it adds a visitor's cookies to what the page of any
-//! sandbox asks of any other, whatever `SameSite` says.
+//! Determines which page made a browser send a request. All previews below one domain are the same site to a
+//! browser, so `SameSite` does not keep one sandbox's page from sending the user's cookies to another
+//! sandbox.
 
 use atoll_api::preview_host::{PreviewHost, PreviewHostError, PreviewSubject};
 

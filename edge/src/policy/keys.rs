@@ -1,4 +1,4 @@
-//! What the edge signs and verifies with, which may be replaced while it serves.
+//! The keys that sign and verify cookies and links. They can be rotated while the edge is running.
 
 use std::sync::Arc;
 

@@ -1,9 +1,11 @@
-//! Lets people who open a private preview log in.
+//! The browser login flow for private previews.
 //!
 //! ```text
 //! preview ──307──▶ dashboard: login, signed token ──▶ preview/.atoll/login?token ──303, cookie──▶ preview
 //! ```
-//! Anybody can send somebody on this way, to a path of their choice. So the token is in no address that a page has.
+//!
+//! An attacker can start this flow for a user with any return path, so the token never appears in the URL of
+//! a page that the sandbox serves.
 
 use atoll_api::access::{Target, is_ours};
 use atoll_api::preview_host::{PreviewHost, PreviewSubject};

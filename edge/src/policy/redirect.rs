@@ -1,4 +1,4 @@
-//! Where a redirect leads that a program in a sandbox has answered with, as its client must be told.
+//! Rewrites the `Location` header of a sandbox's redirect to a URL that the client can reach.
 
 use url::{Position, Url};
 

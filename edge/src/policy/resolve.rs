@@ -1,4 +1,4 @@
-//! Finds out what a request is for and whether it may: the API, or a place in a sandbox. Connecting to it comes after that.
+//! Resolves a request to the API, an authorized sandbox port or a local reply, and connects to the upstream.
 
 use std::borrow::Cow;
 use std::time::Duration;

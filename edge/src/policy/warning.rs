@@ -1,5 +1,5 @@
-//! A page before a preview that says whose words come next: if the operator wants one, and always where a preview has the dashboard's address.
-//! Only for people who open a page in a browser, once a day.
+//! The warning page about untrusted content that browsers see once a day before a preview. It is shown if the
+//! operator enables it, and always for previews that share the dashboard's origin.
 
 use http::Method;
 use http::header::{LOCATION, SET_COOKIE};

@@ -1,5 +1,5 @@
-//! A line for each request, for operators who want to see them all. It has nothing that may open something, and nothing of what users ask of
-//! their own programs: no query, no token in a path, and of a preview neither host nor path.
+//! The access log, with one record per request. Records omit credentials and users' application data: the
+//! query, tokens in the path, and the host and path of previews.
 
 use std::fmt;
 

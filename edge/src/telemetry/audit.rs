@@ -1,4 +1,4 @@
-//! Keeps account of who changes something in a sandbox through its toolbox.
+//! Reports toolbox calls that may modify a sandbox to the audit log.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Counts what the edge answers, for operators.
+//! Prometheus metrics for request counts and durations.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

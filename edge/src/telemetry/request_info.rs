@@ -1,4 +1,5 @@
-//! One request, whoever forwards it: how it reached us, and what the log, the operator's collector and the counters are told of it.
+//! Per-request data that both paths collect, and report to the metrics, the trace and the logs when the
+//! request ends.
 
 use std::time::Instant;
 

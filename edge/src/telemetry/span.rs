@@ -1,5 +1,5 @@
-//! The span of a request, by OpenTelemetry's conventions for HTTP servers. Paths, hosts and addresses are left out: a path or host may contain a
-//! token, and what users ask of their own programs is theirs.
+//! The trace span of a request, following OpenTelemetry's conventions for HTTP servers. Paths, hosts and
+//! addresses are omitted because they may contain tokens or users' application data.
 
 use std::fmt;
 

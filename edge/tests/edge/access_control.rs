@@ -1,4 +1,5 @@
-//! Who gets in by which door, and what is seen behind it.
+//! Authentication and authorization for previews and the toolbox, and the headers that upstreams and clients
+//! see.
 
 use std::sync::atomic::Ordering;
 

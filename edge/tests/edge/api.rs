@@ -1,4 +1,4 @@
-//! Everything that is for no sandbox goes to this node's API.
+//! Requests that are not for a sandbox go to this node's API.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! A node that has all the connections that it takes.
+//! Behaviour at the connection limit.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Starting and stopping.
+//! Startup errors and graceful shutdown.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

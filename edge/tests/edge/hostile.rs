@@ -1,4 +1,4 @@
-//! Requests that no honest client sends: each is answered, none is passed on, and the edge goes on.
+//! Malformed, ambiguous and slow requests are rejected, and the edge keeps serving other clients.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The edge as its clients meet it: real sockets in front, programs and an API behind, a fake directory and dialer.
+//! Integration tests of the edge: real sockets, in-process upstream servers, and a fake directory and dialer.
 
 mod access_control;
 mod api;

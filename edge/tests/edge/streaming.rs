@@ -1,4 +1,4 @@
-//! Bytes pass as they come, both ways, and memory does not grow with them.
+//! Streaming in both directions, backpressure and WebSockets.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Other protocols than HTTP, by TLS and the name of the server.
+//! TCP proxying, selected by the TLS server name.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;

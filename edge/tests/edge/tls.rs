@@ -1,4 +1,4 @@
-//! HTTPS: both HTTP versions, and the scheme that is told to who is behind.
+//! HTTP/1.1 and HTTP/2 over TLS, and the limits on HTTP/2.
 
 use std::sync::Arc;
 use std::time::Duration;

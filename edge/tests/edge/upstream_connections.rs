@@ -1,4 +1,4 @@
-//! Connections to programs are kept open between requests, and nobody notices but by the speed.
+//! Reuse, retry and closing of upstream connections.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! A small world: one edge, sandboxes whose programs run in this process, an API on a Unix socket.
+//! The test harness: one edge, in-process servers that stand in for sandboxes, and an API on a Unix socket.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! Turns the body of a program's answer, as it comes in, into what the client gets: the same bytes, framed by us. What a program writes between its
-//! chunks never reaches the client, who could read it as another answer.
+//! Decodes an upstream response body incrementally and frames it again for the client. The upstream's chunk
+//! extensions and trailers are dropped, so they cannot be used for response splitting.
 
 use bytes::{Buf, BytesMut};
 use httparse::{EMPTY_HEADER, Status};

@@ -1,5 +1,5 @@
-//! The head of an HTTP/1 client's next request, read only as far as needed to know who serves it and where it ends. Whatever is unusual is
-//! Pingora's, which then keeps the connection.
+//! Parses a request head far enough to decide which path serves the request and where the request ends. If
+//! the end is not certain, Pingora takes over the connection.
 
 use std::mem::MaybeUninit;
 

@@ -1,4 +1,4 @@
-//! The head of a program's answer, and where its body ends.
+//! Parses an upstream response head and determines the length of its body.
 
 use std::mem::MaybeUninit;
 
