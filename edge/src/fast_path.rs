@@ -26,7 +26,7 @@ use crate::telemetry::request_info::{Outcome, RequestInfo};
 
 pub mod connection;
 mod exchange;
-mod framing;
+pub mod framing;
 mod pool;
 mod web_socket;
 

@@ -20,8 +20,9 @@ use pingora::protocols::l4::stream::Stream as L4Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
+use crate::fast_path::framing::ReadLimit;
 use crate::gateway::Gateway;
-use crate::listener::client_stream::{ClientStream, ReadLimit};
+use crate::listener::client_stream::ClientStream;
 use crate::message::Request;
 use crate::policy::admission::unix_now;
 use crate::policy::client_info::Peer;

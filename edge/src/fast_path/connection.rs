@@ -15,11 +15,11 @@ use tokio::sync::watch;
 use tokio::task::unconstrained;
 use tokio::time::sleep;
 
-use crate::fast_path::framing::request::{Dispatch, HEAD_BYTES_MAX, classify};
+use crate::fast_path::framing::request::Dispatch;
+use crate::fast_path::framing::{HeadScanner, ReadLimit};
 use crate::fast_path::{Forwarder, InFlight};
-use crate::listener::client_stream::{ClientStream, ReadLimit};
+use crate::listener::client_stream::ClientStream;
 use crate::listener::head_timer::HeadTimer;
-use crate::message::validation::may_be_whole;
 use crate::pingora_path::EdgeProxy;
 use crate::policy::client_info::Peer;
 
@@ -99,21 +99,11 @@ impl Connection {
         mut last_call: Pin<&mut impl Future<Output = ()>>,
     ) -> Option<Dispatch> {
         client.rest();
-        let mut seen = 0;
+        let (gateway, mut scanner) = (&self.forwarder.gateway, HeadScanner::default());
         loop {
-            // Some clients end their last request with an empty line too many.
-            let blank = client.unread().iter().take_while(|b| matches!(b, b'\r' | b'\n')).count();
-            if blank > 0 {
-                client.skip(blank);
-            }
-            let unread = client.unread();
-            if !unread.is_empty()
-                && (unread.len() >= HEAD_BYTES_MAX || may_be_whole(unread, seen))
-                && let Some(request) = classify(unread, &self.forwarder.gateway.preview_domain)
-            {
+            if let Some(request) = scanner.request(client.unread_mut(), &gateway.preview_domain) {
                 return Some(request);
             }
-            seen = unread.len();
             tokio::select! {
                 biased;
                 filled = client.fill() => match filled {

@@ -10,13 +10,13 @@ use bytes::Buf;
 use http::Method;
 use tokio::time::{Instant, Sleep};
 
-use super::framing::response::{HEAD_BYTES_MAX, Malformed, ResponseHead};
+use super::framing::HeadScanner;
+use super::framing::response::{Malformed, ResponseHead};
 use super::pool::{PoolKey, Upstream};
 use super::{Failure, Forwarder, InFlight};
 use crate::listener::client_stream::ClientStream;
 use crate::message::Request;
 use crate::message::fields::Name;
-use crate::message::validation::may_be_whole;
 use crate::policy::destination::Destination;
 use crate::refusal::Refusal;
 
@@ -146,17 +146,11 @@ async fn read_response_head(
         _ = upstream.send(wire) => {}
         () = client.gone() => return Err(NoResponse::ClientGone),
     }
-    let (mut has_spoken, mut seen) = (false, 0);
+    let (mut has_spoken, mut scanner) = (false, HeadScanner::default());
     loop {
-        let blank = upstream.read.iter().take_while(|b| matches!(b, b'\r' | b'\n')).count();
-        upstream.read.advance(blank);
-        let read = &upstream.read;
-        if (read.len() > HEAD_BYTES_MAX || (!read.is_empty() && may_be_whole(read, seen)))
-            && let Some(response) =
-                ResponseHead::parse(read, &request.method).map_err(|Malformed| NoResponse::Malformed)?
-        {
+        let scanned = scanner.response(&mut upstream.read, &request.method);
+        if let Some(response) = scanned.map_err(|Malformed| NoResponse::Malformed)? {
             upstream.read.advance(response.head_bytes);
-            seen = 0;
             match response.head.status.as_u16() {
                 101 if request.opens_web_socket() => return Ok((upstream, response)),
                 101 => return Err(NoResponse::Malformed),
@@ -171,7 +165,6 @@ async fn read_response_head(
             }
             continue;
         }
-        seen = upstream.read.len();
         let filled = tokio::select! {
             biased;
             filled = upstream.fill() => filled,

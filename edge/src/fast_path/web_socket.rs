@@ -5,7 +5,8 @@ use atoll_mesh::relay::relay_until_one_ends;
 
 use super::pool::Upstream;
 use super::{Failure, Sent};
-use crate::listener::client_stream::{ClientStream, ReadLimit};
+use crate::fast_path::framing::ReadLimit;
+use crate::listener::client_stream::ClientStream;
 use crate::message::Response;
 use crate::message::fields::Name;
 

@@ -19,6 +19,7 @@ use pingora::protocols::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 
+use crate::fast_path::framing::ReadLimit;
 use crate::listener::head_timer::HeadTimer;
 use crate::local_reply::ENDLESS_HEAD;
 use crate::message::validation;
@@ -44,14 +45,6 @@ pub struct ClientStream {
     written_bytes: usize,
 }
 
-/// How much a reader of the [`ClientStream`] gets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReadLimit {
-    Bytes(u64),
-    /// Whatever comes, to the end of the connection.
-    Unlimited,
-}
-
 impl ClientStream {
     pub fn new(stream: Stream) -> ClientStream {
         ClientStream {
@@ -70,6 +63,10 @@ impl ClientStream {
 
     pub fn unread(&self) -> &[u8] {
         &self.unread
+    }
+
+    pub fn unread_mut(&mut self) -> &mut BytesMut {
+        &mut self.unread
     }
 
     /// Leaves behind what was understood.

@@ -6,7 +6,7 @@ use std::mem::MaybeUninit;
 use http::{Method, Version};
 use httparse::Status;
 
-use crate::listener::client_stream::ReadLimit;
+use crate::fast_path::framing::ReadLimit;
 use crate::message::Request;
 use crate::message::fields::{self, Fields, Name};
 use crate::message::target::split_toolbox;
