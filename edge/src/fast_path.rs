@@ -14,7 +14,7 @@ use tokio::time::Sleep;
 use crate::fast_path::framing::body::BodyReframer;
 use crate::fast_path::framing::response::{BodyLength, Malformed, ResponseHead};
 use crate::fast_path::pool::{Pool, Upstream};
-use crate::gateway::Gateway;
+use crate::gateway::{Gateway, ProxyPath};
 use crate::listener::client_stream::ClientStream;
 use crate::local_reply::LocalReply;
 use crate::message::fields::Name;
@@ -86,6 +86,7 @@ impl Forwarder {
 
     /// Serves one request. Returns whether the client's connection can serve another one.
     pub async fn serve(&self, in_flight: &mut InFlight<'_>, client_info: ClientInfo) -> bool {
+        self.gateway.traffic.count_start(ProxyPath::Fast);
         in_flight.info.begin(&self.gateway, &in_flight.request, client_info);
         let (is_whole, error) = match self.exchange(in_flight).await {
             Ok(()) => (true, None),

@@ -21,11 +21,21 @@ use crate::telemetry::metrics::Traffic;
 use crate::telemetry::request_info::RequestInfo;
 use crate::telemetry::span::Traces;
 
+/// One of the edge's two proxy implementations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProxyPath {
+    /// The edge's own HTTP/1.1 proxy for common requests.
+    Fast,
+    /// Pingora, which can serve every request.
+    Pingora,
+}
+
 /// What every request needs. Shared by the edge's threads.
 #[derive(Clone)]
 pub struct Gateway {
     /// Whether these are for connections that have found no place, and refuse every request.
     pub rejects_all: bool,
+    pub preferred_path: ProxyPath,
     pub preview_domain: String,
     /// Whether people see a page of ours before a preview.
     pub preview_warning: bool,

@@ -25,6 +25,7 @@ mod server;
 mod tcp_proxy;
 mod telemetry;
 
+pub use gateway::ProxyPath;
 pub use policy::client_info::TrustedProxies;
 pub use policy::cookie::CookieKey;
 pub use policy::keys::EdgeKeys;

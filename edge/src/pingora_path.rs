@@ -13,7 +13,7 @@ use pingora::upstreams::peer::HttpPeer;
 use pingora::{Error, ErrorSource, ErrorType};
 use tokio::time::timeout;
 
-use crate::gateway::Gateway;
+use crate::gateway::{Gateway, ProxyPath};
 use crate::local_reply::LocalReply;
 use crate::message::Request;
 use crate::message::fields::Name;
@@ -178,6 +178,7 @@ impl ProxyHttp for EdgeProxy {
         ctx.request = convert::request(downstream.req_header());
         let client_info =
             Peer::new(peer, transport, &self.gateway.trusted_proxies).client_info(&ctx.request.fields);
+        self.gateway.traffic.count_start(ProxyPath::Pingora);
         ctx.info.begin(&self.gateway, &ctx.request, client_info);
         // A client that sends its next request early must not lose the response to this one.
         downstream.set_pipelining_enabled(true);

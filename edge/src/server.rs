@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
 use crate::fast_path::Forwarder;
-use crate::gateway::Gateway;
+use crate::gateway::{Gateway, ProxyPath};
 use crate::listener::accepted::{AcceptedConnection, Handlers, Tls};
 use crate::listener::connection_limiter::{ConnectionLimiter, Ticket};
 use crate::listener::head_timer::HeadTimer;
@@ -113,6 +113,9 @@ pub struct EdgeLimits {
     pub h2_request_bytes_max: usize,
     /// An HTTP/2 connection without a request is closed after this.
     pub h2_idle_timeout: Duration,
+    /// The path for HTTP/1 requests that the fast path can serve. [`ProxyPath::Pingora`] turns the fast path
+    /// off, so that Pingora frames and forwards every request.
+    pub preferred_path: ProxyPath,
 }
 
 impl Default for EdgeLimits {
@@ -128,6 +131,7 @@ impl Default for EdgeLimits {
             h2_streams_max: 256,
             h2_request_bytes_max: 1024 * 1024 * 1024,
             h2_idle_timeout: Duration::from_secs(120),
+            preferred_path: ProxyPath::Fast,
         }
     }
 }
@@ -216,6 +220,7 @@ impl Edge {
         let keys = EdgeKeys::new(cookie_key, signing_secret);
         let gateway = Arc::new(Gateway {
             rejects_all: false,
+            preferred_path: limits.preferred_path,
             preview_domain,
             preview_warning,
             preview_tcp,

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use crate::fast_path::framing::request::Dispatch;
 use crate::fast_path::framing::{HeadScanner, ReadLimit};
 use crate::fast_path::{Forwarder, InFlight};
+use crate::gateway::ProxyPath;
 use crate::listener::client_stream::ClientStream;
 use crate::listener::head_timer::HeadTimer;
 use crate::pingora_path::EdgeProxy;
@@ -101,6 +102,9 @@ impl Connection {
         client.rest();
         let (gateway, mut scanner) = (&self.forwarder.gateway, HeadScanner::default());
         loop {
+            if gateway.preferred_path == ProxyPath::Pingora && !client.unread().is_empty() {
+                return Some(Dispatch::Pingora(ReadLimit::Unlimited));
+            }
             if let Some(request) = scanner.request(client.unread_mut(), &gateway.preview_domain) {
                 return Some(request);
             }

@@ -1,5 +1,6 @@
 //! Prometheus metrics for request counts and durations.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -8,6 +9,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
+
+use crate::gateway::ProxyPath;
 
 /// Upper bounds in seconds.
 const BUCKETS: [f64; 13] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0];
@@ -19,6 +22,8 @@ pub struct Traffic {
     seconds: Family<Endpoint, Histogram>,
     /// In the order of [`ENDPOINTS`].
     series: Arc<[Series; ENDPOINTS.len()]>,
+    /// Indexed by [`ProxyPath`].
+    started: Arc<[AtomicU64; 2]>,
 }
 
 /// One door's members of the families, each from its first use on. Looking them up would take locks that all threads share.
@@ -69,6 +74,7 @@ impl Default for Traffic {
             requests: Family::default(),
             seconds: Family::new_with_constructor(|| Histogram::new(BUCKETS)),
             series: Arc::default(),
+            started: Arc::default(),
         }
     }
 }
@@ -86,6 +92,15 @@ impl Traffic {
             Unit::Seconds,
             self.seconds.clone(),
         );
+    }
+
+    /// The number of requests that have started on `path`. It is not exported as a metric.
+    pub fn started_on(&self, path: ProxyPath) -> u64 {
+        self.started[path as usize].load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_start(&self, path: ProxyPath) {
+        self.started[path as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// `took` is `None` for a connection that became something else than an answer.
