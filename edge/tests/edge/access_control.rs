@@ -11,9 +11,9 @@ use atoll_mesh::dial::{DialError, IdleTimer};
 
 use crate::world::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_private_preview_opens_to_each_credential_and_to_nothing_else() {
-    let world = World::new().await;
+on_both_paths!(a_private_preview_opens_to_each_credential_and_to_nothing_else);
+async fn a_private_preview_opens_to_each_credential_and_to_nothing_else(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PRIVATE);
 
     let bare = world.send(get_from(&host, "/")).await;
@@ -42,9 +42,9 @@ async fn a_private_preview_opens_to_each_credential_and_to_nothing_else() {
     assert_eq!(bare.json()["statusCode"], 401);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_in_the_url_becomes_a_cookie_that_opens_only_its_port() {
-    let world = World::new().await;
+on_both_paths!(a_key_in_the_url_becomes_a_cookie_that_opens_only_its_port);
+async fn a_key_in_the_url_becomes_a_cookie_that_opens_only_its_port(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PRIVATE);
 
     let first = world.send(get_from(&host, "/a?x=%2F&DAYTONA_SANDBOX_AUTH_KEY=right&y")).await;
@@ -64,9 +64,9 @@ async fn a_key_in_the_url_becomes_a_cookie_that_opens_only_its_port() {
     assert_eq!((elsewhere.status, forged.status), (401, 401));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_daemons_cookie_is_no_use_to_a_page_of_another_sandbox() {
-    let world = World::new().await;
+on_both_paths!(the_daemons_cookie_is_no_use_to_a_page_of_another_sandbox);
+async fn the_daemons_cookie_is_no_use_to_a_page_of_another_sandbox(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(2280, PRIVATE);
     let first = world.send(get_from(&host, "/?DAYTONA_SANDBOX_AUTH_KEY=right")).await;
     let pair = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
@@ -80,9 +80,9 @@ async fn the_daemons_cookie_is_no_use_to_a_page_of_another_sandbox() {
     assert_eq!((own.status, foreign.status, with_a_key.status), (200, 401, 200));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signed_links_cookie_keeps_the_page_working() {
-    let world = World::new().await;
+on_both_paths!(a_signed_links_cookie_keeps_the_page_working);
+async fn a_signed_links_cookie_keeps_the_page_working(via: ProxyPath) {
+    let world = World::new(via).await;
 
     let first = world.send(get_from(&format!("3000-{SIGNED}.{DOMAIN}"), "/")).await;
     let pair = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
@@ -100,9 +100,9 @@ async fn a_signed_links_cookie_keeps_the_page_working() {
     assert_eq!(revoked.status, 401);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_port_that_is_open_to_all_gives_nobody_a_cookie_for_later() {
-    let world = World::new().await;
+on_both_paths!(a_port_that_is_open_to_all_gives_nobody_a_cookie_for_later);
+async fn a_port_that_is_open_to_all_gives_nobody_a_cookie_for_later(via: ProxyPath) {
+    let world = World::new(via).await;
     for key in ["anything", PREVIEW_TOKEN] {
         let path = format!("/?DAYTONA_SANDBOX_AUTH_KEY={key}");
         let response = world.send(get_from(&preview(3000, PUBLIC), &path)).await;
@@ -110,9 +110,9 @@ async fn a_port_that_is_open_to_all_gives_nobody_a_cookie_for_later() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn user_code_sees_no_credential_of_ours_and_no_forged_header() {
-    let world = World::new().await;
+on_both_paths!(user_code_sees_no_credential_of_ours_and_no_forged_header);
+async fn user_code_sees_no_credential_of_ours_and_no_forged_header(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
 
     let seen = world
@@ -151,9 +151,9 @@ async fn user_code_sees_no_credential_of_ours_and_no_forged_header() {
     assert_eq!(seen.json()["target"], "/x?a=b%20c");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_without_a_usable_id_is_given_one() {
-    let world = World::new().await;
+on_both_paths!(a_request_without_a_usable_id_is_given_one);
+async fn a_request_without_a_usable_id_is_given_one(via: ProxyPath) {
+    let world = World::new(via).await;
 
     let response = world.send(get_from(&preview(3000, PUBLIC), "/").header("x-request-id", "not one!")).await;
 
@@ -161,9 +161,9 @@ async fn a_request_without_a_usable_id_is_given_one() {
     assert_eq!((id.len(), response.saw("x-request-id").as_deref()), (32, Some(id)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_way_to_fail_has_its_status_and_its_words() {
-    let world = World::new().await;
+on_both_paths!(each_way_to_fail_has_its_status_and_its_words);
+async fn each_way_to_fail_has_its_status_and_its_words(via: ProxyPath) {
+    let world = World::new(via).await;
     let cases = [
         (DialError::NotFound, 404, "sandbox not found"),
         (
@@ -193,9 +193,9 @@ async fn each_way_to_fail_has_its_status_and_its_words() {
     assert_eq!(world.send(get_from(&preview(3000, PUBLIC), "/")).await.status, 503);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_browser_gets_a_page_and_a_program_gets_json() {
-    let world = World::new().await;
+on_both_paths!(a_browser_gets_a_page_and_a_program_gets_json);
+async fn a_browser_gets_a_page_and_a_program_gets_json(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PRIVATE);
 
     let page = world.send(get_from(&host, "/").header("accept", "text/html,*/*")).await;
@@ -207,9 +207,9 @@ async fn a_browser_gets_a_page_and_a_program_gets_json() {
     assert_eq!((head.status, head.body.len()), (401, 0));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bad_preview_label_never_reaches_the_api() {
-    let world = World::new().await;
+on_both_paths!(a_bad_preview_label_never_reaches_the_api);
+async fn a_bad_preview_label_never_reaches_the_api(via: ProxyPath) {
+    let world = World::new(via).await;
 
     for host in ["x.preview.localhost", "0-x.PREVIEW.localhost:80", "3000.preview.localhost."] {
         let response = world.send(get_from(host, "/api/health")).await;
@@ -217,18 +217,18 @@ async fn a_bad_preview_label_never_reaches_the_api() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hosts_are_case_insensitive() {
-    let world = World::new().await;
+on_both_paths!(hosts_are_case_insensitive);
+async fn hosts_are_case_insensitive(via: ProxyPath) {
+    let world = World::new(via).await;
 
     let response = world.send(get_from(&preview(3000, PUBLIC).to_uppercase(), "/")).await;
 
     assert_eq!(response.status, 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_daemons_port_is_never_public_and_its_channel_never_reachable() {
-    let world = World::new().await;
+on_both_paths!(the_daemons_port_is_never_public_and_its_channel_never_reachable);
+async fn the_daemons_port_is_never_public_and_its_channel_never_reachable(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(2280, PUBLIC);
     let with_key = |target: &str| get_from(&host, target).header("authorization", bearer(&key_of(1)));
 
@@ -247,9 +247,9 @@ fn toolbox_paths(id: impl std::fmt::Display) -> [String; 2] {
     [format!("/toolbox/{id}"), format!("/api/toolbox/{id}/toolbox")]
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_toolbox_forwards_path_and_query_byte_for_byte() {
-    let world = World::new().await;
+on_both_paths!(the_toolbox_forwards_path_and_query_byte_for_byte);
+async fn the_toolbox_forwards_path_and_query_byte_for_byte(via: ProxyPath) {
+    let world = World::new(via).await;
     let id = sandbox_id(PRIVATE);
 
     for path in toolbox_paths(id) {
@@ -271,9 +271,9 @@ async fn the_toolbox_forwards_path_and_query_byte_for_byte() {
     assert_eq!(world.dial.dialed.lock().unwrap()[0], (id, Target::Daemon));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_toolbox_needs_a_credential_of_its_sandbox() {
-    let world = World::new().await;
+on_both_paths!(the_toolbox_needs_a_credential_of_its_sandbox);
+async fn the_toolbox_needs_a_credential_of_its_sandbox(via: ProxyPath) {
+    let world = World::new(via).await;
 
     for way in 0..2 {
         let at = |id: &str, rest: &str| format!("{}{rest}", toolbox_paths(id)[way]);
@@ -303,9 +303,9 @@ async fn the_toolbox_needs_a_credential_of_its_sandbox() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signed_link_opens_its_file_and_nothing_else() {
-    let world = World::new().await;
+on_both_paths!(a_signed_link_opens_its_file_and_nothing_else);
+async fn a_signed_link_opens_its_file_and_nothing_else(via: ProxyPath) {
+    let world = World::new(via).await;
     let key = |version| signing_secret().key_of(sandbox_id(PRIVATE), version);
     let link = |version, operation: FileOperation, path: &str, expires: &str| {
         let signature = key(version).sign(operation, path, expires);
@@ -350,9 +350,9 @@ async fn a_signed_link_opens_its_file_and_nothing_else() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sandbox_token_opens_what_it_was_made_for_and_nothing_else() {
-    let world = World::new().await;
+on_both_paths!(a_sandbox_token_opens_what_it_was_made_for_and_nothing_else);
+async fn a_sandbox_token_opens_what_it_was_made_for_and_nothing_else(via: ProxyPath) {
+    let world = World::new(via).await;
     let id = sandbox_id(PRIVATE);
     let token = |version, expires_at_ms| {
         let operations = [Operation::Files].into();
@@ -391,9 +391,9 @@ async fn a_sandbox_token_opens_what_it_was_made_for_and_nothing_else() {
     assert_eq!(seen.json()["target"], "/x?daytona_token=theirs&a=b");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_link_ends_with_its_signing_key() {
-    let world = World::new().await;
+on_both_paths!(a_link_ends_with_its_signing_key);
+async fn a_link_ends_with_its_signing_key(via: ProxyPath) {
+    let world = World::new(via).await;
     let get = |version| {
         let signature =
             signing_secret().key_of(sandbox_id(PRIVATE), version).sign(FileOperation::Download, "x", "0");
@@ -414,9 +414,9 @@ async fn a_link_ends_with_its_signing_key() {
     assert_eq!(world.send(get(0)).await.status, 401);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_daemons_redirects_stay_below_the_toolbox_path() {
-    let world = World::new().await;
+on_both_paths!(the_daemons_redirects_stay_below_the_toolbox_path);
+async fn the_daemons_redirects_stay_below_the_toolbox_path(via: ProxyPath) {
+    let world = World::new(via).await;
 
     for path in toolbox_paths(sandbox_id(PRIVATE)) {
         let response = world
@@ -430,9 +430,9 @@ async fn the_daemons_redirects_stay_below_the_toolbox_path() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_that_a_sandbox_says_is_a_page_of_the_dashboards_origin() {
-    let world = World::new().await;
+on_both_paths!(nothing_that_a_sandbox_says_is_a_page_of_the_dashboards_origin);
+async fn nothing_that_a_sandbox_says_is_a_page_of_the_dashboards_origin(via: ProxyPath) {
+    let world = World::new(via).await;
     let id = sandbox_id(PRIVATE);
     let policy =
         |response: &FullResponse| response.header("content-security-policy").unwrap_or_default().to_owned();
@@ -449,9 +449,9 @@ async fn nothing_that_a_sandbox_says_is_a_page_of_the_dashboards_origin() {
     assert_eq!(policy(&preview), "", "it has an origin of its own");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn people_read_whose_preview_it_is_before_they_see_it() {
-    let world = World::new().await;
+on_both_paths!(people_read_whose_preview_it_is_before_they_see_it);
+async fn people_read_whose_preview_it_is_before_they_see_it(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let open = || get_from(&host, "/a?b").header("accept", "text/html").header("user-agent", "Mozilla/5.0");
 
@@ -466,9 +466,9 @@ async fn people_read_whose_preview_it_is_before_they_see_it() {
     assert_eq!((seen.status, seen.saw("cookie")), (200, None));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_preview_by_path_is_a_guest_of_the_dashboards_origin() {
-    let world = World::new().await;
+on_both_paths!(a_preview_by_path_is_a_guest_of_the_dashboards_origin);
+async fn a_preview_by_path_is_a_guest_of_the_dashboards_origin(via: ProxyPath) {
+    let world = World::new(via).await;
     let (by_token, by_id) =
         (format!("/preview/{SIGNED}/3000"), format!("/preview/{}/3000", sandbox_id(PRIVATE)));
     let get = |path: String| get_from("localhost:9100", &path);
@@ -520,9 +520,9 @@ async fn a_preview_by_path_is_a_guest_of_the_dashboards_origin() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn browsers_may_use_the_toolbox_from_any_origin() {
-    let world = World::new().await;
+on_both_paths!(browsers_may_use_the_toolbox_from_any_origin);
+async fn browsers_may_use_the_toolbox_from_any_origin(via: ProxyPath) {
+    let world = World::new(via).await;
     let target = format!("/toolbox/{}/files", sandbox_id(PRIVATE));
 
     let preflight = world
@@ -545,9 +545,9 @@ async fn browsers_may_use_the_toolbox_from_any_origin() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie() {
-    let world = World::new().await;
+on_both_paths!(pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie);
+async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie(via: ProxyPath) {
+    let world = World::new(via).await;
     let request = |port, n, origin: &str| get_from(&preview(port, n), "/").header("origin", origin);
     let preflight = |n, origin: &str| {
         let asked = request(3000, n, origin).method("OPTIONS").header("access-control-request-method", "PUT");
@@ -604,9 +604,9 @@ async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_web_socket_is_not_opened_by_the_cookie_for_another_sandboxs_page() {
-    let world = World::new().await;
+on_both_paths!(a_web_socket_is_not_opened_by_the_cookie_for_another_sandboxs_page);
+async fn a_web_socket_is_not_opened_by_the_cookie_for_another_sandboxs_page(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PRIVATE);
     let first = world.send(get_from(&host, "/?DAYTONA_SANDBOX_AUTH_KEY=right")).await;
     let cookie = first.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
@@ -623,9 +623,9 @@ async fn a_web_socket_is_not_opened_by_the_cookie_for_another_sandboxs_page() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_gets_its_own_credentials_and_a_host_that_it_knows() {
-    let world = World::new().await;
+on_both_paths!(a_program_gets_its_own_credentials_and_a_host_that_it_knows);
+async fn a_program_gets_its_own_credentials_and_a_host_that_it_knows(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
 
     let basic = world.send(get_from(&host, "/").header("authorization", "Basic dXNlcjpwdw==")).await;
@@ -637,9 +637,9 @@ async fn a_program_gets_its_own_credentials_and_a_host_that_it_knows() {
     assert_eq!(moved.header("location"), Some(format!("http://{host}/there").as_str()));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_a_program() {
-    let world = World::new().await;
+on_both_paths!(of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_a_program);
+async fn of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_a_program(via: ProxyPath) {
+    let world = World::new(via).await;
     let (ours, unknown) = (bearer(&key_of(2)), bearer(&ApiKey::from_random([9; 32])));
     let claims = Claims {
         sandbox_id: sandbox_id(PRIVATE),
@@ -675,9 +675,9 @@ async fn of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_them() {
-    let world = World::new().await;
+on_both_paths!(a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_them);
+async fn a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_them(via: ProxyPath) {
+    let world = World::new(via).await;
     let own =
         [("authorization", "Bearer its own"), ("proxy-authorization", "Basic cHJveHk="), ("cookie", "a=1")];
 
@@ -694,9 +694,9 @@ async fn a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_the
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clients_own_proxy_may_say_what_it_was_asked_for() {
-    let world = World::new().await;
+on_both_paths!(a_clients_own_proxy_may_say_what_it_was_asked_for);
+async fn a_clients_own_proxy_may_say_what_it_was_asked_for(via: ProxyPath) {
+    let world = World::new(via).await;
     let request = |n, key: &str| {
         let told = get_from(&preview(3000, n), "/").header("x-daytona-preview-token", key);
         told.header("x-forwarded-host", "app.example").header("x-daytona-trust-forwarded-host", "true")
@@ -709,9 +709,9 @@ async fn a_clients_own_proxy_may_say_what_it_was_asked_for() {
     assert_eq!(anybody.saw("x-forwarded-host"), Some(preview(3000, PUBLIC)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_is_activity_unless_it_says_otherwise() {
-    let world = World::new().await;
+on_both_paths!(a_request_is_activity_unless_it_says_otherwise);
+async fn a_request_is_activity_unless_it_says_otherwise(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
 
     world.send(get_from(&host, "/").header("x-daytona-skip-last-activity-update", "true")).await;
@@ -721,9 +721,9 @@ async fn a_request_is_activity_unless_it_says_otherwise() {
     assert_eq!(*world.dial.idle_timer.lock().unwrap(), IdleTimer::Reset);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_sandboxes_never_share_a_connection() {
-    let world = World::new().await;
+on_both_paths!(two_sandboxes_never_share_a_connection);
+async fn two_sandboxes_never_share_a_connection(via: ProxyPath) {
+    let world = World::new(via).await;
     let (two, three) = (App::named("two"), App::named("three"));
     world.dial.set(2, 3000, Ok(two.serve().await));
     world.dial.set(3, 3000, Ok(three.serve().await));
@@ -738,13 +738,16 @@ async fn two_sandboxes_never_share_a_connection() {
 
     for app in [two, three] {
         let connections = app.connections.load(Ordering::SeqCst);
-        assert!(connections < 10, "each has its own, which is kept: {connections}");
+        match via {
+            ProxyPath::Fast => assert!(connections < 10, "each has its own, which is kept: {connections}"),
+            ProxyPath::Pingora => assert_eq!(connections, 50, "only the fast path pools connections"),
+        }
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_returns_from_a_login_gets_a_cookie_for_that_port_and_stays_on_its_host() {
-    let world = World::new().await;
+on_both_paths!(who_returns_from_a_login_gets_a_cookie_for_that_port_and_stays_on_its_host);
+async fn who_returns_from_a_login_gets_a_cookie_for_that_port_and_stays_on_its_host(via: ProxyPath) {
+    let world = World::new(via).await;
     let back = |port, token: &str, path: &str| {
         world.send(get_from(&preview(port, PRIVATE), &format!("/.atoll/login?token={token}&path={path}")))
     };

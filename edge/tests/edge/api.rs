@@ -12,9 +12,9 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use crate::world::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_api_gets_the_request_with_our_forwarding_headers() {
-    let world = World::new().await;
+on_both_paths!(the_api_gets_the_request_with_our_forwarding_headers);
+async fn the_api_gets_the_request_with_our_forwarding_headers(via: ProxyPath) {
+    let world = World::new(via).await;
     let mut client = world.client().await;
 
     for target in ["/api/sandbox?labels=%7B%7D", "/", "/dashboard/x", "/api"] {
@@ -38,9 +38,9 @@ async fn the_api_gets_the_request_with_our_forwarding_headers() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_body_that_comes_with_its_head_ends_where_the_next_request_begins() {
-    let world = World::new().await;
+on_both_paths!(a_body_that_comes_with_its_head_ends_where_the_next_request_begins);
+async fn a_body_that_comes_with_its_head_ends_where_the_next_request_begins(via: ProxyPath) {
+    let world = World::new(via).await;
     for (host, folder) in [("node".to_owned(), "/api"), (preview(3000, PUBLIC), "")] {
         let body = format!("GET {folder}/smuggled HTTP/1.1\r\nHost: {host}\r\n\r\n");
         let first =
@@ -54,9 +54,9 @@ async fn a_body_that_comes_with_its_head_ends_where_the_next_request_begins() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_api_takes_websockets() {
-    let world = World::new().await;
+on_both_paths!(the_api_takes_websockets);
+async fn the_api_takes_websockets(via: ProxyPath) {
+    let world = World::new(via).await;
     let request = format!("ws://{}/ws", world.http).into_client_request().unwrap();
     let tcp = TcpStream::connect(world.http).await.unwrap();
 
@@ -66,9 +66,9 @@ async fn the_api_takes_websockets() {
     assert_eq!(socket.next().await.unwrap().unwrap(), Message::text("hello"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_are_counted_by_door_and_class_of_status() {
-    let world = World::new().await;
+on_both_paths!(requests_are_counted_by_door_and_class_of_status);
+async fn requests_are_counted_by_door_and_class_of_status(via: ProxyPath) {
+    let world = World::new(via).await;
     for (host, target) in
         [("localhost", "/api/health"), ("localhost", "/toolbox/nope/files"), ("x.preview.localhost", "/")]
     {
@@ -86,9 +86,9 @@ async fn requests_are_counted_by_door_and_class_of_status() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_an_api_the_edge_still_answers() {
-    let world = World::new().await;
+on_both_paths!(without_an_api_the_edge_still_answers);
+async fn without_an_api_the_edge_still_answers(via: ProxyPath) {
+    let world = World::new(via).await;
     let config = EdgeConfig {
         http: "127.0.0.1:0".parse().unwrap(),
         https: None,
@@ -101,7 +101,7 @@ async fn without_an_api_the_edge_still_answers() {
         cookie_key: CookieKey::new([5; 32]),
         signing_secret: signing_secret(),
         threads: Some(1),
-        limits: EdgeLimits::default(),
+        limits: EdgeLimits { preferred_path: via, ..EdgeLimits::default() },
         traffic: Traffic::default(),
         ledger: Arc::new(()),
         access_log: None,
@@ -116,9 +116,9 @@ async fn without_an_api_the_edge_still_answers() {
     assert_eq!(response.json()["source"], "DAYTONA_PROXY");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_request_is_noted_without_what_opens_something() {
-    let world = World::new().await;
+on_both_paths!(each_request_is_noted_without_what_opens_something);
+async fn each_request_is_noted_without_what_opens_something(via: ProxyPath) {
+    let world = World::new(via).await;
     let signed = format!("3000-{SIGNED}.{DOMAIN}");
     let expire = format!("/api/sandbox/x/ports/3000/signed-preview-url/{SIGNED}/expire?token=s3cret");
     let toolbox = format!("/toolbox/{}/files?path=s3cret", sandbox_id(PRIVATE));

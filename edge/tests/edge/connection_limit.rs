@@ -19,9 +19,9 @@ fn by_h2(target: &str) -> http::Request<()> {
     http::Request::builder().uri(format!("https://{}{target}", preview(3000, PUBLIC))).body(()).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_burst_above_the_limit_waits_its_turn() {
-    let world = World::with(None, with_connection_limit(4)).await;
+on_both_paths!(a_burst_above_the_limit_waits_its_turn);
+async fn a_burst_above_the_limit_waits_its_turn(via: ProxyPath) {
+    let world = World::with(via, None, with_connection_limit(4)).await;
     let request = format!("GET / HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", preview(3000, PUBLIC));
 
     let responses =
@@ -30,9 +30,9 @@ async fn a_burst_above_the_limit_waits_its_turn() {
     assert!(responses.iter().all(|response| response.starts_with("HTTP/1.1 200")), "{responses:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_connection_is_closed_for_a_newcomer() {
-    let world = World::with(Some(server()), with_connection_limit(1)).await;
+on_both_paths!(an_idle_connection_is_closed_for_a_newcomer);
+async fn an_idle_connection_is_closed_for_a_newcomer(via: ProxyPath) {
+    let world = World::with(via, Some(server()), with_connection_limit(1)).await;
     let host = preview(3000, PUBLIC);
 
     let mut kept = world.client().await;
@@ -44,9 +44,9 @@ async fn an_idle_connection_is_closed_for_a_newcomer() {
     assert_eq!(world.send(get_from(&host, "/")).await.status, 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn so_is_one_whose_head_never_ends() {
-    let world = World::with(None, with_connection_limit(1)).await;
+on_both_paths!(so_is_one_whose_head_never_ends);
+async fn so_is_one_whose_head_never_ends(via: ProxyPath) {
+    let world = World::with(via, None, with_connection_limit(1)).await;
     let host = preview(3000, PUBLIC);
     let mut slow = TcpStream::connect(world.http).await.unwrap();
     slow.write_all(format!("HEAD / HTTP/1.1\r\nHost: {host}\r\n\r\nGET / HT").as_bytes()).await.unwrap();
@@ -57,10 +57,10 @@ async fn so_is_one_whose_head_never_ends() {
     assert!(timeout(TIMEOUT, slow.read_to_end(&mut Vec::new())).await.is_ok());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_an_idle_one_the_newcomer_is_told_to_try_again_and_nothing_is_cut() {
+on_both_paths!(without_an_idle_one_the_newcomer_is_told_to_try_again_and_nothing_is_cut);
+async fn without_an_idle_one_the_newcomer_is_told_to_try_again_and_nothing_is_cut(via: ProxyPath) {
     let limits = EdgeLimits { queue_timeout: Duration::from_millis(1_500), ..with_connection_limit(2) };
-    let world = World::with(Some(server()), limits).await;
+    let world = World::with(via, Some(server()), limits).await;
     let host = preview(3000, PUBLIC);
     let mut busy = world.client().await;
     let busy_h2 = h2(&world, &host).await;

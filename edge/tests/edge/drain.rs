@@ -9,9 +9,9 @@ use tokio::net::TcpStream;
 
 use crate::world::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_in_progress_finishes_and_idle_connections_close() {
-    let world = World::new().await;
+on_both_paths!(a_request_in_progress_finishes_and_idle_connections_close);
+async fn a_request_in_progress_finishes_and_idle_connections_close(via: ProxyPath) {
+    let world = World::new(via).await;
     let mut idle = world.client().await;
     idle.send(get_from(&preview(3000, PUBLIC), "/")).await;
     let mut busy = world.client().await;
@@ -33,9 +33,9 @@ async fn a_request_in_progress_finishes_and_idle_connections_close() {
     tokio::time::timeout(TIMEOUT, stopped).await.unwrap().unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_outlives_the_deadline_is_cut() {
-    let world = World::new().await;
+on_both_paths!(what_outlives_the_deadline_is_cut);
+async fn what_outlives_the_deadline_is_cut(via: ProxyPath) {
+    let world = World::new(via).await;
     let mut client = world.client().await;
     let response = client.open(get_from(&preview(3000, PUBLIC), "/sse"), Bytes::new()).await;
     let began = Instant::now();
@@ -47,9 +47,9 @@ async fn what_outlives_the_deadline_is_cut() {
     client.closed().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn starting_on_a_taken_port_or_with_a_bad_configuration_is_an_error() {
-    let world = World::new().await;
+on_both_paths!(starting_on_a_taken_port_or_with_a_bad_configuration_is_an_error);
+async fn starting_on_a_taken_port_or_with_a_bad_configuration_is_an_error(via: ProxyPath) {
+    let world = World::new(via).await;
     let config = |http: std::net::SocketAddr, domain: &str| EdgeConfig {
         http,
         https: None,
@@ -62,7 +62,7 @@ async fn starting_on_a_taken_port_or_with_a_bad_configuration_is_an_error() {
         cookie_key: CookieKey::new([5; 32]),
         signing_secret: signing_secret(),
         threads: None,
-        limits: EdgeLimits::default(),
+        limits: EdgeLimits { preferred_path: via, ..EdgeLimits::default() },
         traffic: Traffic::default(),
         ledger: Arc::new(()),
         access_log: None,

@@ -13,9 +13,9 @@ fn status(response: &str) -> &str {
     response.split(' ').nth(1).unwrap_or("no answer")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ambiguous_heads_are_refused_and_never_forwarded() {
-    let world = World::new().await;
+on_both_paths!(ambiguous_heads_are_refused_and_never_forwarded);
+async fn ambiguous_heads_are_refused_and_never_forwarded(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let long = "a".repeat(300);
     let cases = [
@@ -81,9 +81,9 @@ async fn ambiguous_heads_are_refused_and_never_forwarded() {
     assert_eq!(world.send(get_from(&host, "/")).await.status, 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_absolute_target_is_forwarded_as_a_path() {
-    let world = World::new().await;
+on_both_paths!(an_absolute_target_is_forwarded_as_a_path);
+async fn an_absolute_target_is_forwarded_as_a_path(via: ProxyPath) {
+    let world = World::new(via).await;
     for host in [preview(3000, PUBLIC), "localhost".to_owned()] {
         let request = format!("GET http://{host}/a?b HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
 
@@ -94,9 +94,9 @@ async fn an_absolute_target_is_forwarded_as_a_path() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_header_cannot_remove_what_we_say() {
-    let world = World::new().await;
+on_both_paths!(a_connection_header_cannot_remove_what_we_say);
+async fn a_connection_header_cannot_remove_what_we_say(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let naming = |name: &str| format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close, {name}\r\n\r\n");
 
@@ -107,9 +107,9 @@ async fn a_connection_header_cannot_remove_what_we_say() {
     assert!(other.contains(r#""x-request-id":""#), "{other}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_smuggled_second_request_is_judged_like_any_other() {
-    let world = World::new().await;
+on_both_paths!(a_smuggled_second_request_is_judged_like_any_other);
+async fn a_smuggled_second_request_is_judged_like_any_other(via: ProxyPath) {
+    let world = World::new(via).await;
     let (public, private) = (preview(3000, PUBLIC), preview(3000, PRIVATE));
     let request = format!(
         "GET /one HTTP/1.1\r\nHost: {public}\r\n\r\nGET /two HTTP/1.1\r\nHost: {private}\r\nConnection: close\r\n\r\n"
@@ -121,9 +121,9 @@ async fn a_smuggled_second_request_is_judged_like_any_other() {
     assert!(responses.contains("HTTP/1.1 401") && !responses.contains(r#""target":"/two""#), "{responses}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_websocket_upgrades_reach_a_sandbox() {
-    let world = World::new().await;
+on_both_paths!(only_websocket_upgrades_reach_a_sandbox);
+async fn only_websocket_upgrades_reach_a_sandbox(via: ProxyPath) {
+    let world = World::new(via).await;
 
     let response = world
         .send(
@@ -136,9 +136,9 @@ async fn only_websocket_upgrades_reach_a_sandbox() {
     assert_eq!((response.status, response.saw("upgrade")), (200, None));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_that_answers_nonsense_or_nothing_is_a_502() {
-    let world = World::new().await;
+on_both_paths!(a_program_that_answers_nonsense_or_nothing_is_a_502);
+async fn a_program_that_answers_nonsense_or_nothing_is_a_502(via: ProxyPath) {
+    let world = World::new(via).await;
     for bytes in
         ["", "nonsense\r\n\r\n", "HTTP/1.1 200 OK\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nx"]
     {
@@ -161,9 +161,9 @@ async fn a_program_that_answers_nonsense_or_nothing_is_a_502() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_upload_still_gets_its_answer() {
-    let world = World::new().await;
+on_both_paths!(a_refused_upload_still_gets_its_answer);
+async fn a_refused_upload_still_gets_its_answer(via: ProxyPath) {
+    let world = World::new(via).await;
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
     let host = preview(3000, PRIVATE);
     let body = vec![b'x'; 4 * 1024 * 1024];
@@ -196,9 +196,10 @@ async fn dripping_is_cut(tcp: &mut (impl tokio::io::AsyncRead + tokio::io::Async
     tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is cut");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_head_without_end_is_not_read_far_beyond_the_limit() {
-    let world = World::with(None, EdgeLimits { head_timeout: 2 * TIMEOUT, ..EdgeLimits::default() }).await;
+on_both_paths!(a_head_without_end_is_not_read_far_beyond_the_limit);
+async fn a_head_without_end_is_not_read_far_beyond_the_limit(via: ProxyPath) {
+    let world =
+        World::with(via, None, EdgeLimits { head_timeout: 2 * TIMEOUT, ..EdgeLimits::default() }).await;
     let host = preview(3000, PUBLIC);
     let endless = format!("GET / HTTP/1.1\r\nHost: {host}\r\nX: {}", "y".repeat(200_000));
     // After this one the connection is Pingora's. Its body counts for no head.
@@ -226,20 +227,20 @@ async fn a_head_without_end_is_not_read_far_beyond_the_limit() {
 
 const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_head_that_drips_in_is_cut_as_a_whole_and_not_by_the_byte() {
+on_both_paths!(a_head_that_drips_in_is_cut_as_a_whole_and_not_by_the_byte);
+async fn a_head_that_drips_in_is_cut_as_a_whole_and_not_by_the_byte(via: ProxyPath) {
     let limits = EdgeLimits { head_timeout: HEAD_TIMEOUT, ..EdgeLimits::default() };
-    let world = World::with(None, limits).await;
+    let world = World::with(via, None, limits).await;
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
     tcp.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nX: ").await.unwrap();
 
     dripping_is_cut(&mut tcp).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn empty_lines_without_a_pause_are_no_request() {
+on_both_paths!(empty_lines_without_a_pause_are_no_request);
+async fn empty_lines_without_a_pause_are_no_request(via: ProxyPath) {
     let world =
-        World::with(None, EdgeLimits { head_timeout: HEAD_TIMEOUT / 4, ..EdgeLimits::default() }).await;
+        World::with(via, None, EdgeLimits { head_timeout: HEAD_TIMEOUT / 4, ..EdgeLimits::default() }).await;
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
     let lines = "\r\n".repeat(1 << 20);
 
@@ -248,10 +249,10 @@ async fn empty_lines_without_a_pause_are_no_request() {
     tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is cut");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kept_connection_is_cut_when_its_next_head_is_not_whole_in_time() {
+on_both_paths!(a_kept_connection_is_cut_when_its_next_head_is_not_whole_in_time);
+async fn a_kept_connection_is_cut_when_its_next_head_is_not_whole_in_time(via: ProxyPath) {
     let limits = EdgeLimits { idle_timeout: HEAD_TIMEOUT, ..EdgeLimits::default() };
-    let world = World::with(None, limits).await;
+    let world = World::with(via, None, limits).await;
     let host = preview(3000, PUBLIC);
     let mut silent = world.client().await;
     let mut dripping = TcpStream::connect(world.http).await.unwrap();
@@ -268,11 +269,11 @@ async fn a_kept_connection_is_cut_when_its_next_head_is_not_whole_in_time() {
     dripping_is_cut(&mut dripping).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_may_take_longer_than_a_head() {
+on_both_paths!(a_request_may_take_longer_than_a_head);
+async fn a_request_may_take_longer_than_a_head(via: ProxyPath) {
     let limits =
         EdgeLimits { head_timeout: HEAD_TIMEOUT, idle_timeout: HEAD_TIMEOUT, ..EdgeLimits::default() };
-    let world = World::with(None, limits).await;
+    let world = World::with(via, None, limits).await;
     let mut client = world.client().await;
 
     let (app, host) = (world.app.clone(), preview(3000, PUBLIC));
@@ -285,9 +286,9 @@ async fn a_request_may_take_longer_than_a_head() {
     assert_eq!(responded.await.unwrap(), 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sandbox_whose_answers_never_end_leaves_room_for_others() {
-    let world = World::with(None, with_connection_limit(12)).await;
+on_both_paths!(a_sandbox_whose_answers_never_end_leaves_room_for_others);
+async fn a_sandbox_whose_answers_never_end_leaves_room_for_others(via: ProxyPath) {
+    let world = World::with(via, None, with_connection_limit(12)).await;
     let mut held = Vec::new();
 
     for number in 0..30 {
@@ -311,20 +312,23 @@ fn half_an_upload() -> String {
     format!("POST /upload HTTP/1.1\r\nHost: {}\r\nContent-Length: 10\r\n\r\nhalf", preview(3000, PUBLIC))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_body_that_stops_coming_is_answered_and_cut() {
-    let world =
-        World::with(None, EdgeLimits { body_timeout: Duration::from_millis(200), ..EdgeLimits::default() })
-            .await;
+on_both_paths!(a_body_that_stops_coming_is_answered_and_cut);
+async fn a_body_that_stops_coming_is_answered_and_cut(via: ProxyPath) {
+    let world = World::with(
+        via,
+        None,
+        EdgeLimits { body_timeout: Duration::from_millis(200), ..EdgeLimits::default() },
+    )
+    .await;
 
     let response = raw(world.http, half_an_upload().as_bytes()).await;
 
     assert!(response.starts_with("HTTP/1.1 408"), "{response}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request() {
-    let world = World::with(None, with_connection_limit(1)).await;
+on_both_paths!(a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request);
+async fn a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request(via: ProxyPath) {
+    let world = World::with(via, None, with_connection_limit(1)).await;
     let endless = format!("GET /sse HTTP/1.1\r\nHost: {}\r\n\r\n", preview(3000, PUBLIC));
 
     for sent in ["", "GET / HT", &half_an_upload(), &endless] {
@@ -337,10 +341,10 @@ async fn a_half_closed_connection_gives_its_place_up_at_any_point_of_a_request()
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_takes_nothing_of_its_answer_gives_its_place_up() {
+on_both_paths!(a_client_that_takes_nothing_of_its_answer_gives_its_place_up);
+async fn a_client_that_takes_nothing_of_its_answer_gives_its_place_up(via: ProxyPath) {
     let limits = EdgeLimits { send_timeout: Duration::from_secs(1), ..with_connection_limit(1) };
-    let world = World::with(None, limits).await;
+    let world = World::with(via, None, limits).await;
     let host = preview(3000, PUBLIC);
 
     // The second is Pingora's.

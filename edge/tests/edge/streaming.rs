@@ -32,9 +32,9 @@ async fn echo(socket: &mut WebSocketStream<TcpStream>, message: Message) {
     assert_eq!(response, message);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_event_arrives_while_the_answer_is_open() {
-    let world = World::new().await;
+on_both_paths!(an_event_arrives_while_the_answer_is_open);
+async fn an_event_arrives_while_the_answer_is_open(via: ProxyPath) {
+    let world = World::new(via).await;
     let mut client = world.client().await;
 
     let mut response = client.open(get_from(&preview(3000, PUBLIC), "/sse"), Bytes::new()).await;
@@ -46,9 +46,9 @@ async fn an_event_arrives_while_the_answer_is_open() {
     assert_eq!(second.into_data().unwrap(), "data: second\n\n");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_bodies_pass_both_ways_unchanged() {
-    let world = World::new().await;
+on_both_paths!(large_bodies_pass_both_ways_unchanged);
+async fn large_bodies_pass_both_ways_unchanged(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let body: Bytes = (0..64 * MIB).map(|i| (i % 253) as u8).collect::<Vec<u8>>().into();
     let sum = body.iter().fold(0u64, |sum, byte| sum.wrapping_mul(31).wrapping_add(u64::from(*byte)));
@@ -62,9 +62,9 @@ async fn large_bodies_pass_both_ways_unchanged() {
     assert!(downloaded.body.chunks(64 * 1024).enumerate().all(|(i, chunk)| chunk[0] == (i % 251) as u8));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_does_not_read_stops_the_program_that_sends() {
-    let world = World::new().await;
+on_both_paths!(a_client_that_does_not_read_stops_the_program_that_sends);
+async fn a_client_that_does_not_read_stops_the_program_that_sends(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let mut client = world.client().await;
 
@@ -80,9 +80,9 @@ async fn a_client_that_does_not_read_stops_the_program_that_sends() {
     drop(unread);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_chunked_upload_arrives_whole() {
-    let world = World::new().await;
+on_both_paths!(a_chunked_upload_arrives_whole);
+async fn a_chunked_upload_arrives_whole(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
 
@@ -100,9 +100,9 @@ async fn a_chunked_upload_arrives_whole() {
     assert!(response.starts_with("HTTP/1.1 200") && response.contains("300 "), "{response}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_waits_for_100_continue_gets_it() {
-    let world = World::new().await;
+on_both_paths!(a_client_that_waits_for_100_continue_gets_it);
+async fn a_client_that_waits_for_100_continue_gets_it(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
     let head = format!(
@@ -120,9 +120,9 @@ async fn a_client_that_waits_for_100_continue_gets_it() {
     assert!(rest.contains("HTTP/1.1 200"), "{rest}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn web_sockets_pass_on_previews_and_the_toolbox() {
-    let world = World::new().await;
+on_both_paths!(web_sockets_pass_on_previews_and_the_toolbox);
+async fn web_sockets_pass_on_previews_and_the_toolbox(via: ProxyPath) {
+    let world = World::new(via).await;
     let toolbox = format!("/toolbox/{}/ws", sandbox_id(PRIVATE));
     for (host, path) in [(preview(3000, PRIVATE), "/ws"), ("localhost".to_owned(), toolbox.as_str())] {
         let mut socket = web_socket(&world, &host, path).await;
@@ -134,9 +134,9 @@ async fn web_sockets_pass_on_previews_and_the_toolbox() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frame_that_comes_with_the_upgrade_arrives_and_the_clients_end_closes_the_socket() {
-    let world = World::new().await;
+on_both_paths!(a_frame_that_comes_with_the_upgrade_arrives_and_the_clients_end_closes_the_socket);
+async fn a_frame_that_comes_with_the_upgrade_arrives_and_the_clients_end_closes_the_socket(via: ProxyPath) {
+    let world = World::new(via).await;
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
     let head = upgrade_of(&preview(3000, PUBLIC), "/ws");
     let (masked, echoed) = (b"\x81\x82\0\0\0\0hi", b"\r\n\r\n\x81\x02hi");
@@ -153,9 +153,9 @@ async fn a_frame_that_comes_with_the_upgrade_arrives_and_the_clients_end_closes_
     assert_eq!((access.status, access.sent_bytes), (Some(101), 4));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_follows_an_upgrade_that_was_not_accepted_is_no_request() {
-    let world = World::new().await;
+on_both_paths!(what_follows_an_upgrade_that_was_not_accepted_is_no_request);
+async fn what_follows_an_upgrade_that_was_not_accepted_is_no_request(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let both = upgrade_of(&host, "/first") + &format!("GET /second HTTP/1.1\r\nHost: {host}\r\n\r\n");
 
@@ -172,12 +172,12 @@ fn upgrade_of(host: &str, path: &str) -> String {
     )
 }
 
+on_both_paths!(two_thousand_upgrades_all_hold);
 /// cloudflare/pingora#946: an upgrade answered at once used to lose its tunnel now and then.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_thousand_upgrades_all_hold() {
+async fn two_thousand_upgrades_all_hold(via: ProxyPath) {
     const UPGRADES: usize = 2_000;
     const AT_ONCE: usize = 20;
-    let world = std::sync::Arc::new(World::new().await);
+    let world = std::sync::Arc::new(World::new(via).await);
     let mut workers = JoinSet::new();
     for worker in 0..AT_ONCE {
         let world = world.clone();
@@ -199,9 +199,9 @@ async fn two_thousand_upgrades_all_hold() {
     assert!(all.is_ok(), "2,000 upgrades within a minute");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_hundred_requests_at_once_all_succeed() {
-    let world = std::sync::Arc::new(World::new().await);
+on_both_paths!(two_hundred_requests_at_once_all_succeed);
+async fn two_hundred_requests_at_once_all_succeed(via: ProxyPath) {
+    let world = std::sync::Arc::new(World::new(via).await);
     let mut requests = JoinSet::new();
     for n in 0..200u8 {
         let world = world.clone();
@@ -215,9 +215,9 @@ async fn two_hundred_requests_at_once_all_succeed() {
     requests.join_all().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_head_request_has_no_body_and_the_connection_goes_on() {
-    let world = World::new().await;
+on_both_paths!(a_head_request_has_no_body_and_the_connection_goes_on);
+async fn a_head_request_has_no_body_and_the_connection_goes_on(via: ProxyPath) {
+    let world = World::new(via).await;
     let mut client = world.client().await;
 
     let head = client.send(get_from(&preview(3000, PUBLIC), "/").method("HEAD")).await;

@@ -28,9 +28,9 @@ async fn counts() -> SocketAddr {
     address
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signed_link_opens_its_port_to_any_protocol() {
-    let world = World::with(Some(server()), EdgeLimits::default()).await;
+on_both_paths!(a_signed_link_opens_its_port_to_any_protocol);
+async fn a_signed_link_opens_its_port_to_any_protocol(via: ProxyPath) {
+    let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     world.dial.set(PRIVATE, 3000, Ok(counts().await));
 
     for protocols in [&[][..], &["postgresql"], &["h2", "other"]] {
@@ -51,9 +51,9 @@ async fn a_signed_link_opens_its_port_to_any_protocol() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_ends_with_its_link() {
-    let world = World::with(Some(server()), EdgeLimits::default()).await;
+on_both_paths!(a_connection_ends_with_its_link);
+async fn a_connection_ends_with_its_link(via: ProxyPath) {
+    let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     world.dial.set(PRIVATE, 3000, Ok(counts().await));
     let mut tls = offer(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), &[]).await.unwrap();
 
@@ -62,9 +62,9 @@ async fn a_connection_ends_with_its_link() {
     assert!(timeout(TIMEOUT, tls.read_to_end(&mut Vec::new())).await.is_ok());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_else_opens_a_port_to_other_protocols() {
-    let world = World::with(Some(server()), EdgeLimits::default()).await;
+on_both_paths!(nothing_else_opens_a_port_to_other_protocols);
+async fn nothing_else_opens_a_port_to_other_protocols(via: ProxyPath) {
+    let world = World::with(via, Some(server()), EdgeLimits::default()).await;
 
     for (what, label, protocols) in [
         ("a public sandbox", format!("3000-{}", sandbox_id(PUBLIC)), &[][..]),
@@ -82,9 +82,9 @@ async fn nothing_else_opens_a_port_to_other_protocols() {
     assert!(world.dial.dialed.lock().unwrap().is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_port_where_nothing_listens_is_no_matter_of_access() {
-    let world = World::with(Some(server()), EdgeLimits::default()).await;
+on_both_paths!(a_port_where_nothing_listens_is_no_matter_of_access);
+async fn a_port_where_nothing_listens_is_no_matter_of_access(via: ProxyPath) {
+    let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     world.dial.set(PRIVATE, 3000, Err(DialError::PortClosed { port: 3000 }));
 
     let refused = offer(&world, &format!("tcp-3000-{SIGNED}.{DOMAIN}"), &[]).await.unwrap_err();
@@ -93,10 +93,10 @@ async fn a_port_where_nothing_listens_is_no_matter_of_access() {
     assert_eq!(world.accesses.all(1).await[0].status, Some(502));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hello_that_stops_or_never_ends_is_cut() {
+on_both_paths!(a_hello_that_stops_or_never_ends_is_cut);
+async fn a_hello_that_stops_or_never_ends_is_cut(via: ProxyPath) {
     let limits = EdgeLimits { handshake_timeout: Duration::from_millis(300), ..EdgeLimits::default() };
-    let world = World::with(Some(server()), limits).await;
+    let world = World::with(via, Some(server()), limits).await;
     let record = [&[22, 3, 1, 0x40, 0, 1, 0xff, 0xff, 0xff][..], &[0; 0x4000 - 4]].concat();
 
     for sent in [&record[..20], &record.repeat(64), b"GET / HTTP/1.1\r\n\r\n"] {

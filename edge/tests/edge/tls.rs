@@ -67,9 +67,9 @@ pub async fn send_h2(
     (head, bytes)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn http2_serves_previews_toolbox_and_api() {
-    let world = World::with(Some(server()), EdgeLimits::default()).await;
+on_both_paths!(http2_serves_previews_toolbox_and_api);
+async fn http2_serves_previews_toolbox_and_api(via: ProxyPath) {
+    let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let host = preview(3000, PRIVATE);
     let sender = h2(&world, &host).await;
     let request = |target: &str| http::Request::builder().uri(format!("https://{host}{target}"));
@@ -98,9 +98,9 @@ async fn http2_serves_previews_toolbox_and_api() {
     assert_eq!((large.status.as_u16(), bytes.len()), (200, 3_000_000));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn http2_carries_many_requests_at_once() {
-    let world = World::with(Some(server()), EdgeLimits::default()).await;
+on_both_paths!(http2_carries_many_requests_at_once);
+async fn http2_carries_many_requests_at_once(via: ProxyPath) {
+    let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let sender = h2(&world, "localhost").await;
 
     let asked = (0..100).map(|n| {
@@ -117,9 +117,9 @@ async fn http2_carries_many_requests_at_once() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn http1_over_tls_works_as_well() {
-    let world = World::with(Some(server()), EdgeLimits::default()).await;
+on_both_paths!(http1_over_tls_works_as_well);
+async fn http1_over_tls_works_as_well(via: ProxyPath) {
+    let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let tls = connect(&world, "localhost", "http/1.1").await;
     let (mut sender, connection) = hyper::client::conn::http1::handshake::<_, http_body_util::Empty<Bytes>>(
         hyper_util::rt::TokioIo::new(tls),
@@ -134,11 +134,11 @@ async fn http1_over_tls_works_as_well() {
     assert_eq!((response.status, response.saw("x-forwarded-proto").as_deref()), (200, Some("https")));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handshake_that_does_not_come_is_cut() {
+on_both_paths!(a_handshake_that_does_not_come_is_cut);
+async fn a_handshake_that_does_not_come_is_cut(via: ProxyPath) {
     use tokio::io::AsyncReadExt;
     let limits = EdgeLimits { handshake_timeout: Duration::from_millis(100), ..EdgeLimits::default() };
-    let world = World::with(Some(server()), limits).await;
+    let world = World::with(via, Some(server()), limits).await;
 
     let mut silent = TcpStream::connect(world.https.unwrap()).await.unwrap();
     let ended = tokio::time::timeout(TIMEOUT, silent.read(&mut [0; 1])).await;
@@ -146,12 +146,12 @@ async fn a_handshake_that_does_not_come_is_cut() {
     assert!(matches!(ended, Ok(Ok(0) | Err(_))));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_http2_connection_that_asks_for_nothing_is_cut_and_one_that_has_asked_is_kept() {
+on_both_paths!(an_http2_connection_that_asks_for_nothing_is_cut_and_one_that_has_asked_is_kept);
+async fn an_http2_connection_that_asks_for_nothing_is_cut_and_one_that_has_asked_is_kept(via: ProxyPath) {
     use tokio::io::AsyncReadExt;
     let head_timeout = Duration::from_secs(2);
     let limits = EdgeLimits { head_timeout, idle_timeout: head_timeout, ..EdgeLimits::default() };
-    let world = World::with(Some(server()), limits).await;
+    let world = World::with(via, Some(server()), limits).await;
     let host = preview(3000, PUBLIC);
     let request = || http::Request::builder().uri(format!("https://{host}/")).body(()).unwrap();
 
@@ -165,11 +165,11 @@ async fn an_http2_connection_that_asks_for_nothing_is_cut_and_one_that_has_asked
     assert_eq!(send_h2(&used, request()).await.0.status, 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_http2_connection_has_so_many_requests_at_once_and_is_closed_when_it_is_idle() {
+on_both_paths!(an_http2_connection_has_so_many_requests_at_once_and_is_closed_when_it_is_idle);
+async fn an_http2_connection_has_so_many_requests_at_once_and_is_closed_when_it_is_idle(via: ProxyPath) {
     let limits =
         EdgeLimits { h2_streams_max: 7, h2_idle_timeout: Duration::from_secs(2), ..EdgeLimits::default() };
-    let world = World::with(Some(server()), limits).await;
+    let world = World::with(via, Some(server()), limits).await;
     let (sender, connection) = h2::client::handshake(connect(&world, "localhost", "h2").await).await.unwrap();
     let connection = tokio::spawn(connection);
 
@@ -196,10 +196,10 @@ async fn deaf_h2(world: &World, host: &str) -> h2::client::SendRequest<Bytes> {
     sender.ready().await.unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn http2_requests_whose_answers_nobody_takes_hold_a_share_of_a_budget() {
+on_both_paths!(http2_requests_whose_answers_nobody_takes_hold_a_share_of_a_budget);
+async fn http2_requests_whose_answers_nobody_takes_hold_a_share_of_a_budget(via: ProxyPath) {
     let limits = EdgeLimits { h2_request_bytes_max: 8 << 20, ..EdgeLimits::default() };
-    let world = World::with(Some(server()), limits).await;
+    let world = World::with(via, Some(server()), limits).await;
     let host = preview(3000, PUBLIC);
     let request = |path| http::Request::builder().uri(format!("https://{host}{path}")).body(()).unwrap();
     let (mut deaf, mut responses) = (deaf_h2(&world, &host).await, Vec::new());
@@ -225,12 +225,12 @@ async fn http2_requests_whose_answers_nobody_takes_hold_a_share_of_a_budget() {
     assert!(asked.iter().all(|(head, _)| head.status == 200));
 }
 
+on_both_paths!(http2_answers_count_until_their_connection_has_taken_them);
 /// Its windows are wide open, so each answer ends at once for Pingora, and stays in the connection's buffers.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn http2_answers_count_until_their_connection_has_taken_them() {
+async fn http2_answers_count_until_their_connection_has_taken_them(via: ProxyPath) {
     use tokio::io::AsyncWriteExt;
     let limits = EdgeLimits { h2_request_bytes_max: 1 << 20, h2_streams_max: 1_000, ..EdgeLimits::default() };
-    let world = World::with(Some(server()), limits).await;
+    let world = World::with(via, Some(server()), limits).await;
     let host = preview(3000, PUBLIC);
     let mut deaf = connect(&world, &host, "h2").await;
     let wide = (1_u32 << 30).to_be_bytes();
@@ -251,10 +251,10 @@ async fn http2_answers_count_until_their_connection_has_taken_them() {
     assert!(statuses.len() > 8, "{statuses:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_http2_answer_that_gets_no_window_is_cut() {
+on_both_paths!(an_http2_answer_that_gets_no_window_is_cut);
+async fn an_http2_answer_that_gets_no_window_is_cut(via: ProxyPath) {
     let limits = EdgeLimits { send_timeout: Duration::from_secs(1), ..EdgeLimits::default() };
-    let world = World::with(Some(server()), limits).await;
+    let world = World::with(via, Some(server()), limits).await;
 
     // The second is the edge's own refusal.
     for sandbox in [PUBLIC, PRIVATE] {
@@ -269,10 +269,10 @@ async fn an_http2_answer_that_gets_no_window_is_cut() {
     }
 }
 
+on_both_paths!(a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on);
 /// A field that was sent once costs a byte each time after that.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on() {
-    let world = World::with(Some(server()), EdgeLimits::default()).await;
+async fn a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on(via: ProxyPath) {
+    let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let host = preview(3000, PUBLIC);
     let request = || http::Request::builder().uri(format!("https://{host}/"));
     let value = "a".repeat(2_000);
@@ -288,11 +288,11 @@ async fn a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on() {
     assert_eq!(send_h2(&h2(&world, &host).await, request().body(()).unwrap()).await.0.status, 200);
 }
 
+on_both_paths!(a_flood_of_requests_that_are_taken_back_hurts_nobody_else);
 /// Whoever begins requests and takes them back keeps below every limit of open ones.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_requests_that_are_taken_back_hurts_nobody_else() {
+async fn a_flood_of_requests_that_are_taken_back_hurts_nobody_else(via: ProxyPath) {
     const REQUESTS: usize = 5_000;
-    let world = World::with(Some(server()), EdgeLimits::default()).await;
+    let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let host = preview(3000, PUBLIC);
     let request = |target| http::Request::builder().uri(format!("https://{host}{target}")).body(()).unwrap();
     let mut flooding = h2(&world, &host).await;
@@ -309,11 +309,11 @@ async fn a_flood_of_requests_that_are_taken_back_hurts_nobody_else() {
     assert_eq!(send_h2(&neighbour, request("/")).await.0.status, 200);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_head_without_end_is_cut_on_http2_too() {
+on_both_paths!(a_head_without_end_is_cut_on_http2_too);
+async fn a_head_without_end_is_cut_on_http2_too(via: ProxyPath) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     const SENT_BYTES_MAX: usize = 4 << 20;
-    let world = World::with(Some(server()), EdgeLimits::default()).await;
+    let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let host = preview(3000, PUBLIC);
     let (mut responses, mut writer) = tokio::io::split(connect(&world, &host, "h2").await);
     // GET / by https, and then `x: aaa…` again and again, but never the end of the head.

@@ -9,9 +9,9 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::world::*;
 
-async fn connections_after(methods: &[&str]) -> usize {
+async fn connections_after(via: ProxyPath, methods: &[&str]) -> usize {
     for _ in 0..20 {
-        let world = World::new().await;
+        let world = World::new(via).await;
         let mut client = world.client().await;
         let begun = Instant::now();
         for method in methods {
@@ -26,10 +26,15 @@ async fn connections_after(methods: &[&str]) -> usize {
     panic!("a few requests take longer than a second each time");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_must_not_be_sent_twice_has_a_connection_of_its_own() {
-    assert_eq!(connections_after(&["GET", "GET", "HEAD", "GET"]).await, 1);
-    assert_eq!(connections_after(&["GET", "POST", "DELETE", "GET"]).await, 3);
+on_both_paths!(what_must_not_be_sent_twice_has_a_connection_of_its_own);
+async fn what_must_not_be_sent_twice_has_a_connection_of_its_own(via: ProxyPath) {
+    let safe = connections_after(via, &["GET", "GET", "HEAD", "GET"]).await;
+    let mixed = connections_after(via, &["GET", "POST", "DELETE", "GET"]).await;
+
+    match via {
+        ProxyPath::Fast => assert_eq!((safe, mixed), (1, 3)),
+        ProxyPath::Pingora => assert_eq!((safe, mixed), (4, 4), "only the fast path pools connections"),
+    }
 }
 
 /// Answers each connection's first request. On its second one it hangs up, or says nothing more, as in a sandbox that was paused.
@@ -53,9 +58,9 @@ async fn tires(hangs_up: bool) -> std::net::SocketAddr {
     address
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_meets_a_closing_connection_is_sent_again() {
-    let world = World::new().await;
+on_both_paths!(a_request_that_meets_a_closing_connection_is_sent_again);
+async fn a_request_that_meets_a_closing_connection_is_sent_again(via: ProxyPath) {
+    let world = World::new(via).await;
     world.dial.set(PUBLIC, 3000, Ok(tires(true).await));
     let mut client = world.client().await;
 
@@ -65,9 +70,9 @@ async fn a_request_that_meets_a_closing_connection_is_sent_again() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_meets_a_sandbox_being_paused_is_sent_again() {
-    let world = World::new().await;
+on_both_paths!(a_request_that_meets_a_sandbox_being_paused_is_sent_again);
+async fn a_request_that_meets_a_sandbox_being_paused_is_sent_again(via: ProxyPath) {
+    let world = World::new(via).await;
     world.dial.set(PUBLIC, 3000, Ok(tires(false).await));
     let mut client = world.client().await;
     assert_eq!(client.send(get_from(&preview(3000, PUBLIC), "/")).await.status, 200);
@@ -81,9 +86,9 @@ async fn a_request_that_meets_a_sandbox_being_paused_is_sent_again() {
     assert_eq!((response.status, &response.body[..]), (200, &b"ok"[..]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_come_at_once_are_answered_in_turn_whoever_serves_them() {
-    let world = World::new().await;
+on_both_paths!(requests_that_come_at_once_are_answered_in_turn_whoever_serves_them);
+async fn requests_that_come_at_once_are_answered_in_turn_whoever_serves_them(via: ProxyPath) {
+    let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
     let request = |method: &str, target: &str, more: &str| {
         format!("{method} {target} HTTP/1.1\r\nHost: {host}\r\n{more}\r\n")
@@ -104,9 +109,9 @@ async fn requests_that_come_at_once_are_answered_in_turn_whoever_serves_them() {
     assert_eq!(targets, ["/1", "/2", "/3", "/4", "/5", "/6"], "{responses}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_hears_that_its_visitor_has_gone() {
-    let world = World::new().await;
+on_both_paths!(a_program_hears_that_its_visitor_has_gone);
+async fn a_program_hears_that_its_visitor_has_gone(via: ProxyPath) {
+    let world = World::new(via).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     world.dial.set(PUBLIC, 3000, Ok(listener.local_addr().unwrap()));
     let request = format!("GET / HTTP/1.1\r\nHost: {}\r\n\r\n", preview(3000, PUBLIC));
@@ -129,9 +134,9 @@ async fn a_program_hears_that_its_visitor_has_gone() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_that_ends_early_ends_early_for_the_visitor() {
-    let world = World::new().await;
+on_both_paths!(an_answer_that_ends_early_ends_early_for_the_visitor);
+async fn an_answer_that_ends_early_ends_early_for_the_visitor(via: ProxyPath) {
+    let world = World::new(via).await;
     for bytes in [
         &b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nonly this"[..],
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n9\r\nonly this\r\n",

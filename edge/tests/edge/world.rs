@@ -12,6 +12,7 @@ use atoll_api::file_link::SigningSecret;
 use atoll_api::ids::{Generation, NodeId, OrganizationId, RegionOrdinal, RequestId, SandboxId, UserId};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_api::tokens::{ApiKey, SignedPreviewToken, SshToken, TokenHash};
+pub use atoll_edge::ProxyPath;
 use atoll_edge::{Access, AccessLog, CookieKey, Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic};
 use atoll_mesh::dial::{ByteStream, Dial, DialError, Directory, DirectoryError, IdleTimer};
 use axum::Router;
@@ -38,6 +39,24 @@ pub const SIGNED_FOR_PUBLIC: &str = "00ffffffffffffff";
 pub const SIGNED_FOR_DAEMON: &str = "00dddddddddddddd";
 /// A wait that only ever runs out when a test fails.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Declares the tests `NAME::fast_path` and `NAME::pingora_path` for `async fn NAME(via: ProxyPath)`.
+macro_rules! on_both_paths {
+    ($name:ident) => {
+        mod $name {
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn fast_path() {
+                super::$name(atoll_edge::ProxyPath::Fast).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn pingora_path() {
+                super::$name(atoll_edge::ProxyPath::Pingora).await;
+            }
+        }
+    };
+}
+pub(crate) use on_both_paths;
 
 pub fn sandbox_id(n: u8) -> SandboxId {
     SandboxId::new(RegionOrdinal::new(0).unwrap(), [n; 14])
@@ -87,14 +106,29 @@ pub struct World {
     pub traffic: Traffic,
     pub accesses: Accesses,
     _api_dir: tempfile::TempDir,
+    _path_check: PathCheck,
+}
+
+/// Fails the test if a request took the fast path although it was turned off.
+struct PathCheck {
+    via: ProxyPath,
+    traffic: Traffic,
+}
+
+impl Drop for PathCheck {
+    fn drop(&mut self) {
+        if self.via == ProxyPath::Pingora && !std::thread::panicking() {
+            assert_eq!(self.traffic.started_on(ProxyPath::Fast), 0, "requests took the fast path");
+        }
+    }
 }
 
 impl World {
-    pub async fn new() -> World {
-        World::with(None, EdgeLimits::default()).await
+    pub async fn new(via: ProxyPath) -> World {
+        World::with(via, None, EdgeLimits::default()).await
     }
 
-    pub async fn with(tls: Option<Arc<rustls::ServerConfig>>, limits: EdgeLimits) -> World {
+    pub async fn with(via: ProxyPath, tls: Option<Arc<rustls::ServerConfig>>, limits: EdgeLimits) -> World {
         let app = App::default();
         let address = app.serve().await;
         let directory = Arc::new(FakeDirectory::default());
@@ -118,7 +152,7 @@ impl World {
             cookie_key: CookieKey::new([5; 32]),
             signing_secret: signing_secret(),
             threads: Some(2),
-            limits,
+            limits: EdgeLimits { preferred_path: via, ..limits },
             traffic: traffic.clone(),
             ledger: Arc::new(()),
             access_log: Some(Arc::new(accesses.clone())),
@@ -133,6 +167,7 @@ impl World {
             directory,
             dial,
             app,
+            _path_check: PathCheck { via, traffic: traffic.clone() },
             traffic,
             accesses,
             _api_dir: api_dir,
@@ -188,9 +223,17 @@ impl Client {
 
     /// The answer's head, while the body is still to come.
     pub async fn open(&mut self, request: http::request::Builder, body: Bytes) -> http::Response<Incoming> {
+        self.try_open(request, body).await.unwrap()
+    }
+
+    pub async fn try_open(
+        &mut self,
+        request: http::request::Builder,
+        body: Bytes,
+    ) -> hyper::Result<http::Response<Incoming>> {
         let request = request.body(Full::new(body)).unwrap();
         self.sender.ready().await.expect("the edge keeps the connection");
-        tokio::time::timeout(TIMEOUT, self.sender.send_request(request)).await.unwrap().unwrap()
+        tokio::time::timeout(TIMEOUT, self.sender.send_request(request)).await.unwrap()
     }
 
     /// Resolves when the server has closed the connection.
