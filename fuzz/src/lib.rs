@@ -1,0 +1,35 @@
+//! Shared code of the HTTP framing targets.
+//!
+//! The edge's I/O-free modules are compiled from their source files, under the same module paths as in
+//! `atoll-edge`. Depending on that crate would build Pingora, and would need its internals to be public.
+
+#[path = "../../edge/src"]
+mod edge {
+    pub mod fast_path {
+        pub mod framing;
+    }
+    pub mod message;
+    pub mod refusal;
+}
+
+pub use edge::{fast_path, message, refusal};
+
+pub mod reference;
+
+/// Limits the work per input, because a short head is parsed again after every read.
+const READS_MAX: usize = 128;
+
+/// Splits `input` into reads of varying length. The lengths depend only on the input, so a failure can be
+/// reproduced from the input alone, and every mutation moves the boundaries.
+pub fn split_into_reads(input: &[u8]) -> Vec<&[u8]> {
+    let mut state = input.iter().fold(1_u32, |hash, byte| hash.wrapping_mul(31).wrapping_add((*byte).into()));
+    let longest = 1 + 2 * input.len() / READS_MAX + state as usize % 8;
+    let (mut reads, mut rest) = (Vec::new(), input);
+    while !rest.is_empty() {
+        state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        let (read, tail) = rest.split_at(rest.len().min(1 + (state >> 16) as usize % longest));
+        reads.push(read);
+        rest = tail;
+    }
+    reads
+}
