@@ -43,9 +43,11 @@ coverage=(
 )
 # An explicit --target keeps these flags away from build scripts and proc macros, which do not link libFuzzer.
 host=$(rustc --print host-tuple)
+# Fuzz the dependency versions that ship. Cargo drops the unused entries and adds libFuzzer.
+if [[ ../Cargo.lock -nt Cargo.lock ]]; then cp ../Cargo.lock Cargo.lock; fi
 printf '\n== building the fuzz targets\n' >&2
 env -u CARGO_ENCODED_RUSTFLAGS RUSTFLAGS="${coverage[*]}" \
-  cargo build --locked --target "$host" --target-dir target "${bins[@]}"
+  cargo build --target "$host" --target-dir target "${bins[@]}"
 
 for target in "${targets[@]}"; do
   printf '\n== fuzzing %s for %s s\n' "$target" "$seconds" >&2
