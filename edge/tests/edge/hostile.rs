@@ -225,7 +225,8 @@ async fn a_head_without_end_is_not_read_far_beyond_the_limit(via: ProxyPath) {
     }
 }
 
-const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
+/// For heads that are meant to time out. A slow machine cannot make such a test fail.
+const HEAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 on_both_paths!(a_head_that_drips_in_is_cut_as_a_whole_and_not_by_the_byte);
 async fn a_head_that_drips_in_is_cut_as_a_whole_and_not_by_the_byte(via: ProxyPath) {
@@ -240,7 +241,7 @@ async fn a_head_that_drips_in_is_cut_as_a_whole_and_not_by_the_byte(via: ProxyPa
 on_both_paths!(empty_lines_without_a_pause_are_no_request);
 async fn empty_lines_without_a_pause_are_no_request(via: ProxyPath) {
     let world =
-        World::with(via, None, EdgeLimits { head_timeout: HEAD_TIMEOUT / 4, ..EdgeLimits::default() }).await;
+        World::with(via, None, EdgeLimits { head_timeout: HEAD_TIMEOUT, ..EdgeLimits::default() }).await;
     let mut tcp = TcpStream::connect(world.http).await.unwrap();
     let lines = "\r\n".repeat(1 << 20);
 
@@ -271,16 +272,19 @@ async fn a_kept_connection_is_cut_when_its_next_head_is_not_whole_in_time(via: P
 
 on_both_paths!(a_request_may_take_longer_than_a_head);
 async fn a_request_may_take_longer_than_a_head(via: ProxyPath) {
+    // This head must arrive in time, also on a busy machine.
     let limits =
-        EdgeLimits { head_timeout: HEAD_TIMEOUT, idle_timeout: HEAD_TIMEOUT, ..EdgeLimits::default() };
+        EdgeLimits { head_timeout: 4 * HEAD_TIMEOUT, idle_timeout: HEAD_TIMEOUT, ..EdgeLimits::default() };
     let world = World::with(via, None, limits).await;
     let mut client = world.client().await;
 
     let (app, host) = (world.app.clone(), preview(3000, PUBLIC));
     let responded = tokio::spawn(async move { client.send(get_from(&host, "/held")).await.status });
     app.held.notified().await;
-    // Time itself is what is tested here.
-    tokio::time::sleep(HEAD_TIMEOUT * 3).await;
+    // When a later connection has timed out, both timeouts have passed for the request, too. The margin is
+    // for the other worker thread.
+    assert_eq!(raw(world.http, b"").await, "");
+    tokio::time::sleep(HEAD_TIMEOUT).await;
     app.release.notify_one();
 
     assert_eq!(responded.await.unwrap(), 200);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use http_body_util::BodyExt;
+use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -50,14 +51,14 @@ on_both_paths!(large_bodies_pass_both_ways_unchanged);
 async fn large_bodies_pass_both_ways_unchanged(via: ProxyPath) {
     let world = World::new(via).await;
     let host = preview(3000, PUBLIC);
-    let body: Bytes = (0..64 * MIB).map(|i| (i % 253) as u8).collect::<Vec<u8>>().into();
-    let sum = body.iter().fold(0u64, |sum, byte| sum.wrapping_mul(31).wrapping_add(u64::from(*byte)));
+    let body: Bytes = (0..253).collect::<Vec<u8>>().repeat(64 * MIB / 253 + 1).into();
+    let digest = Sha256::digest(&body);
 
     let uploaded =
         world.client().await.send_body(get_from(&host, "/upload").method("POST"), body.clone()).await;
     let downloaded = world.send(get_from(&host, &format!("/download/{}", 64 * MIB))).await;
 
-    assert_eq!(uploaded.body, format!("{} {sum}", body.len()));
+    assert_eq!(uploaded.body, format!("{} {digest:x}", body.len()));
     assert_eq!(downloaded.body.len(), 64 * MIB);
     assert!(downloaded.body.chunks(64 * 1024).enumerate().all(|(i, chunk)| chunk[0] == (i % 251) as u8));
 }

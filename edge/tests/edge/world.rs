@@ -28,8 +28,10 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 
 pub const DOMAIN: &str = "preview.localhost";
 pub const PREVIEW_TOKEN: &str = "right";
@@ -203,14 +205,14 @@ pub fn bearer(key: &ApiKey) -> String {
 /// One HTTP/1.1 connection to the edge.
 pub struct Client {
     sender: SendRequest<Full<Bytes>>,
+    connection: JoinHandle<hyper::Result<()>>,
 }
 
 impl Client {
     pub async fn connect(address: SocketAddr) -> Client {
         let tcp = TcpStream::connect(address).await.unwrap();
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(tcp)).await.unwrap();
-        tokio::spawn(connection.with_upgrades());
-        Client { sender }
+        Client { sender, connection: tokio::spawn(connection.with_upgrades()) }
     }
 
     pub async fn send(&mut self, request: http::request::Builder) -> FullResponse {
@@ -238,8 +240,7 @@ impl Client {
 
     /// Resolves when the server has closed the connection.
     pub async fn closed(&mut self) {
-        let closed = async { while self.sender.ready().await.is_ok() {} };
-        tokio::time::timeout(TIMEOUT, closed).await.expect("the connection is closed");
+        let _ = tokio::time::timeout(TIMEOUT, &mut self.connection).await.expect("the connection is closed");
     }
 }
 
@@ -478,13 +479,13 @@ async fn held(State(app): State<App>) -> String {
 
 async fn upload(body: Body) -> Result<String, StatusCode> {
     let mut stream = body.into_data_stream();
-    let (mut bytes, mut sum) = (0usize, 0u64);
+    let (mut bytes, mut hasher) = (0usize, Sha256::new());
     while let Some(chunk) = stream.next().await {
         let chunk = chunk.map_err(|_| StatusCode::BAD_REQUEST)?;
         bytes += chunk.len();
-        sum = chunk.iter().fold(sum, |sum, byte| sum.wrapping_mul(31).wrapping_add(u64::from(*byte)));
+        hasher.update(&chunk);
     }
-    Ok(format!("{bytes} {sum}"))
+    Ok(format!("{bytes} {:x}", hasher.finalize()))
 }
 
 async fn download(Path(bytes): Path<usize>) -> Body {
