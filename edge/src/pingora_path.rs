@@ -182,6 +182,10 @@ impl ProxyHttp for EdgeProxy {
         ctx.info.begin(&self.gateway, &ctx.request, client_info);
         // A client that sends its next request early must not lose the response to this one.
         downstream.set_pipelining_enabled(true);
+        // If the upgrade is declined, WebSocket frames that the client sent early must not be read as a request.
+        if ctx.request.opens_web_socket() {
+            downstream.set_keepalive(None);
+        }
         // Pingora's default of 60 s would cut uploads that pause, and idle WebSockets.
         downstream.set_read_timeout((!ctx.request.opens_web_socket()).then_some(self.body_timeout));
         Ok(())
