@@ -24,6 +24,8 @@ use crate::refusal::Refusal;
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Of a request's first line, without its target.
 const REQUEST_LINE_BYTES: usize = 32;
+/// Request fields that Pingora removes, too. Requests with other hop-by-hop fields do not take the fast path.
+const HOP_BY_HOP: [Name; 4] = [Name::Connection, Name::Http2Settings, Name::ProxyAuthenticate, Name::Trailer];
 
 /// Why a program gave no answer.
 enum NoResponse {
@@ -79,7 +81,13 @@ impl Forwarder {
         is_kept: bool,
     ) -> Vec<u8> {
         let InFlight { request, body, info, .. } = in_flight;
-        request.fields.remove(Name::Connection);
+        for name in HOP_BY_HOP {
+            request.fields.remove(name);
+        }
+        // A server in a sandbox may be a proxy with credentials of its own. The API is not.
+        if to.is_none() {
+            request.fields.remove(Name::ProxyAuthorization);
+        }
         if !is_kept {
             let option = if request.opens_web_socket() { "Upgrade" } else { "close" };
             request.fields.append(Name::Connection, option);
