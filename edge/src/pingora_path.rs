@@ -16,8 +16,9 @@ use tokio::time::timeout;
 use crate::gateway::{Gateway, ProxyPath};
 use crate::local_reply::LocalReply;
 use crate::message::Request;
-use crate::message::fields::Name;
+use crate::message::fields::{Fields, Name};
 use crate::message::target;
+use crate::message::validation::has_unsupported_coding;
 use crate::pingora_path::connection_state::ConnectionState;
 use crate::pingora_path::h2_budget::{H2Budget, Reservation};
 use crate::pingora_path::upstream::Exchange;
@@ -265,9 +266,17 @@ impl ProxyHttp for EdgeProxy {
             return Ok(());
         }
         if response.status == http::StatusCode::SWITCHING_PROTOCOLS {
+            if !ctx.request.opens_web_socket() {
+                return Err(invalid_response("101 without an upgrade request"));
+            }
             session.as_downstream_mut().set_read_timeout(None);
         }
+        // A proxy responds with its own version, not the upstream's (RFC 9110 section 6.2).
+        response.set_version(http::Version::HTTP_11);
+        let mut is_supported = true;
         convert::change_response(response, |response| {
+            is_supported = !has_unsupported_coding(&response.fields);
+            normalize_hop_by_hop(&mut response.fields);
             response.fields.set(Name::RequestId, ctx.info.request_id.as_str());
             match &mut ctx.route {
                 UpstreamRoute::ToSandbox(to, _) => to.rewrite_response(response, &ctx.info),
@@ -275,7 +284,8 @@ impl ProxyHttp for EdgeProxy {
                     self.gateway.rewrite_api_response(&mut response.fields, &ctx.request.method, &ctx.info);
                 }
             }
-        })
+        })?;
+        if is_supported { Ok(()) } else { Err(invalid_response("unsupported transfer coding")) }
     }
 
     fn upstream_response_body_filter(
@@ -356,6 +366,20 @@ impl ProxyHttp for EdgeProxy {
     ) -> bool {
         true
     }
+}
+
+/// Leaves the hop-by-hop fields of a response as the fast path does. Pingora replaces `Connection` itself.
+fn normalize_hop_by_hop(response: &mut Fields) {
+    response.remove(Name::KeepAlive);
+    response.remove(Name::ProxyConnection);
+    if response.has(Name::TransferEncoding) {
+        response.set(Name::TransferEncoding, "chunked");
+    }
+}
+
+/// An error that [`failure`] reports as 502.
+fn invalid_response(reason: &'static str) -> Box<Error> {
+    Error::explain(ErrorType::InvalidHTTPHeader, reason).into_up()
 }
 
 /// What to report to the client, or `None` if the client itself is gone.

@@ -4,7 +4,7 @@
 use http::{Method, Version};
 
 use crate::message::Request;
-use crate::message::fields::{self, Name};
+use crate::message::fields::{self, Fields, Name};
 use crate::message::target;
 use crate::refusal::Refusal;
 
@@ -63,6 +63,12 @@ fn framing(request: &Request, raw_head: Option<&[u8]>) -> Result<(), Refusal> {
         return Err(Refusal::BadRequest("Content-Length must be one number"));
     }
     Ok(())
+}
+
+/// Whether a response has a transfer coding other than `chunked`. Some servers repeat the field although they
+/// apply the coding once, so repetition is allowed.
+pub fn has_unsupported_coding(response: &Fields) -> bool {
+    response.all(Name::TransferEncoding).any(|coding| !coding.eq_ignore_ascii_case(b"chunked"))
 }
 
 /// Whether it is worth parsing `bytes` as a head, of which `seen` were tried before. What drips in would otherwise be read again for each byte.
@@ -130,7 +136,6 @@ fn is_name(name: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::fields::Fields;
 
     #[test]
     fn a_long_head_is_tried_when_an_empty_line_has_come() {

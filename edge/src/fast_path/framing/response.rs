@@ -7,6 +7,7 @@ use httparse::{ParserConfig, Status};
 
 use crate::message::Response;
 use crate::message::fields::{self, Fields, Name};
+use crate::message::validation::has_unsupported_coding;
 
 /// As many as Pingora takes.
 const HEADERS_MAX: usize = 256;
@@ -75,8 +76,7 @@ fn options(fields: &Fields, name: Name) -> impl Iterator<Item = &[u8]> {
 }
 
 fn length(fields: &Fields, status: u16, method: &Method) -> Result<BodyLength, Malformed> {
-    // Some programs say it twice, and mean it once.
-    if !fields.all(Name::TransferEncoding).all(|coding| coding.eq_ignore_ascii_case(b"chunked")) {
+    if has_unsupported_coding(fields) {
         return Err(Malformed);
     }
     let mut told = None;
