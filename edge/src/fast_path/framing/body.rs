@@ -79,12 +79,12 @@ impl BodyReframer {
             };
             match part {
                 ChunkPart::Size => match httparse::parse_chunk_size(from) {
-                    Ok(Status::Complete((bytes, size))) => {
+                    Ok(Status::Complete((bytes, size))) if bytes <= SIZE_LINE_BYTES_MAX => {
                         from.advance(bytes);
                         *part = if size == 0 { ChunkPart::Trailers } else { ChunkPart::Data(size) };
                     }
                     Ok(Status::Partial) if from.len() <= SIZE_LINE_BYTES_MAX => return Ok(()),
-                    Ok(Status::Partial) | Err(_) => return Err(Malformed),
+                    Ok(_) | Err(_) => return Err(Malformed),
                 },
                 ChunkPart::Data(left) => {
                     let bytes = within(*left, from);
@@ -105,13 +105,13 @@ impl BodyReframer {
                 },
                 ChunkPart::Trailers => match httparse::parse_headers(from, &mut [EMPTY_HEADER; TRAILERS_MAX])
                 {
-                    Ok(Status::Complete((bytes, _))) => {
+                    Ok(Status::Complete((bytes, _))) if bytes <= TRAILERS_BYTES_MAX => {
                         from.advance(bytes);
                         to.extend_from_slice(LAST_CHUNK);
                         *self = BodyReframer::Done;
                     }
                     Ok(Status::Partial) if from.len() <= TRAILERS_BYTES_MAX => return Ok(()),
-                    Ok(Status::Partial) | Err(_) => return Err(Malformed),
+                    Ok(_) | Err(_) => return Err(Malformed),
                 },
             }
         }
@@ -215,6 +215,17 @@ mod tests {
         from.resize(6_000, 0);
         assert_eq!((body.uncopied(&mut from).len(), body, from.len()), (5_000, BodyReframer::Done, 1_000));
         assert!(BodyReframer::new(BodyLength::Chunked).uncopied(&mut BytesMut::zeroed(10_000)).is_empty());
+    }
+
+    #[test]
+    fn size_limits_hold_however_the_body_is_split() {
+        let long_extension = format!("1;{}\r\na\r\n0\r\n\r\n", "x".repeat(SIZE_LINE_BYTES_MAX));
+        let long_trailer = format!("0\r\nx: {}\r\n\r\n", "x".repeat(TRAILERS_BYTES_MAX));
+        for wire in [long_extension, long_trailer] {
+            for piece in [64, wire.len()] {
+                assert_eq!(passed(BodyLength::Chunked, wire.as_bytes(), piece), Err(Malformed), "{piece}");
+            }
+        }
     }
 
     #[test]

@@ -46,9 +46,9 @@ impl ResponseHead {
         parser.allow_spaces_after_header_name_in_responses(true);
         parser.allow_obsolete_multiline_headers_in_responses(true);
         let head_bytes = match parser.parse_response_with_uninit_headers(&mut parsed, bytes, &mut headers) {
-            Ok(Status::Complete(head_bytes)) => head_bytes,
+            Ok(Status::Complete(head_bytes)) if head_bytes <= HEAD_BYTES_MAX => head_bytes,
             Ok(Status::Partial) if bytes.len() <= HEAD_BYTES_MAX => return Ok(None),
-            Ok(Status::Partial) | Err(_) => return Err(Malformed),
+            Ok(_) | Err(_) => return Err(Malformed),
         };
         let status = parsed.code.and_then(|code| StatusCode::from_u16(code).ok()).ok_or(Malformed)?;
         let mut fields = Fields::parsed(parsed.headers, head_bytes);
@@ -145,6 +145,12 @@ mod tests {
         ] {
             assert_eq!(parsed(head).unwrap_err(), Malformed, "{head}");
         }
+    }
+
+    #[test]
+    fn a_head_above_the_limit_is_malformed_even_if_it_arrives_at_once() {
+        let head = format!("HTTP/1.1 200 OK\r\nX: {}\r\n", "y".repeat(HEAD_BYTES_MAX));
+        assert_eq!(parsed(&head).err(), Some(Malformed));
     }
 
     #[test]
