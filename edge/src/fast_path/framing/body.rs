@@ -79,7 +79,7 @@ impl BodyReframer {
             };
             match part {
                 ChunkPart::Size => match httparse::parse_chunk_size(from) {
-                    Ok(Status::Complete((bytes, size))) if bytes <= SIZE_LINE_BYTES_MAX => {
+                    Ok(Status::Complete((bytes, size))) if is_valid_size_line(&from[..bytes]) => {
                         from.advance(bytes);
                         *part = if size == 0 { ChunkPart::Trailers } else { ChunkPart::Data(size) };
                     }
@@ -132,6 +132,13 @@ impl BodyReframer {
 }
 
 const LAST_CHUNK: &[u8] = b"0\r\n\r\n";
+
+/// `httparse` reads a line without digits as the last chunk, and accepts a bare LF in a chunk extension.
+fn is_valid_size_line(line: &[u8]) -> bool {
+    line.len() <= SIZE_LINE_BYTES_MAX
+        && line.first().is_some_and(u8::is_ascii_hexdigit)
+        && line.strip_suffix(b"\r\n").is_some_and(|text| !text.contains(&b'\n'))
+}
 
 fn within(left: u64, bytes: &[u8]) -> usize {
     usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len())
@@ -238,6 +245,9 @@ mod tests {
             "5\nhello\r\n",
             "0\r\nno colon\r\n\r\n",
             "5\r\nhell",
+            "5\r\nhello\r\n\r\n\r\n",
+            ";x\r\n\r\n",
+            "5;x\ny\r\nhello\r\n0\r\n\r\n",
         ] {
             assert_eq!(passed(BodyLength::Chunked, wire.as_bytes(), 3), Err(Malformed), "{wire:?}");
         }
