@@ -184,7 +184,7 @@ run_tests() {
   # Twice what they take. One that hangs has said by then that it "has been running for over 60 seconds".
   timeout --verbose --kill-after=30s "$minutes"m cargo test --workspace --locked --no-fail-fast 2>&1 | tee "$log"
   if [ -n "${ATOLL_TESTS_ALL:-}" ]; then cargo test --workspace --locked --test sim -- --ignored 2>&1 | tee -a "$log"; fi
-  if [ -n "${ATOLL_TESTS_ALL:-}" ]; then deploy/upgrade.sh 2>&1 | tee -a "$log"; fi
+  if [ -n "${ATOLL_TESTS_ALL:-}" ]; then scripts/upgrade.sh 2>&1 | tee -a "$log"; fi
 }
 
 count_tests() {
@@ -229,7 +229,7 @@ begin_to_compile cargo test --workspace --locked --no-run
 timed "desktop packages" install_packages $(cat deploy/base/desktop.txt)
 timed "typescript-language-server" install_typescript_server
 timed docker start_docker
-timed "chart and module" deploy/templates.sh
+timed "chart and module" scripts/templates.sh
 timed "base snapshot" "$root/deploy/base/build.sh" >/dev/null
 # For the trials of computer use on both runtimes: Docker's engine is given it by the nodes.
 timed "desktop snapshot" env ATOLL_BASE_DOCKER=skip "$root/deploy/base/build.sh" desktop >/dev/null
@@ -245,10 +245,10 @@ timed tests run_tests
 timed "rest of the lints" finish_compiling
 # The program as the tests have it: an optimized one would take longer to build than it saves.
 if [ -n "${ATOLL_TESTS_ALL:-}" ]; then
-  timed "ordinary machine" env ATOLL_BINARY="$CARGO_TARGET_DIR/debug/atoll" deploy/vm/test.sh
-  timed "packages and image" env ATOLL_BINARY="$CARGO_TARGET_DIR/debug/atoll" deploy/package/test.sh
-  timed arm64 env -u ATOLL_DAEMON_PROFILE deploy/vm/arm64.sh
-  timed "without a checkout" env -u ATOLL_DAEMON_PROFILE deploy/sources.sh
+  timed "ordinary machine" env ATOLL_BINARY="$CARGO_TARGET_DIR/debug/atoll" scripts/vm/test.sh
+  timed "packages and image" env ATOLL_BINARY="$CARGO_TARGET_DIR/debug/atoll" scripts/packages.sh
+  timed arm64 env -u ATOLL_DAEMON_PROFILE scripts/vm/arm64.sh
+  timed "without a checkout" env -u ATOLL_DAEMON_PROFILE scripts/sources.sh
 fi
 timed deny check_tree
 if [ -x deploy/fuzz.sh ]; then timed fuzz deploy/fuzz.sh; fi

@@ -234,7 +234,7 @@ fn play(arguments: &Arguments, runtime: Runtime) -> bool {
 fn upgrades() -> Vec<Trial> {
     let trial = |name: &str, test: fn(&std::ffi::OsStr)| {
         let trial = Trial::test(format!("upgrade::{name}"), move || {
-            let released = std::env::var_os(upgrade::RELEASED).ok_or("run it by deploy/upgrade.sh")?;
+            let released = std::env::var_os(upgrade::RELEASED).ok_or("run it by scripts/upgrade.sh")?;
             caught(|| test(&released))
         });
         trial.with_ignored_flag(true)

@@ -1,5 +1,5 @@
 //! From an earlier release to this one: its cluster, with sandboxes in every state, gets this program node by node and loses nothing;
-//! and nodes of both join each other's clusters. Run by deploy/upgrade.sh, which builds that release first.
+//! and nodes of both join each other's clusters. Run by scripts/upgrade.sh, which builds that release first.
 
 use std::ffi::OsStr;
 use std::panic::AssertUnwindSafe;

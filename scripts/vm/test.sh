@@ -2,15 +2,15 @@
 # Tries Atoll on an ordinary machine: Debian with systemd and control groups of version 2 only, which this one need not have. It is a
 # virtual machine in software emulation, so no KVM is needed. Installs as README.md says, then does what happens to machines.
 #
-#   deploy/vm/test.sh                        the short trials on Debian 12, some minutes
-#   deploy/vm/test.sh --all                  every trial, on Debian 12 and 13; builds the first release, too
-#   SUITE=trixie deploy/vm/test.sh reboot    one trial: see deploy/vm/trials
+#   scripts/vm/test.sh                        the short trials on Debian 12, some minutes
+#   scripts/vm/test.sh --all                  every trial, on Debian 12 and 13; builds the first release, too
+#   SUITE=trixie scripts/vm/test.sh reboot    one trial: see scripts/vm/trials
 #
 # ATOLL_BINARY names the program; without it, it is the release build. An unoptimized one takes some minutes more. ATOLL_PACKAGES names
 # a folder of deploy/package.sh for the trial `container`, which else makes one.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-. "$here/../lib.sh"
+. "$here/../../deploy/lib.sh"
 
 SHORT=(install restarts limits previews volumes)
 ALL=(install restarts limits previews ways reboot firewall apparmor session removal volumes)
@@ -23,7 +23,7 @@ try() {
   shift
   case $1 in
     upgrade) released=$("$here/../upgrade.sh" --build) ;;
-    package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
+    package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../../deploy/package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
     container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io,apparmor && with_compose "$released" ;;
   esac
   say "an ordinary machine: $suite"
@@ -43,7 +43,7 @@ with_compose() {
   if [ -n "${ATOLL_PACKAGES:-}" ]; then
     rm -rf "$1" && mkdir -p "$1" && cp "$ATOLL_PACKAGES"/atoll-image-*-amd64.tar "$1/"
   else
-    "$here/../package.sh" --binary "$program" --out "$1" >/dev/null
+    "$here/../../deploy/package.sh" --binary "$program" --out "$1" >/dev/null
   fi
   install_packages busybox-static
   install "$(command -v docker-compose)" /bin/busybox "$1/"

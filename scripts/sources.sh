@@ -3,7 +3,7 @@
 # With their sources gone, both programs must serve the dashboard and run a sandbox. The first one finds no base snapshot and makes it.
 # They are not optimized, and take the dependencies that the target folder has.
 set -euo pipefail
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
 port=${ATOLL_BASE_PORT:-19100}
 # A debug build embeds the daemon only on request.
 export CARGO_INCREMENTAL=0 ATOLL_DAEMON_PROFILE=daemon-dev

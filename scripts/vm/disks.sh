@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Makes the disks of the virtual machine that deploy/vm/test.sh tries: its system, kept in the cache, and the product as
+# Makes the disks of the virtual machine that scripts/vm/test.sh tries: its system, kept in the cache, and the product as
 # `cargo build` and deploy/base/build.sh leave it. Mounts nothing.
 #
-#   deploy/vm/disks.sh SUITE ATOLL FOLDER [RELEASED]
+#   scripts/vm/disks.sh SUITE ATOLL FOLDER [RELEASED]
 #                                 SUITE: bookworm (systemd 252) or trixie (257); ATOLL: the program; FOLDER: for the links;
-#                                 RELEASED: another folder for the product's disk: an earlier release, by deploy/upgrade.sh --build, or
+#                                 RELEASED: another folder for the product's disk: an earlier release, by scripts/upgrade.sh --build, or
 #                                 the packages, by deploy/package.sh
 #   MORE_PACKAGES=a,b             for the system
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-. "$here/../cache.sh"
+. "$here/../../deploy/cache.sh"
 suite=$1 atoll=$2 out=$3 released=${4:-}
 
 packages=systemd,systemd-sysv,dbus,linux-image-amd64,initramfs-tools,ifupdown,isc-dhcp-client,iproute2,iputils-ping
@@ -46,7 +46,7 @@ make_product() {
   tree=$(mktemp -d "$out/product.XXXXXX")
   mkdir -p "$tree/target/release" "$tree/base"
   strip -o "$tree/target/release/atoll" "$atoll"
-  cp -a "$here/.." "$tree/deploy"
+  cp -a "$here/../../deploy" "$tree/deploy"
   cp -aL "$(cache_dir)/base/atoll-base.oci" "$tree/base/"
   if [ -n "$released" ]; then cp -a "$released" "$tree/released"; fi
   rm -f "$out/product.ext4"

@@ -1,4 +1,4 @@
-# What every trial in the guest begins with. Sent before it by deploy/vm/test.sh.
+# What every trial in the guest begins with. Sent before it by scripts/vm/test.sh.
 # shellcheck shell=bash
 set -eu
 # The kernel patches its scheduler when the first CPU quota comes and when the last one goes, and the emulator's other processor may

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Tries an upgrade: builds an earlier release, lets it run a cluster, and replaces it by this program node by node.
 #
-#   deploy/upgrade.sh              from the first release
-#   deploy/upgrade.sh COMMIT       from that one
-#   deploy/upgrade.sh --build      builds that release only, and prints its folder, which has what README's Install section takes
+#   scripts/upgrade.sh              from the first release
+#   scripts/upgrade.sh COMMIT       from that one
+#   scripts/upgrade.sh --build      builds that release only, and prints its folder, which has what README's Install section takes
 set -euo pipefail
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
 cd "$root"
 
 # What wrote format version 1 of the data folder.

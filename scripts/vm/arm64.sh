@@ -2,17 +2,17 @@
 # Tries the package for arm64 from a machine of another kind: Debian's arm64 kernel boots in software emulation, on the files of the
 # package and of those it depends on, and runs arm64-guest.sh. Nothing for arm64 is run outside of that machine, which has no network.
 #
-#   deploy/vm/arm64.sh              builds an unoptimized program first
-#   deploy/vm/arm64.sh PACKAGE      takes this one, of deploy/package.sh --arch arm64
+#   scripts/vm/arm64.sh              builds an unoptimized program first
+#   scripts/vm/arm64.sh PACKAGE      takes this one, of deploy/package.sh --arch arm64
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-. "$here/../lib.sh"
+. "$here/../../deploy/lib.sh"
 SECONDS_MAX=1200
 
 make_package() {
   say "building Atoll for arm64"
   build_for_arm64
-  DPKG_DEB_COMPRESSOR_LEVEL=0 "$here/../package.sh" --arch arm64 --binary "$CARGO_TARGET_DIR/$ARM64/debug/atoll" --out "$work/packages" >/dev/null
+  DPKG_DEB_COMPRESSOR_LEVEL=0 "$here/../../deploy/package.sh" --arch arm64 --binary "$CARGO_TARGET_DIR/$ARM64/debug/atoll" --out "$work/packages" >/dev/null
   package=$(echo "$work"/packages/atoll_*_arm64.deb)
 }
 

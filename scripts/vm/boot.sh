@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Boots the disks of deploy/vm/disks.sh in software emulation, in the background, on copies that are written to instead of them.
-#   deploy/vm/boot.sh FOLDER      its console: drive.py; its process: FOLDER/qemu.pid
+# Boots the disks of scripts/vm/disks.sh in software emulation, in the background, on copies that are written to instead of them.
+#   scripts/vm/boot.sh FOLDER      its console: drive.py; its process: FOLDER/qemu.pid
 set -euo pipefail
 cd "$1"
 rm -f ./*.qcow2 console.sock

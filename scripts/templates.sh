@@ -2,7 +2,7 @@
 # Checks the Helm chart against Kubernetes' schemas, and the Terraform module by its tests. Takes helm and tofu from the search path,
 # else from conda-forge where there is a micromamba: Debian has neither. What needs one that cannot be had is skipped, and said to be.
 set -euo pipefail
-. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
 HELM=kubernetes-helm=4.2.0
 TOFU=opentofu=1.11.5
 KUBECONFORM=github.com/yannh/kubeconform/cmd/kubeconform@v0.7.0

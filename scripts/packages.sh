@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Makes all packages and uses them as a newcomer does: the image is loaded into Docker and run by the Compose file, and the public
-# clients work against it. (deploy/vm/test.sh has the trials `package` and `container`, on a machine with systemd.)
+# clients work against it. (scripts/vm/test.sh has the trials `package` and `container`, on a machine with systemd.)
 #
-#   deploy/package/test.sh            packs ATOLL_BINARY; without it, the release build
-#   deploy/package/test.sh FOLDER     takes the packages that are there
+#   scripts/packages.sh            packs ATOLL_BINARY; without it, the release build
+#   scripts/packages.sh FOLDER     takes the packages that are there
 #
 # deploy/test.sh --all runs it, and names the clients in ATOLL_PYTHON and ATOLL_NODE_MODULES. ATOLL_PUBLIC_CLI adds that one.
 set -euo pipefail
-. "$(dirname "${BASH_SOURCE[0]}")/../lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
 port=${ATOLL_BASE_PORT:-19100}
 node=http://localhost:$port
 clients=$root/node/tests/sdk
