@@ -22,6 +22,7 @@ timed() {
 print_timings() {
   local IFS=,
   printf 'took: %s\n' "$(printf '%s' "${timings[*]}" | sed 's/,/, /g')"
+  printf 'total: %s\n' "$(minutes $SECONDS)"
 }
 
 need_root() {
@@ -78,6 +79,44 @@ rustup_by_its_installer() {
   "$folder/rustup-init" -y --quiet --no-modify-path --profile minimal --default-toolchain none >&2
   rm -r "$folder"
 }
+
+# The fast build is cargo's dev profile without jemalloc. The tests reuse the quickstart's build (`cargo fast`) only with
+# these options: another selection of packages enables other features, and cargo compiles the dependencies again.
+FAST_BUILD=(--workspace --no-default-features --locked)
+export ATOLL_DASHBOARD=${ATOLL_DASHBOARD:-require}
+
+# start_build ARGUMENT…: runs cargo in the background. finish_build waits for it, and stop_build cancels it.
+start_build() {
+  build_log=$(mktemp) build_started=$SECONDS
+  # In a process group of its own, so that stop_build reaches the compilers.
+  set -m
+  (cd "$root" && CARGO_TERM_PROGRESS_WHEN=always CARGO_TERM_PROGRESS_WIDTH=100 exec cargo "$@") \
+    >"$build_log" 2>&1 </dev/null &
+  build_pid=$!
+  set +m
+}
+finish_build() {
+  local progress status=0 ticks=0
+  while kill -0 "$build_pid" 2>/dev/null; do
+    progress=$(tail -c 2000 "$build_log" | grep -aoE '\] [0-9]+/[0-9]+' | tail -n 1) || progress=
+    progress="compiling:${progress:+${progress#]} steps,} $(minutes $((SECONDS - build_started))) elapsed"
+    if [ -t 2 ]; then printf '\r\033[K   %s' "$progress" >&2; elif [ $((ticks++ % 30)) = 0 ]; then note "$progress"; fi
+    sleep 1
+  done
+  [ ! -t 2 ] || printf '\r\033[K' >&2
+  wait "$build_pid" || status=$?
+  build_pid=
+  # Warnings and errors.
+  tr '\r' '\n' <"$build_log" | grep -avE '^\s*((Building|Compiling|Download(ing|ed)|Updating|Blocking|Finished|Fetch) .*)?$' >&2 || true
+  progress=$(grep -aoE 'target\(s\) in [0-9ms. ]+' "$build_log" | tail -n 1) || progress=
+  rm -f "$build_log"
+  [ $status = 0 ] || die "the build failed; see the messages above"
+  note "compiled${progress#'target(s)'}"
+}
+stop_build() {
+  [ -z "${build_pid:-}" ] || { kill -- -"$build_pid" 2>/dev/null || true; rm -f "$build_log"; }
+}
+minutes() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
 
 GO=1.27.3
 # build_with_go FOLDER PACKAGE@VERSION…: those programs. Brings a Go where there is no recent one.

@@ -15,7 +15,7 @@ set -euo pipefail
 out=$root/target/packages
 
 build() {
-  "$root/deploy/dashboard.sh"
+  export ATOLL_DASHBOARD=require
   say "building Atoll (release)"
   if [ "$arch" = "$own_arch" ]; then
     (cd "$root" && cargo build --profile dist --locked -p atoll-node) >&2

@@ -10,7 +10,7 @@ set -euo pipefail
 nodes=${NODES:-3} regions=${REGIONS:-local} base_port=${BASE_PORT:-9100}
 state=${XDG_STATE_HOME:-$HOME/.local/state}/atoll-quickstart
 ready=$state/ready.json
-atoll=$CARGO_TARGET_DIR/release/atoll
+atoll=$CARGO_TARGET_DIR/debug/atoll
 
 stop_mesh() {
   [ -s "$state/dev.pid" ] || return 0
@@ -22,11 +22,6 @@ stop_mesh() {
     for _ in $(seq 300); do kill -0 "$pid" 2>/dev/null || break; sleep 0.1; done
   fi
   rm -f "$state/dev.pid"
-}
-
-build() {
-  say "building Atoll (release; the first time takes some 20 minutes on two cores)"
-  (cd "$root" && cargo build --release --locked -p atoll-node)
 }
 
 base_snapshot() {
@@ -101,6 +96,9 @@ Type next:
   # the cluster
   $atoll cluster status
 
+This is the fast, unoptimized build: $atoll
+For installs and benchmarks, use 'cargo build --release --locked -p atoll-node', which makes target/release/atoll.
+
 EOF
 }
 
@@ -111,10 +109,13 @@ fi
 need_root
 timed packages install_packages "${BUILD_PACKAGES[@]}" "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" jq openssh-client python3-venv
 timed npm install_npm
-timed dashboard "$root/deploy/dashboard.sh"
 install_rust
-timed build build
+trap stop_build EXIT
+say "compiling Atoll in the background"
+start_build fast --locked
 timed "base snapshot" base_snapshot
+say "waiting for the compiler"
+timed "rest of the build" finish_build
 timed mesh start_mesh
 timed "first sandbox" first_sandbox
 next_steps

@@ -5,7 +5,7 @@
 #   scripts/packages.sh            packs ATOLL_BINARY; without it, the release build
 #   scripts/packages.sh FOLDER     takes the packages that are there
 #
-# deploy/test.sh --all runs it, and names the clients in ATOLL_PYTHON and ATOLL_NODE_MODULES. ATOLL_PUBLIC_CLI adds that one.
+# `deploy/test.sh packages` runs it, and names the clients in ATOLL_PYTHON and ATOLL_NODE_MODULES. ATOLL_PUBLIC_CLI adds that one.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
 port=${ATOLL_BASE_PORT:-19100}

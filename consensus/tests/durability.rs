@@ -13,7 +13,7 @@ const SPACE: &str = "cluster";
 
 #[test]
 fn what_was_synced_survives_and_what_was_not_is_lost() {
-    let Some(power) = Powered::on() else { return };
+    let power = Powered::on();
     let disk = JournaledDisk::open(&power.path().join("data")).unwrap();
     for number in 0..40u8 {
         disk.write(SPACE, vec![put(number)]).unwrap();
@@ -51,7 +51,7 @@ fn what_was_synced_survives_although_the_journal_was_full_meanwhile() {
 }
 
 fn a_log_survives_of_which_so_many_entries_are(kept: u8) {
-    let Some(power) = Powered::on() else { return };
+    let power = Powered::on();
     let disk = JournaledDisk::open(&power.path().join("data")).unwrap();
     let key = |number: u8| [ENTRY, &[number]].concat();
     let pair = |number: u8| (key(number), vec![number; 100_000]);
@@ -74,7 +74,7 @@ fn a_log_survives_of_which_so_many_entries_are(kept: u8) {
 
 #[test]
 fn a_purge_and_the_snapshot_before_it_survive() {
-    let Some(power) = Powered::on() else { return };
+    let power = Powered::on();
     let disk = JournaledDisk::open(&power.path().join("data")).unwrap();
     disk.write(SPACE, (0..20).map(put).collect()).unwrap();
     disk.sync().unwrap();
@@ -93,7 +93,7 @@ fn a_purge_and_the_snapshot_before_it_survive() {
 
 #[test]
 fn sleds_own_flush_is_not_enough() {
-    let Some(power) = Powered::on() else { return };
+    let power = Powered::on();
     let dir = power.path().join("plain");
     let db = sled::Config::new().path(&dir).flush_every_ms(None).open().unwrap();
     for dir in [dir.as_path(), power.path()] {
@@ -126,16 +126,8 @@ struct Powered {
 }
 
 impl Powered {
-    fn on() -> Option<Powered> {
-        match Powered::mounted(FaultyDisk::mount) {
-            Ok(powered) => Some(powered),
-            Err(error) => {
-                eprintln!(
-                    "SKIPPED, DURABILITY IS NOT TESTED HERE: no FUSE file system can be mounted: {error}"
-                );
-                None
-            }
-        }
+    fn on() -> Powered {
+        Powered::mounted(FaultyDisk::mount).expect("this test needs FUSE")
     }
 
     fn after_power_loss(&self) -> Powered {

@@ -4,21 +4,14 @@ use std::os::unix::fs::FileExt;
 
 use super::*;
 
-/// `None`, loudly, where no FUSE file system can be mounted.
-fn disk() -> Option<(FaultyDisk, tempfile::TempDir)> {
+fn disk() -> (FaultyDisk, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    match FaultyDisk::mount(dir.path()) {
-        Ok(disk) => Some((disk, dir)),
-        Err(error) => {
-            eprintln!("SKIPPED: no FUSE file system can be mounted: {error}");
-            None
-        }
-    }
+    (FaultyDisk::mount(dir.path()).expect("this test needs FUSE"), dir)
 }
 
 #[test]
 fn a_loss_of_power_takes_what_was_not_synced() {
-    let Some((disk, dir)) = disk() else { return };
+    let (disk, dir) = disk();
     let path = dir.path().join("file");
     let mut file = File::create(&path).unwrap();
     file.write_all(&[1; 10_000]).unwrap();
@@ -38,7 +31,7 @@ fn a_loss_of_power_takes_what_was_not_synced() {
 
 #[test]
 fn on_a_full_disk_nothing_grows_until_there_is_room() {
-    let Some((disk, dir)) = disk() else { return };
+    let (disk, dir) = disk();
     let path = dir.path().join("file");
     fs::write(&path, [1; 5_000]).unwrap();
 
@@ -55,7 +48,7 @@ fn on_a_full_disk_nothing_grows_until_there_is_room() {
 
 #[test]
 fn names_behave_as_elsewhere() {
-    let Some((_disk, dir)) = disk() else { return };
+    let (_disk, dir) = disk();
     let path = |name: &str| dir.path().join(name);
     fs::create_dir_all(path("a/b")).unwrap();
     for number in 0..300 {

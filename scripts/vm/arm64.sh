@@ -11,7 +11,7 @@ SECONDS_MAX=1200
 
 make_package() {
   say "building Atoll for arm64"
-  build_for_arm64
+  ATOLL_DAEMON_PROFILE=daemon-dev build_for_arm64
   DPKG_DEB_COMPRESSOR_LEVEL=0 "$here/../../deploy/package.sh" --arch arm64 --binary "$CARGO_TARGET_DIR/$ARM64/debug/atoll" --out "$work/packages" >/dev/null
   package=$(echo "$work"/packages/atoll_*_arm64.deb)
 }

@@ -4,7 +4,7 @@
 #
 #   scripts/vm/disks.sh SUITE ATOLL FOLDER [RELEASED]
 #                                 SUITE: bookworm (systemd 252) or trixie (257); ATOLL: the program; FOLDER: for the links;
-#                                 RELEASED: another folder for the product's disk: an earlier release, by scripts/upgrade.sh --build, or
+#                                 RELEASED: another folder for the product's disk: an earlier release, by scripts/released.sh, or
 #                                 the packages, by deploy/package.sh
 #   MORE_PACKAGES=a,b             for the system
 set -euo pipefail

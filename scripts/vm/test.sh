@@ -22,7 +22,7 @@ try() {
   local suite=$1 trial released='' more=''
   shift
   case $1 in
-    upgrade) released=$("$here/../upgrade.sh" --build) ;;
+    upgrade) released=$("$here/../released.sh" 8a9a4c5) ;;
     package) released=$CARGO_TARGET_DIR/packages-vm && "$here/../../deploy/package.sh" --up-to base --binary "$program" --out "$released" >/dev/null ;;
     container) released=$CARGO_TARGET_DIR/packages-vm more=docker.io,apparmor && with_compose "$released" ;;
   esac

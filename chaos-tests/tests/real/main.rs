@@ -22,13 +22,13 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use atoll_testkit::dev::{DevCluster, Runtime};
-use atoll_testkit::{all_are_wanted, network};
-use libtest_mimic::{Arguments, Failed, Trial};
+use atoll_testkit::{Suite, network};
+use libtest_mimic::{Arguments, Failed};
 
 use scenarios::Scenario;
 use world::World;
 
-/// They take long, or are played on the simulated nodes, too: for `deploy/test.sh --all`.
+/// The suite `faults`: these scenarios take long, or the simulation covers them as well.
 const LONG: &[&str] = &[
     "a_killed_follower_disturbs_nobody_and_catches_up",
     "tokens_are_made_when_the_leader_of_the_cluster_is_killed",
@@ -74,8 +74,8 @@ fn main() -> ExitCode {
         .into_iter()
         .flat_map(|(scenarios, stage)| scenarios.iter().map(move |(name, scenario)| (name, scenario, stage)))
         .map(|(name, scenario, stage)| {
-            let trial = Trial::test(*name, move || run(name, *scenario, stage).map_err(Failed::from));
-            trial.with_ignored_flag(LONG.contains(name) && !all_are_wanted())
+            let suite = if LONG.contains(name) { Suite::Faults } else { Suite::Default };
+            suite.test(name, move || run(name, *scenario, stage).map_err(Failed::from))
         })
         .collect();
     libtest_mimic::run(&arguments, trials).exit_code()
@@ -128,7 +128,7 @@ fn attempt(name: &str, scenario: Scenario, stage: Stage) -> Result<()> {
     world.say(&format!("{} calls in {:.1} s", world.history.calls().len(), began.elapsed().as_secs_f64()));
     outcome.map_err(|error| {
         let repeat = format!(
-            "ATOLL_BINARY={} ATOLL_CHAOS_SEED={seed} cargo test -p atoll-chaos-tests --test real -- --exact {name}",
+            "ATOLL_BINARY={} ATOLL_CHAOS_SEED={seed} cargo test -p atoll-chaos-tests --test real -- --include-ignored {name}",
             atoll.display()
         );
         anyhow!("{error:#}\n\n{}\nseed {seed}; repeat with\n  {repeat}", world.cluster.logs())
@@ -145,7 +145,7 @@ fn binary() -> Result<PathBuf> {
     let atoll = given.map_or_else(beside, Ok)?;
     ensure!(
         atoll.is_file(),
-        "there is no {}: run `cargo build -p atoll-node` first, or name the program by ATOLL_BINARY",
+        "there is no {}: run `cargo build --workspace` first, or name the program by ATOLL_BINARY",
         atoll.display()
     );
     Ok(atoll)

@@ -292,11 +292,15 @@ fn a_sandbox_never_runs_twice_and_what_was_saved_stays() {
     }
 }
 
-#[test]
-#[ignore = "it takes long: deploy/test.sh --all"]
-fn a_region_of_fifty_nodes_runs_nothing_twice_either() {
-    let wrong = play(1, MANY, FAULTS / 3, None, None);
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+mod faults {
+    use super::*;
+
+    #[test]
+    #[ignore = "deploy/test.sh faults"]
+    fn a_region_of_fifty_nodes_runs_nothing_twice_either() {
+        let wrong = play(1, MANY, FAULTS / 3, None, None);
+        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    }
 }
 
 #[test]

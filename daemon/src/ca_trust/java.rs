@@ -64,10 +64,11 @@ fn certificates(pem: &str) -> Vec<Vec<u8>> {
 }
 
 #[cfg(test)]
-mod tests {
+mod clients {
     use super::*;
 
     #[test]
+    #[ignore = "deploy/test.sh clients"]
     fn java_itself_reads_every_certificate_of_the_store() {
         let authorities = std::fs::read_to_string("/etc/ssl/certs/ca-certificates.crt").unwrap();
         let store = tempfile::NamedTempFile::new().unwrap();
@@ -75,10 +76,7 @@ mod tests {
 
         let mut keytool = std::process::Command::new("keytool");
         keytool.args(["-list", "-storetype", "jks", "-storepass", PASSWORD, "-keystore"]).arg(store.path());
-        let Ok(listed) = keytool.output() else {
-            assert!(std::env::var_os("ATOLL_TESTS_REQUIRE_ALL").is_none(), "this needs Java");
-            return eprintln!("SKIPPED: this needs Java");
-        };
+        let listed = keytool.output().expect("run Java's keytool");
 
         let count = String::from_utf8_lossy(&listed.stdout).matches("trustedCertEntry").count();
         assert!(count > 0 && count == authorities.matches("BEGIN CERTIFICATE").count(), "{listed:?}");

@@ -3,11 +3,13 @@
 use base64::Engine;
 use serde_json::{Value, json};
 
-use crate::world::{World, has};
+use crate::world::World;
 
-async fn world() -> Option<World> {
+async fn world() -> World {
     let world = World::new().await;
-    has(&world, "python3-matplotlib", "python3 -c 'import matplotlib'").await.then_some(world)
+    let probe = world.execute("python3 -c 'import matplotlib'").await;
+    assert_eq!(probe["exitCode"], 0, "this test needs the package python3-matplotlib: {probe}");
+    world
 }
 
 async fn run_with(world: &World, mut request: Value) -> Value {
@@ -37,7 +39,7 @@ fn assert_is_png(png: &Value) {
 
 #[tokio::test]
 async fn lines_have_points_labels_ticks_and_scales() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
 
     let ended = run(
         &world,
@@ -75,7 +77,7 @@ plt.show()",
 
 #[tokio::test]
 async fn every_kind_has_its_own_elements() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
 
     for (code, kind, elements) in [
         (
@@ -138,7 +140,7 @@ async fn every_kind_has_its_own_elements() {
 
 #[tokio::test]
 async fn several_axes_are_a_composite_of_charts() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
 
     let code = "figure, (one, two) = plt.subplots(1, 2); figure.suptitle('both')\none.plot([1, 2], [3, 4]); one.set_title('left'); two.pie([1])\nplt.show()";
     let ended = run(&world, code).await;
@@ -159,7 +161,7 @@ async fn several_axes_are_a_composite_of_charts() {
 
 #[tokio::test]
 async fn each_figure_is_taken_once_when_shown_or_at_the_end() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let titles = |ended: &Value| -> Vec<String> {
         let charts = ended["artifacts"]["charts"].as_array().cloned().unwrap_or_default();
         charts.iter().map(|chart| chart["title"].as_str().unwrap().to_owned()).collect()
@@ -183,7 +185,7 @@ async fn each_figure_is_taken_once_when_shown_or_at_the_end() {
 
 #[tokio::test]
 async fn a_program_that_draws_is_otherwise_as_any_other() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
 
     let code = "# matplotlib
 import importlib.util, os, subprocess, sys
@@ -217,7 +219,7 @@ fail()";
 
 #[tokio::test]
 async fn charts_are_bounded_and_what_is_none_is_left_out() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
 
     let many = run(&world, "plt.plot(range(1_000_000), range(1_000_000))").await;
     let points = only_chart(&many)["elements"][0]["points"].as_array().unwrap();
@@ -252,15 +254,8 @@ for answer in json.load(sys.stdin):
 
 #[tokio::test]
 async fn the_client_makes_its_own_classes_of_them() {
-    let Some(world) = world().await else { return };
-    let Ok(python) = std::env::var("ATOLL_PYTHON") else {
-        assert!(
-            std::env::var("ATOLL_TESTS_REQUIRE_ALL").is_err(),
-            "ATOLL_PYTHON does not name the client's python"
-        );
-        println!("skipped: ATOLL_PYTHON does not name the client's python");
-        return;
-    };
+    let world = world().await;
+    let python = std::env::var("ATOLL_PYTHON").expect("deploy/test.sh sets ATOLL_PYTHON");
     let mut answers = Vec::new();
     for draw in [
         "plt.plot([1, 2])",

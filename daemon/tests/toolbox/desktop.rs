@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::screen::{Canvas, Event};
-use crate::world::{Setup, World, eventually, has_programs};
+use crate::world::{Setup, World, eventually, require_programs};
 
 static DISPLAY: Mutex<()> = Mutex::const_new(());
 
@@ -37,14 +37,12 @@ impl std::ops::Deref for Desk {
 }
 
 impl Desk {
-    async fn started() -> Option<Desk> {
+    async fn started() -> Desk {
         Desk::with(Setup::default()).await
     }
 
-    async fn with(setup: Setup) -> Option<Desk> {
-        if !has_programs(&PROGRAMS) {
-            return None;
-        }
+    async fn with(setup: Setup) -> Desk {
+        require_programs(&PROGRAMS);
         let _alone = DISPLAY.lock().await;
         let desk = Desk { _alone, world: World::with(Setup { uid: UID, ..setup }).await };
         desk.tell("start", json!({})).await;
@@ -56,7 +54,7 @@ impl Desk {
             titles.contains(&json!("xfce4-panel")) && titles.contains(&json!("Desktop"))
         })
         .await;
-        Some(desk)
+        desk
     }
 
     async fn tell(&self, route: &str, body: Value) -> Value {
@@ -105,8 +103,9 @@ impl Desk {
 }
 
 #[tokio::test]
+#[ignore = "deploy/test.sh desktop"]
 async fn the_desktop_starts_is_kept_alive_and_leaves_nothing_behind() {
-    let Some(desk) = Desk::started().await else { return };
+    let desk = Desk::started().await;
 
     let started = desk.tell("start", json!({})).await;
     for name in NAMES {
@@ -160,8 +159,9 @@ async fn the_desktop_starts_is_kept_alive_and_leaves_nothing_behind() {
 }
 
 #[tokio::test]
+#[ignore = "deploy/test.sh desktop"]
 async fn pictures_show_what_is_on_the_screen() {
-    let Some(desk) = Desk::started().await else { return };
+    let desk = Desk::started().await;
     let canvas = Canvas::open(0xcc3322);
     let is_red = |picture: &RgbImage| picture.pixels().all(|pixel| pixel.0 == [0xcc, 0x33, 0x22]);
     desk.tell("mouse/move", json!({ "x": 500, "y": 400 })).await;
@@ -215,8 +215,9 @@ async fn pictures_show_what_is_on_the_screen() {
 }
 
 #[tokio::test]
+#[ignore = "deploy/test.sh desktop"]
 async fn the_mouse_does_what_it_is_told() {
-    let Some(desk) = Desk::started().await else { return };
+    let desk = Desk::started().await;
     let mut canvas = Canvas::open(0);
     let here = |x: i32, y: i32| json!({ "x": x, "y": y });
 
@@ -260,8 +261,9 @@ async fn the_mouse_does_what_it_is_told() {
 }
 
 #[tokio::test]
+#[ignore = "deploy/test.sh desktop"]
 async fn the_keyboard_does_what_it_is_told() {
-    let Some(desk) = Desk::started().await else { return };
+    let desk = Desk::started().await;
     let mut canvas = Canvas::open(0);
 
     desk.tell("keyboard/key", json!({ "key": "Return" })).await;
@@ -299,8 +301,9 @@ async fn the_keyboard_does_what_it_is_told() {
 }
 
 #[tokio::test]
+#[ignore = "deploy/test.sh desktop"]
 async fn a_terminal_gets_what_is_typed_and_windows_are_listed_and_moved() {
-    let Some(desk) = Desk::started().await else { return };
+    let desk = Desk::started().await;
     let file = desk.home().join("typed");
 
     desk.open(&format!("xfce4-terminal --disable-server --title=typing -x sh -c 'cat > {}'", file.display()))
@@ -332,8 +335,9 @@ async fn a_terminal_gets_what_is_typed_and_windows_are_listed_and_moved() {
 }
 
 #[tokio::test]
+#[ignore = "deploy/test.sh desktop"]
 async fn what_programs_show_can_be_read_and_changed() {
-    let Some(desk) = Desk::started().await else { return };
+    let desk = Desk::started().await;
     let file = desk.home().join("note.txt");
     std::fs::write(&file, "old").unwrap();
     std::os::unix::fs::chown(&file, Some(UID), Some(UID)).unwrap();
@@ -408,10 +412,9 @@ async fn what_programs_show_can_be_read_and_changed() {
 }
 
 #[tokio::test]
+#[ignore = "deploy/test.sh desktop"]
 async fn a_recording_can_be_played() {
-    if !has_programs(&["ffmpeg", "ffprobe"]) {
-        return;
-    }
+    require_programs(&["ffmpeg", "ffprobe"]);
     // As from a cold disk: what passes before ffmpeg films is no part of a recording.
     let slow = tempfile::tempdir().unwrap();
     let program = slow.path().join("ffmpeg");
@@ -422,9 +425,7 @@ async fn a_recording_can_be_played() {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
     let path = format!("{}:{}", slow.path().display(), std::env::var("PATH").unwrap());
-    let Some(desk) = Desk::with(Setup { env: vec![("PATH", path)], ..Setup::default() }).await else {
-        return;
-    };
+    let desk = Desk::with(Setup { env: vec![("PATH", path)], ..Setup::default() }).await;
     let start = async |body: Value| desk.post("/computeruse/recordings/start", body).await;
 
     let recording = start(json!({ "label": "my demo" })).await.expect(201).json();
@@ -493,8 +494,9 @@ async fn a_recording_can_be_played() {
 }
 
 #[tokio::test]
+#[ignore = "deploy/test.sh desktop"]
 async fn what_makes_no_sense_to_the_desktop_is_refused() {
-    let Some(desk) = Desk::started().await else { return };
+    let desk = Desk::started().await;
     let bad = async |route: &str, body: Value| {
         let answer = desk.post(&format!("/computeruse/{route}"), body.clone()).await;
         assert_eq!(answer.status, 400, "{route} {body}: {}", answer.text());
@@ -583,8 +585,9 @@ async fn what_makes_no_sense_to_the_desktop_is_refused() {
 
 /// A server that is none, as a process of the sandbox may put one there, and one that has gone.
 #[tokio::test]
+#[ignore = "deploy/test.sh desktop"]
 async fn a_display_that_is_lost_is_said_and_comes_back() {
-    let Some(desk) = Desk::started().await else { return };
+    let desk = Desk::started().await;
     let pid = rustix::process::Pid::from_raw(desk.pids().await["xvfb"] as i32).unwrap();
 
     rustix::process::kill_process(pid, rustix::process::Signal::STOP).unwrap();

@@ -12,26 +12,22 @@ use serde_json::{Value, json};
 use self::server::{PASSWORD, USERNAME};
 use crate::world::{Answer, Setup, World};
 
-/// A daemon whose user has a name for commits. `None`, with a note, where there is no git to test with.
-async fn world() -> Option<World> {
+/// A daemon whose user has a name for commits.
+async fn world() -> World {
     world_with(Setup::default()).await
 }
 
-async fn world_with(setup: Setup) -> Option<World> {
+async fn world_with(setup: Setup) -> World {
     let backend = std::process::Command::new("git").args(["--exec-path"]).output();
     let is_here = backend.is_ok_and(|output| {
         let dir = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         Path::new(&dir).join("git-http-backend").exists()
     });
-    if !is_here {
-        assert!(std::env::var_os("ATOLL_TESTS_REQUIRE_ALL").is_none(), "no git http-backend: install git");
-        println!("skipped: no git http-backend");
-        return None;
-    }
+    assert!(is_here, "this test needs git with git-http-backend");
     let world = World::with(setup).await;
     let user = json!({ "name": "Una User", "email": "una@example.org" });
     world.post("/git/config/user", user).await.expect(200);
-    Some(world)
+    world
 }
 
 /// As the user, in the repository `r`. What it prints.

@@ -6,7 +6,7 @@ use axum::body::Body;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::world::{Answer, World, encoded, eventually, has_programs};
+use crate::world::{Answer, World, encoded, eventually, require_programs};
 
 const PYTHON: &str = "class Turtle:\n    def swim(self):\n        return 1\n\n\ndef dive(depth):\n    return Turtle().swim() * depth\n\nTurtle().sw\n";
 const TYPESCRIPT: &str = "export class Turtle {\n  swim(): number { return 1; }\n}\nexport function dive(depth: number): number {\n  return new Turtle().swim() * depth;\n}\nnew Turtle().sw;\n";
@@ -106,9 +106,7 @@ async fn check(project: &Project<'_>, file: &str, broken_line: u32, column: u32)
 
 #[tokio::test]
 async fn python_is_understood() {
-    if !has_programs(&["pylsp"]) {
-        return;
-    }
+    require_programs(&["pylsp"]);
     let world = World::new().await;
     let project = Project::of(&world, "python", &[("turtle.py", PYTHON)]);
 
@@ -117,9 +115,7 @@ async fn python_is_understood() {
 
 #[tokio::test]
 async fn typescript_is_understood() {
-    if !has_programs(&["typescript-language-server"]) {
-        return;
-    }
+    require_programs(&["typescript-language-server"]);
     let world = World::new().await;
     let project = Project::of(&world, "typescript", &[("turtle.ts", TYPESCRIPT), ("tsconfig.json", "{}")]);
 
@@ -128,9 +124,7 @@ async fn typescript_is_understood() {
 
 #[tokio::test]
 async fn javascript_has_a_server_of_its_own() {
-    if !has_programs(&["typescript-language-server"]) {
-        return;
-    }
+    require_programs(&["typescript-language-server"]);
     let world = World::new().await;
     let source = "class Turtle {\n  swim() { return 1; }\n}\nfunction dive() {}\nnew Turtle().sw;\n";
     let project = Project::of(&world, "javascript", &[("turtle.js", source)]);
@@ -140,9 +134,7 @@ async fn javascript_has_a_server_of_its_own() {
 
 #[tokio::test]
 async fn what_is_on_disk_counts_also_when_it_changed_or_was_never_opened() {
-    if !has_programs(&["pylsp"]) {
-        return;
-    }
+    require_programs(&["pylsp"]);
     let world = World::new().await;
     let project = Project::of(&world, "python", &[("a b.py", "first = 1\n"), ("100%.py", "odd = 1\n")]);
     project.post("start", json!({})).await.expect(200);
@@ -159,9 +151,7 @@ async fn what_is_on_disk_counts_also_when_it_changed_or_was_never_opened() {
 
 #[tokio::test]
 async fn a_server_that_died_is_reported_once_and_can_be_started_again() {
-    if !has_programs(&["pylsp"]) {
-        return;
-    }
+    require_programs(&["pylsp"]);
     let world = World::new().await;
     let project = Project::of(&world, "python", &[("turtle.py", PYTHON)]);
     project.post("start", json!({})).await.expect(200);
@@ -270,13 +260,12 @@ async fn what_makes_no_sense_to_a_language_server_is_refused() {
         json!({ "uri": uri, "position": { "line": 0, "character": 0 }, "context": { "triggerKind": 9 } });
     project.post("completions", context).await.expect_error(400, "BAD_REQUEST");
 
-    if has_programs(&["pylsp"]) {
-        project.post("start", json!({})).await.expect(200);
-        let nothing = json!({ "uri": project.uri("none.py") });
-        project.post("did-open", nothing).await.expect_error(404, "FILE_NOT_FOUND");
-        project.post("did-open", json!({ "uri": "file:///" })).await.expect_error(400, "INVALID_FILE_PATH");
-        let beyond = project.completions("a.py", 4_000_000_000, 7).await;
-        assert!(beyond.status.as_u16() < 500, "{}", beyond.text());
-        project.document_symbols(&uri).await.expect(200);
-    }
+    require_programs(&["pylsp"]);
+    project.post("start", json!({})).await.expect(200);
+    let nothing = json!({ "uri": project.uri("none.py") });
+    project.post("did-open", nothing).await.expect_error(404, "FILE_NOT_FOUND");
+    project.post("did-open", json!({ "uri": "file:///" })).await.expect_error(400, "INVALID_FILE_PATH");
+    let beyond = project.completions("a.py", 4_000_000_000, 7).await;
+    assert!(beyond.status.as_u16() < 500, "{}", beyond.text());
+    project.document_symbols(&uri).await.expect(200);
 }

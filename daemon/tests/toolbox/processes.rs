@@ -469,12 +469,7 @@ pub fn status_kib(pid: i32, field: &str) -> u64 {
 #[tokio::test]
 async fn typescript_runs_with_a_projects_own_ts_node() {
     let world = World::new().await;
-    let modules = std::env::var("ATOLL_NODE_MODULES").unwrap_or_default();
-    if !std::path::Path::new(&modules).join(".bin/ts-node").exists() {
-        assert!(std::env::var("ATOLL_TESTS_REQUIRE_ALL").is_err(), "ATOLL_NODE_MODULES has no ts-node");
-        println!("skipped: ATOLL_NODE_MODULES has no ts-node");
-        return;
-    }
+    let modules = std::env::var("ATOLL_NODE_MODULES").expect("deploy/test.sh sets ATOLL_NODE_MODULES");
     // As the user could have installed it.
     std::os::unix::fs::symlink(&modules, world.home().join("node_modules")).unwrap();
 

@@ -141,22 +141,24 @@ async fn a_stop_ends_everything_in_the_sandbox() {
     assert!(!world.dir.path().join("state").exists());
 }
 
-/// Of a static build with the profile `daemon`, which takes minutes: `deploy/test.sh --all` makes and names it.
-#[tokio::test]
-async fn idle_rss_and_size_of_the_shipped_binary_are_within_bounds() {
-    let is_shipped = std::env::var("ATOLL_DAEMON_PROFILE").is_ok_and(|profile| profile == "daemon");
-    let Some(binary) = std::env::var_os("ATOLL_DAEMON_BINARY").filter(|_| is_shipped) else {
-        eprintln!("SKIPPED: the size and memory of the shipped daemon, which deploy/test.sh --all builds");
-        return;
-    };
-    let binary = std::path::PathBuf::from(binary);
-    assert!(std::fs::metadata(&binary).unwrap().len() <= BINARY_BYTES_MAX);
-    let world = World::with(Setup { binary, ..Setup::default() }).await;
-    world.execute("echo once").await;
-    world.post("/process/session", serde_json::json!({ "sessionId": "s" })).await.expect(201);
-    world.delete("/process/session/s").await.expect(204);
+mod packages {
+    use super::*;
 
-    let rss = status_kib(world.pid(), "VmRSS");
+    /// Measures a build with the profile `daemon`, which takes minutes to compile.
+    #[tokio::test]
+    #[ignore = "deploy/test.sh packages"]
+    async fn idle_rss_and_size_of_the_shipped_binary_are_within_bounds() {
+        let binary =
+            std::env::var_os("ATOLL_SHIPPED_DAEMON").expect("deploy/test.sh sets ATOLL_SHIPPED_DAEMON");
+        let binary = std::path::PathBuf::from(binary);
+        assert!(std::fs::metadata(&binary).unwrap().len() <= BINARY_BYTES_MAX);
+        let world = World::with(Setup { binary, ..Setup::default() }).await;
+        world.execute("echo once").await;
+        world.post("/process/session", serde_json::json!({ "sessionId": "s" })).await.expect(201);
+        world.delete("/process/session/s").await.expect(204);
 
-    assert!(rss <= IDLE_RSS_KIB_MAX, "{rss} KiB");
+        let rss = status_kib(world.pid(), "VmRSS");
+
+        assert!(rss <= IDLE_RSS_KIB_MAX, "{rss} KiB");
+    }
 }

@@ -329,18 +329,6 @@ impl Answer {
     }
 }
 
-/// Whether a test can go on; where everything must be tested, it must.
-pub async fn has(world: &World, what: &str, probe: &str) -> bool {
-    let ended = world.execute(probe).await;
-    if ended["exitCode"] == 0 {
-        return true;
-    }
-    let is_required = std::env::var("ATOLL_TESTS_REQUIRE_ALL").is_ok_and(|value| value == "1");
-    assert!(!is_required, "{what} is not installed: {ended}");
-    println!("skipped: {what} is not installed");
-    false
-}
-
 /// Asks again until it holds.
 pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let until = Instant::now() + DEADLINE;
@@ -350,18 +338,13 @@ pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Whether all of them are installed. Where everything is required (`ATOLL_TESTS_REQUIRE_ALL=1`) one that is not fails the test.
-pub fn has_programs(names: &[&str]) -> bool {
+/// Fails the test unless all of these programs are on the `PATH`.
+#[track_caller]
+pub fn require_programs(names: &[&str]) {
     let path = std::env::var("PATH").unwrap_or_default();
     let is_there = |name: &&&str| path.split(':').any(|dir| Path::new(dir).join(name).is_file());
     let missing: Vec<_> = names.iter().filter(|name| !is_there(name)).collect();
-    if missing.is_empty() {
-        return true;
-    }
-    let is_required = std::env::var_os("ATOLL_TESTS_REQUIRE_ALL").is_some_and(|value| value == "1");
-    assert!(!is_required, "not installed: {missing:?}");
-    eprintln!("SKIPPED: not installed: {missing:?}");
-    false
+    assert!(missing.is_empty(), "this test needs {missing:?}, which deploy/test.sh installs");
 }
 
 pub fn open_to_all(path: &Path) {

@@ -211,10 +211,7 @@ mod tests {
 
     #[test]
     fn what_is_given_away_is_the_folders_own_and_nothing_it_points_to() {
-        if !geteuid().is_root() {
-            eprintln!("SKIPPED: only root can give files away");
-            return;
-        }
+        assert!(geteuid().is_root(), "only root can change a file's owner; run the tests as root");
         let dir = tempfile::tempdir().unwrap();
         let (data, outside) = (dir.path().join("data"), dir.path().join("outside"));
         fs::create_dir_all(data.join("a/b")).unwrap();

@@ -1,15 +1,16 @@
-//! The doors as the usual checkers of their protocols see them. `deploy/test.sh --all` installs and runs them.
+//! The doors as the usual checkers of their protocols see them. `deploy/test.sh clients` installs and runs them.
 
+use atoll_testkit::fixture;
 use serde_json::Value;
 
 use crate::Rule;
-use crate::sdk::{in_time, provided};
+use crate::sdk::in_time;
 use crate::world::World;
 
 pub const RULES: &[Rule] = &[("h2spec_finds_no_failure", h2spec), ("ssh_audit_finds_no_failure", ssh_audit)];
 
 fn h2spec(world: &World) {
-    let Some(program) = provided("ATOLL_H2SPEC") else { return };
+    let program = fixture("ATOLL_H2SPEC");
     let (host, port) = world.cluster.node(0).https.trim_start_matches("https://").rsplit_once(':').unwrap();
 
     let arguments = ["--tls", "--insecure", "--host", host, "--port", port, "--path", "/api/health"];
@@ -20,7 +21,7 @@ fn h2spec(world: &World) {
 }
 
 fn ssh_audit(world: &World) {
-    let Some(program) = provided("ATOLL_SSH_AUDIT") else { return };
+    let program = fixture("ATOLL_SSH_AUDIT");
 
     let output =
         in_time(&program).args(["--json", "--skip-rate-test", &world.cluster.node(0).ssh]).output().unwrap();

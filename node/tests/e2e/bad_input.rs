@@ -4,7 +4,7 @@
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-use atoll_testkit::all_are_wanted;
+use atoll_testkit::{Suite, fixture};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ pub const RULES: &[Rule] = &[
     ("no_request_makes_the_first_interface_fail_or_hang", of_the_first_interface),
 ];
 
-/// Of each operation and phase; with `deploy/test.sh --all`, the second.
+/// Of each operation and phase; the suite `fuzz` uses the second value.
 const EXAMPLES_MAX: [&str; 2] = ["4", "15"];
 /// What of the second interface is tried; the systematic part takes 40 s.
 const PHASES: [&str; 2] = ["fuzzing", "coverage,fuzzing"];
@@ -34,8 +34,13 @@ const RESIDENT_KB_MAX: u64 = 64 * 1024;
 /// They make sandboxes without end, take the one that all others are about, or wait as they are told to.
 const NOT_TRIED: &str = "^(createSandbox|createSandboxFromSnapshot|forkSandbox|deleteSandbox|captureImage|createSnapshot|waitForSandboxes)$";
 
+/// Returns the index into [`EXAMPLES_MAX`] and [`PHASES`].
+fn depth(world: &World) -> usize {
+    usize::from(world.suite == Suite::Fuzz)
+}
+
 fn of_the_toolbox(world: &World) {
-    let Some(schemathesis) = crate::sdk::provided("ATOLL_SCHEMATHESIS") else { return };
+    let schemathesis = fixture("ATOLL_SCHEMATHESIS");
     let facts = std::fs::read_to_string(facts::FILE).expect("the facts are in the tree");
     let document = openapi::document(&serde_json::from_str(&facts).expect("JSON"));
     let sandbox = world.create_with(EU[0], json!({ "labels": toolbox::language() }));
@@ -45,7 +50,7 @@ fn of_the_toolbox(world: &World) {
     let key = &world.cluster.ready.api_key;
     let mut run = Command::new(schemathesis);
     run.args(["run", "openapi.json", "--url", &url, "--phases", "coverage,fuzzing"]);
-    answered(&mut run, &document, config, key);
+    answered(world, &mut run, &document, config, key);
 
     // What was asked may have changed what commands find; it has not changed the daemon.
     let request = world.toolbox(node, &sandbox, Method::GET, "/version");
@@ -66,7 +71,7 @@ fn of_the_first_interface(world: &World) {
     /// Most others would make the node call hosts whose names are made up, so they are only read and deleted. The rest is for administrators.
     const TRIED: &str = "^/(sandbox|secret|volumes|api-keys|audit|users|regions|warm-pools|organization|invitations|domains|config)";
     const NOT_TRIED: &str = "^(deleteSandbox|createSandboxSnapshot|setTtl|setAutoDeleteInterval|deleteApiKey.*|deleteOrganization|leaveOrganization|updateOrganizationOtelConfig)$";
-    let Some(schemathesis) = crate::sdk::provided("ATOLL_SCHEMATHESIS") else { return };
+    let schemathesis = fixture("ATOLL_SCHEMATHESIS");
     let tenant = Tenant::new(world, "made-up-first");
     let base = world.cluster.api(EU[1]);
     let document = tenant.send(Method::GET, format!("{base}/openapi.json"), None).expect(200).json();
@@ -84,8 +89,8 @@ fn of_the_first_interface(world: &World) {
     );
     let mut run = Command::new(&schemathesis);
     run.args(["run", "openapi.json", "--url", &base, "--include-path-regex", TRIED]);
-    run.args(["--exclude-operation-id-regex", NOT_TRIED, "--phases", PHASES[usize::from(all_are_wanted())]]);
-    answered(&mut run, &document, &config, &tenant.key);
+    run.args(["--exclude-operation-id-regex", NOT_TRIED, "--phases", PHASES[depth(world)]]);
+    answered(world, &mut run, &document, &config, &tenant.key);
     let mut reads = Command::new(&schemathesis);
     reads.args([
         "run",
@@ -95,19 +100,14 @@ fn of_the_first_interface(world: &World) {
         "--include-path-regex",
         "^/(snapshots|docker-registry|webhooks)",
     ]);
-    reads.args([
-        "--exclude-method-regex",
-        "POST|PUT|PATCH",
-        "--phases",
-        PHASES[usize::from(all_are_wanted())],
-    ]);
-    answered(&mut reads, &document, &config, &tenant.key);
+    reads.args(["--exclude-method-regex", "POST|PUT|PATCH", "--phases", PHASES[depth(world)]]);
+    answered(world, &mut reads, &document, &config, &tenant.key);
 
     tenant.send(Method::GET, format!("{base}/sandbox/{id}"), None).expect(200);
 }
 
 fn of_the_second_interface(world: &World) {
-    let Some(schemathesis) = crate::sdk::provided("ATOLL_SCHEMATHESIS") else { return };
+    let schemathesis = fixture("ATOLL_SCHEMATHESIS");
     // What is left over goes with the organization.
     let tenant = Tenant::new(world, "made-up");
     let base = format!("{}/api/v2", world.cluster.node(EU[1]).http);
@@ -119,15 +119,15 @@ fn of_the_second_interface(world: &World) {
     );
     let mut run = Command::new(schemathesis);
     run.args(["run", "openapi.json", "--url", &base, "--exclude-operation-id-regex", NOT_TRIED]);
-    run.args(["--phases", PHASES[usize::from(all_are_wanted())]]);
-    answered(&mut run, &document, &config, &tenant.key);
+    run.args(["--phases", PHASES[depth(world)]]);
+    answered(world, &mut run, &document, &config, &tenant.key);
 
     let listed = tenant.send(Method::GET, format!("{base}/sandboxes"), None).expect(200).json();
     assert_eq!(listed["sandboxes"][0]["id"], id, "{listed}");
 }
 
 /// Runs it in a folder with the document and the configuration.
-fn answered(run: &mut Command, document: &Value, config: &str, key: &str) {
+fn answered(world: &World, run: &mut Command, document: &Value, config: &str, key: &str) {
     let dir = tempfile::tempdir().expect("a folder");
     let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("it is written");
     put("openapi.json", &document.to_string());
@@ -137,7 +137,7 @@ fn answered(run: &mut Command, document: &Value, config: &str, key: &str) {
         .args(["--checks", "not_a_server_error,response_schema_conformance"])
         // With more than one worker CPython 3.11 fails now and then: its parser's depth is the interpreter's, not the thread's.
         .args(["--workers", "1"])
-        .args(["--max-examples", EXAMPLES_MAX[usize::from(all_are_wanted())]])
+        .args(["--max-examples", EXAMPLES_MAX[depth(world)]])
         .args(["--generation-deterministic", "--no-shrink", "--continue-on-failure"])
         .args(["--request-timeout", REQUEST_DEADLINE_S, "--no-color", "--warnings", "off"])
         .current_dir(dir.path())

@@ -10,7 +10,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use atoll_testkit::all_are_wanted;
+use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use libtest_mimic::Trial;
@@ -23,7 +23,7 @@ use crate::world::{Made, World};
 type Rule = (&'static str, fn(&Region));
 
 const RULES: &[Rule] = &[("the_doctor_says_whether_the_bucket_can_be_used", doctor)];
-/// For `deploy/test.sh --all`.
+/// The suite `faults`.
 const LONG: &[Rule] = &[
     ("a_sandbox_goes_on_when_its_node_and_the_one_with_the_copy_are_killed", both_killed),
     ("a_sandbox_goes_on_when_no_other_node_ever_had_a_copy", never_copied),
@@ -41,9 +41,9 @@ const UPLOADED_WITHIN: Duration = Duration::from_secs(300);
 
 pub fn trials() -> Vec<Trial> {
     let region = Arc::new(Mutex::new(None));
-    let trial = |(name, rule): &Rule| {
+    let trial = |suite: Suite, (name, rule): &Rule| {
         let (region, rule) = (Arc::clone(&region), *rule);
-        Trial::test(format!("bucket::{name}"), move || {
+        suite.test(&format!("bucket::{name}"), move || {
             let mut region = region.lock().unwrap_or_else(PoisonError::into_inner);
             let region = region.get_or_insert_with(Region::start);
             let ended = caught(|| rule(region));
@@ -53,8 +53,8 @@ pub fn trials() -> Vec<Trial> {
             ended
         })
     };
-    let long = LONG.iter().map(trial).map(|trial| trial.with_ignored_flag(!all_are_wanted()));
-    RULES.iter().map(trial).chain(long).collect()
+    let long = LONG.iter().map(|rule| trial(Suite::Faults, rule));
+    RULES.iter().map(|rule| trial(Suite::Default, rule)).chain(long).collect()
 }
 
 struct Region {

@@ -7,12 +7,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::{Suite, fixture};
 use libtest_mimic::Trial;
 use reqwest::{Certificate, Client};
 use serde_json::json;
 
 use crate::caught;
-use crate::sdk::provided;
 use crate::world::World;
 
 const NODES: usize = 2;
@@ -25,11 +25,8 @@ pub const EXPIRY: &str = "atoll_public_certificate_expiry_timestamp_seconds";
 const VALID_FOR_S: u64 = 45;
 
 pub fn trials() -> Vec<Trial> {
-    vec![Trial::test("certificate::an_authority_certifies_the_cluster_and_does_so_again_in_time", || {
-        match provided(PEBBLE) {
-            Some(programs) => caught(|| play(Path::new(&programs))),
-            None => Ok(()),
-        }
+    vec![Suite::Acme.test("an_authority_certifies_the_cluster_and_does_so_again_in_time", || {
+        caught(|| play(Path::new(&fixture(PEBBLE))))
     })]
 }
 

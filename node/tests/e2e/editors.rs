@@ -1,12 +1,13 @@
-//! Remote editors by SSH, through a node that does not own the sandbox. They take long and much must be installed: `deploy/test.sh --all` runs them.
+//! Remote editors by SSH, through a node that does not own the sandbox. They take long and much must be installed: `deploy/test.sh clients` runs them.
 
 use std::process::Command;
 
+use atoll_testkit::fixture;
 use serde_json::json;
 
 use crate::Rule;
 use crate::doors::Ssh;
-use crate::sdk::{in_time, played, provided};
+use crate::sdk::{in_time, played};
 use crate::world::World;
 
 pub const RULES: &[Rule] = &[
@@ -17,15 +18,12 @@ pub const RULES: &[Rule] = &[
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/editors");
 
 fn vs_code(world: &World) {
-    if let (Some(server), Some(_)) = (provided("ATOLL_VS_CODE_SERVER"), provided("ATOLL_NODE_MODULES")) {
-        play(world, in_time("node").arg(format!("{SCRIPTS}/vs_code.mjs")).arg(server));
-    }
+    play(world, in_time("node").arg(format!("{SCRIPTS}/vs_code.mjs")).arg(fixture("ATOLL_VS_CODE_SERVER")));
 }
 
 fn gateway(world: &World) {
-    if let Some(jars) = provided("ATOLL_SSHJ") {
-        play(world, in_time("java").args(["-cp", &format!("{jars}/*"), &format!("{SCRIPTS}/Gateway.java")]));
-    }
+    let jars = fixture("ATOLL_SSHJ");
+    play(world, in_time("java").args(["-cp", &format!("{jars}/*"), &format!("{SCRIPTS}/Gateway.java")]));
 }
 
 /// In a sandbox without a network: everything comes and goes by SSH.

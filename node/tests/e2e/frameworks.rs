@@ -1,12 +1,12 @@
 //! Development servers that refuse hosts they do not know, as they come, behind a preview domain that is not below `localhost`.
-//! `deploy/test.sh --all` installs and runs them.
+//! `deploy/test.sh clients` installs and runs them.
 
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use atoll_testkit::all_are_wanted;
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::{Suite, fixture};
 use futures_util::StreamExt;
 use libtest_mimic::Trial;
 use reqwest::{Method, RequestBuilder};
@@ -14,7 +14,6 @@ use serde_json::json;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use crate::caught;
-use crate::sdk::provided;
 use crate::world::{Made, World};
 
 const DOMAIN: &str = "preview.example.test";
@@ -22,8 +21,8 @@ const DOMAIN: &str = "preview.example.test";
 const DOOR: usize = 1;
 
 pub fn trials() -> Vec<Trial> {
-    let trial = Trial::test("frameworks::vite_and_django_work_below_a_real_domain", || {
-        let Some(installed) = provided("ATOLL_FRAMEWORKS") else { return Ok(()) };
+    let trial = Suite::Clients.test("frameworks::vite_and_django_work_below_a_real_domain", || {
+        let installed = fixture("ATOLL_FRAMEWORKS");
         let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
         let cluster =
             DevCluster::start(atoll, Runtime::Embedded, 2, "eu").map_err(|error| format!("{error:#}"))?;
@@ -39,7 +38,7 @@ pub fn trials() -> Vec<Trial> {
             django(&world, &sandbox);
         })
     });
-    vec![trial.with_ignored_flag(!all_are_wanted())]
+    vec![trial]
 }
 
 fn give_domain(world: &World) {

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
+use atoll_testkit::Suite;
 use atoll_testkit::network::apart;
 use libtest_mimic::Trial;
 use serde_json::Value;
@@ -19,10 +20,10 @@ pub const OTHER_HOST: &str = "other.example.org";
 
 pub type Rule = (&'static str, fn(&Internet));
 
-pub fn trials(theme: &str, rules: &[Rule]) -> Vec<Trial> {
+pub fn trials(suite: Suite, rules: &[Rule]) -> Vec<Trial> {
     let trial = |(name, rule): &Rule| {
         let rule = *rule;
-        Trial::test(format!("{theme}::{name}"), move || {
+        suite.test(&format!("internet::{name}"), move || {
             let played = apart(|| Ok(caught(|| rule(&Internet::new()))));
             played.map_err(|error| format!("{error:#}"))?
         })

@@ -8,19 +8,19 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::{Suite, fixture};
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::caught;
 use crate::organizations::Tenant;
-use crate::sdk::{in_time, played, provided};
+use crate::sdk::{in_time, played};
 use crate::world::{Answer, World};
 
 const NODES: usize = 2;
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const REVOKED_WITHIN: Duration = Duration::from_secs(5);
-const NODE_MODULES: &str = "ATOLL_NODE_MODULES";
 /// Names Daytona's program `daytona`, which no registry has.
 const PUBLIC_CLI: &str = "ATOLL_PUBLIC_CLI";
 
@@ -29,15 +29,11 @@ type Rule = (&'static str, fn(&People));
 const RULES: &[Rule] = &[("people_come_by_a_provider_or_an_invitation", play)];
 
 pub fn trials() -> Vec<Trial> {
-    let trial = |(name, rule): Rule| {
-        Trial::test(format!("logins::{name}"), move || match provided(NODE_MODULES) {
-            Some(_) => caught(|| rule(&People::new())),
-            None => Ok(()),
-        })
+    let test = |suite: Suite, (name, rule): Rule| {
+        suite.test(&format!("logins::{name}"), move || caught(|| rule(&People::new())))
     };
-    let with_cli = trial(("every_command_of_the_public_cli_works", public_cli));
-    let with_cli = with_cli.with_ignored_flag(std::env::var_os(PUBLIC_CLI).is_none());
-    RULES.iter().copied().map(trial).chain([with_cli]).collect()
+    let with_cli = test(Suite::Clients, ("every_command_of_the_public_cli_works", public_cli));
+    RULES.iter().map(|rule| test(Suite::Default, *rule)).chain([with_cli]).collect()
 }
 
 /// Here, because its commands for organizations need a login.
@@ -185,7 +181,7 @@ fn logged_in(people: &People) {
     // SDK 2 exchanges it for one that names the organization.
     let own = organizations[0]["id"].as_str().unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/login.py");
-    for python in provided("ATOLL_SECOND_PYTHONS").unwrap_or_default().split_whitespace() {
+    for python in fixture("ATOLL_SECOND_PYTHONS").split_whitespace() {
         let mut command = in_time(python);
         command.args([script, &ada, own, &world.cluster.node(1).http]);
         played(&mut command).unwrap_or_else(|why| panic!("{why}"));

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::{Suite, fixture};
 use libtest_mimic::Trial;
 
 use crate::cli::User;
@@ -26,7 +27,7 @@ const FOR_ADMINISTRATORS: [&str; 2] =
     [include_str!("../../../docs/OPERATING.md"), include_str!("../../../docs/FEATURES.md")];
 
 pub fn trials() -> Vec<Trial> {
-    vec![Trial::test("manual::an_administrators_examples_work", || {
+    vec![Suite::Default.test("manual::an_administrators_examples_work", || {
         caught(|| {
             let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
             administer(&World::new(DevCluster::start(atoll, Runtime::Embedded, 1, "eu").expect("it starts")));
@@ -115,7 +116,7 @@ fn of(page: &str) -> Vec<Example> {
 
 /// One after the other, by somebody who reads page after page.
 fn examples(world: &World) {
-    let python = std::env::var("ATOLL_PYTHON");
+    let python = fixture("ATOLL_PYTHON");
     let user = User::new();
     for (name, page) in PAGES {
         let examples = of(page);
@@ -125,11 +126,7 @@ fn examples(world: &World) {
             let key = &world.cluster.ready.api_key;
             let here =
                 here.replace("\"KEY\"", &format!("\"{key}\"")).replace("-key KEY", &format!("-key {key}"));
-            let mut command = match (language.as_str(), &python) {
-                ("bash", _) => user.command("bash"),
-                (_, Ok(python)) => user.command(python),
-                (_, Err(_)) => continue,
-            };
+            let mut command = user.command(if language == "bash" { "bash" } else { &python });
             let options: &[&str] = if language == "bash" { &["-euo", "pipefail", "-c"] } else { &["-c"] };
             let output = command.args(options).arg(&here).stdin(Stdio::null()).output().unwrap();
             let (out, err) =

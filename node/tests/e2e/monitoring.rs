@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use atoll_testkit::fixture;
 use reqwest::Method;
 use serde_json::Value;
 
 use crate::Rule;
 use crate::certificate::EXPIRY;
-use crate::sdk::provided;
 use crate::world::{Answer, US, World};
 
 pub const RULES: &[Rule] =
@@ -75,7 +75,7 @@ fn named(text: &str) -> BTreeSet<&str> {
 }
 
 fn watched(world: &World) {
-    let Some(folder) = provided("ATOLL_PROMETHEUS").map(PathBuf::from) else { return };
+    let folder = PathBuf::from(fixture("ATOLL_PROMETHEUS"));
     let rules = format!("{FILES}/alerts.yml");
     let checked = Command::new(folder.join("promtool")).args(["check", "rules", &rules]).output();
     assert!(checked.expect("promtool runs").status.success());

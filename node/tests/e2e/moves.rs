@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
 use libtest_mimic::Trial;
 use reqwest::Method;
@@ -12,7 +13,7 @@ use crate::caught;
 use crate::world::World;
 
 pub fn trials() -> Vec<Trial> {
-    vec![Trial::test("moves::programs_go_on_when_their_node_is_drained", || {
+    vec![Suite::Gvisor.test("moves::programs_go_on_when_their_node_is_drained", || {
         let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
         let cluster =
             DevCluster::start(atoll, Runtime::Gvisor, 2, "eu").map_err(|error| format!("{error:#}"))?;

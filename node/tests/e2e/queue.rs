@@ -5,12 +5,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use atoll_testkit::dev::DevCluster;
+use atoll_testkit::{Suite, fixture};
 use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::caught;
-use crate::sdk::provided;
 use crate::world::{Answer, EU, World};
 
 const PLACED_WITHIN: Duration = Duration::from_secs(30);
@@ -31,7 +31,7 @@ else:
 ";
 
 pub fn trials() -> Vec<Trial> {
-    vec![Trial::test("queue::creates_wait_for_room_in_turn_and_are_given_up_in_time", || {
+    vec![Suite::Default.test("queue::creates_wait_for_room_in_turn_and_are_given_up_in_time", || {
         caught(|| {
             let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
             let world = World::new(DevCluster::start_small(atoll, EU.len(), 1).expect("the cluster starts"));
@@ -65,11 +65,11 @@ fn wait(world: &World) {
     // No patience helps where every node is too small.
     create(world, 0, json!({ "cpu": 200, "queueTimeout": 5 })).expect(503);
 
-    let python = provided("ATOLL_PYTHON").map(|python| {
-        let mut program = Command::new(python);
-        program.args(["-c", SDK, &world.cluster.ready.api_key, &world.cluster.api(1)]);
-        program.stdout(std::process::Stdio::piped()).spawn().expect("Python runs")
-    });
+    let python = Command::new(fixture("ATOLL_PYTHON"))
+        .args(["-c", SDK, &world.cluster.ready.api_key, &world.cluster.api(1)])
+        .stdout(std::process::Stdio::piped())
+        .spawn()
+        .expect("Python runs");
     let in_vain = is_waiting(&create(world, 0, json!({ "queueTimeout": 1 })).expect(200).json(), 1);
     let asked_at = Instant::now();
     let first =
@@ -100,11 +100,9 @@ fn wait(world: &World) {
     });
     assert!(given_up["queueTimedOutAt"].is_string() && given_up["queueTimeout"] == 1, "{given_up}");
     assert!(asked_at.elapsed() > Duration::from_secs(55), "{given_up}");
-    if let Some(python) = python {
-        let output = python.wait_with_output().expect("it ends");
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success() && said.contains("waiting 1 minute for a runner"), "{said}");
-    }
+    let output = python.wait_with_output().expect("it ends");
+    let said = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && said.contains("waiting 1 minute for a runner"), "{said}");
 
     // The next leader knows who waits, and who came first.
     let leader = world.eventually(PLACED_WITHIN, || {

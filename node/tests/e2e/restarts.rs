@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
 use libtest_mimic::Trial;
 use reqwest::Method;
@@ -18,24 +19,27 @@ const SOON: Duration = Duration::from_secs(60);
 const ACCESS_LOG: &str = "access.log";
 
 pub fn trials() -> Vec<Trial> {
-    vec![Trial::test("restarts::no_request_is_lost_when_a_node_is_restarted_with_other_settings", || {
-        let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-        let cluster =
-            DevCluster::start(atoll, Runtime::Embedded, 3, "eu").map_err(|error| format!("{error:#}"))?;
-        let world = World::new(cluster);
-        let played = caught(|| {
-            let sandbox = world.create_with(0, json!({ "public": true }));
-            world.serve(&sandbox, 8000, "python3 -m http.server 8000");
-            let node = world.other_than(&sandbox);
-            configure(&world, node);
-            restart_under_traffic(&world, &sandbox, node);
-            settings_hold(&world, &sandbox, node);
-        });
-        if played.is_err() {
-            eprintln!("{}", world.cluster.logs());
-        }
-        played
-    })]
+    vec![Suite::Default.test(
+        "restarts::no_request_is_lost_when_a_node_is_restarted_with_other_settings",
+        || {
+            let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
+            let cluster =
+                DevCluster::start(atoll, Runtime::Embedded, 3, "eu").map_err(|error| format!("{error:#}"))?;
+            let world = World::new(cluster);
+            let played = caught(|| {
+                let sandbox = world.create_with(0, json!({ "public": true }));
+                world.serve(&sandbox, 8000, "python3 -m http.server 8000");
+                let node = world.other_than(&sandbox);
+                configure(&world, node);
+                restart_under_traffic(&world, &sandbox, node);
+                settings_hold(&world, &sandbox, node);
+            });
+            if played.is_err() {
+                eprintln!("{}", world.cluster.logs());
+            }
+            played
+        },
+    )]
 }
 
 fn configure(world: &World, node: usize) {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use atoll_testkit::all_are_wanted;
+use atoll_testkit::fixture;
 use reqwest::Method;
 use serde_json::json;
 
@@ -22,9 +22,10 @@ pub const RULES: &[Rule] = &[
 /// In a sandbox whose image is built for it.
 pub const METHODS: &[Rule] = &[
     ("every_method_of_the_python_sdk_works_in_a_sandbox", python_methods),
-    ("every_method_of_older_python_sdks_works_in_a_sandbox", older_python_methods),
     ("every_method_of_the_npm_sdk_works_in_a_sandbox", npm_methods),
 ];
+
+pub const OLDER: &[Rule] = &[("every_method_of_older_python_sdks_works_in_a_sandbox", older_python_methods)];
 
 pub const VOLUMES: &[Rule] =
     &[("volumes_work_from_every_python_sdk", python_volumes), ("volumes_work_from_the_npm_sdk", npm_volumes)];
@@ -45,88 +46,80 @@ pub const SECOND: &[Rule] = &[
     ("the_python_sdk_2_speaks_both_interfaces_in_one_program", both),
 ];
 
-pub const AGENTS: &[Rule] = &[
-    ("an_agents_client_uses_a_sandbox_by_tools", agent),
-    ("the_mcp_inspector_uses_a_sandbox_by_tools", inspector),
-];
+pub const AGENTS: &[Rule] = &[("an_agents_client_uses_a_sandbox_by_tools", agent)];
 
-pub const BROWSER: &[Rule] = &[
-    ("a_browser_shows_the_web_terminal_and_a_desktop", browser),
-    ("a_working_day_in_the_dashboard", dashboard),
-];
+pub const INSPECTOR: &[Rule] = &[("the_mcp_inspector_uses_a_sandbox_by_tools", inspector)];
+
+pub const BROWSER: &[Rule] = &[("a_browser_shows_the_web_terminal_and_a_desktop", browser)];
+
+pub const DASHBOARD: &[Rule] = &[("a_working_day_in_the_dashboard", dashboard)];
 
 fn python(world: &World) {
-    for python in current_pythons() {
+    for python in current_pythons(world) {
         story(world, Command::new(python).arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/story.py")));
     }
 }
 
 fn npm(world: &World) {
-    if provided("ATOLL_NODE_MODULES").is_none() {
-        return;
-    }
     story(world, Command::new("node").arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/story.mjs")));
 }
 
 fn python_control(world: &World) {
-    from_afar(world, every_python("control.py"));
+    from_afar(world, every_python(world, "control.py"));
 }
 
 fn npm_control(world: &World) {
-    from_afar(world, npm_script(world, "control.mjs"));
+    from_afar(world, [npm_script(world, "control.mjs")]);
 }
 
 fn python_secrets(world: &World) {
-    let pythons = current_pythons().into_iter();
+    let pythons = current_pythons(world).into_iter();
     from_afar(world, pythons.flat_map(|python| in_modes(|| in_time(&python), "secret_service.py", &MODES)));
 }
 
 fn npm_secrets(world: &World) {
-    from_afar(world, npm_script(world, "secret_service.mjs"));
+    from_afar(world, [npm_script(world, "secret_service.mjs")]);
 }
 
 fn python_volumes(world: &World) {
-    from_afar(world, every_python("volumes.py"));
+    from_afar(world, every_python(world, "volumes.py"));
 }
 
 fn npm_volumes(world: &World) {
-    from_afar(world, npm_script(world, "volumes.mjs"));
+    from_afar(world, [npm_script(world, "volumes.mjs")]);
 }
 
 fn python_snapshots(world: &World) {
     let authorities = authorities(world);
     let in_both = |python: String| in_modes(|| trusting(authorities.path(), &python), "snapshots.py", &MODES);
-    from_afar(world, current_pythons().into_iter().flat_map(in_both));
+    from_afar(world, current_pythons(world).into_iter().flat_map(in_both));
 }
 
 fn npm_snapshots(world: &World) {
-    from_afar(world, npm_script(world, "snapshots.mjs"));
+    from_afar(world, [npm_script(world, "snapshots.mjs")]);
 }
 
-/// Those that have all services: the pinned one, and with `deploy/test.sh --all` the newest 0.x.
-fn current_pythons() -> Vec<String> {
-    let newest = all_are_wanted().then(|| provided("ATOLL_NEWEST_PYTHON")).flatten();
-    provided("ATOLL_PYTHON").into_iter().chain(newest).collect()
+/// Returns the interpreters whose SDK has every service: the pinned version, and the newest 0.x where the suite has it.
+fn current_pythons(world: &World) -> Vec<String> {
+    let newest = world.has_all_sdks().then(|| fixture("ATOLL_NEWEST_PYTHON"));
+    [fixture("ATOLL_PYTHON")].into_iter().chain(newest).collect()
 }
 
-fn every_python(script: &str) -> Vec<Command> {
-    let current = current_pythons().into_iter();
+fn every_python(world: &World, script: &str) -> Vec<Command> {
+    let current = current_pythons(world).into_iter();
     let current = current.flat_map(|python| in_modes(|| in_time(&python), script, &MODES));
-    current.chain(older_pythons(script)).collect()
+    current.chain(world.has_all_sdks().then(|| older_pythons(script)).into_iter().flatten()).collect()
 }
 
-/// Both of an older SDK's modes ask for the same, and take as long as everything else here.
 fn older_pythons(script: &str) -> Vec<Command> {
-    let modes = if all_are_wanted() { &MODES[..] } else { &MODES[..1] };
-    let pythons = provided("ATOLL_OLDER_PYTHONS").unwrap_or_default();
-    pythons.split_whitespace().flat_map(|python| in_modes(|| in_time(python), script, modes)).collect()
+    let pythons = fixture("ATOLL_OLDER_PYTHONS");
+    pythons.split_whitespace().flat_map(|python| in_modes(|| in_time(python), script, &MODES)).collect()
 }
 
-fn npm_script(world: &World, script: &str) -> Option<Command> {
-    provided("ATOLL_NODE_MODULES")?;
+fn npm_script(world: &World, script: &str) -> Command {
     let mut command = in_time("node");
     command.env("NODE_EXTRA_CA_CERTS", &world.cluster.ready.ca_cert).arg(Path::new(SCRIPTS).join(script));
-    Some(command)
+    command
 }
 
 /// Through the node of `us`, while the scripts make everything in `eu`. One that fails does not hide the next.
@@ -150,7 +143,7 @@ fn npm_contexts(world: &World) {
 }
 
 fn python_methods(world: &World) {
-    let pythons = current_pythons().into_iter();
+    let pythons = current_pythons(world).into_iter();
     methods_of(world, pythons.flat_map(|python| in_modes(|| in_time(&python), "methods.py", &MODES)));
 }
 
@@ -160,15 +153,19 @@ fn older_python_methods(world: &World) {
 
 /// The sync client is the async one on a loop of its own.
 fn python_second(world: &World) {
-    let modes = if all_are_wanted() { &MODES[..] } else { &MODES[..1] };
-    let Some(pythons) = provided("ATOLL_SECOND_PYTHONS") else { return };
+    let modes = if world.has_all_sdks() { &MODES[..] } else { &MODES[..1] };
+    let pythons = fixture("ATOLL_SECOND_PYTHONS");
     let all = pythons.split_whitespace().flat_map(|python| modes.iter().map(move |mode| (python, mode)));
     let walks = all.map(|(python, mode)| {
         let desktop = desktop_on(world, 0);
         let mut command = in_time(python);
         command.args([concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/v2.py"), mode]);
         command.arg(&world.cluster.ready.api_key).args((0..3).map(|index| &world.cluster.node(index).http));
-        counted(command.args(desktop.iter().map(|desktop| &desktop.id)))
+        match &desktop {
+            Some(desktop) => counted(command.arg(&desktop.id)),
+            // The documented count includes computer use.
+            None => played(&mut command).map(drop),
+        }
     });
     let failures: Vec<_> = walks.filter_map(Result::err).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -177,7 +174,7 @@ fn python_second(world: &World) {
 /// It pulls an image of Python and prints its version. As nobody may need the internet, a small image without Python takes its place.
 fn quickstart(world: &World) {
     const PULLED: &str = "docker.io/library/python:3.12";
-    let Some(pythons) = provided("ATOLL_SECOND_PYTHONS") else { return };
+    let pythons = fixture("ATOLL_SECOND_PYTHONS");
     let dir = tempfile::tempdir().expect("a folder");
     let layout = dir.path().join("layout");
     catalogue::write_layout(&layout, "in place of Python\n", "amd64");
@@ -195,7 +192,7 @@ fn quickstart(world: &World) {
 }
 
 fn both(world: &World) {
-    for python in provided("ATOLL_SECOND_PYTHONS").unwrap_or_default().split_whitespace() {
+    for python in fixture("ATOLL_SECOND_PYTHONS").split_whitespace() {
         let mut command = in_time(python);
         command
             .args([concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/both.py"), &world.cluster.ready.api_key]);
@@ -205,17 +202,12 @@ fn both(world: &World) {
 }
 
 fn npm_methods(world: &World) {
-    if provided("ATOLL_NODE_MODULES").is_some() {
-        let mut node = in_time("node");
-        node.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/methods.mjs"));
-        methods_of(world, [node]);
-    }
+    let mut node = in_time("node");
+    node.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/methods.mjs"));
+    methods_of(world, [node]);
 }
 
 fn browser(world: &World) {
-    if provided("ATOLL_NODE_MODULES").is_none() {
-        return;
-    }
     let sandbox = world.create_with(EU[0], json!({ "labels": toolbox::language() }));
     let desktop = desktop_on(world, sandbox.owner);
     let mut command = in_time("node");
@@ -226,17 +218,11 @@ fn browser(world: &World) {
 }
 
 fn agent(world: &World) {
-    if provided("ATOLL_NODE_MODULES").is_some() {
-        with_tools(world, "agent.mjs");
-    }
+    with_tools(world, "agent.mjs");
 }
 
-/// Not required: `deploy/test.sh` leaves it out where Node.js is too old for it.
 fn inspector(world: &World) {
-    match std::env::var_os("ATOLL_INSPECTOR") {
-        Some(_) => with_tools(world, "inspector.mjs"),
-        None => eprintln!("SKIPPED: ATOLL_INSPECTOR is not set; run deploy/test.sh with Node.js 20 or newer"),
-    }
+    with_tools(world, "inspector.mjs");
 }
 
 fn with_tools(world: &World, script: &str) {
@@ -248,9 +234,6 @@ fn with_tools(world: &World, script: &str) {
 }
 
 fn dashboard(world: &World) {
-    if provided("ATOLL_NODE_MODULES").is_none() {
-        return;
-    }
     let mut command = in_time("node");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/dashboard.mjs"));
     command.args([&world.cluster.ready.api_key, &world.cluster.node(EU[0]).http, "us"]);
@@ -309,7 +292,7 @@ fn counted(command: &mut Command) -> Result<(), String> {
 
 pub fn python_that_uploads(world: &World, script: &str) {
     let authorities = authorities(world);
-    for python in current_pythons() {
+    for python in current_pythons(world) {
         story(world, trusting(authorities.path(), &python).arg(script));
     }
 }
@@ -334,9 +317,6 @@ fn trusting(authorities: &Path, python: &str) -> Command {
 }
 
 pub fn npm_that_uploads(world: &World, script: &str) {
-    if provided("ATOLL_NODE_MODULES").is_none() {
-        return;
-    }
     let mut command = Command::new("node");
     command.env("NODE_EXTRA_CA_CERTS", &world.cluster.ready.ca_cert);
     story(world, command.arg(script));
@@ -360,14 +340,4 @@ pub fn played(command: &mut Command) -> Result<String, String> {
     } else {
         Err(format!("{}\n{said}\n{complained}", output.status))
     }
-}
-
-/// What `deploy/test.sh` installs. Missing elsewhere is said loudly, and is a failure where everything is required.
-pub fn provided(name: &str) -> Option<String> {
-    let value = std::env::var(name).ok();
-    if value.is_none() {
-        assert!(std::env::var_os("ATOLL_TESTS_REQUIRE_ALL").is_none(), "{name} is not set");
-        eprintln!("SKIPPED: {name} is not set; run deploy/test.sh");
-    }
-    value
 }

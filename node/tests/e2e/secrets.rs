@@ -16,6 +16,8 @@ const SOON: Duration = Duration::from_secs(60);
 
 pub const RULES: &[Rule] = &[("a_host_gets_the_value_and_the_sandbox_never_does", play)];
 
+pub const ON_GVISOR: &[Rule] = &[("a_host_gets_the_value_from_a_gvisor_sandbox", on_gvisor)];
+
 pub const ON_DOCKER: &[crate::Rule] = &[("docker_has_no_secrets_and_says_so", no_secrets)];
 
 fn no_secrets(world: &World) {
@@ -32,13 +34,27 @@ fn no_secrets(world: &World) {
     world.api(2, Method::DELETE, &path, None).expect(204);
 }
 
-fn play(internet: &Internet) {
+/// Starts a cluster with the secret `prod`, and returns the cluster and the secret.
+fn cluster_with_secret(internet: &Internet) -> (World, Value) {
     let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
     let variables = [("SSL_CERT_FILE", internet.path("authorities.pem").display().to_string())];
     let cluster = DevCluster::start_with(atoll, Runtime::Embedded, 2, "eu,eu", &variables);
     let world = World::new(cluster.unwrap_or_else(|error| panic!("{error:#}")));
     let secret = json!({ "name": "prod", "value": VALUE, "hosts": [HOST] });
     let secret = world.api(0, Method::POST, "/secret", Some(secret)).expect(201).json();
+    (world, secret)
+}
+
+fn on_gvisor(internet: &Internet) {
+    let (world, _) = cluster_with_secret(internet);
+    let sandbox = world
+        .create_with(0, json!({ "secrets": [{ "KEY": "prod" }], "labels": { "atoll/isolation": "gvisor" } }));
+    find_hosts(&world, &sandbox);
+    every_program_can_use_it(internet, &world, &sandbox);
+}
+
+fn play(internet: &Internet) {
+    let (world, secret) = cluster_with_secret(internet);
     let placeholder = secret["placeholder"].as_str().expect("a placeholder");
     let sandbox = world.create_with(0, json!({ "secrets": [{ "KEY": "prod" }] }));
     find_hosts(&world, &sandbox);
@@ -46,10 +62,6 @@ fn play(internet: &Internet) {
     assert_eq!(run(&world, &sandbox, "echo $KEY"), format!("{placeholder}\n"));
     every_program_can_use_it(internet, &world, &sandbox);
     a_program_in_go_can_use_it(internet, &world, &sandbox);
-    let walled = world
-        .create_with(0, json!({ "secrets": [{ "KEY": "prod" }], "labels": { "atoll/isolation": "gvisor" } }));
-    find_hosts(&world, &walled);
-    every_program_can_use_it(internet, &world, &walled);
     let pinned = format!("curl -sS --pinnedpubkey sha256//{} https://{HOST}", internet.pin());
     let (code, said) = world.exec(0, &sandbox, &pinned);
     assert!(code == 90 && said.contains("pinned public key"), "{code}: {said}");

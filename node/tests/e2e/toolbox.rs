@@ -89,17 +89,15 @@ fn walked(world: &World, facts: &Facts, sandbox: &Made<'_>, prefix: String) -> O
     walk.outcomes
 }
 
-/// Where it is built. Missing, it is said loudly, and is a failure where everything is required.
+/// Returns the name of the desktop snapshot, or `None` in a suite that does not build it.
 pub fn desktop_snapshot(world: &World) -> Option<String> {
-    let snapshots = world.get(EU[0], "/snapshots?limit=200").expect(200).json();
-    let mut names =
-        snapshots["items"].as_array().expect("a list").iter().filter_map(|item| item["name"].as_str());
-    let found = names.find(|name| name.contains("desktop")).map(str::to_owned);
-    if found.is_none() {
-        assert!(std::env::var_os("ATOLL_TESTS_REQUIRE_ALL").is_none(), "there is no desktop snapshot");
-        eprintln!("SKIPPED: computer use for real; build the desktop snapshot");
-    }
-    found
+    world.has_desktop().then(|| {
+        let snapshots = world.get(EU[0], "/snapshots?limit=200").expect(200).json();
+        let mut names =
+            snapshots["items"].as_array().expect("a list").iter().filter_map(|item| item["name"].as_str());
+        let name = names.find(|name| name.contains("desktop"));
+        name.expect("the desktop snapshot is missing; run deploy/base/build.sh desktop").to_owned()
+    })
 }
 
 /// What needs a desktop is called for real where there is one. What fails there counts; what it says otherwise is the default

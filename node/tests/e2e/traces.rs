@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
 use axum::Router;
 use axum::body::Bytes;
@@ -44,7 +45,7 @@ pub fn trials() -> Vec<Trial> {
     let traced = Arc::new(Mutex::new(None::<Result<Arc<Traced>, String>>));
     let of_traced = |(name, rule): &Rule| {
         let (traced, rule) = (traced.clone(), *rule);
-        Trial::test(format!("traces::{name}"), move || {
+        Suite::Default.test(&format!("traces::{name}"), move || {
             let mut started = traced.lock().unwrap_or_else(PoisonError::into_inner);
             let traced = started.get_or_insert_with(|| Traced::start().map(Arc::new)).clone()?;
             caught(|| rule(&traced))
@@ -52,7 +53,7 @@ pub fn trials() -> Vec<Trial> {
     };
     let mut trials: Vec<Trial> = RULES.iter().map(of_traced).collect();
     let silent = "traces::a_collector_that_never_answers_delays_no_request_and_no_stop";
-    trials.push(Trial::test(silent, || caught(silent_collector)));
+    trials.push(Suite::Default.test(silent, || caught(silent_collector)));
     trials
 }
 

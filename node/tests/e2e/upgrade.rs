@@ -1,5 +1,5 @@
 //! From an earlier release to this one: its cluster, with sandboxes in every state, gets this program node by node and loses nothing;
-//! and nodes of both join each other's clusters. Run by scripts/upgrade.sh, which builds that release first.
+//! and nodes of both join each other's clusters. `deploy/test.sh upgrade` runs them once for each release.
 
 use std::ffi::OsStr;
 use std::panic::AssertUnwindSafe;
@@ -9,17 +9,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use atoll_testkit::dev::{DevCluster, Runtime, signal};
+use atoll_testkit::{Suite, fixture};
+use libtest_mimic::Trial;
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::caught;
 use crate::membership::remove_remains;
 use crate::world::{EU, Made, World};
 
 /// The program of the earlier release.
-pub const RELEASED: &str = "ATOLL_RELEASED";
+const RELEASED: &str = "ATOLL_RELEASED";
 /// An election, a boot, and a runner that looks at what runs.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const WRITTEN: &str = "written before the upgrade\n";
+
+pub fn trials() -> Vec<Trial> {
+    let test = |name, body: fn(&OsStr)| {
+        Suite::Upgrade.test(name, move || caught(|| body(fixture(RELEASED).as_ref())))
+    };
+    vec![
+        test("a_cluster_of_an_earlier_release_is_upgraded_node_by_node", node_by_node),
+        test("nodes_of_both_releases_join_each_others_clusters", joined_by_the_other),
+    ]
+}
 
 fn start(released: &OsStr) -> World {
     World::new(DevCluster::start(Path::new(released), Runtime::Embedded, EU.len(), "eu").expect("it starts"))
@@ -58,7 +71,7 @@ fn replace(world: &World, node: usize, program: &Path) {
     });
 }
 
-pub fn node_by_node(released: &OsStr) {
+fn node_by_node(released: &OsStr) {
     let world = &start(released);
     let (busy, is_over) = (with_file(world, "busy"), AtomicBool::new(false));
     let (last, acknowledged) = std::thread::scope(|scope| {
@@ -162,7 +175,7 @@ fn upgrade(world: &World, released: &OsStr) {
 }
 
 /// A node of the earlier release joins a cluster of this one, and the other way round; either serves what the others own.
-pub fn joined_by_the_other(released: &OsStr) {
+fn joined_by_the_other(released: &OsStr) {
     let this = Path::new(env!("CARGO_BIN_EXE_atoll"));
     for (cluster_program, joining_program) in [(this, Path::new(released)), (Path::new(released), this)] {
         let cluster = DevCluster::start(cluster_program, Runtime::Embedded, EU.len(), "eu");

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use atoll_testkit::Suite;
 use atoll_testkit::dev::{DevCluster, Runtime};
 use atoll_testkit::s3::{ACCESS_KEY_ID, BUCKET, S3, SECRET_KEY};
 use libtest_mimic::Trial;
@@ -27,7 +28,7 @@ const SERVES_WITHIN: Duration = Duration::from_secs(60);
 
 pub fn trials() -> Vec<Trial> {
     let name = "webhooks::every_event_reaches_its_receiver_also_when_leaders_die";
-    vec![Trial::test(name, || {
+    vec![Suite::Default.test(name, || {
         caught(|| {
             let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
             let cluster =

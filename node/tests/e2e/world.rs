@@ -3,6 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use atoll_testkit::Suite;
 use atoll_testkit::dev::DevCluster;
 use reqwest::Method;
 use reqwest::header::HeaderMap;
@@ -14,6 +15,8 @@ pub const US: usize = 3;
 
 pub struct World {
     pub cluster: DevCluster,
+    /// Tests that belong to several suites use the fixtures of this one.
+    pub suite: Suite,
     pub http: reqwest::Client,
     runtime: tokio::runtime::Runtime,
 }
@@ -55,11 +58,25 @@ impl Drop for Made<'_> {
 
 impl World {
     pub fn new(cluster: DevCluster) -> World {
+        World::for_suite(cluster, Suite::Default)
+    }
+
+    pub fn for_suite(cluster: DevCluster, suite: Suite) -> World {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("threads start");
         let http =
             reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy().build().expect("a client");
-        World { cluster, http, runtime }
+        World { cluster, suite, http, runtime }
+    }
+
+    /// Whether the suite has the desktop snapshot.
+    pub fn has_desktop(&self) -> bool {
+        self.suite == Suite::Desktop || self.has_all_sdks()
+    }
+
+    /// Whether the suite has the older and the newest SDK versions as well as the pinned ones.
+    pub fn has_all_sdks(&self) -> bool {
+        matches!(self.suite, Suite::Sdks | Suite::Docker | Suite::Gvisor)
     }
 
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {

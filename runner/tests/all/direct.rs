@@ -2,7 +2,7 @@
 
 use crate::seam::direct as through;
 
-#[path = "with_docker.rs"]
-mod with_docker;
+#[path = "docker.rs"]
+mod docker;
 #[path = "with_fake.rs"]
 mod with_fake;

@@ -2,11 +2,11 @@
 
 use crate::seam::remote as through;
 
+#[path = "docker.rs"]
+mod docker;
 mod fence;
 mod layers;
 mod lease;
 mod restart;
-#[path = "with_docker.rs"]
-mod with_docker;
 #[path = "with_fake.rs"]
 mod with_fake;

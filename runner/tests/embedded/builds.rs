@@ -381,10 +381,7 @@ RUN {cached} ls ~/.cache; cat ~/linked; stat -c '%U %h' ~/linked
 }
 
 fn builds_on_debian(host: &Host) {
-    if !std::path::Path::new(DEBIAN).exists() {
-        assert!(std::env::var_os("ATOLL_TESTS_REQUIRE_ALL").is_none(), "{DEBIAN} is missing");
-        return eprintln!("SKIPPED: this needs {DEBIAN}, which deploy/base/build.sh makes");
-    }
+    assert!(std::path::Path::new(DEBIAN).exists(), "{DEBIAN} is missing; run deploy/base/build.sh");
     let dockerfile = r#"AS unused
 FROM atoll-base
 RUN echo 'debconf debconf/frontend select Noninteractive' | debconf-set-selections

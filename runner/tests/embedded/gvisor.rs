@@ -59,14 +59,8 @@ pub const DIFFERENT: &[&str] = &[
     "five_hundred_sandboxes_leave_nothing",
 ];
 
-/// `None` where there is no gVisor, with the reason on stderr.
-pub fn installed(always: bool) -> Option<GvisorConfig> {
-    let runsc = installed_runsc();
-    if runsc.is_none() {
-        assert!(std::env::var_os("ATOLL_TESTS_REQUIRE_ALL").is_none(), "this needs gVisor: deploy/gvisor.sh");
-        eprintln!("SKIPPED: this needs gVisor: deploy/gvisor.sh");
-    }
-    runsc.map(|runsc| GvisorConfig { runsc, always })
+pub fn installed(always: bool) -> GvisorConfig {
+    GvisorConfig { runsc: installed_runsc().expect("runsc is not on the PATH; run deploy/gvisor.sh"), always }
 }
 
 fn has_its_own_kernel(host: &Host) {
@@ -87,13 +81,7 @@ fn has_its_own_kernel(host: &Host) {
 }
 
 fn old_release(host: &Host) {
-    let Some(runsc) = std::env::var_os("ATOLL_OLD_RUNSC") else {
-        assert!(
-            std::env::var_os("ATOLL_TESTS_REQUIRE_ALL").is_none(),
-            "ATOLL_OLD_RUNSC is to name Debian's runsc"
-        );
-        return eprintln!("SKIPPED: ATOLL_OLD_RUNSC is to name Debian's runsc");
-    };
+    let runsc = atoll_testkit::fixture("ATOLL_OLD_RUNSC");
     let gvisor = Some(GvisorConfig { runsc: runsc.into(), always: true });
     host.tokio.block_on(async {
         let runtime = EmbeddedRuntime::open(EmbeddedConfig { gvisor, ..host.config.clone() }).unwrap();

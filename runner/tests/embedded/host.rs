@@ -38,25 +38,13 @@ pub struct Host {
 }
 
 impl Host {
-    /// `None` where nothing can be tested, with the reason on stderr. `gvisor`: its sandboxes have kernels of their own.
-    pub fn new(gvisor: Option<GvisorConfig>) -> Option<Host> {
+    /// `gvisor`: its sandboxes have kernels of their own.
+    pub fn new(gvisor: Option<GvisorConfig>) -> Host {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let daemon =
-            match (rustix::process::geteuid().is_root(), daemon_binary(), Path::new("/bin/busybox").exists())
-            {
-                (true, Some(daemon), true) => daemon,
-                lacking => {
-                    let all_required = std::env::var_os("ATOLL_TESTS_REQUIRE_ALL").is_some();
-                    assert!(
-                        !all_required,
-                        "this needs root, the daemon and busybox-static: {:?}",
-                        (lacking.0, lacking.2)
-                    );
-                    eprintln!("SKIPPED: this needs root, the daemon's binary and busybox-static");
-                    return None;
-                }
-            };
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
+        assert!(Path::new("/bin/busybox").exists(), "this test needs the package busybox-static");
+        let daemon = daemon_binary();
         let folder = Folder::new();
         let node_id = NodeId((u64::from(number) << 56) | (u64::from(std::process::id()) << 24));
         // Of 1024, so that tests which run beside each other on one host seldom want the same.
@@ -84,7 +72,7 @@ impl Host {
         let images = Arc::new(Busybox::make(folder.path()));
         let tokio =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        Some(Host { folder, config, images, tokio, daemon })
+        Host { folder, config, images, tokio, daemon }
     }
 
     pub fn runtime(&self) -> Arc<EmbeddedRuntime> {
@@ -214,11 +202,11 @@ pub async fn post(
     serde_json::from_str(body).map_err(|error| format!("{error}: {body}"))
 }
 
-fn daemon_binary() -> Option<Bytes> {
+fn daemon_binary() -> Bytes {
     // Beside the folder that cargo gives to tests, wherever the target folder is.
     let built = concat!(env!("CARGO_TARGET_TMPDIR"), "/../debug/atoll-daemon");
     let path = std::env::var_os("ATOLL_DAEMON_BINARY").map_or_else(|| PathBuf::from(built), PathBuf::from);
-    std::fs::read(path).ok().map(Bytes::from)
+    std::fs::read(path).expect("the daemon is missing; run `cargo build --workspace`").into()
 }
 
 /// Built once by the C compiler that Rust links with, static, as the image has no library.

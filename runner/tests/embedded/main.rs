@@ -1,5 +1,5 @@
 //! The embedded runtime on this host: real namespaces, layers, control groups and the daemon as it ships. Needs root, busybox-static and
-//! the daemon's binary (`ATOLL_DAEMON_BINARY`, or where node's build puts it); skipped loudly without.
+//! the daemon's binary (`ATOLL_DAEMON_BINARY`, or the one that `cargo build --workspace` makes).
 //!
 //! The binary is also the runtime's zygote, so it has a `main` of its own.
 
@@ -30,8 +30,8 @@ mod volumes;
 use std::path::Path;
 use std::process::ExitCode;
 
-use atoll_testkit::all_are_wanted;
-use libtest_mimic::{Arguments, Failed, Trial};
+use atoll_testkit::Suite;
+use libtest_mimic::{Arguments, Failed};
 
 use host::Host;
 
@@ -88,26 +88,15 @@ fn main() -> ExitCode {
     ]
     .concat();
     let on_gvisor = shared.iter().filter(|(name, _)| !gvisor::DIFFERENT.contains(name));
-    let on_gvisor = on_gvisor.map(|(name, rule)| (format!("gvisor::{name}"), Kernel::OwnForAll, *rule));
+    let on_gvisor = on_gvisor.map(|(name, rule)| ((*name).to_owned(), Kernel::OwnForAll, *rule));
     let asked = [gvisor::RULES, bombs::ON_GVISOR, suspending::RULES].concat();
     let asked = asked.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::OwnIfAsked, *rule));
     let rules = shared.iter().map(|(name, rule)| ((*name).to_owned(), Kernel::Shared, *rule));
-    // The others are repeated there by `deploy/test.sh --all`.
-    let always_on_gvisor = [life::RULES, isolation::RULES, refused::RULES, neighbours::RULES].concat();
-    let trials = rules.chain(asked).chain(on_gvisor).map(|(name, kernel, rule)| {
-        let repeated = name.strip_prefix("gvisor::");
-        let is_long = repeated.is_some_and(|name| always_on_gvisor.iter().all(|(kept, _)| *kept != name));
-        Trial::test(name, move || {
-            let gvisor = match kernel {
-                Kernel::Shared => None,
-                Kernel::OwnIfAsked | Kernel::OwnForAll => {
-                    match gvisor::installed(kernel == Kernel::OwnForAll) {
-                        None => return Ok(()),
-                        found => found,
-                    }
-                }
-            };
-            let Some(host) = Host::new(gvisor) else { return Ok(()) };
+    let tests = rules.chain(asked).chain(on_gvisor).map(|(name, kernel, rule)| {
+        let suite = if kernel == Kernel::Shared { Suite::Default } else { Suite::Gvisor };
+        suite.test(&name, move || {
+            let gvisor = (kernel != Kernel::Shared).then(|| gvisor::installed(kernel == Kernel::OwnForAll));
+            let host = Host::new(gvisor);
             let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| rule(&host)));
             host.clean_up();
             ended.map_err(|panic| {
@@ -115,7 +104,6 @@ fn main() -> ExitCode {
                 Failed::from(said.or(panic.downcast_ref::<&str>().copied()).unwrap_or("panicked").to_owned())
             })
         })
-        .with_ignored_flag(is_long && !all_are_wanted())
     });
-    libtest_mimic::run(&arguments, trials.collect()).exit_code()
+    libtest_mimic::run(&arguments, tests.collect()).exit_code()
 }

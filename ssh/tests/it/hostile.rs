@@ -7,7 +7,7 @@ use atoll_ssh::{SshConfig, SshLimits, SshServer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::world::{World, openssh_is_here, run, text, within_patience};
+use crate::world::{World, run, text, within_patience};
 
 /// Everything until the server closes.
 async fn read_to_the_end(tcp: &mut TcpStream) -> Vec<u8> {
@@ -43,10 +43,8 @@ async fn garbage_ends_its_own_connection_only() {
         read_to_the_end(&mut tcp).await;
     }
 
-    if openssh_is_here() {
-        let unhurried = World::new().await;
-        assert_eq!(text(&run(unhurried.ssh(&[], "echo fine")).await.stdout), "fine\n");
-    }
+    let unhurried = World::new().await;
+    assert_eq!(text(&run(unhurried.ssh(&[], "echo fine")).await.stdout), "fine\n");
 }
 
 #[tokio::test]

@@ -11,15 +11,12 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::fake_daemon::{INNER_HOST, SFTP_SERVER};
-use crate::world::{World, is_here, openssh_is_here, run, run_with_input, text, within_patience};
+use crate::world::{World, run, run_with_input, text, within_patience};
 
 const MIB: usize = 1024 * 1024;
 
 #[tokio::test]
 async fn exec_keeps_output_errors_and_exit_code_apart() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
 
     let output = run(world.ssh(&[], "echo out; echo err >&2; exit 7")).await;
@@ -31,9 +28,6 @@ async fn exec_keeps_output_errors_and_exit_code_apart() {
 
 #[tokio::test]
 async fn a_program_killed_by_a_signal_is_not_a_success() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
 
     let output = run(world.ssh(&[], "kill -TERM $$")).await;
@@ -43,9 +37,6 @@ async fn a_program_killed_by_a_signal_is_not_a_success() {
 
 #[tokio::test]
 async fn the_environment_that_the_client_sends_arrives() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
 
     let output = run(world.ssh(&["-o", "SetEnv=ATOLL_TEST=from-client"], "echo $ATOLL_TEST")).await;
@@ -55,9 +46,6 @@ async fn the_environment_that_the_client_sends_arrives() {
 
 #[tokio::test]
 async fn a_shell_without_a_terminal_reads_its_commands() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let mut command = world.tool("ssh");
     command.arg(world.destination());
@@ -69,9 +57,6 @@ async fn a_shell_without_a_terminal_reads_its_commands() {
 
 #[tokio::test]
 async fn sixteen_mib_pass_both_ways_at_once_and_intact() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let sent: Vec<u8> = (0..16 * MIB).map(|at| (at % 251) as u8 ^ (at >> 16) as u8).collect();
 
@@ -83,9 +68,6 @@ async fn sixteen_mib_pass_both_ways_at_once_and_intact() {
 
 #[tokio::test]
 async fn output_flows_while_endless_input_is_not_read() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let mut command = world.ssh(&[], "head -c 16777216 /dev/zero");
     command.stdin(File::open("/dev/zero").unwrap());
@@ -98,9 +80,6 @@ async fn output_flows_while_endless_input_is_not_read() {
 
 #[tokio::test]
 async fn a_terminal_has_the_clients_size_and_echoes() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let ssh = world.ssh(&["-tt"], "'stty size; echo TERM=$TERM; tty'");
     let words: Vec<_> = ssh.as_std().get_args().map(|arg| arg.to_str().unwrap()).collect();
@@ -117,9 +96,6 @@ async fn a_terminal_has_the_clients_size_and_echoes() {
 
 #[tokio::test]
 async fn a_local_forward_reaches_a_port_of_the_sandbox() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let inside = echo_server().await;
     let local = free_port();
@@ -147,9 +123,6 @@ async fn a_local_forward_reaches_a_port_of_the_sandbox() {
 
 #[tokio::test]
 async fn a_jump_reaches_hosts_that_only_the_sandbox_knows() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let inside = echo_server().await;
     let mut command = world.tool("ssh");
@@ -163,9 +136,6 @@ async fn a_jump_reaches_hosts_that_only_the_sandbox_knows() {
 
 #[tokio::test]
 async fn the_daemons_port_cannot_be_forwarded() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let mut command = world.tool("ssh");
     command.args(["-W", "localhost:2280"]).arg(world.destination());
@@ -179,9 +149,6 @@ async fn the_daemons_port_cannot_be_forwarded() {
 
 #[tokio::test]
 async fn a_closed_port_is_named() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let port = free_port();
     let mut command = world.tool("ssh");
@@ -195,9 +162,6 @@ async fn a_closed_port_is_named() {
 
 #[tokio::test]
 async fn a_remote_forward_leads_from_the_sandbox_to_the_client() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let outside = echo_server().await;
     let mut command = world.tool("ssh");
@@ -228,9 +192,6 @@ async fn a_remote_forward_leads_from_the_sandbox_to_the_client() {
 /// Whatever keeps the connection up would not notice otherwise.
 #[tokio::test]
 async fn a_client_whose_port_is_gone_with_the_sandbox_is_told_to_connect_again() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let mut command = world.tool("ssh");
     command.args(["-N", "-R", "0:127.0.0.1:1"]).arg(world.destination());
@@ -249,9 +210,6 @@ async fn a_client_whose_port_is_gone_with_the_sandbox_is_told_to_connect_again()
 
 #[tokio::test]
 async fn sockets_are_forwarded_both_ways() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let outside = echo_server().await;
     let (inside, local) = (world.path("inside"), free_port());
@@ -278,9 +236,6 @@ async fn sockets_are_forwarded_both_ways() {
 
 #[tokio::test]
 async fn the_clients_agent_signs_for_programs_in_the_sandbox() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let (key, socket) = (world.path("key"), world.path("agent"));
     let mut keygen = tokio::process::Command::new("ssh-keygen");
@@ -312,9 +267,6 @@ async fn the_clients_agent_signs_for_programs_in_the_sandbox() {
 
 #[tokio::test]
 async fn forwards_are_bounded_and_the_rest_goes_on() {
-    if !openssh_is_here() {
-        return;
-    }
     let world =
         World::with_limits(SshLimits { forwards_per_connection_max: 2, ..SshLimits::default() }).await;
     let taken = echo_server().await;
@@ -333,9 +285,6 @@ async fn forwards_are_bounded_and_the_rest_goes_on() {
 /// As clients of the second interface are told to.
 #[tokio::test]
 async fn a_token_may_come_with_its_sandbox_and_with_no_other() {
-    if !openssh_is_here() {
-        return;
-    }
     let mut world = World::new().await;
     let (token, sandbox_id) = (world.token.clone(), world.directory.grant.sandbox_id);
     let other = SandboxId::new(sandbox_id.region(), [99; 14]);
@@ -354,9 +303,6 @@ async fn a_token_may_come_with_its_sandbox_and_with_no_other() {
 
 #[tokio::test]
 async fn a_wrong_token_is_refused_at_once_and_told_what_to_do() {
-    if !openssh_is_here() {
-        return;
-    }
     let mut world = World::new().await;
     for wrong in ["05aaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", "root"] {
         world.token = wrong.into();
@@ -374,9 +320,6 @@ async fn a_wrong_token_is_refused_at_once_and_told_what_to_do() {
 
 #[tokio::test]
 async fn revoking_the_token_cuts_a_live_session() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let mut ssh = world.ssh(&[], "echo ready; exec sleep 1000").spawn().unwrap();
     let mut shown = BufReader::new(ssh.stdout.take().unwrap());
@@ -393,9 +336,6 @@ async fn revoking_the_token_cuts_a_live_session() {
 
 #[tokio::test]
 async fn a_shutdown_tells_clients_to_go_elsewhere() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     let mut ssh = world.ssh(&[], "echo ready; exec sleep 1000").spawn().unwrap();
     let mut shown = BufReader::new(ssh.stdout.take().unwrap());
@@ -417,9 +357,6 @@ async fn a_shutdown_tells_clients_to_go_elsewhere() {
 
 #[tokio::test]
 async fn a_stopped_sandbox_says_so() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
     *world.sandbox.not_running.lock().unwrap() = Some("stopped".into());
 
@@ -431,12 +368,7 @@ async fn a_stopped_sandbox_says_so() {
 
 #[tokio::test]
 async fn sftp_and_scp_carry_files_both_ways() {
-    if !openssh_is_here() {
-        return;
-    }
-    if !is_here(SFTP_SERVER, "openssh-sftp-server") {
-        return;
-    }
+    assert!(std::path::Path::new(SFTP_SERVER).exists(), "this test needs the package openssh-sftp-server");
     let world = World::new().await;
     let content: Vec<u8> = (0..5 * MIB).map(|at| (at % 241) as u8).collect();
     let (local, remote, back) = (world.path("local"), world.path("remote"), world.path("back"));
@@ -457,9 +389,6 @@ async fn sftp_and_scp_carry_files_both_ways() {
 
 #[tokio::test]
 async fn fifty_clients_at_once_each_get_their_own_answer() {
-    if !openssh_is_here() {
-        return;
-    }
     let world = World::new().await;
 
     let runs: Vec<_> =

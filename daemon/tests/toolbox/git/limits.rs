@@ -11,7 +11,7 @@ use crate::world::{DEADLINE, Setup, eventually};
 
 #[tokio::test]
 async fn credentials_go_to_their_own_server_only() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
 
     let refused = clone(&world, &server.url("redirect", "x"), with_credentials(json!({}))).await;
@@ -26,7 +26,7 @@ async fn credentials_go_to_their_own_server_only() {
 async fn credentials_are_nowhere_to_be_found() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let setup = Setup { log: Some(log.reopen().unwrap()), ..Setup::default() };
-    let Some(world) = world_with(setup).await else { return };
+    let world = world_with(setup).await;
     let server = GitServer::with_repository("x").await;
     server.open_gate(false);
     let gated = server.url_with_credentials("gated", "x");
@@ -109,7 +109,7 @@ fn files_below(dir: &Path) -> Vec<std::path::PathBuf> {
 
 #[tokio::test]
 async fn a_clone_that_fails_leaves_what_was_there() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     let home = world.home();
     let existing = |name: &str| home.join(name).exists();
@@ -154,7 +154,7 @@ async fn a_clone_that_fails_leaves_what_was_there() {
 
 #[tokio::test]
 async fn a_server_that_says_nothing_is_given_up() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     let set = async |variables: Value| {
         world.post("/env", json!({ "set": variables })).await.expect(200);
@@ -175,7 +175,7 @@ async fn a_server_that_says_nothing_is_given_up() {
 
 #[tokio::test]
 async fn a_git_that_ignores_the_request_to_end_is_killed_with_its_children() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     small(&world).await;
     sh(
         &world,
@@ -200,7 +200,7 @@ async fn a_git_that_ignores_the_request_to_end_is_killed_with_its_children() {
 
 #[tokio::test]
 async fn an_operation_goes_on_when_its_caller_has_gone() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     server.open_gate(false);
     let url = server.url("gated", "x");
@@ -221,7 +221,7 @@ async fn an_operation_goes_on_when_its_caller_has_gone() {
 
 #[tokio::test]
 async fn the_sandboxs_environment_does_not_lead_git_elsewhere() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     small(&world).await;
     world.execute("git init -q other").await;
     let variables = json!({ "GIT_DIR": world.home().join("other/.git"), "GIT_WORK_TREE": "/", "GIT_TRACE": "1",
@@ -234,7 +234,7 @@ async fn the_sandboxs_environment_does_not_lead_git_elsewhere() {
 
 #[tokio::test]
 async fn a_status_beyond_any_reader_is_refused_and_a_long_history_is_cut() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     small(&world).await;
     sh(&world, "yes 'line of a long message' | head -c 1000000 >../m; for i in 1 2 3 4 5 6 7 8 9; do git commit -q --allow-empty -F ../m; done")
         .await;
@@ -255,7 +255,7 @@ async fn a_status_beyond_any_reader_is_refused_and_a_long_history_is_cut() {
 
 #[tokio::test]
 async fn a_sandbox_without_git_says_so() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     small(&world).await;
     world.post("/env", json!({ "set": { "PATH": "/nonexistent" } })).await.expect(200);
 

@@ -12,7 +12,7 @@ use crate::world::encoded;
 
 #[tokio::test]
 async fn a_repository_without_a_commit_has_a_status() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     world.post("/git/init", json!({ "path": "r", "initial_branch": "trunk" })).await.expect(201);
     sh(&world, "touch new staged").await;
     world.post("/git/add", json!({ "path": "r", "files": ["staged"] })).await.expect(200);
@@ -33,7 +33,7 @@ async fn a_repository_without_a_commit_has_a_status() {
 
 #[tokio::test]
 async fn every_change_has_its_word() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     small(&world).await;
     sh(&world, "for i in 1 2 3 4; do seq $i 100 >f$i; done; echo t >t; echo d >d; seq 1000 1100 >f3").await;
     commit_all(&world, "more").await;
@@ -65,7 +65,7 @@ async fn every_change_has_its_word() {
 
 #[tokio::test]
 async fn any_file_name_is_a_name() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     small(&world).await;
     let names =
         ["line\nbreak", "quo\"te", "-dash", "a*", ":(top)x", "spa ce ", "tab\t", "ünï", "back\\slash"];
@@ -105,7 +105,7 @@ async fn any_file_name_is_a_name() {
 
 #[tokio::test]
 async fn a_commit_is_of_its_author_and_of_something() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     small(&world).await;
     let commit = async |more: Value| {
         let mut request = json!({ "path": "r", "message": "m", "author": "Zoë Z", "email": "z@example.org" });
@@ -153,7 +153,7 @@ async fn a_commit_is_of_its_author_and_of_something() {
 
 #[tokio::test]
 async fn branches_come_and_go() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     clone(&world, &server.url("public", "x"), json!({})).await.expect(200);
     let list = async || world.get("/git/branches?path=r").await.expect(200).json();
@@ -207,7 +207,7 @@ async fn branches_come_and_go() {
 
 #[tokio::test]
 async fn a_reset_goes_as_far_as_its_mode() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     small(&world).await;
     sh(&world, "echo two >a; echo two >c").await;
     let second = commit_all(&world, "second").await;
@@ -237,7 +237,7 @@ async fn a_reset_goes_as_far_as_its_mode() {
 
 #[tokio::test]
 async fn files_are_restored_where_it_is_asked() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     small(&world).await;
     let restore = async |more: Value| {
         let mut request = json!({ "path": "r", "files": ["a"] });
@@ -267,7 +267,7 @@ async fn files_are_restored_where_it_is_asked() {
 
 #[tokio::test]
 async fn settings_are_kept_where_they_belong() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     small(&world).await;
     let get = async |query: &str| world.get(&format!("/git/config?{query}")).await;
     let set = async |request: Value| world.post("/git/config", request).await;
@@ -311,7 +311,7 @@ async fn settings_are_kept_where_they_belong() {
 
 #[tokio::test]
 async fn what_is_no_repository_is_said_to_be_none() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     world.execute("mkdir plain; touch file").await;
 
     for path in ["plain", "none", "/etc"] {

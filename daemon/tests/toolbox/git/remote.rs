@@ -7,7 +7,7 @@ use super::{clone, commit_all, sh, small, status, with_credentials, words, world
 
 #[tokio::test]
 async fn a_repository_is_cloned_whole_or_at_a_branch_or_a_commit_or_a_depth() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     let url = server.url("public", "x");
     let second = server.run("x", "git rev-parse main");
@@ -58,7 +58,7 @@ async fn a_repository_is_cloned_whole_or_at_a_branch_or_a_commit_or_a_depth() {
 
 #[tokio::test]
 async fn a_private_repository_wants_the_right_credentials() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     let url = server.url("private", "x");
 
@@ -81,7 +81,7 @@ async fn a_private_repository_wants_the_right_credentials() {
 
 #[tokio::test]
 async fn commits_travel_both_ways() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     clone(&world, &server.url("private", "x"), with_credentials(json!({}))).await.expect(200);
 
@@ -122,7 +122,7 @@ async fn commits_travel_both_ways() {
 
 #[tokio::test]
 async fn what_a_remote_refuses_has_a_reason() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     clone(&world, &server.url("public", "x"), json!({})).await.expect(200);
     let push = async |more: Value| {
@@ -163,7 +163,7 @@ async fn what_a_remote_refuses_has_a_reason() {
 
 #[tokio::test]
 async fn a_pull_neither_overwrites_changes_nor_hides_conflicts() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     clone(&world, &server.url("public", "x"), json!({})).await.expect(200);
     let pull = async || world.post("/git/pull", json!({ "path": "r" })).await;
@@ -201,7 +201,7 @@ async fn a_pull_neither_overwrites_changes_nor_hides_conflicts() {
 
 #[tokio::test]
 async fn remotes_are_added_fetched_and_replaced() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     small(&world).await;
     let add = async |more: Value| {
@@ -234,7 +234,7 @@ async fn remotes_are_added_fetched_and_replaced() {
 
 #[tokio::test]
 async fn stored_credentials_serve_later_operations() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     let url = server.url("private", "x");
     let host = url.trim_start_matches("http://").split('/').next().unwrap().to_owned();
@@ -273,7 +273,7 @@ async fn stored_credentials_serve_later_operations() {
 
 #[tokio::test]
 async fn certificates_go_unchecked_only_where_it_is_asked_for() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     let server = GitServer::with_repository("x").await;
     let log = world.home().join("log");
     let wrapper = format!("#!/bin/sh\necho \"$@\" >>{}\nPATH=${{PATH#*:}} exec git \"$@\"\n", log.display());
@@ -307,7 +307,7 @@ fn quoted(text: &str) -> String {
 
 #[tokio::test]
 async fn a_bare_repository_takes_what_is_pushed_by_path() {
-    let Some(world) = world().await else { return };
+    let world = world().await;
     small(&world).await;
     world
         .post("/git/init", json!({ "path": "bare.git", "bare": true, "initial_branch": "main" }))

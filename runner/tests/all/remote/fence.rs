@@ -47,10 +47,7 @@ fn frame(payload: &[u8]) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_of_another_user_is_refused_in_words() {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: only root can act as two users");
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root to act as two users");
     let host = Host::with_room_for(8);
     let socket = host.server.socket.clone();
     // The socket's rights would keep others out already; the kernel's word about them is the second lock.

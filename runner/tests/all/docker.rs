@@ -1,4 +1,4 @@
-//! On a real engine: limits, walls, dialling, adoption, and that nothing is left behind. Skipped loudly without one.
+//! On a real engine: limits, walls, dialling, adoption, and that nothing is left behind.
 //! The image is a busybox, imported, so no registry is needed; the daemon is `stand_in_daemon.rs`.
 
 use std::path::PathBuf;
@@ -32,22 +32,18 @@ struct Host {
 }
 
 impl Host {
-    /// `None` where nothing can be tested, with the reason on stderr.
-    fn new() -> Option<Host> {
+    fn new() -> Host {
         let engine = Command::new("docker").args(["version", "--format", "{{.Server.Version}}"]).output();
-        if !engine.is_ok_and(|output| output.status.success()) {
-            eprintln!("SKIPPED: no Docker engine answers here");
-            return None;
-        }
-        if !PathBuf::from("/bin/busybox").exists() {
-            eprintln!("SKIPPED: /bin/busybox is missing (apt-get install busybox-static)");
-            return None;
-        }
+        assert!(
+            engine.is_ok_and(|output| output.status.success()),
+            "this test needs a running Docker Engine"
+        );
+        assert!(PathBuf::from("/bin/busybox").exists(), "this test needs the package busybox-static");
         let folder = Folder::new();
         import_image(&folder);
         let daemon = build_stand_in(&folder);
         let node_id = NodeId((u64::from(next_number()) << 56) | (u64::from(std::process::id()) << 24));
-        Some(Host { folder, config: DockerConfig::for_node(node_id), daemon })
+        Host { folder, config: DockerConfig::for_node(node_id), daemon }
     }
 
     async fn world(&self) -> World {
@@ -172,8 +168,9 @@ fn field<'a>(status: &'a str, name: &str) -> &'a str {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "deploy/test.sh docker"]
 async fn a_sandbox_has_its_limits_and_no_privileges() {
-    let Some(host) = Host::new() else { return };
+    let host = Host::new();
     let mut world = host.world().await;
     world.place(1, spec(IMAGE));
     world.place(2, SandboxSpec { allow_sudo: false, ..spec(IMAGE) });
@@ -206,8 +203,9 @@ async fn a_sandbox_has_its_limits_and_no_privileges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "deploy/test.sh docker"]
 async fn a_sandbox_reaches_neither_the_host_nor_its_neighbours_nor_the_metadata_service() {
-    let (Some(host), Some(other)) = (Host::new(), Host::new()) else { return };
+    let (host, other) = (Host::new(), Host::new());
     let (mut world, mut other_world) = (host.world().await, other.world().await);
     // On every address inside, so that only the walls can refuse.
     let web = || SandboxSpec { env: [("PUBLIC_PORT".into(), "81".into())].into(), ..spec(IMAGE) };
@@ -287,8 +285,9 @@ fn host_address() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "deploy/test.sh docker"]
 async fn a_dial_reaches_programs_on_localhost_with_and_without_a_network() {
-    let Some(host) = Host::new() else { return };
+    let host = Host::new();
     let mut world = host.world().await;
     let listening = || SandboxSpec { env: [("LOCALHOST_PORT".into(), "3000".into())].into(), ..spec(IMAGE) };
     world.place(1, listening());
@@ -311,8 +310,9 @@ async fn a_dial_reaches_programs_on_localhost_with_and_without_a_network() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "deploy/test.sh docker"]
 async fn a_restarted_runner_adopts_what_runs_and_fences_what_is_old() {
-    let Some(host) = Host::new() else { return };
+    let host = Host::new();
     let mut first = host.world().await;
     first.place(1, spec(IMAGE));
     first.place(2, spec(IMAGE));
@@ -339,8 +339,9 @@ async fn a_restarted_runner_adopts_what_runs_and_fences_what_is_old() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "deploy/test.sh docker"]
 async fn a_running_sandbox_gets_other_limits_and_keeps_them() {
-    let Some(host) = Host::new() else { return };
+    let host = Host::new();
     let runtime = host.runtime();
     let mut world = host.world().await;
     world.place(1, spec(IMAGE));
@@ -364,8 +365,9 @@ async fn a_running_sandbox_gets_other_limits_and_keeps_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "deploy/test.sh docker"]
 async fn a_sandbox_that_dies_is_reported_with_the_reason() {
-    let Some(host) = Host::new() else { return };
+    let host = Host::new();
     let mut world = host.world().await;
     world.place(1, SandboxSpec { env: [("QUIT".into(), "yes".into())].into(), ..spec(IMAGE) });
     let reason = world.until_failed(1).await;
@@ -383,8 +385,9 @@ async fn a_sandbox_that_dies_is_reported_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "deploy/test.sh docker"]
 async fn stop_start_and_delete_work_and_destroy_all_leaves_nothing() {
-    let Some(host) = Host::new() else { return };
+    let host = Host::new();
     let mut world = host.world().await;
     for number in 1..=3 {
         world.place(number, spec(IMAGE));
@@ -409,8 +412,9 @@ async fn stop_start_and_delete_work_and_destroy_all_leaves_nothing() {
 
 /// The disk of such a sandbox, too, as the engine keeps it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "deploy/test.sh docker"]
 async fn an_image_of_the_nodes_store_is_given_to_the_engine_and_goes_with_the_node() {
-    let Some(host) = Host::new() else { return };
+    let host = Host::new();
     let store = host.folder.path().join("store");
     let store = StoreConfig { dir: store, seeds: vec![], registries: Registries::default() };
     let store = Store::open(store).unwrap();
@@ -450,8 +454,9 @@ async fn an_image_of_the_nodes_store_is_given_to_the_engine_and_goes_with_the_no
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "deploy/test.sh docker"]
 async fn flushed_rules_come_back_and_are_never_doubled() {
-    let Some(host) = Host::new() else { return };
+    let host = Host::new();
     let runtime = host.runtime();
     let rules = || host.what_is_left().iter().filter(|line| line.starts_with("-A")).count();
     runtime.prepare().await.unwrap();
@@ -469,8 +474,9 @@ async fn flushed_rules_come_back_and_are_never_doubled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "deploy/test.sh docker"]
 async fn check_names_a_missing_image_and_a_foreign_network_stops_the_start() {
-    let Some(host) = Host::new() else { return };
+    let host = Host::new();
     let images = vec![IMAGE.to_owned(), "atoll-runner-no-such-image:1".to_owned()];
     let runtime = host.runtime_with(DockerConfig { images, ..host.config.clone() });
 

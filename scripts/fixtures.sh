@@ -1,0 +1,193 @@
+# Installs the fixtures of the test suites: clients, servers and snapshots. Sourced after deploy/lib.sh.
+# Each `with_*` function installs one fixture unless it is cached, and exports the variables that the tests read.
+# shellcheck shell=bash
+
+# The unmodified clients. docs/COMPATIBILITY.md lists the same versions.
+PYTHON_SDK=daytona==0.226.1
+PYTHON_SDK_2='daytona[v0-sdk]==2.13.0'
+NODE_SDK=@daytonaio/sdk@0.218.0
+NEWEST_PYTHON_SDK=daytona==0.242.0
+NEWEST_PYTHON_SDK_2='daytona[v0-sdk]==2.17.0'
+NEWEST_NODE_SDK=@daytonaio/sdk@0.230.0
+# 0.110.2 is the last version that uses the API's own toolbox routes.
+OLDER_PYTHON_SDKS=(daytona==0.150.0 daytona==0.115.2 daytona==0.110.2)
+# TypeScript, a browser driver, an MCP client, an OpenID Connect provider and a mail server.
+NODE_TOOLS=(ts-node@10.9.2 typescript@5.9.3 puppeteer-core@24.10.0 @modelcontextprotocol/sdk@1.29.0
+  oidc-provider@8.8.1 smtp-server@3.21.7)
+SCHEMATHESIS=schemathesis==4.32.5
+INSPECTOR=@modelcontextprotocol/inspector@2.12.0
+# An ACME server, and a DNS server for its challenges.
+PEBBLE=(github.com/letsencrypt/pebble/v2/cmd/pebble{,-challtestsrv}@v2.10.3)
+VS_CODE_SERVER=openvscode-server=1.96.0
+# The SSH library of JetBrains Gateway.
+SSHJ=com.hierynomus:sshj:0.41.2
+H2SPEC=github.com/summerwind/h2spec/cmd/h2spec@v2.2.1+incompatible
+SSH_AUDIT=ssh-audit==3.9.0
+VITE=vite@6.3.5
+DJANGO=django==4.2.23
+PYTHON_LINTERS=(ruff==0.14.10 mypy==1.19.1)
+CARGO_DENY=0.19.0
+
+# cached INSTALLER ARGUMENT…: runs `INSTALLER DIRECTORY ARGUMENT…` unless it has succeeded before, and sets $fixture to
+# the directory.
+cached() {
+  local key
+  key=$(printf '%s' "$* $(python3 --version) $(node --version)" | sha256sum | cut -c1-12)
+  fixture=$(cache_dir)/fixtures/$key
+  [ ! -e "$fixture/complete" ] || return 0
+  say "installing ${*:2}"
+  rm -rf "$fixture"
+  mkdir -p "$fixture"
+  "$1" "$fixture" "${@:2}"
+  touch "$fixture/complete"
+}
+
+pip_install() {
+  python3 -m venv "$1"
+  "$1/bin/pip" install --quiet --disable-pip-version-check "${@:2}"
+}
+
+npm_install() {
+  mkdir "$1/node"
+  (cd "$1/node" && npm init --yes >/dev/null && npm install --silent --no-audit --no-fund "${@:2}")
+}
+
+# Unpacks a Debian package without installing it, which would start its service.
+unpack_package() (
+  cd "$1" || exit
+  apt-get -qq download "$2" 2>/dev/null || { apt-get -qq update && apt-get -qq download "$2"; }
+  dpkg-deb -x "$2"_*.deb .
+  rm "$2"_*.deb
+)
+
+# Downloads a Maven artifact and its dependencies.
+maven_install() (
+  cd "$1" || exit
+  mvn --quiet --batch-mode dependency:copy -Dartifact="$2" -DoutputDirectory=.
+  mvn --quiet --batch-mode dependency:copy -Dartifact="$2:pom" -DoutputDirectory=.
+  mvn --quiet --batch-mode --file ./*.pom dependency:copy-dependencies -DincludeScope=runtime -DoutputDirectory=.
+)
+
+# Installs an npm package and a Python package as plain files, which a test copies into a sandbox.
+frameworks_install() {
+  npm_install "$1" "$2"
+  pip_install "$1/pip" --target "$1/python" "$3"
+  rm -r "$1/pip"
+}
+
+# with_snapshot [base|desktop|docker]
+with_snapshot() {
+  install_packages "${BASE_PACKAGES[@]}" "${RUNTIME_PACKAGES[@]}" busybox-static fuse3 jq openssh-client procps
+  ATOLL_BASE_DOCKER=skip deploy/base/build.sh "${1:-base}" >/dev/null
+}
+
+with_registry_tools() { install_packages skopeo docker-registry apache2-utils; }
+
+with_browser() { install_packages chromium; }
+
+# The programs that the daemon's and the SSH server's tests run on the host.
+with_toolbox_programs() {
+  install_packages openssh-sftp-server python3-matplotlib python3-pylsp node-typescript
+  command -v typescript-language-server >/dev/null || deploy/base/typescript-server.sh /
+}
+
+with_pinned_sdks() {
+  cached pip_install "$PYTHON_SDK"
+  export ATOLL_PYTHON=$fixture/bin/python
+  cached pip_install "$PYTHON_SDK_2"
+  export ATOLL_SECOND_PYTHONS=$fixture/bin/python
+  cached npm_install "$NODE_SDK" "${NODE_TOOLS[@]}"
+  export ATOLL_NODE_MODULES=$fixture/node/node_modules
+}
+
+with_all_sdks() {
+  local sdk
+  with_pinned_sdks
+  export ATOLL_OLDER_PYTHONS=
+  for sdk in "${OLDER_PYTHON_SDKS[@]}"; do
+    cached pip_install "$sdk"
+    ATOLL_OLDER_PYTHONS+=" $fixture/bin/python"
+  done
+  cached pip_install "$NEWEST_PYTHON_SDK"
+  export ATOLL_NEWEST_PYTHON=$fixture/bin/python
+  cached pip_install "$NEWEST_PYTHON_SDK_2"
+  ATOLL_SECOND_PYTHONS+=" $fixture/bin/python"
+  cached npm_install "$NEWEST_NODE_SDK" "${NODE_TOOLS[@]}"
+  export ATOLL_NODE_MODULES=$fixture/node/node_modules
+}
+
+with_schemathesis() {
+  cached pip_install "$SCHEMATHESIS"
+  export ATOLL_SCHEMATHESIS=$fixture/bin/schemathesis
+}
+
+with_prometheus() {
+  cached unpack_package prometheus
+  export ATOLL_PROMETHEUS=$fixture/usr/bin
+}
+
+with_pebble() {
+  cached build_with_go "${PEBBLE[@]}"
+  export ATOLL_PEBBLE=$fixture
+}
+
+with_gvisor() {
+  # The script ignores its second argument, which renews the cache when the version changes.
+  cached deploy/gvisor.sh "gVisor $(sed -n 's/^VERSION=//p' deploy/gvisor.sh)"
+  PATH=$fixture:$PATH
+  cached unpack_package runsc
+  export ATOLL_OLD_RUNSC=$fixture/usr/bin/runsc
+}
+
+with_docker() {
+  start_docker
+  with_snapshot base
+  # Imports the base snapshot into Docker Engine.
+  deploy/base/build.sh >/dev/null
+}
+
+with_desktop_programs() {
+  local packages
+  mapfile -t packages <deploy/base/desktop.txt
+  install_packages "${packages[@]}"
+}
+
+with_editors() {
+  local server
+  command -v mvn >/dev/null || install_packages maven
+  command -v javac >/dev/null || install_packages default-jdk-headless
+  cached maven_install "$SSHJ"
+  export ATOLL_SSHJ=$fixture
+  # In a subshell, because the package puts its own Node.js on the PATH.
+  server=$(provide openvscode-server "$VS_CODE_SERVER" && command -v openvscode-server) ||
+    die "the VS Code test needs micromamba to install $VS_CODE_SERVER"
+  export ATOLL_VS_CODE_SERVER=${server%/bin/*}
+}
+
+with_protocol_checkers() {
+  cached build_with_go "$H2SPEC"
+  export ATOLL_H2SPEC=$fixture/h2spec
+  cached pip_install "$SSH_AUDIT"
+  export ATOLL_SSH_AUDIT=$fixture/bin/ssh-audit
+}
+
+with_frameworks() {
+  cached frameworks_install "$VITE" "$DJANGO"
+  export ATOLL_FRAMEWORKS=$fixture
+}
+
+# The MCP Inspector needs Node.js 20. With an older version its test is reported as skipped.
+with_inspector() {
+  [ "$(node --print 'parseInt(process.versions.node)')" -ge 20 ] || return 0
+  cached npm_install "$INSPECTOR"
+  export ATOLL_INSPECTOR=$fixture/node/node_modules/.bin/mcp-inspector
+}
+
+with_linters() {
+  install_packages shellcheck
+  cached pip_install "${PYTHON_LINTERS[@]}"
+  export ATOLL_PYTHON_LINTERS=$fixture/bin
+  if command -v micromamba >/dev/null; then provide cargo-deny "cargo-deny=$CARGO_DENY"; fi
+  # An optimized build would take longer to compile than it saves.
+  command -v cargo-deny >/dev/null || cargo install --locked --debug "cargo-deny@$CARGO_DENY"
+}

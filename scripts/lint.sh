@@ -1,0 +1,34 @@
+#!/usr/bin/env bash
+# Runs the formatters, linters and type checkers. deploy/test.sh installs them and calls this script.
+set -euo pipefail
+# shellcheck source=deploy/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
+cd "$root"
+PATH=${ATOLL_PYTHON_LINTERS:+$ATOLL_PYTHON_LINTERS:}$PATH
+
+# checked EXTENSION: prints the files with that extension, except those that predate these checks.
+checked() {
+  find . \( -name .git -o -name target -o -name node_modules -o -name vendor \) -prune -o -name "*.$1" -printf '%P\n' |
+    grep -vxFf scripts/lint-exempt.txt | sort
+}
+
+say "cargo fmt"
+cargo fmt --all --check
+
+say "shellcheck"
+checked sh | xargs shellcheck --external-sources
+
+say "ruff and mypy"
+checked py | xargs ruff check --no-cache
+checked py | xargs ruff format --no-cache --check
+checked py | grep -v /tests/ | xargs mypy --strict --cache-dir "$CARGO_TARGET_DIR/mypy"
+
+say "cargo deny"
+# Advisories need a database from the internet: run `cargo deny check advisories` where it is reachable.
+cargo deny --locked check --hide-inclusion-graph bans licenses sources
+
+say "the dashboard's linter and type checker"
+(cd dashboard && npm ci --silent --no-audit --no-fund && npm run --silent prebuild)
+
+say "cargo clippy"
+cargo clippy "${FAST_BUILD[@]}" --all-targets --quiet -- -D warnings

@@ -1,0 +1,226 @@
+"""Runs one suite of the Rust tests, with several test binaries at a time.
+
+`cargo test` runs one binary at a time, although most integration tests wait for timers. cargo-nextest runs each test
+in a process of its own, which rules out tests that share a cluster. This runner schedules *jobs*: a job is a binary,
+or the part of a binary that shares a cluster. Each job gets its own network namespace, so jobs cannot compete for
+ports, addresses or firewall rules.
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+JOB_TIMEOUT_S = 30 * 60
+# How long a job has to stop its clusters after SIGTERM.
+STOP_TIMEOUT_S = 30
+LOG_LINES_SHOWN = 400
+
+# Binaries that are split into several jobs, with the function that maps a test to its job.
+SPLIT: dict[str, Callable[[str], str]] = {
+    "atoll-node/e2e": lambda test: test.rpartition("::")[0],
+    "atoll-chaos-tests/real": lambda test: test,
+}
+# The longest jobs start first, so that none of them runs alone at the end.
+LONGEST = ["atoll-node/e2e embedded", "atoll-runner-tests/embedded", "atoll-daemon/toolbox", "atoll-node/e2e"]
+
+IN_NEW_NETWORK = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+SUMMARY = re.compile(r"^test result: \w+\. (\d+) passed; (\d+) failed;", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class Binary:
+    name: str
+    executable: str
+    directory: Path
+    # Each test's name, and whether it is marked as ignored.
+    tests: dict[str, bool]
+
+
+@dataclass(frozen=True)
+class Job:
+    name: str
+    command: list[str]
+    directory: Path
+    # The number of Rust tests that the job must report, or None for a job that only has an exit code.
+    test_count: int | None
+
+
+@dataclass(frozen=True)
+class Result:
+    job: Job
+    passed: int
+    failed: int
+
+
+def list_tests(executable: str, *options: str) -> list[str]:
+    listing = subprocess.check_output([executable, "--list", *options], text=True)
+    return re.findall(r"^(.+): test$", listing, re.MULTILINE)
+
+
+def find_binaries(cargo_options: list[str]) -> list[Binary]:
+    command = ["cargo", "build", *cargo_options, "--bins", "--tests", "--quiet", "--message-format=json"]
+    binaries = []
+    for line in subprocess.check_output(command, text=True).splitlines():
+        message = json.loads(line)
+        if message.get("executable") and message["profile"]["test"]:
+            executable = message["executable"]
+            manifest = Path(message["manifest_path"])
+            package = re.findall(r'^name = "(.+)"$', manifest.read_text(), re.MULTILINE)[0]
+            target = message["target"]["name"] if "test" in message["target"]["kind"] else "unit"
+            ignored = set(list_tests(executable, "--ignored"))
+            tests = {test: test in ignored for test in list_tests(executable)}
+            binaries.append(Binary(f"{package}/{target}", executable, manifest.parent, tests))
+    return binaries
+
+
+def suite_of(binary: Binary, test: str, known_suites: list[str]) -> str:
+    if not binary.tests[test]:
+        return "default"
+    for segment in test.split("::"):
+        if segment in known_suites:
+            return segment
+    sys.exit(f"error: {binary.name} {test} is ignored but belongs to no suite; see testkit/src/suite.rs")
+
+
+def plan(binary: Binary, selected: list[str], prefix: list[str]) -> list[Job]:
+    groups = defaultdict(set)
+    for test in selected:
+        groups[SPLIT[binary.name](test) if binary.name in SPLIT else ""].add(test)
+    jobs = []
+    for group, tests in groups.items():
+        # libtest-mimic accepts only one filter, but any number of exclusions.
+        exclusions = [f"--skip={test}" for test in binary.tests if test not in tests]
+        command = [*prefix, binary.executable, "--include-ignored", "--exact", *exclusions]
+        jobs.append(Job(f"{binary.name} {group}".strip(), command, binary.directory, len(tests)))
+    return jobs
+
+
+def start_order(job: Job) -> tuple[int, str]:
+    return next((rank for rank, name in enumerate(LONGEST) if job.name.startswith(name)), len(LONGEST)), job.name
+
+
+class Runner:
+    def __init__(self, logs: Path) -> None:
+        self.logs = logs
+        self.interrupted = threading.Event()
+
+    def run(self, job: Job) -> Result:
+        if self.interrupted.is_set():
+            return Result(job, 0, 1)
+        log = self.logs / (re.sub(r"\W+", "-", job.name) + ".log")
+        started = time.monotonic()
+        exit_code, cpu_s = self.execute(job, log)
+        output = log.read_text(errors="replace")
+        summaries = SUMMARY.findall(output)
+        passed, failed = (sum(int(summary[column]) for summary in summaries) for column in range(2))
+        if exit_code != 0 or job.test_count not in (None, passed + failed):
+            failed = max(failed, 1)
+        report = f"{'FAIL' if failed else 'ok':4} {time.monotonic() - started:4.0f} s {cpu_s:4.0f} s CPU  {job.name}"
+        if job.test_count is not None:
+            report += f" ({passed} of {job.test_count} passed)"
+        if failed:
+            report = "\n".join([report, *excerpt(output), f"---- exit code {exit_code}; the whole log is {log}"])
+        print(report, flush=True)
+        return Result(job, passed, failed)
+
+    def execute(self, job: Job, log: Path) -> tuple[int, float]:
+        """Returns the job's exit code and processor time. Ends its process group on a timeout or an interrupt."""
+        environment = {**os.environ, "CARGO_MANIFEST_DIR": str(job.directory)}
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                job.command,
+                cwd=job.directory,
+                env=os.environ if job.test_count is None else environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                process_group=0,
+            )
+        deadline = time.monotonic() + JOB_TIMEOUT_S
+        signals = [signal.SIGTERM, signal.SIGKILL]
+        while True:
+            pid, status, usage = os.wait4(process.pid, os.WNOHANG)
+            if pid:
+                process.returncode = os.waitstatus_to_exitcode(status)
+                return process.returncode, usage.ru_utime + usage.ru_stime
+            if signals and (time.monotonic() > deadline or (self.interrupted.is_set() and len(signals) == 2)):
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signals.pop(0))
+                deadline = time.monotonic() + STOP_TIMEOUT_S
+            time.sleep(0.05)
+
+
+def excerpt(output: str) -> list[str]:
+    """Returns the start of the failure report, which has the messages, without the lines about passed tests."""
+    lines = [line for line in output.splitlines() if not line.endswith("... ok")]
+    return lines[:LOG_LINES_SHOWN]
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--suite", required=True)
+    parser.add_argument("--known-suites", required=True, type=str.split)
+    parser.add_argument("--filter", default="", help="run only the tests whose 'package/binary path' matches")
+    parser.add_argument("--unavailable", action="append", default=[], help="report the matching tests as skipped")
+    parser.add_argument("--logs", required=True, type=Path, help="the directory for each job's output")
+    parser.add_argument("--host-network", action="store_true", help="run one job at a time, in the host's network")
+    parser.add_argument("--when-idle", metavar="PROGRAM", help="also run this check, at idle priority")
+    parser.add_argument("cargo_options", nargs="*")
+    return parser.parse_args()
+
+
+def main() -> int:
+    arguments = parse_arguments()
+    jobs: list[Job] = []
+    skipped = 0
+    for binary in find_binaries(arguments.cargo_options):
+        selected = [
+            test
+            for test in binary.tests
+            if suite_of(binary, test, arguments.known_suites) == arguments.suite
+            and re.search(arguments.filter, f"{binary.name} {test}")
+        ]
+        for test in selected.copy():
+            if any(re.search(pattern, f"{binary.name} {test}") for pattern in arguments.unavailable):
+                print(f"skipped, because this machine cannot run it: {binary.name} {test}")
+                selected.remove(test)
+        skipped += len(binary.tests) - len(selected)
+        jobs += plan(binary, selected, [] if arguments.host_network else IN_NEW_NETWORK)
+    if not jobs:
+        sys.exit(f"error: no test of the suite '{arguments.suite}' is selected")
+
+    arguments.logs.mkdir(parents=True, exist_ok=True)
+    runner = Runner(arguments.logs)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: runner.interrupted.set())
+    slots = 1 if arguments.host_network else int(os.environ.get("ATOLL_TEST_JOBS", 2))
+    with ThreadPoolExecutor(slots) as tests, ThreadPoolExecutor(1) as background:
+        futures = [tests.submit(runner.run, job) for job in sorted(jobs, key=start_order)]
+        if arguments.when_idle:
+            check = Job(arguments.when_idle, ["chrt", "--idle", "0", arguments.when_idle], Path.cwd(), None)
+            futures.append(background.submit(runner.run, check))
+    results = [future.result() for future in futures]
+
+    passed = sum(result.passed for result in results)
+    failed = sum(result.failed for result in results)
+    for result in results:
+        if result.failed:
+            print(f"failed: {result.job.name}")
+    print(f"{arguments.suite}: {passed} passed, {failed} failed, {skipped} skipped")
+    return 1 if failed or not passed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,130 @@
+# The test suites. Sourced by deploy/test.sh, after deploy/lib.sh and scripts/fixtures.sh.
+# `prepare_SUITE` installs a suite's fixtures while Rust compiles, and `run_SUITE` runs its tests.
+# testkit/src/suite.rs explains how a Rust test joins a suite.
+# shellcheck shell=bash
+
+SUITES=(
+  default "linters, unit tests, and real clusters with the embedded runtime and the pinned SDKs"
+  sdks "older and newest versions of the Daytona SDKs"
+  docker "the Docker runtime"
+  gvisor "sandboxes on gVisor"
+  docker_inside "Docker Engine inside a sandbox"
+  desktop "computer use"
+  acme "certificates from an ACME server"
+  clients "VS Code, JetBrains Gateway, Java, the MCP Inspector, Vite, Django, h2spec and ssh-audit"
+  faults "long fault scenarios"
+  fuzz "parser fuzzing, and more generated API requests"
+  upgrade "rolling upgrades from each release (ATOLL_RELEASES=DIR has prebuilt atoll-COMMIT[.xz])"
+  packages "Debian packages, tarballs, the container image, the Helm chart and the Terraform module"
+  vm "installation on a systemd machine, in QEMU"
+  arm64 "a cross build, and a sandbox on arm64 in QEMU"
+  sources "cargo install without a checkout"
+)
+SUITE_NAMES=()
+for ((index = 0; index < ${#SUITES[@]}; index += 2)); do SUITE_NAMES+=("${SUITES[index]}"); done
+
+# The releases, which wrote the data formats 1 and 2.
+RELEASES=(8a9a4c5 72d8b7a)
+
+# The tests of the default suite that mount a FUSE file system.
+NEEDS_FUSE='^atoll-(faulty-disk/|consensus/durability )|_share_a_bucket|a_bucket_that_cannot_be_mounted|a_buckets_client'
+NEEDS_FUSE+='|a_node_that_was_cut_off_learns|all_machines_lose_their_power'
+
+# rust_tests SUITE [OPTION…]
+rust_tests() {
+  python3 scripts/run_tests.py --suite "$@" --known-suites "${SUITE_NAMES[*]}" --filter "${ATOLL_TEST_FILTER:-}" \
+    --logs "$CARGO_TARGET_DIR/test-logs" -- "${FAST_BUILD[@]}"
+}
+
+# Sets $ATOLL_BINARY to a fast build that embeds the daemon as it ships, and so runs on other machines.
+build_portable() {
+  export ATOLL_BINARY=$CARGO_TARGET_DIR/portable/atoll
+  ATOLL_DAEMON_PROFILE=daemon cargo fast --locked
+  install -D "$CARGO_TARGET_DIR/debug/atoll" "$ATOLL_BINARY"
+}
+
+prepare_default() {
+  with_snapshot
+  with_registry_tools
+  with_browser
+  with_toolbox_programs
+  with_pinned_sdks
+  with_schemathesis
+  with_prometheus
+  with_linters
+}
+run_default() {
+  local options=()
+  [ -n "${ATOLL_TEST_FILTER:-}" ] || options+=(--when-idle scripts/lint.sh)
+  [ -c /dev/fuse ] || options+=(--unavailable "$NEEDS_FUSE")
+  rust_tests default "${options[@]}"
+}
+
+prepare_sdks() { with_snapshot desktop; with_registry_tools; with_all_sdks; }
+run_sdks() { rust_tests sdks; }
+
+prepare_docker() { with_docker; prepare_sdks; }
+# Docker Engine is in the host's network namespace.
+run_docker() { rust_tests docker --host-network; }
+
+prepare_gvisor() { with_gvisor; prepare_sdks; }
+run_gvisor() { rust_tests gvisor; }
+
+prepare_docker_inside() { with_gvisor; with_snapshot docker; }
+run_docker_inside() { rust_tests docker_inside; }
+
+prepare_desktop() { with_snapshot desktop; with_desktop_programs; with_registry_tools; with_browser; with_pinned_sdks; }
+run_desktop() { rust_tests desktop; }
+
+prepare_acme() { with_snapshot; with_pebble; }
+run_acme() { rust_tests acme; }
+
+prepare_clients() {
+  with_snapshot
+  with_browser
+  with_pinned_sdks
+  with_editors
+  with_inspector
+  with_frameworks
+  with_protocol_checkers
+}
+run_clients() {
+  local options=()
+  [ -n "${ATOLL_INSPECTOR:-}" ] || options+=(--unavailable mcp_inspector)
+  # No package registry has Daytona's CLI.
+  [ -n "${ATOLL_PUBLIC_CLI:-}" ] || options+=(--unavailable public_cli)
+  rust_tests clients "${options[@]}"
+}
+
+prepare_faults() { with_snapshot; }
+run_faults() { rust_tests faults; }
+
+prepare_fuzz() { with_snapshot; with_schemathesis; }
+run_fuzz() { rust_tests fuzz; scripts/fuzz.sh; }
+
+prepare_upgrade() { with_snapshot; install_packages xz-utils; }
+run_upgrade() {
+  local release directory
+  for release in "${RELEASES[@]}"; do
+    say "upgrade from $release"
+    directory=$(scripts/released.sh "$release")
+    ATOLL_RELEASED=$directory/target/release/atoll rust_tests upgrade
+  done
+}
+
+prepare_packages() { with_snapshot; with_pinned_sdks; }
+run_packages() {
+  scripts/templates.sh
+  build_portable
+  scripts/packages.sh
+  ATOLL_SHIPPED_DAEMON=$CARGO_TARGET_DIR/daemon-static/$(uname -m)-unknown-linux-gnu/daemon/atoll-daemon rust_tests packages
+}
+
+prepare_vm() { with_snapshot; }
+run_vm() { build_portable; scripts/vm/test.sh; }
+
+prepare_arm64() { with_snapshot; }
+run_arm64() { scripts/vm/arm64.sh; }
+
+prepare_sources() { :; }
+run_sources() { scripts/sources.sh; }
