@@ -162,7 +162,7 @@ impl SignedPreviewToken {
 impl PreviewToken {
     /// HMAC-SHA-256 of the sandbox id under the cluster's secret, so every node can say it and none has to keep it.
     pub fn derive(cluster_secret: &[u8; 32], sandbox_id: SandboxId) -> PreviewToken {
-        use hmac::Mac;
+        use hmac::{KeyInit, Mac};
         let mut mac =
             hmac::Hmac::<Sha256>::new_from_slice(cluster_secret).expect("HMAC takes a key of any length");
         mac.update(b"atoll preview token 1");

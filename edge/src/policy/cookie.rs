@@ -9,7 +9,7 @@
 use atoll_api::ids::SandboxId;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
 use crate::message::fields::{Fields, Name};

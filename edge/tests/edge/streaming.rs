@@ -58,7 +58,7 @@ async fn large_bodies_pass_both_ways_unchanged(via: ProxyPath) {
         world.client().await.send_body(get_from(&host, "/upload").method("POST"), body.clone()).await;
     let downloaded = world.send(get_from(&host, &format!("/download/{}", 64 * MIB))).await;
 
-    assert_eq!(uploaded.body, format!("{} {digest:x}", body.len()));
+    assert_eq!(uploaded.body, format!("{} {}", body.len(), hex::encode(digest)));
     assert_eq!(downloaded.body.len(), 64 * MIB);
     assert!(downloaded.body.chunks(64 * 1024).enumerate().all(|(i, chunk)| chunk[0] == (i % 251) as u8));
 }

@@ -485,7 +485,7 @@ async fn upload(body: Body) -> Result<String, StatusCode> {
         bytes += chunk.len();
         hasher.update(&chunk);
     }
-    Ok(format!("{bytes} {:x}", hasher.finalize()))
+    Ok(format!("{bytes} {}", hex::encode(hasher.finalize())))
 }
 
 async fn download(Path(bytes): Path<usize>) -> Body {

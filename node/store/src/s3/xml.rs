@@ -97,7 +97,8 @@ pub(super) fn parts(xml: &[u8]) -> Result<Vec<(u32, String)>, S3Error> {
     loop {
         match reader.read_event().map_err(|_| S3Error::MalformedXML)? {
             Event::Start(start) => {
-                path.push(start.local_name().as_ref().to_owned());
+                let name = reader.decoder().decode(start.local_name().into_inner());
+                path.push(name.map_err(|_| S3Error::MalformedXML)?.into_owned());
                 // Deep enough for any element that a part may have.
                 if path.len() > 8 {
                     return Err(S3Error::MalformedXML);
@@ -119,13 +120,13 @@ pub(super) fn parts(xml: &[u8]) -> Result<Vec<(u32, String)>, S3Error> {
             }
             Event::Text(text) => {
                 if let Some(field) = field(&path, &mut number, &mut tag) {
-                    field.push_str(&text);
+                    field.push_str(&text.decode().map_err(|_| S3Error::MalformedXML)?);
                 }
             }
             Event::GeneralRef(reference) => {
                 let known = match reference.resolve_char_ref().map_err(|_| S3Error::MalformedXML)? {
                     Some(character) => character,
-                    None => match reference.as_ref() {
+                    None => match &*reference.decode().map_err(|_| S3Error::MalformedXML)? {
                         "quot" => '"',
                         "apos" => '\'',
                         "amp" => '&',
