@@ -136,7 +136,7 @@ fn place_again(
         let own = Needs::from(&record.spec);
         let own = Needs { isolation: own.isolation.max(isolation.unwrap_or_default()), ..own };
         let with_users = users.fold(own, |all, user| all.plus(Needs::from(&user.spec)));
-        let holders = record.checkpoint.as_ref().map(|checkpoint| &checkpoint.holders);
+        let holders = record.storage.checkpoint.as_ref().map(|checkpoint| &checkpoint.holders);
         let best = |needs: Needs| {
             // Who has the disk need not fetch it.
             let near = holders.and_then(|near| {
@@ -169,7 +169,7 @@ pub fn next_owner(
     let is_other =
         |node_id: &NodeId| *node_id != record.placement.node_id && barred.can_run(node_id, &record.spec);
     let has_copy = |node_id: &NodeId| {
-        record.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.holders.contains(node_id))
+        record.storage.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.holders.contains(node_id))
     };
     let near =
         least_burdened(state, liveness, &planned, needs, |node_id| is_other(node_id) && has_copy(node_id));

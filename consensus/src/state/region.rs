@@ -1,12 +1,12 @@
 //! The state of a `region/<r>` Raft group: the region's sandboxes, who owns each, and the health of its nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use atoll_api::ids::{
     ClaimId, Generation, NodeId, OrganizationId, RegionOrdinal, SandboxId, UserId, WarmPoolId,
 };
 use atoll_api::isolation::Isolation;
-use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
+use atoll_api::sandbox::Resources;
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +30,7 @@ mod query;
 mod queue;
 mod quota;
 mod recent;
+mod record;
 mod resize;
 mod stage;
 mod tokens;
@@ -54,6 +55,7 @@ pub use query::{Cursor, Page, SandboxFilter, is_claimable_as};
 pub use queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
 pub use quota::{DefaultQuota, Quota, QuotaChange};
 pub use recent::Seen;
+pub use record::{Access, Origin, RecordKind, Resize, SandboxRecord, Storage};
 pub use stage::{Beginning, Stage, Work};
 pub use tokens::PREVIEW_TOKENS_PER_SANDBOX_MAX;
 pub use volumes::{Tie, VOLUMES_MAX, some_of};
@@ -192,99 +194,6 @@ pub enum NodeHealth {
     /// again. But Pending ones stay Pending (nobody has started them), Failed ones keep their reason, and Archiving ones
     /// whose disk is captured already become Archived.
     Down,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SandboxRecord {
-    pub organization_id: OrganizationId,
-    pub name: String,
-    pub spec: SandboxSpec,
-    pub labels: BTreeMap<String, String>,
-    pub public: bool,
-    pub auto_stop_minutes: u32,
-    /// 0: never.
-    #[serde(default)]
-    pub auto_pause_minutes: u32,
-    pub auto_archive_minutes: u32,
-    /// −1: never; 0: as soon as it stops.
-    pub auto_delete_minutes: i32,
-    pub preview_token_hash: TokenHash,
-    pub desired: Desired,
-    pub phase: Phase,
-    pub placement: Placement,
-    pub created_at_ms: u64,
-    pub updated_at_ms: u64,
-    /// Incremented by every new request for a desired state, so that reports about an earlier one are recognized as
-    /// stale.
-    #[serde(default)]
-    pub desired_version: u64,
-    #[serde(default)]
-    pub disk: Disk,
-    /// Of its disk, while it has an owner: what it is made from when its node is lost. See [`RegionCommand::ReportCapture`].
-    #[serde(default)]
-    pub checkpoint: Option<Checkpoint>,
-    /// The sandbox that it was forked from, which may no longer exist.
-    #[serde(default)]
-    pub parent: Option<SandboxId>,
-    /// Its image was, or will be, built for it as this snapshot of the catalogue, which may no longer exist.
-    #[serde(default)]
-    pub build: Option<uuid::Uuid>,
-    /// Pending captures of its disk, by number.
-    #[serde(default)]
-    pub captures: BTreeMap<u64, CapturePurpose>,
-    /// Number of captures requested so far.
-    #[serde(default)]
-    pub captures_asked: u64,
-    /// The result of the last snapshot of it that has ended.
-    #[serde(default)]
-    pub snapshot_taken: Option<SnapshotTaken>,
-    /// Why the last attempt to archive it failed.
-    #[serde(default)]
-    pub archive_failure: Option<String>,
-    /// Why it stopped, or had to start its programs anew, if no user requested that. Cleared by the next desired state.
-    #[serde(default)]
-    pub stop_reason: Option<String>,
-    /// The `desired_version` of its last restore from a checkpoint; 0: never restored.
-    #[serde(default)]
-    pub restored_version: u64,
-    /// `None` if it was not created for a warm pool.
-    #[serde(default)]
-    pub warm: Option<Warm>,
-    /// Version of the key that signs links to its files; see [`atoll_api::file_link`].
-    #[serde(default)]
-    pub signing_key_version: u32,
-    /// Its resources before a resize to `spec.resources`, until its owner has reported the result.
-    #[serde(default)]
-    pub resized_from: Option<Resources>,
-    /// Why the last resize failed.
-    #[serde(default)]
-    pub resize_failure: Option<String>,
-    /// When it is deleted, whatever state it is in (Unix time in milliseconds).
-    #[serde(default)]
-    pub destroy_at_ms: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub request: Option<CreateRequest>,
-    /// Anybody may open their previews, also where `public` is false.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub public_ports: BTreeSet<u16>,
-    /// The image of what it had in memory on the node that it comes from, or of what its parent or the sandbox of its snapshot had, until it has
-    /// begun to run where it is now.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub memory: Option<String>,
-    /// All access by signed previews until then is over.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub previews_revoked_at_ms: u64,
-    /// `updated_at_ms` from before it was lost or moved, as long as nothing else has changed it. Nothing in this state follows from it, so
-    /// replicas of releases without it decide the same.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub untouched_since_ms: Option<u64>,
-    /// Set while no node has room for it. Its placement has the generation 0 then, and no meaning.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub waiting: Option<Waiting>,
-}
-
-fn is_zero(time_ms: &u64) -> bool {
-    *time_ms == 0
 }
 
 /// The request that a sandbox was created by, so that its repetition creates no second one. An organization uses a key once, until the

@@ -113,7 +113,8 @@ impl Owner {
                             let is_up = |holder| {
                                 state.nodes.get(holder).is_some_and(|node| node.health != NodeHealth::Down)
                             };
-                            let is_held = record.checkpoint.iter().flat_map(|last| &last.holders).any(is_up);
+                            let is_held =
+                                record.storage.checkpoint.iter().flat_map(|last| &last.holders).any(is_up);
                             archives_lost && is_held && state.may_restart(record)
                         }
                         _ => true,

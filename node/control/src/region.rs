@@ -180,10 +180,10 @@ impl RegionHandler {
 
 fn changed_intervals(record: &SandboxRecord, change: IntervalChange) -> Intervals {
     let mut intervals = Intervals {
-        auto_stop_minutes: record.auto_stop_minutes,
-        auto_pause_minutes: record.auto_pause_minutes,
-        auto_archive_minutes: record.auto_archive_minutes,
-        auto_delete_minutes: record.auto_delete_minutes,
+        auto_stop_minutes: record.intervals.auto_stop_minutes,
+        auto_pause_minutes: record.intervals.auto_pause_minutes,
+        auto_archive_minutes: record.intervals.auto_archive_minutes,
+        auto_delete_minutes: record.intervals.auto_delete_minutes,
     };
     match change {
         IntervalChange::Stop(minutes) => intervals.auto_stop_minutes = minutes,

@@ -25,11 +25,11 @@ impl Backup {
     pub fn images(&self) -> BTreeSet<&str> {
         let sandboxes = self.regions.values().flat_map(|region| region.sandboxes.values());
         let disks = sandboxes.flat_map(|record| {
-            let in_disk = match &record.disk {
+            let in_disk = match &record.storage.disk {
                 Disk::Checkpoint(checkpoint) => Some(checkpoint),
                 Disk::Image | Disk::Awaited => None,
             };
-            record.checkpoint.iter().chain(in_disk).map(|checkpoint| checkpoint.image.as_str())
+            record.storage.checkpoint.iter().chain(in_disk).map(|checkpoint| checkpoint.image.as_str())
         });
         let cluster = &self.cluster;
         let own = cluster.own_snapshots.values().flat_map(|own| own.values());

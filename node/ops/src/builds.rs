@@ -44,7 +44,7 @@ pub fn build_of(state: &ClusterState, record: &SandboxRecord) -> Option<BuildVie
 
 /// The progress of a sandbox's build, for its public state. `Waiting` if the sandbox does not wait for a build.
 pub fn progress(state: &ClusterState, record: &SandboxRecord) -> BuildProgress {
-    let waiting = record.build.filter(|_| record.is_disk_awaited());
+    let waiting = record.origin.build.filter(|_| record.is_disk_awaited());
     let snapshot =
         waiting.and_then(|snapshot_id| state.snapshot(record.organization_id, &snapshot_id.to_string()));
     snapshot.map_or(BuildProgress::Waiting, |(_, snapshot)| progress_of(snapshot))

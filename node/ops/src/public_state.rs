@@ -43,7 +43,7 @@ pub fn volume_state(desired: Desired, phase: &Phase) -> VolumeState {
 pub fn is_recoverable(record: &SandboxRecord) -> bool {
     match &record.phase {
         Phase::Lost => true,
-        Phase::Failed { reason } => match &record.disk {
+        Phase::Failed { reason } => match &record.storage.disk {
             Disk::Awaited => false,
             Disk::Checkpoint(_) => true,
             Disk::Image => reason != DISK_GONE,

@@ -126,7 +126,7 @@ fn compare(
                 let now = view_of(home, state, catalogue, sandbox_id);
                 match now
                     .as_ref()
-                    .is_some_and(|view| view.record.build.is_some() && view.record.is_disk_awaited())
+                    .is_some_and(|view| view.record.origin.build.is_some() && view.record.is_disk_awaited())
                 {
                     true => unbuilt.insert(sandbox_id),
                     false => unbuilt.remove(&sandbox_id),

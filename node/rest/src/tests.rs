@@ -40,7 +40,8 @@ use atoll_consensus::state::outbox::{
     SnapshotChange,
 };
 use atoll_consensus::state::region::{
-    CapturePurpose, Checkpoint, Disk, NodeHealth, NodeUsage, Quota, SandboxRecord, Span, Used,
+    Access, CapturePurpose, Checkpoint, Disk, Intervals, NodeHealth, NodeUsage, Quota, SandboxRecord, Span,
+    Used,
 };
 use atoll_images::store::{Store, StoreConfig};
 use atoll_mesh::dial::{Directory, DirectoryError};

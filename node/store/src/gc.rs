@@ -131,9 +131,10 @@ impl GarbageCollector {
             images.extend(state.sandboxes.values().map(|sandbox| sandbox.spec.image.clone()));
             // Includes archived sandboxes, of which nothing else is left.
             images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.image().map(str::to_owned)));
-            let checkpoints = state.sandboxes.values().filter_map(|sandbox| sandbox.checkpoint.as_ref());
+            let checkpoints =
+                state.sandboxes.values().filter_map(|sandbox| sandbox.storage.checkpoint.as_ref());
             images.extend(checkpoints.map(|checkpoint| checkpoint.image.clone()));
-            images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.memory.clone()));
+            images.extend(state.sandboxes.values().filter_map(|sandbox| sandbox.storage.memory.clone()));
         });
         images
     }

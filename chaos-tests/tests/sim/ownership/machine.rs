@@ -144,7 +144,7 @@ impl Machine {
         for (sandbox_id, record) in wanted {
             let life = (record.placement.generation, self.id);
             let instance = runner.instances.entry(sandbox_id).or_insert_with(|| {
-                let work = match &record.disk {
+                let work = match &record.storage.disk {
                     Disk::Checkpoint(checkpoint) => checkpoint.bytes,
                     Disk::Image | Disk::Awaited => 0,
                 };

@@ -19,7 +19,7 @@ impl RegionState {
     ) -> RegionState {
         self.pause_meters(saved_at_ms, now_ms);
         let has = |checkpoint: &Checkpoint| images.contains(&checkpoint.image);
-        let is_kept = |record: &SandboxRecord| match (&record.checkpoint, &record.disk) {
+        let is_kept = |record: &SandboxRecord| match (&record.storage.checkpoint, &record.storage.disk) {
             (Some(checkpoint), _) => has(checkpoint),
             (None, Disk::Checkpoint(checkpoint)) => record.is_archived() && has(checkpoint),
             (None, Disk::Image | Disk::Awaited) => false,
@@ -40,16 +40,16 @@ impl RegionState {
         for sandbox_id in lost {
             // A volume that is still mounted begins empty.
             if let Some(volume) = self.sandboxes.get_mut(&sandbox_id).filter(|record| record.is_volume()) {
-                (volume.checkpoint, volume.disk) = (None, Disk::Image);
+                (volume.storage.checkpoint, volume.storage.disk) = (None, Disk::Image);
             }
         }
         for (sandbox_id, record) in &mut self.sandboxes {
             self.index.recent.note(*sandbox_id);
-            let in_disk = match &mut record.disk {
+            let in_disk = match &mut record.storage.disk {
                 Disk::Checkpoint(checkpoint) => Some(checkpoint),
                 Disk::Image | Disk::Awaited => None,
             };
-            for checkpoint in record.checkpoint.iter_mut().chain(in_disk) {
+            for checkpoint in record.storage.checkpoint.iter_mut().chain(in_disk) {
                 checkpoint.holders = BTreeSet::from([node_id]);
                 // It may have dropped since what the backup says.
                 checkpoint.in_bucket = None;

@@ -53,7 +53,7 @@ impl RegionState {
             }
             SetLabels { sandbox_id, labels, now_ms } => self.set_labels(sandbox_id, labels, now_ms),
             SetPublic { sandbox_id, public, now_ms } => {
-                self.set_setting(sandbox_id, now_ms, |record| record.public = public)
+                self.set_setting(sandbox_id, now_ms, |record| record.access.public = public)
             }
             SetPublicPort { sandbox_id, port, public, now_ms } => {
                 self.set_public_port(sandbox_id, port, public, now_ms)
@@ -166,7 +166,7 @@ impl RegionState {
         if self.live_record(sandbox_id)?.spec.link.is_some() && intervals.auto_delete_minutes != 0 {
             return Err(RegionRejection::LinkedOutlives);
         }
-        self.set_setting(sandbox_id, now_ms, |record| record.set_intervals(intervals))
+        self.set_setting(sandbox_id, now_ms, |record| record.intervals = intervals)
     }
 
     /// The record, unless it is missing or marked deleted.
@@ -211,7 +211,7 @@ impl RegionState {
 impl SandboxRecord {
     /// Whether it is deleted as soon as it stops.
     pub fn is_ephemeral(&self) -> bool {
-        self.auto_delete_minutes == 0
+        self.intervals.auto_delete_minutes == 0
     }
 
     /// Whether this create request would have made it.
@@ -219,28 +219,19 @@ impl SandboxRecord {
         self.organization_id == sandbox.organization_id
             && self.name == sandbox.name
             && is_same_at_first(&self.spec, &sandbox.spec)
-            && self.preview_token_hash == sandbox.preview_token_hash
+            && self.access.preview_token_hash == sandbox.preview_token_hash
     }
 
     /// Whether it failed because its parent's disk was not copied or its image was not built.
     pub(super) fn will_have_no_disk(&self) -> bool {
-        self.disk == Disk::Awaited && matches!(self.phase, Phase::Failed { .. })
+        self.storage.disk == Disk::Awaited && matches!(self.phase, Phase::Failed { .. })
     }
 
     pub(super) fn why_no_disk(&self) -> RegionRejection {
-        match self.build {
+        match self.origin.build {
             Some(_) => RegionRejection::NotBuilt,
             None => RegionRejection::NoDisk,
         }
-    }
-
-    pub(super) fn set_intervals(&mut self, intervals: Intervals) {
-        let Intervals { auto_stop_minutes, auto_pause_minutes, auto_archive_minutes, auto_delete_minutes } =
-            intervals;
-        self.auto_stop_minutes = auto_stop_minutes;
-        self.auto_pause_minutes = auto_pause_minutes;
-        self.auto_archive_minutes = auto_archive_minutes;
-        self.auto_delete_minutes = auto_delete_minutes;
     }
 
     /// The time of the last change never goes back, although proposers' clocks differ.

@@ -43,19 +43,19 @@ impl Checkpoint {
 impl SandboxRecord {
     /// The image that another node would make the disk from: the archive's or the last checkpoint.
     pub fn last_disk(&self) -> Option<&Checkpoint> {
-        match &self.disk {
+        match &self.storage.disk {
             Disk::Checkpoint(archive) if self.is_archived() => Some(archive),
-            Disk::Checkpoint(_) | Disk::Image | Disk::Awaited => self.checkpoint.as_ref(),
+            Disk::Checkpoint(_) | Disk::Image | Disk::Awaited => self.storage.checkpoint.as_ref(),
         }
     }
 
     /// What must stay in the bucket.
     pub fn bucket_copies(&self) -> impl Iterator<Item = &BucketCopy> {
-        let made_from = match &self.disk {
+        let made_from = match &self.storage.disk {
             Disk::Checkpoint(checkpoint) => Some(checkpoint),
             Disk::Image | Disk::Awaited => None,
         };
-        self.checkpoint.iter().chain(made_from).filter_map(|checkpoint| checkpoint.in_bucket.as_ref())
+        self.storage.checkpoint.iter().chain(made_from).filter_map(|checkpoint| checkpoint.in_bucket.as_ref())
     }
 }
 
@@ -79,11 +79,11 @@ impl RegionState {
         self.reported_record(sandbox_id, placement)?;
         self.glimpse(sandbox_id);
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
-            let archive = match &mut record.disk {
-                Disk::Checkpoint(archive) if record.checkpoint.is_none() => Some(archive),
+            let archive = match &mut record.storage.disk {
+                Disk::Checkpoint(archive) if record.storage.checkpoint.is_none() => Some(archive),
                 Disk::Checkpoint(_) | Disk::Image | Disk::Awaited => None,
             };
-            if let Some(checkpoint) = record.checkpoint.as_mut().or(archive) {
+            if let Some(checkpoint) = record.storage.checkpoint.as_mut().or(archive) {
                 let known = checkpoint.in_bucket.as_ref();
                 match news {
                     // Uploads may overtake each other.

@@ -37,14 +37,14 @@ impl RegionState {
         now_ms: u64,
     ) -> Judged {
         if let Some(record) = self.sandboxes.get(&sandbox_id) {
-            let said_again = record.build == Some(snapshot_id) && record.is_built_from(sandbox);
+            let said_again = record.origin.build == Some(snapshot_id) && record.is_built_from(sandbox);
             return if said_again { Ok(()) } else { Err(RegionRejection::IdTaken) };
         }
         let spec = SandboxSpec { image: String::new(), ..sandbox.spec };
         self.create_sandbox(sandbox_id, None, NewSandbox { spec, ..sandbox }, begins, now_ms)?;
         self.revise(sandbox_id, |record| {
-            record.build = Some(snapshot_id);
-            record.disk = Disk::Awaited;
+            record.origin.build = Some(snapshot_id);
+            record.storage.disk = Disk::Awaited;
         });
         Ok(())
     }
@@ -57,7 +57,7 @@ impl RegionState {
         now_ms: u64,
     ) -> Judged {
         let record = self.live_record(sandbox_id)?;
-        if record.build != Some(snapshot_id) {
+        if record.origin.build != Some(snapshot_id) {
             return Err(RegionRejection::OtherBuild);
         }
         if !record.is_disk_awaited() || record.will_have_no_disk() {
@@ -66,7 +66,7 @@ impl RegionState {
         self.revise(sandbox_id, |record| {
             match outcome {
                 BuildOutcome::Built { image, user, entrypoint } => {
-                    record.disk = Disk::Image;
+                    record.storage.disk = Disk::Image;
                     record.spec.image = image;
                     if record.spec.user.is_empty() {
                         record.spec.user = user;
@@ -91,7 +91,7 @@ impl RegionState {
         let waiting = of_builds
             .filter_map(|sandbox_id| Some((*sandbox_id, self.sandboxes.get(sandbox_id)?)))
             .filter(|(_, record)| record.is_disk_awaited() && !matches!(record.phase, Phase::Failed { .. }));
-        waiting.filter_map(|(sandbox_id, record)| Some((sandbox_id, record, record.build?)))
+        waiting.filter_map(|(sandbox_id, record)| Some((sandbox_id, record, record.origin.build?)))
     }
 }
 

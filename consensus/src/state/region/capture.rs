@@ -134,7 +134,7 @@ pub struct SnapshotTaken {
 impl SandboxRecord {
     /// The image that its disk is created from; `None` while that does not exist yet.
     pub fn image(&self) -> Option<&str> {
-        match &self.disk {
+        match &self.storage.disk {
             Disk::Image => Some(&self.spec.image),
             Disk::Awaited => None,
             Disk::Checkpoint(checkpoint) => Some(&checkpoint.image),
@@ -148,31 +148,31 @@ impl SandboxRecord {
 
     /// The newest capture that the owner still has to make.
     pub fn capture_wanted(&self) -> Option<u64> {
-        self.captures.last_key_value().map(|(number, _)| *number)
+        self.storage.captures.last_key_value().map(|(number, _)| *number)
     }
 
     /// Whether somebody waits for what it has in memory, too.
     pub fn is_memory_wanted(&self) -> bool {
-        self.captures.values().any(|purpose| !purpose.memory().is_nothing())
+        self.storage.captures.values().any(|purpose| !purpose.memory().is_nothing())
     }
 
     /// Whether its disk still has to be captured for the archive.
     pub fn is_archive_awaited(&self) -> bool {
-        self.captures.values().any(|purpose| *purpose == CapturePurpose::Archive)
+        self.storage.captures.values().any(|purpose| *purpose == CapturePurpose::Archive)
     }
 
     pub fn is_being_snapshotted(&self) -> bool {
-        self.captures.values().any(|purpose| matches!(purpose, CapturePurpose::Snapshot { .. }))
+        self.storage.captures.values().any(|purpose| matches!(purpose, CapturePurpose::Snapshot { .. }))
     }
 
     /// Whether it is a fork or waits for a build, and has no disk yet or will never have one.
     pub fn is_disk_awaited(&self) -> bool {
-        self.disk == Disk::Awaited && self.desired != Desired::Deleted
+        self.storage.disk == Disk::Awaited && self.desired != Desired::Deleted
     }
 
     pub(super) fn ask_capture(&mut self, purpose: CapturePurpose) {
-        self.captures_asked = self.captures_asked.saturating_add(1);
-        self.captures.insert(self.captures_asked, purpose);
+        self.storage.captures_asked = self.storage.captures_asked.saturating_add(1);
+        self.storage.captures.insert(self.storage.captures_asked, purpose);
     }
 }
 
@@ -193,7 +193,7 @@ impl RegionState {
         now_ms: u64,
     ) -> Judged {
         if let Some(record) = self.sandboxes.get(&sandbox_id) {
-            let said_again = record.parent == Some(parent) && record.is_made_of(&sandbox);
+            let said_again = record.origin.parent == Some(parent) && record.is_made_of(&sandbox);
             return if said_again { Ok(()) } else { Err(RegionRejection::IdTaken) };
         }
         let source = self.live_record(parent)?;
@@ -203,7 +203,7 @@ impl RegionState {
         if source.member_of().is_some() {
             return Err(RegionRejection::Unclaimed);
         }
-        let archived = match (&source.phase, &source.disk) {
+        let archived = match (&source.phase, &source.storage.disk) {
             (Phase::Archived, Disk::Checkpoint(checkpoint)) => Some(checkpoint.clone()),
             _ => {
                 judge_capture(source)?;
@@ -213,8 +213,8 @@ impl RegionState {
         self.create_sandbox(sandbox_id, None, sandbox, Begins::OnNode, now_ms)?;
         let disk = archived.clone().map_or(Disk::Awaited, Disk::Checkpoint);
         self.revise(sandbox_id, |record| {
-            record.parent = Some(parent);
-            record.disk = disk;
+            record.origin.parent = Some(parent);
+            record.storage.disk = disk;
         });
         if archived.is_none()
             && let Some(source) = self.sandboxes.get_mut(&parent)
@@ -235,8 +235,8 @@ impl RegionState {
     ) -> Judged {
         let record = self.live_record(sandbox_id)?;
         let purpose = CapturePurpose::Snapshot { id, name, memory };
-        let was_last = record.snapshot_taken.as_ref().is_some_and(|taken| taken.id == id);
-        if was_last || record.captures.values().any(|pending| *pending == purpose) {
+        let was_last = record.storage.snapshot_taken.as_ref().is_some_and(|taken| taken.id == id);
+        if was_last || record.storage.captures.values().any(|pending| *pending == purpose) {
             return Ok(());
         }
         if record.is_archived() {
@@ -291,10 +291,10 @@ impl RegionState {
         let outcome = &report.outcome;
         self.glimpse(sandbox_id);
         let Some(record) = self.sandboxes.get_mut(&sandbox_id) else { return };
-        let all = std::mem::take(&mut record.captures);
+        let all = std::mem::take(&mut record.storage.captures);
         let (answered, left): (BTreeMap<_, _>, BTreeMap<_, _>) =
             all.into_iter().partition(|(number, purpose)| answers(*number, purpose));
-        record.captures = left;
+        record.storage.captures = left;
         for purpose in answered.into_values() {
             match purpose {
                 CapturePurpose::Snapshot { id, .. } => self.note_snapshot(sandbox_id, id, report, now_ms),
@@ -314,10 +314,10 @@ impl RegionState {
         };
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id)
             && !record.is_archived()
-            && record.checkpoint.as_ref().is_none_or(is_newer)
+            && record.storage.checkpoint.as_ref().is_none_or(is_newer)
         {
-            let in_bucket = record.checkpoint.take().and_then(|known| known.in_bucket);
-            record.checkpoint = Some(Checkpoint { in_bucket, ..checkpoint });
+            let in_bucket = record.storage.checkpoint.take().and_then(|known| known.in_bucket);
+            record.storage.checkpoint = Some(Checkpoint { in_bucket, ..checkpoint });
         }
     }
 
@@ -327,7 +327,7 @@ impl RegionState {
             CaptureOutcome::Taken(_) => report.refused.get(&id).cloned(),
             CaptureOutcome::Failed { reason } => Some(reason.clone()),
         };
-        record.snapshot_taken = Some(SnapshotTaken { id, failure });
+        record.storage.snapshot_taken = Some(SnapshotTaken { id, failure });
         record.touch(now_ms);
     }
 
@@ -347,9 +347,9 @@ impl RegionState {
                 MemoryWish::WhatCanBeHad | MemoryWish::Everything,
                 Some(MemoryOutcome::Taken { image }),
             ) => {
-                record.disk = Disk::Checkpoint(checkpoint.clone());
+                record.storage.disk = Disk::Checkpoint(checkpoint.clone());
                 // Whoever has stopped it meanwhile starts it anew.
-                record.memory = Some(image.clone()).filter(|_| record.desired == Desired::Running);
+                record.storage.memory = Some(image.clone()).filter(|_| record.desired == Desired::Running);
             }
             (CaptureOutcome::Taken(_), MemoryWish::Everything, lost) => {
                 let reason = match lost {
@@ -360,7 +360,7 @@ impl RegionState {
                     Phase::Failed { reason: format!("its parent's memory was not copied: {reason}") };
             }
             (CaptureOutcome::Taken(checkpoint), wish, lost) => {
-                record.disk = Disk::Checkpoint(checkpoint.clone());
+                record.storage.disk = Disk::Checkpoint(checkpoint.clone());
                 if let (MemoryWish::WhatCanBeHad, Some(MemoryOutcome::Failed { reason })) = (wish, lost) {
                     record.stop_reason = Some(format!(
                         "the fork has its parent's files and starts anew, as memory was not copied: {reason}"
@@ -375,11 +375,11 @@ impl RegionState {
         self.revise(sandbox_id, |record| {
             match outcome {
                 CaptureOutcome::Taken(checkpoint) => {
-                    let in_bucket = record.checkpoint.take().and_then(|last| last.in_bucket);
-                    record.disk = Disk::Checkpoint(Checkpoint { in_bucket, ..checkpoint.clone() });
+                    let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);
+                    record.storage.disk = Disk::Checkpoint(Checkpoint { in_bucket, ..checkpoint.clone() });
                 }
                 CaptureOutcome::Failed { reason } => {
-                    record.archive_failure = Some(reason.clone());
+                    record.storage.archive_failure = Some(reason.clone());
                     record.desired = Desired::Stopped;
                     record.desired_version = record.desired_version.saturating_add(1);
                     if record.phase == Phase::Archiving {
@@ -401,7 +401,7 @@ impl RegionState {
         let current = record.placement.generation;
         if !record.is_archived() {
             let said_again =
-                record.placement == placement && record.restored_version == record.desired_version;
+                record.placement == placement && record.storage.restored_version == record.desired_version;
             return if said_again { Ok(()) } else { Err(RegionRejection::NotArchived) };
         }
         if placement.generation.0.checked_sub(1) != Some(current.0) {
@@ -415,7 +415,7 @@ impl RegionState {
             record.placement = placement;
             record.desired = Desired::Running;
             record.desired_version = record.desired_version.saturating_add(1);
-            record.restored_version = record.desired_version;
+            record.storage.restored_version = record.desired_version;
             record.phase = Phase::Pending;
             record.touch(now_ms);
         });
@@ -432,7 +432,7 @@ pub(super) fn judge_capture(record: &SandboxRecord) -> Judged {
         (_, Phase::Failed { .. } | Phase::Lost) => return Err(RegionRejection::NoDisk),
         _ => return Err(RegionRejection::InTransition),
     }
-    match record.captures.len() {
+    match record.storage.captures.len() {
         held if held >= CAPTURES_MAX => Err(RegionRejection::TooManyCaptures(held as u64)),
         _ => Ok(()),
     }

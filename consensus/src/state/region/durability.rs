@@ -24,7 +24,7 @@ impl SandboxRecord {
         };
         let is_kept = self.phase == Phase::Lost
             && self.desired == Desired::Stopped
-            && self.checkpoint.as_ref().is_some_and(has_copy)
+            && self.storage.checkpoint.as_ref().is_some_and(has_copy)
             && self.durability().is_mobile();
         if is_kept { &Phase::Stopped } else { &self.phase }
     }
@@ -51,8 +51,8 @@ impl RegionState {
         record.desired == Desired::Running
             && record.phase == Phase::Running
             && record.member_of().is_none()
-            && record.captures.is_empty()
-            && record.resized_from.is_none()
+            && record.storage.captures.is_empty()
+            && record.resize.previous.is_none()
             && record.spec.link.is_none()
             && record.spec.volumes.mounted().is_empty()
             && self.users_of(sandbox_id).next().is_none()
@@ -79,14 +79,14 @@ impl RegionState {
             return Err(RegionRejection::InTransition);
         }
         self.judge_room(placement.node_id, NodeUsage::of(record.spec.resources, Desired::Running))?;
-        let in_bucket = record.checkpoint.as_ref().and_then(|last| last.in_bucket.clone());
+        let in_bucket = record.storage.checkpoint.as_ref().and_then(|last| last.in_bucket.clone());
         let checkpoint = Checkpoint { mark: 0, in_bucket, ..checkpoint };
         self.revise(sandbox_id, |record| {
             record.placement = placement;
-            record.disk = Disk::Checkpoint(checkpoint.clone());
-            record.checkpoint = Some(checkpoint);
+            record.storage.disk = Disk::Checkpoint(checkpoint.clone());
+            record.storage.checkpoint = Some(checkpoint);
             record.phase = Phase::Pending;
-            record.memory = memory;
+            record.storage.memory = memory;
             record.displace(now_ms);
         });
         Ok(())
@@ -95,13 +95,14 @@ impl RegionState {
     pub(super) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) -> Judged {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let may = record.desired == Desired::Stopped && self.may_restart(record);
-        let last = record.checkpoint.as_ref().filter(|_| may).ok_or(RegionRejection::NotStopped)?;
+        let last = record.storage.checkpoint.as_ref().filter(|_| may).ok_or(RegionRejection::NotStopped)?;
         let last = self.best_without(record.placement.node_id, last);
         self.revise(sandbox_id, |record| {
             (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
             record.desired_version = record.desired_version.saturating_add(1);
-            (record.disk, record.checkpoint) = (Disk::Checkpoint(last), None);
-            (record.memory, record.resized_from, record.archive_failure) = (None, None, None);
+            (record.storage.disk, record.storage.checkpoint) = (Disk::Checkpoint(last), None);
+            (record.storage.memory, record.resize.previous, record.storage.archive_failure) =
+                (None, None, None);
             record.touch(now_ms);
         });
         Ok(())
@@ -110,7 +111,8 @@ impl RegionState {
     /// Sandboxes of this node whose checkpoint no other node has any more.
     pub fn lone_checkpoints(&self, owner: NodeId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
         let is_lone = move |checkpoint: &Checkpoint| !self.is_held_beside(owner, checkpoint);
-        self.assignments(owner).filter(move |(_, record)| record.checkpoint.as_ref().is_some_and(is_lone))
+        self.assignments(owner)
+            .filter(move |(_, record)| record.storage.checkpoint.as_ref().is_some_and(is_lone))
     }
 
     /// Sandboxes of this node whose checkpoint fewer others have than should, and could.
@@ -120,7 +122,7 @@ impl RegionState {
         self.assignments(owner).filter(move |(_, record)| {
             let wanted = record.durability().copies.min(others);
             let lacks = |last: &Checkpoint| last.holders.iter().filter(is_other).count() < wanted;
-            record.checkpoint.as_ref().is_some_and(lacks)
+            record.storage.checkpoint.as_ref().is_some_and(lacks)
         })
     }
 
@@ -139,7 +141,8 @@ impl RegionState {
             checkpoint.is_in_bucket() || self.is_held_beside(owner, checkpoint)
         };
         self.assignments(owner).filter(move |(_, record)| {
-            let is_kept = record.spec.link.is_none() && record.checkpoint.as_ref().is_some_and(has_copy);
+            let is_kept =
+                record.spec.link.is_none() && record.storage.checkpoint.as_ref().is_some_and(has_copy);
             record.desired != Desired::Deleted && record.member_of().is_none() && !is_kept
         })
     }
@@ -152,7 +155,7 @@ impl RegionState {
     /// Whether a sandbox that does not answer soon will, on another node: it was placed there just now, or will be if its own is lost.
     pub fn may_return(&self, record: &SandboxRecord) -> bool {
         let is_new_here = matches!(record.phase, Phase::Pending | Phase::Starting)
-            && record.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.mark == 0);
+            && record.storage.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.mark == 0);
         let is_at_stake = matches!(record.phase, Phase::Running | Phase::Lost) && self.is_mobile(record);
         record.desired == Desired::Running && (is_new_here || is_at_stake)
     }
@@ -171,7 +174,7 @@ impl RegionState {
         };
         record.spec.link.is_none()
             && record.member_of().is_none()
-            && record.checkpoint.as_ref().is_some_and(has_copy)
+            && record.storage.checkpoint.as_ref().is_some_and(has_copy)
             && (is_given_up || is_let_go())
     }
 

@@ -169,7 +169,7 @@ impl Index {
         if record.has_node() {
             let on_node = self.by_node.entry(record.placement.node_id).or_default();
             on_node.sandbox_ids.insert(sandbox_id);
-            on_node.of_builds.extend(record.build.map(|_| sandbox_id));
+            on_node.of_builds.extend(record.origin.build.map(|_| sandbox_id));
             on_node.usage = on_node.usage.plus(NodeUsage::by(record));
         }
         let used = self.usage_like(record).entry(record.organization_id).or_default();
@@ -183,7 +183,7 @@ impl Index {
         if let Some(request) = request_of(record) {
             self.requests.insert(request, sandbox_id);
         }
-        if let Some(parent) = record.parent {
+        if let Some(parent) = record.origin.parent {
             self.forks.entry(parent).or_default().insert(sandbox_id);
         }
         if let Some(link) = &record.spec.link {
@@ -240,7 +240,7 @@ impl Index {
         if let Some(request) = request_of(record) {
             self.requests.remove(&request);
         }
-        if let Some(parent) = record.parent {
+        if let Some(parent) = record.origin.parent {
             part(&mut self.forks, parent, sandbox_id);
         }
         if let Some(link) = &record.spec.link {
@@ -333,7 +333,7 @@ fn part(offspring: &mut Offspring, of: SandboxId, sandbox_id: SandboxId) {
 }
 
 fn request_of(record: &SandboxRecord) -> Option<(OrganizationId, TokenHash)> {
-    let request = record.request.filter(|_| record.desired != Desired::Deleted)?;
+    let request = record.origin.request.filter(|_| record.desired != Desired::Deleted)?;
     Some((record.organization_id, request.key))
 }
 

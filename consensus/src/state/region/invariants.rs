@@ -108,14 +108,14 @@ fn check_volumes(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRec
 }
 
 fn check_disk(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord) {
-    let has_checkpoint = matches!(record.disk, Disk::Checkpoint(_));
+    let has_checkpoint = matches!(record.storage.disk, Disk::Checkpoint(_));
     if record.is_archived() {
         assert_eq!(
             record.desired,
             Desired::Archived,
             "{sandbox_id} was to be archived, or its record is gone"
         );
-        assert!(record.captures.is_empty(), "{sandbox_id} has no owner who could take its disk");
+        assert!(record.storage.captures.is_empty(), "{sandbox_id} has no owner who could take its disk");
     }
     if record.desired == Desired::Archived {
         let either = has_checkpoint || record.is_archive_awaited();
@@ -124,22 +124,25 @@ fn check_disk(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord
         assert!(!record.is_archive_awaited(), "{sandbox_id} is not wished archived");
         assert!(record.phase != Phase::Archiving || record.desired == Desired::Deleted, "{sandbox_id} stays");
     }
-    if record.is_disk_awaited() && record.build.is_none() && !matches!(record.phase, Phase::Failed { .. }) {
-        let parent = record.parent.and_then(|parent| state.sandboxes.get(&parent));
-        let mut asked = parent.into_iter().flat_map(|parent| parent.captures.values());
+    if record.is_disk_awaited()
+        && record.origin.build.is_none()
+        && !matches!(record.phase, Phase::Failed { .. })
+    {
+        let parent = record.origin.parent.and_then(|parent| state.sandboxes.get(&parent));
+        let mut asked = parent.into_iter().flat_map(|parent| parent.storage.captures.values());
         let is_asked = asked
             .any(|purpose| matches!(purpose, CapturePurpose::Fork { child, .. } if *child == sandbox_id));
         assert!(is_asked, "somebody is to take the disk that {sandbox_id} waits for");
     }
-    assert!(record.parent.is_none() || record.build.is_none(), "{sandbox_id} has one origin");
-    if record.build.is_some() && record.is_disk_awaited() {
+    assert!(record.origin.parent.is_none() || record.origin.build.is_none(), "{sandbox_id} has one origin");
+    if record.origin.build.is_some() && record.is_disk_awaited() {
         assert!(record.spec.image.is_empty(), "{sandbox_id} has no image before it is built");
     }
     if record.member_of().is_some() {
-        assert!(record.captures.is_empty(), "{sandbox_id} is nobody's, so nobody copies its disk");
+        assert!(record.storage.captures.is_empty(), "{sandbox_id} is nobody's, so nobody copies its disk");
         assert!(matches!(record.desired, Desired::Running | Desired::Deleted), "{sandbox_id} is nobody's");
     }
-    let newest = record.captures.last_key_value().map_or(0, |(number, _)| *number);
-    assert!(newest <= record.captures_asked, "{sandbox_id} counts its captures");
-    assert!(record.restored_version <= record.desired_version, "{sandbox_id} was restored by a wish");
+    let newest = record.storage.captures.last_key_value().map_or(0, |(number, _)| *number);
+    assert!(newest <= record.storage.captures_asked, "{sandbox_id} counts its captures");
+    assert!(record.storage.restored_version <= record.desired_version, "{sandbox_id} was restored by a wish");
 }

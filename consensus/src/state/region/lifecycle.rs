@@ -1,7 +1,5 @@
 //! A sandbox's lifecycle: its creation, placement, desired state, the phases that its owner reports, and its end.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use atoll_api::ids::{Generation, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 
@@ -9,7 +7,8 @@ use super::apply::Judged;
 use super::index::{Expiring, NodeUsage};
 use super::queue::Begins;
 use super::{
-    CapturePurpose, Disk, NewSandbox, NodeHealth, RegionRejection, RegionState, SandboxRecord, Warm,
+    Access, CapturePurpose, Disk, NewSandbox, NodeHealth, Origin, RegionRejection, RegionState, Resize,
+    SandboxRecord, Storage, Warm,
 };
 
 /// How long after its creation the id of a deleted sandbox is remembered. Longer than any proposer repeats a
@@ -32,9 +31,9 @@ impl RegionState {
             return Err(RegionRejection::WrongRegion);
         }
         if let Some(record) = self.sandboxes.get(&sandbox_id) {
-            let said_again = record.warm.map(|warm| warm.pool_id) == pool_id
-                && record.parent.is_none()
-                && record.build.is_none()
+            let said_again = record.origin.warm.map(|warm| warm.pool_id) == pool_id
+                && record.origin.parent.is_none()
+                && record.origin.build.is_none()
                 && record.is_made_of(&sandbox);
             return if said_again { Ok(()) } else { Err(RegionRejection::IdTaken) };
         }
@@ -83,38 +82,24 @@ impl RegionState {
             name,
             spec,
             labels,
-            public,
-            auto_stop_minutes: intervals.auto_stop_minutes,
-            auto_pause_minutes: intervals.auto_pause_minutes,
-            auto_archive_minutes: intervals.auto_archive_minutes,
-            auto_delete_minutes: intervals.auto_delete_minutes,
-            preview_token_hash,
             desired: Desired::Running,
+            desired_version: 1,
             phase: Phase::Pending,
+            stop_reason: None,
             placement: Placement { node_id, generation },
             created_at_ms: now_ms,
             updated_at_ms: now_ms,
-            desired_version: 1,
-            disk: Disk::Image,
-            checkpoint: None,
-            parent: None,
-            build: None,
-            captures: BTreeMap::new(),
-            captures_asked: 0,
-            snapshot_taken: None,
-            archive_failure: None,
-            stop_reason: None,
-            memory,
-            restored_version: 0,
-            warm: pool_id.map(|pool_id| Warm { pool_id, claim_id: None }),
-            signing_key_version: 0,
-            resized_from: None,
-            resize_failure: None,
-            destroy_at_ms,
-            request,
-            public_ports: BTreeSet::new(),
-            previews_revoked_at_ms: 0,
             untouched_since_ms: None,
+            destroy_at_ms,
+            intervals,
+            access: Access::new(public, preview_token_hash),
+            storage: Storage { memory, ..Storage::default() },
+            origin: Origin {
+                warm: pool_id.map(|pool_id| Warm { pool_id, claim_id: None }),
+                request,
+                ..Origin::default()
+            },
+            resize: Resize::default(),
             waiting,
         };
         self.count_use(organization_id, self.all_used_by(organization_id), now_ms);
@@ -133,14 +118,14 @@ impl RegionState {
         public: bool,
         now_ms: u64,
     ) -> Judged {
-        let known = &self.live_record(sandbox_id)?.public_ports;
+        let known = &self.live_record(sandbox_id)?.access.public_ports;
         if public && known.len() >= PUBLIC_PORTS_MAX && !known.contains(&port) {
             return Err(RegionRejection::TooManyPorts(PUBLIC_PORTS_MAX));
         }
         self.set_setting(sandbox_id, now_ms, |record| {
             match public {
-                true => record.public_ports.insert(port),
-                false => record.public_ports.remove(&port),
+                true => record.access.public_ports.insert(port),
+                false => record.access.public_ports.remove(&port),
             };
         })
     }
@@ -185,21 +170,21 @@ impl RegionState {
         let is_there = record.placement.node_id == placement.node_id && record.has_node();
         let own = if is_there { share } else { NodeUsage::default() };
         self.judge_room_beside(placement.node_id, share, own)?;
-        let last = record.checkpoint.as_ref().filter(|_| record.phase != Phase::Pending);
+        let last = record.storage.checkpoint.as_ref().filter(|_| record.phase != Phase::Pending);
         let last = last.map(|checkpoint| self.best_without(record.placement.node_id, checkpoint));
 
         self.revise(sandbox_id, |record| {
             record.placement = placement;
             // Only the node that is left had it, unless there was none.
             if record.waiting.take().is_none() {
-                record.memory = None;
+                record.storage.memory = None;
             }
             if let Some(checkpoint) = last {
-                record.disk = Disk::Checkpoint(checkpoint.clone());
-                record.checkpoint = Some(checkpoint);
+                record.storage.disk = Disk::Checkpoint(checkpoint.clone());
+                record.storage.checkpoint = Some(checkpoint);
             }
             // It is created again with `spec.resources`, so no resize is pending.
-            record.resized_from = None;
+            record.resize.previous = None;
             record.phase = Phase::Pending;
             record.recover(now_ms);
         });
@@ -259,12 +244,12 @@ impl RegionState {
             record.desired = desired;
             record.desired_version = record.desired_version.saturating_add(1);
             record.stop_reason = reason;
-            record.memory = None;
+            record.storage.memory = None;
             if !matches!(record.phase, Phase::Pending | Phase::Lost) {
                 record.phase = under_way;
             }
             if desired == Desired::Archived {
-                record.archive_failure = None;
+                record.storage.archive_failure = None;
                 record.ask_capture(CapturePurpose::Archive);
             }
             record.touch(now_ms);
@@ -320,7 +305,7 @@ impl RegionState {
                 record.phase = phase;
                 record.stop_reason = reason.or(record.stop_reason.take());
                 if !matches!(record.phase, Phase::Starting | Phase::Resuming) {
-                    record.memory = None;
+                    record.storage.memory = None;
                 }
                 match (&record.phase, record.desired) {
                     (Phase::Starting | Phase::Resuming | Phase::Running, Desired::Running)
@@ -367,7 +352,7 @@ impl RegionState {
         self.revise(sandbox_id, |record| {
             record.desired = Desired::Deleted;
             record.desired_version = record.desired_version.saturating_add(1);
-            record.captures.clear();
+            record.storage.captures.clear();
             record.touch(now_ms);
         });
         self.end_item(sandbox_id);
@@ -454,7 +439,7 @@ fn judge_archive(record: &SandboxRecord) -> Judged {
     if record.is_ephemeral() {
         return Err(RegionRejection::Ephemeral);
     }
-    if record.resized_from.is_some() {
+    if record.resize.previous.is_some() {
         return Err(RegionRejection::InTransition);
     }
     match (record.desired, &record.phase) {

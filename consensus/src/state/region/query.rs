@@ -91,13 +91,13 @@ impl SandboxRecord {
         SandboxFacts {
             sandbox_id,
             organization_id: self.organization_id,
-            public: self.public,
-            preview_token_hash: self.preview_token_hash,
+            public: self.access.public,
+            preview_token_hash: self.access.preview_token_hash,
             phase: self.phase_for_users().clone(),
             placement: self.placement,
-            signing_key_version: self.signing_key_version,
-            public_ports: self.public_ports.clone(),
-            previews_revoked_at_ms: self.previews_revoked_at_ms,
+            signing_key_version: self.access.signing_key_version,
+            public_ports: self.access.public_ports.clone(),
+            previews_revoked_at_ms: self.access.previews_revoked_at_ms,
             wakes: wakes_on_request(&self.labels).unwrap_or_default(),
         }
     }
@@ -236,7 +236,7 @@ impl RegionState {
 impl SandboxRecord {
     /// The warm pool that it is a member of; `None` once it is claimed.
     pub fn member_of(&self) -> Option<WarmPoolId> {
-        self.warm.filter(|warm| warm.claim_id.is_none()).map(|warm| warm.pool_id)
+        self.origin.warm.filter(|warm| warm.claim_id.is_none()).map(|warm| warm.pool_id)
     }
 
     /// Whether it is a member of a warm pool that can be claimed now.

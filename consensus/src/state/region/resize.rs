@@ -32,8 +32,8 @@ impl RegionState {
             }
         }
         self.revise(sandbox_id, |record| {
-            record.resized_from = has_owner.then_some(record.spec.resources);
-            record.resize_failure = None;
+            record.resize.previous = has_owner.then_some(record.spec.resources);
+            record.resize.failure = None;
             record.spec.resources = resources;
             record.touch(now_ms);
         });
@@ -49,18 +49,18 @@ impl RegionState {
         now_ms: u64,
     ) -> Judged {
         let record = self.reported_record(sandbox_id, placement)?;
-        let Some(before) = record.resized_from.filter(|_| record.spec.resources == resources) else {
+        let Some(before) = record.resize.previous.filter(|_| record.spec.resources == resources) else {
             let is_as_reported = failure.is_some() || record.spec.resources == resources;
             let said_again =
-                record.resized_from.is_none() && record.resize_failure == failure && is_as_reported;
+                record.resize.previous.is_none() && record.resize.failure == failure && is_as_reported;
             return if said_again { Ok(()) } else { Err(RegionRejection::StaleReport) };
         };
         self.revise(sandbox_id, |record| {
-            record.resized_from = None;
+            record.resize.previous = None;
             if failure.is_some() {
                 record.spec.resources = before;
             }
-            record.resize_failure = failure;
+            record.resize.failure = failure;
             record.touch(now_ms);
         });
         Ok(())
@@ -87,7 +87,7 @@ fn judge_size(record: &SandboxRecord, resources: Resources) -> Judged {
         return Err(RegionRejection::DiskShrinks { disk_gib });
     }
     let is_at_rest = match record.phase {
-        _ if record.resized_from.is_some() || record.is_disk_awaited() => {
+        _ if record.resize.previous.is_some() || record.is_disk_awaited() => {
             return Err(RegionRejection::InTransition);
         }
         Phase::Stopped | Phase::Archived | Phase::Failed { .. } => true,

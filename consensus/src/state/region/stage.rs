@@ -43,11 +43,11 @@ impl SandboxRecord {
     pub fn stage(&self) -> Stage {
         // Nobody has changed the desired state since the create, and the sandbox has not moved.
         let untouched = self.desired_version <= 1 && self.placement.generation <= Generation::FIRST;
-        let beginning = if self.is_disk_awaited() && self.build.is_some() {
+        let beginning = if self.is_disk_awaited() && self.origin.build.is_some() {
             Beginning::Build
         } else if self.is_disk_awaited() {
             Beginning::Fork
-        } else if self.restored_version == self.desired_version {
+        } else if self.storage.restored_version == self.desired_version {
             Beginning::Restore
         } else if untouched {
             Beginning::Create
@@ -57,7 +57,7 @@ impl SandboxRecord {
         let work = if self.is_being_snapshotted() {
             Some(Work::Snapshot)
         } else {
-            self.resized_from.is_some().then_some(Work::Resize)
+            self.resize.previous.is_some().then_some(Work::Resize)
         };
         let phase = match self.phase_for_users() {
             Phase::Failed { .. } => Phase::Failed { reason: String::new() },

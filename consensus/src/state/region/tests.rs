@@ -15,6 +15,7 @@ mod properties;
 pub(crate) mod queue;
 mod quota;
 mod resources;
+mod stored;
 mod tokens;
 pub(crate) mod volumes;
 mod warm;

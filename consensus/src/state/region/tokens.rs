@@ -16,21 +16,21 @@ impl RegionState {
     pub(super) fn replace_preview_tokens(&mut self, tokens: BTreeMap<SandboxId, TokenHash>) {
         for (sandbox_id, token_hash) in tokens {
             if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
-                record.preview_token_hash = token_hash;
+                record.access.preview_token_hash = token_hash;
                 self.index.recent.note(sandbox_id);
             }
         }
     }
 
     pub(super) fn rotate_signing_key(&mut self, sandbox_id: SandboxId, version: u32, now_ms: u64) -> Judged {
-        let current = self.live_record(sandbox_id)?.signing_key_version;
+        let current = self.live_record(sandbox_id)?.access.signing_key_version;
         if version == current {
             return Ok(());
         }
         if current.checked_add(1) != Some(version) {
             return Err(RegionRejection::StaleSigningKey { current });
         }
-        self.set_setting(sandbox_id, now_ms, |record| record.signing_key_version = version)
+        self.set_setting(sandbox_id, now_ms, |record| record.access.signing_key_version = version)
     }
 
     pub(super) fn issue_ssh_token(&mut self, token_hash: TokenHash, token: SshTokenRecord) -> Judged {
@@ -99,7 +99,7 @@ impl RegionState {
         self.live_record(sandbox_id)?;
         self.drop_preview_tokens_of(sandbox_id);
         self.revise(sandbox_id, |record| {
-            record.previews_revoked_at_ms = record.previews_revoked_at_ms.max(now_ms);
+            record.access.previews_revoked_at_ms = record.access.previews_revoked_at_ms.max(now_ms);
         });
         Ok(())
     }
@@ -122,7 +122,7 @@ impl RegionState {
         for (token_hash, sandbox_id) in previews {
             self.drop_preview_token(token_hash);
             if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
-                record.previews_revoked_at_ms = record.previews_revoked_at_ms.max(now_ms);
+                record.access.previews_revoked_at_ms = record.access.previews_revoked_at_ms.max(now_ms);
                 self.index.recent.note(sandbox_id);
             }
         }

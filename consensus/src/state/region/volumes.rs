@@ -2,7 +2,7 @@
 //! lost, and the others follow it.
 
 use atoll_api::ids::{NodeId, OrganizationId, SandboxId, WarmPoolId};
-use atoll_api::sandbox::{Desired, Phase, Volumes};
+use atoll_api::sandbox::{Desired, Phase};
 
 use super::apply::Judged;
 use super::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
@@ -19,12 +19,6 @@ pub enum Tie {
     To(NodeId),
     /// A volume of it has no live node yet, or two are apart.
     Waits,
-}
-
-impl SandboxRecord {
-    pub fn is_volume(&self) -> bool {
-        self.spec.volumes == Volumes::Itself
-    }
 }
 
 /// The first few of these names, for people. `None`: there is none.

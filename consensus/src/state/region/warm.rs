@@ -16,7 +16,7 @@ impl RegionState {
         now_ms: u64,
     ) -> Judged {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
-        let warm = record.warm.ok_or(RegionRejection::NotClaimable)?;
+        let warm = record.origin.warm.ok_or(RegionRejection::NotClaimable)?;
         match warm.claim_id {
             Some(claimed_by) if claimed_by == claim_id => return Ok(()),
             Some(_) => return Err(RegionRejection::Claimed),
@@ -26,7 +26,7 @@ impl RegionState {
         let fits = record.is_ready()
             && record.organization_id == sandbox.organization_id
             && record.placement.node_id == sandbox.node_id
-            && record.preview_token_hash == sandbox.preview_token_hash
+            && record.access.preview_token_hash == sandbox.preview_token_hash
             && is_claimable_as(&record.spec, &sandbox.spec);
         if !fits {
             return Err(RegionRejection::NotClaimable);
@@ -48,13 +48,13 @@ impl RegionState {
             record.name = sandbox.name;
             record.spec = sandbox.spec;
             record.labels = sandbox.labels;
-            record.public = sandbox.public;
-            record.set_intervals(sandbox.intervals);
-            record.warm = Some(Warm { claim_id: Some(claim_id), ..warm });
+            record.access.public = sandbox.public;
+            record.intervals = sandbox.intervals;
+            record.origin.warm = Some(Warm { claim_id: Some(claim_id), ..warm });
             record.desired_version = record.desired_version.saturating_add(1);
             record.created_at_ms = now_ms;
             record.destroy_at_ms = sandbox.destroy_at_ms;
-            record.request = sandbox.request;
+            record.origin.request = sandbox.request;
             record.touch(now_ms);
         });
         Ok(())

@@ -80,6 +80,7 @@ impl Recovery {
             ids.iter().flat_map(|node_id| home.state.assignments(*node_id)).map(|(_, record)| record)
         {
             let has_copy = record
+                .storage
                 .checkpoint
                 .as_ref()
                 .is_some_and(|copy| copy.in_bucket.is_some() || !copy.holders.is_subset(&ids));

@@ -86,7 +86,7 @@ impl PreviewTokens {
 fn stale(state: &RegionState, secret: &ClusterSecret) -> BTreeMap<SandboxId, TokenHash> {
     let all = state.sandboxes.iter().filter_map(|(sandbox_id, record)| {
         let wanted = PreviewToken::derive(secret.reveal(), *sandbox_id).hash();
-        (record.preview_token_hash != wanted).then_some((*sandbox_id, wanted))
+        (record.access.preview_token_hash != wanted).then_some((*sandbox_id, wanted))
     });
     all.take(BATCH_MAX).collect()
 }

@@ -133,17 +133,17 @@ impl Owner {
             desired: if is_left_behind { Desired::Stopped } else { record.desired },
             desired_version: record.desired_version,
             phase: record.phase.clone(),
-            made_by_version: record.restored_version.max(1),
+            made_by_version: record.storage.restored_version.max(1),
             capture: record.capture_wanted().map(|number| CaptureWish {
                 number,
                 name: image_name(record.organization_id, sandbox_id),
                 with_memory: record.is_memory_wanted(),
             }),
             checkpoint: self.wanted_checkpoint(sandbox_id, record),
-            resizing: record.resized_from.is_some(),
-            memory: record.memory.clone(),
+            resizing: record.resize.previous.is_some(),
+            memory: record.storage.memory.clone(),
             is_spared: is_spared(record),
-            origin: match record.warm {
+            origin: match record.origin.warm {
                 Some(Warm { claim_id: Some(_), .. }) => Origin::Claimed,
                 Some(Warm { claim_id: None, .. }) | None => Origin::Asked,
             },
@@ -168,7 +168,7 @@ impl Owner {
         is_kept.then(|| CheckpointWish {
             name: image_name(record.organization_id, sandbox_id),
             every: (interval_s > 0).then(|| Duration::from_secs(interval_s.into())),
-            last: record.checkpoint.as_ref().filter(|checkpoint| checkpoint.mark != 0).map(last),
+            last: record.storage.checkpoint.as_ref().filter(|checkpoint| checkpoint.mark != 0).map(last),
         })
     }
 }

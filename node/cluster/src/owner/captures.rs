@@ -68,7 +68,7 @@ impl Captures {
         // Who has the last one lacks only what has changed since.
         let known = self.region.read(|state| {
             let record = state.sandboxes.get(&sandbox_id)?;
-            Some((record.checkpoint.clone(), record.durability().copies))
+            Some((record.storage.checkpoint.clone(), record.durability().copies))
         });
         let Some((last, copies)) = known else { return };
         // The clock of an earlier owner may be ahead of this one's.
@@ -88,7 +88,7 @@ impl Captures {
         let lacking: Vec<_> = self.region.read(|state| {
             let lacking = state.lacking_copies(self.me).filter_map(|(sandbox_id, record)| {
                 let copies = record.durability().copies;
-                Some((sandbox_id, record.placement.generation, record.checkpoint.clone()?, copies))
+                Some((sandbox_id, record.placement.generation, record.storage.checkpoint.clone()?, copies))
             });
             lacking.collect()
         });
@@ -151,7 +151,7 @@ impl Captures {
             return;
         };
         let asked: Vec<&CapturePurpose> =
-            record.captures.range(..=number).map(|(_, purpose)| purpose).collect();
+            record.storage.captures.range(..=number).map(|(_, purpose)| purpose).collect();
         if asked.is_empty() {
             return;
         }

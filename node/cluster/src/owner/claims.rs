@@ -79,7 +79,7 @@ impl Claims {
             changes.borrow_and_update();
             let claimed = self.region.read(|state| {
                 let record = state.sandboxes.get(&sandbox_id)?;
-                let is_claimed = record.warm?.claim_id == Some(claim_id);
+                let is_claimed = record.origin.warm?.claim_id == Some(claim_id);
                 is_claimed.then_some((record.placement.generation, record.desired_version))
             });
             if let Some(claimed) = claimed {

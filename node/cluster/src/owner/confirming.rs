@@ -66,10 +66,15 @@ impl Owner {
 }
 
 fn unconfirmed(record: &SandboxRecord, now_ms: u64) -> Option<&Checkpoint> {
-    let will_be_archived = record.auto_archive_minutes > 0
+    let will_be_archived = record.intervals.auto_archive_minutes > 0
         && (&record.phase, record.desired) == (&Phase::Stopped, Desired::Stopped)
         && !record.is_ephemeral();
     let stopped_at_ms = record.changed_by_use_at_ms();
     let is_older = |last: &&Checkpoint| last.mark != 0 && last.taken_at_ms < stopped_at_ms;
-    record.checkpoint.as_ref().filter(is_older).filter(|_| will_be_archived && stopped_at_ms <= now_ms)
+    record
+        .storage
+        .checkpoint
+        .as_ref()
+        .filter(is_older)
+        .filter(|_| will_be_archived && stopped_at_ms <= now_ms)
 }

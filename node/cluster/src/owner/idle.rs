@@ -18,7 +18,7 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64)
     match (&record.phase, record.desired) {
         (Phase::Running, Desired::Running) => {
             let due = |minutes: u32| (minutes > 0 && idle_for(u64::from(minutes))).then_some(minutes);
-            match (due(record.auto_pause_minutes), due(record.auto_stop_minutes)) {
+            match (due(record.intervals.auto_pause_minutes), due(record.intervals.auto_stop_minutes)) {
                 (Some(pause), Some(stop)) if stop < pause => Some(Desired::Stopped),
                 (Some(_), _) => Some(Desired::Paused),
                 (None, Some(_)) => Some(Desired::Stopped),
@@ -27,7 +27,7 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64)
         }
         // The owner of a lost one may be away for long.
         (Phase::Stopped | Phase::Lost, Desired::Stopped) => {
-            let archive = u64::from(record.auto_archive_minutes);
+            let archive = u64::from(record.intervals.auto_archive_minutes);
             let has_disk = record.phase == Phase::Stopped || was_saved(record);
             let archive = (archive > 0 && has_disk && !record.is_ephemeral() && idle_for(archive))
                 .then_some(Desired::Archived);
@@ -47,14 +47,14 @@ pub fn idle_target(record: &SandboxRecord, used_at_ms: Option<u64>, now_ms: u64)
 
 /// Whether the checkpoint of a lost sandbox was taken, or [confirmed](super::confirming), after it stopped.
 fn was_saved(record: &SandboxRecord) -> bool {
-    let (Some(stopped_at_ms), Some(last)) = (record.untouched_since_ms, &record.checkpoint) else {
+    let (Some(stopped_at_ms), Some(last)) = (record.untouched_since_ms, &record.storage.checkpoint) else {
         return false;
     };
     last.taken_at_ms >= stopped_at_ms
 }
 
 fn to_delete(record: &SandboxRecord, idle_for: impl Fn(u64) -> bool) -> Option<Desired> {
-    let minutes = u64::try_from(record.auto_delete_minutes).ok()?;
+    let minutes = u64::try_from(record.intervals.auto_delete_minutes).ok()?;
     idle_for(minutes).then_some(Desired::Deleted)
 }
 
@@ -65,7 +65,7 @@ mod tests {
     use atoll_api::ids::{Generation, NodeId, OrganizationId};
     use atoll_api::sandbox::{Placement, Resources, SandboxSpec, Volumes};
     use atoll_api::tokens::TokenHash;
-    use atoll_consensus::state::region::Checkpoint;
+    use atoll_consensus::state::region::{Access, Checkpoint, Intervals};
 
     use super::*;
 
@@ -95,37 +95,24 @@ mod tests {
                 docker: false,
             },
             labels: BTreeMap::new(),
-            public: false,
-            auto_stop_minutes,
-            auto_pause_minutes: 0,
-            auto_archive_minutes: 0,
-            auto_delete_minutes,
-            preview_token_hash: TokenHash::of(""),
+            intervals: Intervals {
+                auto_stop_minutes,
+                auto_pause_minutes: 0,
+                auto_archive_minutes: 0,
+                auto_delete_minutes,
+            },
+            access: Access::new(false, TokenHash::of("")),
             desired,
             phase,
             placement: Placement { node_id: NodeId(1), generation: Generation::FIRST },
             created_at_ms: 0,
             updated_at_ms: 0,
             desired_version: 1,
-            disk: Default::default(),
-            checkpoint: None,
-            parent: None,
-            captures: BTreeMap::new(),
-            captures_asked: 0,
-            snapshot_taken: None,
-            archive_failure: None,
             stop_reason: None,
-            memory: None,
-            restored_version: 0,
-            warm: None,
-            signing_key_version: 0,
-            build: None,
-            resized_from: None,
-            resize_failure: None,
             destroy_at_ms: None,
-            request: None,
-            public_ports: Default::default(),
-            previews_revoked_at_ms: 0,
+            storage: Default::default(),
+            origin: Default::default(),
+            resize: Default::default(),
             untouched_since_ms: None,
             waiting: None,
         }
@@ -167,9 +154,9 @@ mod tests {
         let idle = |taken_at_ms, lost_at_ms| {
             let mut sandbox = record(Phase::Lost, Desired::Stopped, 0, -1);
             let (image, holders) = (String::new(), [NodeId(2)].into());
-            sandbox.checkpoint =
+            sandbox.storage.checkpoint =
                 Some(Checkpoint { image, bytes: 1, taken_at_ms, holders, mark: 1, in_bucket: None });
-            (sandbox.auto_archive_minutes, sandbox.untouched_since_ms, sandbox.updated_at_ms) =
+            (sandbox.intervals.auto_archive_minutes, sandbox.untouched_since_ms, sandbox.updated_at_ms) =
                 (1, Some(10), lost_at_ms);
             idle_target(&sandbox, None, 10 + MINUTE_MS)
         };
@@ -182,7 +169,7 @@ mod tests {
     fn a_stopped_sandbox_is_archived_after_its_interval_unless_it_is_deleted_before() {
         let idle = |archive, delete, minutes: u64| {
             let mut sandbox = record(Phase::Stopped, Desired::Stopped, 0, delete);
-            sandbox.auto_archive_minutes = archive;
+            sandbox.intervals.auto_archive_minutes = archive;
             idle_target(&sandbox, None, minutes * MINUTE_MS)
         };
 
@@ -192,7 +179,7 @@ mod tests {
         assert_eq!(idle(5, 3, 8), Some(Desired::Deleted));
         assert_eq!(idle(0, -1, 1_000_000), None);
         let mut archived = record(Phase::Archived, Desired::Archived, 0, 9);
-        archived.auto_archive_minutes = 5;
+        archived.intervals.auto_archive_minutes = 5;
         assert_eq!(idle_target(&archived, None, 8 * MINUTE_MS), None);
         assert_eq!(idle_target(&archived, None, 9 * MINUTE_MS), Some(Desired::Deleted));
     }
@@ -220,7 +207,7 @@ mod tests {
     fn the_shorter_of_pause_and_stop_comes_first() {
         let idle = |pause, stop| {
             let mut sandbox = record(Phase::Running, Desired::Running, stop, -1);
-            sandbox.auto_pause_minutes = pause;
+            sandbox.intervals.auto_pause_minutes = pause;
             idle_target(&sandbox, None, u64::MAX)
         };
 

@@ -158,7 +158,7 @@ impl Moves {
             let stopped =
                 state.assignments(self.owner.me).filter(|(_, record)| record.phase == Phase::Stopped);
             let marked = stopped.filter_map(|(sandbox_id, record)| {
-                Some((sandbox_id, record.placement.generation, record.checkpoint.as_ref()?.mark))
+                Some((sandbox_id, record.placement.generation, record.storage.checkpoint.as_ref()?.mark))
             });
             marked.collect()
         });
@@ -200,7 +200,7 @@ impl Moves {
         let to = to.ok_or("no other node has room for it")?;
         let spec = self.owner.wanted_checkpoint(sandbox_id, record);
         let spec = spec.ok_or("some nodes do not know checkpoints yet")?;
-        if let Some(checkpoint) = &record.checkpoint {
+        if let Some(checkpoint) = &record.storage.checkpoint {
             self.copies.prepare(to, &checkpoint.image).await?;
         }
 
@@ -230,7 +230,11 @@ impl Moves {
                     }
                 }
                 // Nothing has changed since.
-                None => record.checkpoint.clone().ok_or("there is no checkpoint of it: Docker makes none")?,
+                None => record
+                    .storage
+                    .checkpoint
+                    .clone()
+                    .ok_or("there is no checkpoint of it: Docker makes none")?,
             };
             let generation = Generation(from.generation.0.saturating_add(1));
             let placement = Placement { node_id: to, generation };

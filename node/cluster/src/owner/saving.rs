@@ -32,7 +32,8 @@ impl Saving {
     /// Returns whether a checkpoint is under way; if not, the last one has everything. The error is for the user.
     pub async fn begin(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Result<bool, String> {
         let placement = record.placement;
-        let mark = record.checkpoint.as_ref().map(|checkpoint| checkpoint.mark).filter(|mark| *mark > 0);
+        let mark =
+            record.storage.checkpoint.as_ref().map(|checkpoint| checkpoint.mark).filter(|mark| *mark > 0);
         let question = Question { sandbox_id, generation: placement.generation, mark };
         if placement.node_id == self.link.local_node() {
             return self.here(question).await;

@@ -65,7 +65,7 @@ impl<'a> Wanted<'a> {
             && memory_gib.has(resources.memory_gib.into())
             && disk_gib.has(resources.disk_gib.into())
             && isolation.is_none_or(|isolation| isolation == record.spec.isolation)
-            && public.is_none_or(|public| public == record.public)
+            && public.is_none_or(|public| public == record.access.public)
             && created_at_ms.has(record.created_at_ms)
             && is_within(destroy_at_ms, record.destroy_at_ms)
             && (used_at_ms.is_any() || used_at_ms.has((self.last_use)(sandbox_id, record)))

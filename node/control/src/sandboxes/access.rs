@@ -98,7 +98,7 @@ impl RegionHandler {
     ) -> Result<Password, OpError> {
         self.all_know_signing_keys()?;
         let view = self.found(caller, sandbox).await?;
-        let version = view.record.signing_key_version.saturating_add(1);
+        let version = view.record.access.signing_key_version.saturating_add(1);
         self.propose(RegionCommand::RotateSigningKey {
             sandbox_id: view.sandbox_id,
             version,
@@ -115,7 +115,7 @@ impl RegionHandler {
     ) -> Result<Password, OpError> {
         self.all_know_signing_keys()?;
         let view = self.found(caller, sandbox).await?;
-        Ok(self.key_of(view.sandbox_id, view.record.signing_key_version))
+        Ok(self.key_of(view.sandbox_id, view.record.access.signing_key_version))
     }
 
     pub(crate) async fn grant_access(
@@ -134,7 +134,7 @@ impl RegionHandler {
             issuer: Some(caller.user_id),
         };
         let secret = signing_secret(&self.secrets.now());
-        let token = SandboxToken::sign(&secret, view.record.signing_key_version, &claims);
+        let token = SandboxToken::sign(&secret, view.record.access.signing_key_version, &claims);
         Ok(Password(token.map_err(|error| OpError::Internal(error.to_string()))?.reveal().to_owned()))
     }
 

@@ -49,7 +49,9 @@ impl RegionHandler {
             return Err(OpError::Conflict(format!("a snapshot named {name} exists already")));
         }
         let (sandbox_id, id) = (view.sandbox_id, uuid::Uuid::new_v4());
-        if let (Phase::Archived, Disk::Checkpoint(checkpoint)) = (&view.record.phase, &view.record.disk) {
+        if let (Phase::Archived, Disk::Checkpoint(checkpoint)) =
+            (&view.record.phase, &view.record.storage.disk)
+        {
             enter_snapshot(&self.cluster, sandbox_id, &view.record, id, &name, checkpoint, None)
                 .await
                 .map_err(unavailable)?
@@ -58,8 +60,9 @@ impl RegionHandler {
         }
         self.propose(RegionCommand::SnapshotSandbox { sandbox_id, id, name, now_ms: now_ms(), memory })
             .await?;
-        let is_ours =
-            |record: &SandboxRecord| record.snapshot_taken.as_ref().filter(|taken| taken.id == id).cloned();
+        let is_ours = |record: &SandboxRecord| {
+            record.storage.snapshot_taken.as_ref().filter(|taken| taken.id == id).cloned()
+        };
         let settled = self.settled(sandbox_id, TAKEN_DEADLINE, |record| is_ours(record).is_some()).await?;
         let view = settled.ok_or_else(|| not_found(sandbox))?;
         match is_ours(&view.record).and_then(|taken| taken.failure) {
@@ -95,12 +98,12 @@ impl RegionHandler {
             name: name.unwrap_or_else(|| sandbox_id.to_string()),
             spec: SandboxSpec { link: None, ..record.spec },
             labels: record.labels,
-            public: record.public,
+            public: record.access.public,
             intervals: Intervals {
-                auto_stop_minutes: record.auto_stop_minutes,
-                auto_pause_minutes: record.auto_pause_minutes,
-                auto_archive_minutes: record.auto_archive_minutes,
-                auto_delete_minutes: record.auto_delete_minutes,
+                auto_stop_minutes: record.intervals.auto_stop_minutes,
+                auto_pause_minutes: record.intervals.auto_pause_minutes,
+                auto_archive_minutes: record.intervals.auto_archive_minutes,
+                auto_delete_minutes: record.intervals.auto_delete_minutes,
             },
             preview_token_hash: PreviewToken::derive(self.secrets.now().reveal(), sandbox_id).hash(),
             node_id: record.placement.node_id,
@@ -174,13 +177,13 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<Vec<SandboxView>, OpError> {
-        let mut parent = self.found(caller, sandbox).await?.record.parent;
+        let mut parent = self.found(caller, sandbox).await?.record.origin.parent;
         let mut ancestors = Vec::new();
         while let Some(sandbox_id) = parent.take()
             && ancestors.len() < ANCESTORS_MAX
             && let Ok(view) = self.find(caller, &sandbox_id.into())
         {
-            parent = view.record.parent;
+            parent = view.record.origin.parent;
             ancestors.push(view);
         }
         Ok(ancestors)
@@ -202,7 +205,7 @@ impl RegionHandler {
             })
             .await?;
         let view = settled.ok_or_else(|| not_found(sandbox))?;
-        match &view.record.archive_failure {
+        match &view.record.storage.archive_failure {
             Some(reason) if view.record.desired == Desired::Stopped => Err(OpError::Unavailable {
                 message: format!("the sandbox was not archived and is stopped as before: {reason}"),
                 retry_after_s: 5,
@@ -214,7 +217,7 @@ impl RegionHandler {
     /// Restores an archived sandbox on any node with room, preferably one that holds its disk.
     pub(crate) async fn restore(&self, view: &SandboxView) -> Result<(), OpError> {
         let SandboxView { sandbox_id, record, .. } = view;
-        let (sandbox_id, Disk::Checkpoint(checkpoint)) = (*sandbox_id, &record.disk) else {
+        let (sandbox_id, Disk::Checkpoint(checkpoint)) = (*sandbox_id, &record.storage.disk) else {
             return Err(OpError::Conflict("the sandbox is being archived".to_owned()));
         };
         if !record.is_archived() {
@@ -252,8 +255,9 @@ impl RegionHandler {
     }
 
     async fn until_saved(&self, sandbox_id: SandboxId, mut record: SandboxRecord) -> Result<(), String> {
-        let taken_at =
-            |record: &SandboxRecord| record.checkpoint.as_ref().map(|checkpoint| checkpoint.taken_at_ms);
+        let taken_at = |record: &SandboxRecord| {
+            record.storage.checkpoint.as_ref().map(|checkpoint| checkpoint.taken_at_ms)
+        };
         let mut changes = self.group.changes();
         // The first one to arrive may have been begun before somebody asked.
         for _ in 0..2 {

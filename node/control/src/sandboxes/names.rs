@@ -45,7 +45,7 @@ impl ControlPlane {
         };
         let reservation = self.reserve(region, caller, &name).await?;
         let is_repeated = |view: &SandboxView| {
-            request.zip(view.record.request).is_some_and(|(now, before)| now.key == before.key)
+            request.zip(view.record.origin.request).is_some_and(|(now, before)| now.key == before.key)
         };
         let region = match self.bearer(&others, caller, request_id, &name).await {
             None => Ok(region.clone()),

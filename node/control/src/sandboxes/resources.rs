@@ -57,9 +57,9 @@ impl RegionHandler {
             }
             resized => resized?,
         }
-        let settled = self.settled(sandbox_id, RESIZED_DEADLINE, |record| record.resized_from.is_none());
+        let settled = self.settled(sandbox_id, RESIZED_DEADLINE, |record| record.resize.previous.is_none());
         let view = settled.await?.ok_or_else(|| not_found(&sandbox))?;
-        match &view.record.resize_failure {
+        match &view.record.resize.failure {
             Some(reason) => {
                 Err(OpError::Conflict(format!("the sandbox was not resized and is as before: {reason}")))
             }

@@ -50,7 +50,7 @@ fn sorted(value: &Value) -> Value {
 /// A key may come again with the same wish only.
 pub(crate) fn is_answer_to(view: &SandboxView, request: Option<CreateRequest>) -> Result<(), ApiError> {
     let content = |request: Option<CreateRequest>| request.map(|request| request.content);
-    if request.is_none() || content(view.record.request) == content(request) {
+    if request.is_none() || content(view.record.origin.request) == content(request) {
         return Ok(());
     }
     Err(ApiError::Coded {

@@ -36,12 +36,12 @@ fn build_info(build: BuildView) -> BuildInfo {
 
 /// The state of a sandbox's archive or last checkpoint, its time, and how many nodes hold it.
 fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
-    match (record.desired, &record.disk) {
+    match (record.desired, &record.storage.disk) {
         (Desired::Archived, Disk::Checkpoint(last)) if !record.is_archive_awaited() => {
             ("Completed", Some(last))
         }
         (Desired::Archived, _) => ("InProgress", None),
-        _ => match &record.checkpoint {
+        _ => match &record.storage.checkpoint {
             Some(last) => ("Completed", Some(last)),
             None => ("None", None),
         },
@@ -77,7 +77,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, vocabulary: Vocabul
         user: record.spec.user,
         env: record.spec.env,
         labels: record.labels,
-        public: record.public,
+        public: record.access.public,
         network_block_all: record.spec.egress.block_all,
         network_allow_list: record.spec.egress.cidrs_as_given.or(listed(&record.spec.egress.cidrs)),
         domain_allow_list: record.spec.egress.domains_as_given.or(listed(&record.spec.egress.domains)),
@@ -92,22 +92,22 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, vocabulary: Vocabul
         desired_state,
         error_reason,
         recoverable,
-        warm_pool_id: record.warm.map(|warm| warm.pool_id.0),
+        warm_pool_id: record.origin.warm.map(|warm| warm.pool_id.0),
         backup_state: backup_state.to_owned(),
         backup_created_at,
         backup_copies,
         backup_bytes,
-        parent_id: record.parent,
+        parent_id: record.origin.parent,
         linked_sandbox_id: record.spec.link.map(|link| link.to),
         volumes: {
             let buckets = record.spec.buckets.iter().map(|bucket| &bucket.mount);
             record.spec.volumes.mounted().iter().chain(buckets).map(mounted).collect()
         },
         build_info: build.map(build_info),
-        auto_stop_interval: record.auto_stop_minutes,
-        auto_pause_interval: record.auto_pause_minutes,
-        auto_archive_interval: record.auto_archive_minutes,
-        auto_delete_interval: record.auto_delete_minutes,
+        auto_stop_interval: record.intervals.auto_stop_minutes,
+        auto_pause_interval: record.intervals.auto_pause_minutes,
+        auto_archive_interval: record.intervals.auto_archive_minutes,
+        auto_delete_interval: record.intervals.auto_delete_minutes,
         auto_destroy_at: record.destroy_at_ms.map(Timestamp),
         created_at: Timestamp(record.created_at_ms),
         updated_at: Timestamp(record.updated_at_ms),
@@ -183,7 +183,11 @@ pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
         used_bytes,
         target: region.to_string(),
         runner_id: record.placement.node_id.to_string(),
-        backup_created_at: record.checkpoint.as_ref().map(|checkpoint| Timestamp(checkpoint.taken_at_ms)),
+        backup_created_at: record
+            .storage
+            .checkpoint
+            .as_ref()
+            .map(|checkpoint| Timestamp(checkpoint.taken_at_ms)),
         bucket: None,
     }
 }

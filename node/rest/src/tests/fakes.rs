@@ -70,9 +70,9 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
         },
         RegionOp::Settings(op) => match op {
             SettingsOp::SetLabels(set) => sandbox(&|record| record.labels = set.labels.clone()),
-            SettingsOp::SetPublic(set) => sandbox(&|record| record.public = set.public),
+            SettingsOp::SetPublic(set) => sandbox(&|record| record.access.public = set.public),
             SettingsOp::SetPublicPort(set) => {
-                sandbox(&|record| record.public_ports.extend(Some(set.port).filter(|_| set.public)))
+                sandbox(&|record| record.access.public_ports.extend(Some(set.port).filter(|_| set.public)))
             }
             SettingsOp::SetTtl(_)
             | SettingsOp::SetIntervals(_)
@@ -101,11 +101,11 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
         RegionOp::Disk(op) => match op {
             DiskOp::Archive(_) => sandbox(&|record| {
                 (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
-                record.disk = Disk::Checkpoint(checkpoint());
+                record.storage.disk = Disk::Checkpoint(checkpoint());
             }),
             DiskOp::Fork(fork) => sandbox(&|record| {
                 record.name = fork.name.clone().unwrap_or_else(|| NAME.to_owned());
-                record.parent = Some(sandbox_id());
+                record.origin.parent = Some(sandbox_id());
             }),
             DiskOp::Snapshot(_) => sandbox(&|record| {
                 let purpose = CapturePurpose::Snapshot {
@@ -113,7 +113,7 @@ pub fn healthy_sandboxes(op: &RegionOp) -> Result<OpResponse, OpError> {
                     name: "s".into(),
                     memory: Default::default(),
                 };
-                record.captures.insert(1, purpose);
+                record.storage.captures.insert(1, purpose);
             }),
             DiskOp::Forks(_) | DiskOp::Ancestors(_) => Ok(OpResponse::Sandboxes(vec![view()])),
             DiskOp::Save(_) => sandbox(&|_| {}),

@@ -94,7 +94,7 @@ fn what_happens_to_a_disk_shows_in_the_state() {
     };
     let snapshot =
         || CapturePurpose::Snapshot { id: uuid::Uuid::nil(), name: "s".into(), memory: Default::default() };
-    let asked = |record: &mut SandboxRecord| drop(record.captures.insert(1, snapshot()));
+    let asked = |record: &mut SandboxRecord| drop(record.storage.captures.insert(1, snapshot()));
 
     assert_eq!(state(&asked), SandboxState::Snapshotting);
     let stopping = |record: &mut SandboxRecord| {
@@ -102,11 +102,12 @@ fn what_happens_to_a_disk_shows_in_the_state() {
         (record.desired, record.phase) = (Desired::Stopped, Phase::Stopping);
     };
     assert_eq!(state(&stopping), SandboxState::Stopping, "what the user waits for comes first");
-    let fork = |record: &mut SandboxRecord| (record.disk, record.phase) = (Disk::Awaited, Phase::Pending);
+    let fork =
+        |record: &mut SandboxRecord| (record.storage.disk, record.phase) = (Disk::Awaited, Phase::Pending);
     assert_eq!(state(&fork), SandboxState::Forking);
     let restored = |record: &mut SandboxRecord| {
         record.phase = Phase::Starting;
-        (record.desired_version, record.restored_version) = (5, 5);
+        (record.desired_version, record.storage.restored_version) = (5, 5);
     };
     assert_eq!(state(&restored), SandboxState::Restoring);
     let again = |record: &mut SandboxRecord| {

@@ -164,7 +164,8 @@ async fn the_same_create_once_more_is_told_from_another_with_its_key() {
         move |op| match op {
             Op::Region(RegionOp::Sandbox(SandboxOp::Create(regional::Create(create)))) => {
                 let mut view = view();
-                view.record.request = Some(*first.lock().unwrap().get_or_insert(create.request.unwrap()));
+                view.record.origin.request =
+                    Some(*first.lock().unwrap().get_or_insert(create.request.unwrap()));
                 Ok(OpResponse::Sandbox(Box::new(view)))
             }
             other => healthy(other),

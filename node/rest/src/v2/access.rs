@@ -198,7 +198,8 @@ pub(crate) async fn ports(
     path: Segments,
 ) -> Result<Json<PortPage>, ApiError> {
     let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
-    let ports = view.record.public_ports.iter().map(|port| shown(&state, &requester, &view, *port)).collect();
+    let ports =
+        view.record.access.public_ports.iter().map(|port| shown(&state, &requester, &view, *port)).collect();
     Ok(Json(PortPage { ports }))
 }
 
@@ -248,7 +249,7 @@ pub(crate) async fn unexpose(requester: Requester, path: Segments) -> Result<Sta
 fn shown(state: &RestState, requester: &Requester, view: &SandboxView, port: u16) -> Port {
     Port {
         port,
-        public: view.record.public || view.record.public_ports.contains(&port),
+        public: view.record.access.public || view.record.access.public_ports.contains(&port),
         url: requester.base_url.preview(port, view.sandbox_id, &state.settings.preview_domain),
         created_at: Timestamp(view.record.created_at_ms),
     }

@@ -27,7 +27,11 @@ pub(super) fn status(view: &SandboxView) -> &'static str {
     match state_of(view) {
         // It goes on elsewhere as soon as the region has chosen another node.
         SandboxState::Error if record.phase == Phase::Lost => {
-            if record.desired == Desired::Running && record.checkpoint.is_some() { "booting" } else { "lost" }
+            if record.desired == Desired::Running && record.storage.checkpoint.is_some() {
+                "booting"
+            } else {
+                "lost"
+            }
         }
         SandboxState::Error | SandboxState::BuildFailed => "failed",
         SandboxState::Creating
@@ -104,10 +108,10 @@ pub(super) fn image(view: &SandboxView) -> Option<Reference> {
 pub(super) fn lifecycle(view: &SandboxView) -> LifecyclePolicy {
     let record = &view.record;
     let last_activity_ms = view.last_activity_at_ms.max(record.created_at_ms);
-    let (minutes, action) = match (record.auto_pause_minutes, record.auto_stop_minutes) {
+    let (minutes, action) = match (record.intervals.auto_pause_minutes, record.intervals.auto_stop_minutes) {
         (0, 0) => (None, None),
         (0, minutes) => {
-            (Some(minutes), Some(if record.auto_delete_minutes == 0 { "delete" } else { "stop" }))
+            (Some(minutes), Some(if record.intervals.auto_delete_minutes == 0 { "delete" } else { "stop" }))
         }
         (minutes, 0) => (Some(minutes), Some("pause")),
         (pause, stop) => (Some(pause.min(stop)), Some(if pause <= stop { "pause" } else { "stop" })),

@@ -189,7 +189,7 @@ pub(crate) async fn resume(requester: Requester, path: Segments) -> Accepted {
 pub(crate) async fn restart(requester: Requester, path: Segments) -> Accepted {
     const EPHEMERAL: i32 = 0;
     let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
-    if present::status(&view) != "running" || view.record.auto_delete_minutes == EPHEMERAL {
+    if present::status(&view) != "running" || view.record.intervals.auto_delete_minutes == EPHEMERAL {
         let message = "only a running sandbox that is not deleted when it stops can be restarted".to_owned();
         return Err(ApiError::Coded { status: StatusCode::CONFLICT, code: "CONFLICT", message });
     }

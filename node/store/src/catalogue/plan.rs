@@ -70,7 +70,8 @@ fn is_open(snapshot: &SnapshotRecord) -> bool {
 /// for it. Another region that waits reads the build's log.
 pub fn is_awaited(snapshot: Option<&SnapshotRecord>, region: &RegionState) -> bool {
     snapshot.is_none_or(|snapshot| {
-        let waits = |sandbox: &SandboxRecord| sandbox.build == Some(snapshot.id) && sandbox.is_disk_awaited();
+        let waits =
+            |sandbox: &SandboxRecord| sandbox.origin.build == Some(snapshot.id) && sandbox.is_disk_awaited();
         let is_build = matches!(snapshot.source, SnapshotSource::Build { .. });
         !is_build || snapshot.listing == Listing::Listed || region.sandboxes.values().any(waits)
     })

@@ -21,7 +21,7 @@ fn later(ms: u64, nodes: &[u64]) -> Checkpoint {
 }
 
 fn in_bucket(world: &World) -> Option<&BucketCopy> {
-    world.record(1).checkpoint.as_ref()?.in_bucket.as_ref()
+    world.record(1).storage.checkpoint.as_ref()?.in_bucket.as_ref()
 }
 
 fn down(world: &mut World, nodes: &[u64]) {
@@ -67,10 +67,12 @@ fn a_sandbox_whose_nodes_are_lost_starts_from_the_bucket() {
 
     world.accept(place(1, at(3, 2)));
 
-    let Disk::Checkpoint(disk) = &world.record(1).disk else { panic!("{:?}", world.record(1).disk) };
+    let Disk::Checkpoint(disk) = &world.record(1).storage.disk else {
+        panic!("{:?}", world.record(1).storage.disk)
+    };
     assert_eq!((&disk.image, disk.mark), (&first.image, 0), "nobody has the second one");
     assert_eq!(disk.holders, [].into());
-    assert_eq!(Some(disk), world.record(1).checkpoint.as_ref());
+    assert_eq!(Some(disk), world.record(1).storage.checkpoint.as_ref());
 }
 
 #[test]
@@ -99,7 +101,7 @@ fn a_node_with_newer_files_comes_before_the_bucket() {
     world.accept(place(1, at(3, 2)));
 
     let disk = Checkpoint { mark: 0, in_bucket: Some(first.to_bucket_copy()), ..second };
-    assert_eq!(world.record(1).disk, Disk::Checkpoint(disk));
+    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(disk));
 }
 
 #[test]

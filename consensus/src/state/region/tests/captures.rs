@@ -48,7 +48,7 @@ impl World {
         RegionCommand::ReportCapture {
             sandbox_id: sandbox_id(n),
             placement: record.placement,
-            number: record.captures_asked,
+            number: record.storage.captures_asked,
             outcome,
             refused: Default::default(),
             now_ms: NOW_MS,
@@ -100,13 +100,13 @@ fn only_forks_that_are_to_go_on_from_their_parents_memory_do() {
     world.accept(world.answer_with(1, CaptureOutcome::Taken(checkpoint(1)), Some(memory)));
 
     for (child, memory) in [(2, None), (3, Some("memory")), (4, None)] {
-        assert_eq!(world.record(child).disk, Disk::Checkpoint(checkpoint(1)));
-        assert_eq!(world.record(child).memory.as_deref(), memory, "{child}");
+        assert_eq!(world.record(child).storage.disk, Disk::Checkpoint(checkpoint(1)));
+        assert_eq!(world.record(child).storage.memory.as_deref(), memory, "{child}");
     }
     world.accept(world.report(3, Phase::Resuming));
-    assert_eq!(world.record(3).memory.as_deref(), Some("memory"));
+    assert_eq!(world.record(3).storage.memory.as_deref(), Some("memory"));
     world.accept(world.report(3, Phase::Running));
-    assert_eq!((&world.record(3).memory, &world.record(3).stop_reason), (&None, &None));
+    assert_eq!((&world.record(3).storage.memory, &world.record(3).stop_reason), (&None, &None));
 }
 
 #[test]
@@ -146,9 +146,9 @@ fn one_answer_serves_all_that_was_asked_before_and_nothing_later() {
 
     world.accept(early);
 
-    assert_eq!(world.record(2).disk, Disk::Checkpoint(checkpoint(1)));
-    assert_eq!(world.record(1).snapshot_taken.as_ref().unwrap().failure, None);
-    assert_eq!(world.record(3).disk, Disk::Awaited);
+    assert_eq!(world.record(2).storage.disk, Disk::Checkpoint(checkpoint(1)));
+    assert_eq!(world.record(1).storage.snapshot_taken.as_ref().unwrap().failure, None);
+    assert_eq!(world.record(3).storage.disk, Disk::Awaited);
     assert_eq!(world.record(1).capture_wanted(), Some(3));
 }
 
@@ -181,7 +181,7 @@ fn a_fork_that_is_said_again_is_the_same_fork() {
 
     world.accept(fork(1, 2));
 
-    assert_eq!(world.record(1).captures.len(), 1);
+    assert_eq!(world.record(1).storage.captures.len(), 1);
     world.refuse(create(2, new_sandbox("s2", 2)), IdTaken);
     world.refuse(fork(2, 2), IdTaken);
 }
@@ -239,7 +239,7 @@ fn a_snapshot_that_is_said_again_after_it_was_made_is_not_made_again() {
     world.accept(snapshot(1, 9));
 
     assert_eq!(world.record(1).capture_wanted(), None);
-    let taken = world.record(1).snapshot_taken.clone().unwrap();
+    let taken = world.record(1).storage.snapshot_taken.clone().unwrap();
     assert_eq!(taken.failure.as_deref(), Some("disk full"));
 }
 
@@ -274,7 +274,7 @@ fn an_archive_is_of_what_has_stopped_and_is_over_when_the_owner_has_removed_its_
     assert_eq!(world.state.usage(NodeId(1)).disk_gib, 3, "the owner still has it");
     world.accept(world.report(1, Phase::Archived));
 
-    assert_eq!(world.record(1).disk, Disk::Checkpoint(checkpoint(7)));
+    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(checkpoint(7)));
     assert_eq!(world.state.usage(NodeId(1)), NodeUsage::default());
     assert_eq!(world.state.assignments(NodeId(1)).count(), 0);
     for desired in [Desired::Running, Desired::Stopped, Desired::Paused] {
@@ -309,13 +309,13 @@ fn an_archive_that_fails_leaves_the_sandbox_stopped_as_it_was() {
 
     let record = world.record(1);
     assert_eq!(
-        (record.desired, &record.phase, &record.disk),
+        (record.desired, &record.phase, &record.storage.disk),
         (Desired::Stopped, &Phase::Stopped, &Disk::Image)
     );
-    assert_eq!(record.archive_failure.as_deref(), Some("disk full"));
+    assert_eq!(record.storage.archive_failure.as_deref(), Some("disk full"));
     assert_eq!(record.desired_version, version + 1, "reports of the archive are stale");
     world.accept(world.wish(1, Desired::Archived));
-    assert_eq!(world.record(1).archive_failure, None);
+    assert_eq!(world.record(1).storage.archive_failure, None);
 }
 
 #[test]
@@ -333,8 +333,11 @@ fn a_restored_sandbox_is_the_same_one_on_any_node_with_a_higher_generation() {
         (Desired::Running, &Phase::Pending, at(2, 2))
     );
     assert_eq!(record.image(), Some(checkpoint(7).image.as_str()));
-    assert_eq!((&record.name, record.preview_token_hash), (&before.name, before.preview_token_hash));
-    assert_eq!(record.restored_version, record.desired_version);
+    assert_eq!(
+        (&record.name, record.access.preview_token_hash),
+        (&before.name, before.access.preview_token_hash)
+    );
+    assert_eq!(record.storage.restored_version, record.desired_version);
     assert_eq!(world.state.usage(NodeId(2)).cpu, 1);
     world.refuse(restore(1, 1, 3), NotArchived);
 }
@@ -388,7 +391,7 @@ fn a_fork_of_an_archived_sandbox_begins_with_its_checkpoint_at_once() {
 
     world.accept(fork(1, 2));
 
-    assert_eq!(world.record(2).disk, Disk::Checkpoint(checkpoint(7)));
+    assert_eq!(world.record(2).storage.disk, Disk::Checkpoint(checkpoint(7)));
     world.refuse(snapshot(1, 9), Archived);
 }
 

@@ -44,7 +44,7 @@ fn a_checkpoint_is_its_owners_and_only_a_newer_one_counts() {
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
     world.accept(report_checkpoint(1, (1, 1), Checkpoint { taken_at_ms: NOW_MS - 1, ..checkpoint(2) }));
 
-    assert_eq!(world.record(1).checkpoint, Some(held_by(&[1, 2])));
+    assert_eq!(world.record(1).storage.checkpoint, Some(held_by(&[1, 2])));
     assert_eq!(world.record(1).updated_at_ms, updated_at_ms, "nobody has changed the sandbox");
     let stale = RegionRejection::StaleGeneration { current: at(1, 1).generation };
     world.refuse(report_checkpoint(1, (2, 2), checkpoint(3)), stale);
@@ -58,14 +58,14 @@ fn a_sandbox_that_is_placed_again_is_made_from_its_checkpoint() {
     world.accept(place(1, at(2, 2)));
 
     let taken = Checkpoint { mark: 0, ..held_by(&[1, 2]) };
-    assert_eq!(world.record(1).disk, Disk::Checkpoint(taken.clone()));
-    assert_eq!(world.record(1).checkpoint, Some(taken), "the new owner does not know the mark");
+    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(taken.clone()));
+    assert_eq!(world.record(1).storage.checkpoint, Some(taken), "the new owner does not know the mark");
 
     // It dies before it has started anything.
     world.accept(judge(1, NodeHealth::Ready));
     world.accept(judge(2, NodeHealth::Down));
     world.accept(place(1, at(1, 3)));
-    assert!(matches!(world.record(1).disk, Disk::Checkpoint(_)));
+    assert!(matches!(world.record(1).storage.disk, Disk::Checkpoint(_)));
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn an_archive_takes_the_place_of_the_checkpoint() {
     });
 
     assert_eq!(
-        (&world.record(1).disk, &world.record(1).checkpoint),
+        (&world.record(1).storage.disk, &world.record(1).storage.checkpoint),
         (&Disk::Checkpoint(checkpoint(9)), &None)
     );
 }
@@ -161,7 +161,7 @@ fn a_region_that_is_begun_anew_has_a_volume_for_whoever_mounts_it() {
     let image = checkpoint(1).image;
     let empty_volume = begun(&[&image]);
     assert_eq!([1, 2].map(|n| empty_volume.record(n).desired), [Desired::Running; 2]);
-    assert_eq!(empty_volume.record(1).checkpoint, None);
+    assert_eq!(empty_volume.record(1).storage.checkpoint, None);
 }
 
 #[test]
@@ -233,13 +233,13 @@ fn an_owner_hands_over_only_what_runs_alone_and_is_still_its_own() {
 
     let taken = Checkpoint { mark: 0, ..held_by(&[1, 2]) };
     assert_eq!((world.record(1).placement, world.phase(1)), (at(2, 2), &Phase::Pending));
-    assert_eq!(world.record(1).disk, Disk::Checkpoint(taken));
+    assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(taken));
 
     // It is of no use once programs have gone on from it.
     world.accept(world.report(1, Phase::Resuming));
-    assert_eq!(world.record(1).memory.as_deref(), Some("memory"));
+    assert_eq!(world.record(1).storage.memory.as_deref(), Some("memory"));
     world.accept(world.report(1, Phase::Running));
-    assert_eq!(world.record(1).memory, None);
+    assert_eq!(world.record(1).storage.memory, None);
 }
 
 #[test]
@@ -257,7 +257,7 @@ fn a_checkpoint_gets_another_copy_when_its_holder_is_lost() {
 
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 3])));
 
-    assert_eq!((lone(&world), &world.record(1).checkpoint), (vec![], &Some(held_by(&[1, 3]))));
+    assert_eq!((lone(&world), &world.record(1).storage.checkpoint), (vec![], &Some(held_by(&[1, 3]))));
 }
 
 #[test]
@@ -331,5 +331,7 @@ fn a_stopped_sandbox_of_a_lost_node_is_archived_from_its_copy() {
         placement: at(3, 2),
         now_ms: NOW_MS,
     });
-    assert!(matches!(&world.record(1).disk, Disk::Checkpoint(last) if last.image == checkpoint(1).image));
+    assert!(
+        matches!(&world.record(1).storage.disk, Disk::Checkpoint(last) if last.image == checkpoint(1).image)
+    );
 }

@@ -478,7 +478,11 @@ fn settings_replace_each_other_wholly() {
     let record = world.record(1);
     assert_eq!(record.labels.keys().collect::<Vec<_>>(), ["b"]);
     assert_eq!(
-        (record.auto_stop_minutes, record.auto_archive_minutes, record.auto_delete_minutes),
+        (
+            record.intervals.auto_stop_minutes,
+            record.intervals.auto_archive_minutes,
+            record.intervals.auto_delete_minutes
+        ),
         (1, 2, 3)
     );
     assert_eq!(record.updated_at_ms, NOW_MS + 9, "an earlier clock does not turn time back");

@@ -158,6 +158,9 @@ fn facts_are_those_of_the_record() {
     let record = world.record(1);
     assert_eq!((facts.sandbox_id, facts.organization_id), (sandbox_id(1), record.organization_id));
     assert_eq!((facts.placement, &facts.phase), (record.placement, &record.phase));
-    assert_eq!((facts.public, facts.preview_token_hash), (record.public, record.preview_token_hash));
+    assert_eq!(
+        (facts.public, facts.preview_token_hash),
+        (record.access.public, record.access.preview_token_hash)
+    );
     assert_eq!(world.state.facts(sandbox_id(2)), None);
 }

@@ -330,7 +330,7 @@ impl Step {
                 }
             }
             RegionCommand::ReportBuild { sandbox_id, snapshot_id, .. } => {
-                if let Some(build) = state.sandboxes.get(sandbox_id).and_then(|record| record.build) {
+                if let Some(build) = state.sandboxes.get(sandbox_id).and_then(|record| record.origin.build) {
                     *snapshot_id = build;
                 }
             }
@@ -338,7 +338,7 @@ impl Step {
                 if let Some(record) = state.sandboxes.get(sandbox_id) {
                     sandbox.organization_id = record.organization_id;
                     sandbox.spec = record.spec.clone();
-                    sandbox.preview_token_hash = record.preview_token_hash;
+                    sandbox.preview_token_hash = record.access.preview_token_hash;
                     sandbox.node_id = record.placement.node_id;
                 }
             }
@@ -364,7 +364,7 @@ fn had_no_node(state: &RegionState, sandbox_id: &SandboxId) -> bool {
 }
 
 fn image(record: &SandboxRecord) -> Option<&str> {
-    match &record.disk {
+    match &record.storage.disk {
         Disk::Checkpoint(checkpoint) => Some(&checkpoint.image),
         _ => None,
     }
@@ -522,9 +522,9 @@ proptest! {
         play(&steps, |before, command, _, after| {
             for (sandbox_id, record) in &before.sandboxes {
                 let Some(later) = after.sandboxes.get(sandbox_id) else { continue };
-                for (number, purpose) in record.captures.iter().filter(|(n, _)| !later.captures.contains_key(n)) {
+                for (number, purpose) in record.storage.captures.iter().filter(|(n, _)| !later.storage.captures.contains_key(n)) {
                     match purpose {
-                        CapturePurpose::Snapshot { .. } => assert!(later.snapshot_taken.is_some()),
+                        CapturePurpose::Snapshot { .. } => assert!(later.storage.snapshot_taken.is_some()),
                         CapturePurpose::Fork { child, .. } => {
                             let child = after.sandboxes.get(child);
                             let waits = child.is_some_and(|child| {
@@ -533,7 +533,7 @@ proptest! {
                             assert!(!waits, "capture {number}, {command:?}");
                         }
                         CapturePurpose::Archive => {
-                            let settled = later.desired != Desired::Archived || later.disk != Disk::Image;
+                            let settled = later.desired != Desired::Archived || later.storage.disk != Disk::Image;
                             assert!(settled, "capture {number}, {command:?}");
                         }
                     }
@@ -572,8 +572,8 @@ proptest! {
     fn a_claim_is_for_one_create_and_nothing_takes_it_back(steps in steps()) {
         play(&steps, |before, command, outcome, after| {
             for (sandbox_id, earlier) in &before.sandboxes {
-                let (Some(earlier), Some(later)) = (earlier.warm, after.sandboxes.get(sandbox_id)) else { continue };
-                let later = later.warm.expect("it stays a pool's sandbox");
+                let (Some(earlier), Some(later)) = (earlier.origin.warm, after.sandboxes.get(sandbox_id)) else { continue };
+                let later = later.origin.warm.expect("it stays a pool's sandbox");
                 assert_eq!(later.pool_id, earlier.pool_id);
                 let claimed_now = later.claim_id != earlier.claim_id;
                 let by_this = matches!(command, RegionCommand::ClaimWarm { sandbox_id: claimed, claim_id, .. }

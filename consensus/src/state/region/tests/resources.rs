@@ -34,11 +34,11 @@ fn a_running_sandbox_takes_its_new_room_at_once_and_runs_on() {
     world.accept(resize(1, MORE));
     world.accept(resize(1, MORE));
 
-    assert_eq!((world.phase(1), world.record(1).resized_from), (&Phase::Running, Some(SMALL)));
+    assert_eq!((world.phase(1), world.record(1).resize.previous), (&Phase::Running, Some(SMALL)));
     let usage = world.state.usage(NodeId(1));
     assert_eq!((usage.cpu, usage.memory_gib), (2, 4));
     world.accept(resized(&world, 1, None));
-    assert_eq!((world.record(1).resized_from, world.record(1).spec.resources), (None, MORE));
+    assert_eq!((world.record(1).resize.previous, world.record(1).spec.resources), (None, MORE));
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn what_could_not_be_resized_has_its_room_of_before() {
     world.accept(report);
 
     let record = world.record(1);
-    assert_eq!((record.spec.resources, record.resize_failure.as_deref()), (SMALL, Some("no")));
+    assert_eq!((record.spec.resources, record.resize.failure.as_deref()), (SMALL, Some("no")));
     assert_eq!(world.state.usage(NodeId(1)).memory_gib, 1);
 }
 

@@ -136,7 +136,7 @@ fn what_somebody_has_made_ends_when_they_leave_and_nothing_of_others() {
     let opens = |n| world.state.preview_grant(token(n), NOW_MS).is_some();
     assert_eq!([3, 4, 5].map(opens), [false, true, true]);
     // A browser that has opened one shows its link again.
-    assert_eq!([1, 2].map(|n| world.record(n).previews_revoked_at_ms), [NOW_MS + 5, 0]);
+    assert_eq!([1, 2].map(|n| world.record(n).access.previews_revoked_at_ms), [NOW_MS + 5, 0]);
     assert_eq!(world.state.issuers().collect::<Vec<_>>(), [issuer(2)]);
 }
 

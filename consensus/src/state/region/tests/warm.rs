@@ -1,7 +1,7 @@
 //! Sandboxes that run before anybody has asked for them.
 
 use atoll_api::ids::{ClaimId, NodeId, WarmPoolId};
-use atoll_api::sandbox::{Desired, Egress, Phase};
+use atoll_api::sandbox::{Desired, Egress, Phase, SandboxSpec};
 use atoll_api::tokens::TokenHash;
 
 use super::world::*;
@@ -87,7 +87,7 @@ fn a_claimed_member_is_the_callers_as_if_made_now() {
     let record = world.record(1);
     let asked = asked(1, "mine");
     assert_eq!((&record.name, &record.spec, &record.labels), (&asked.name, &asked.spec, &asked.labels));
-    assert_eq!((record.public, record.auto_stop_minutes), (true, 3));
+    assert_eq!((record.access.public, record.intervals.auto_stop_minutes), (true, 3));
     assert_eq!((record.created_at_ms, record.desired_version), (NOW_MS + 10, 2));
     assert_eq!(record.phase, Phase::Running);
     assert_eq!(record.member_of(), None);

@@ -1,0 +1,136 @@
+//! The replicated record of one sandbox or volume.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec, Volumes};
+use atoll_api::tokens::TokenHash;
+use serde::{Deserialize, Serialize};
+
+use super::{CapturePurpose, Checkpoint, CreateRequest, Disk, Intervals, SnapshotTaken, Waiting, Warm};
+
+mod stored;
+
+/// Everything that a region knows about a sandbox or a volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "stored::StoredRecord", into = "stored::StoredRecord")]
+pub struct SandboxRecord {
+    pub organization_id: OrganizationId,
+    pub name: String,
+    pub spec: SandboxSpec,
+    pub labels: BTreeMap<String, String>,
+    pub desired: Desired,
+    /// Incremented by every new request for a desired state, so that reports about an earlier one are recognized as
+    /// stale.
+    pub desired_version: u64,
+    pub phase: Phase,
+    /// Why the sandbox stopped or restarted its processes, if no user requested that. The next desired state clears it.
+    pub stop_reason: Option<String>,
+    pub placement: Placement,
+    /// Set while no node has capacity for the sandbox. `placement` then has generation 0 and no meaning.
+    pub waiting: Option<Waiting>,
+    pub created_at_ms: u64,
+    pub updated_at_ms: u64,
+    /// The value of `updated_at_ms` before the sandbox was lost or moved, until something else changes the record.
+    /// The state machine never reads it, so replicas of releases without this field make the same decisions.
+    pub untouched_since_ms: Option<u64>,
+    /// When the sandbox is deleted regardless of its state, in Unix milliseconds.
+    pub destroy_at_ms: Option<u64>,
+    /// An `auto_pause_minutes` of 0 means never. An `auto_delete_minutes` of −1 means never, and 0 means on stop.
+    pub intervals: Intervals,
+    pub access: Access,
+    pub storage: Storage,
+    pub origin: Origin,
+    pub resize: Resize,
+}
+
+/// What a [`SandboxRecord`] describes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecordKind {
+    Sandbox,
+    /// A disk that sandboxes mount. Clients cannot connect to it.
+    Volume,
+}
+
+/// The settings and keys that control access to a sandbox's previews and file links.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Access {
+    /// Whether all previews are open without a credential.
+    pub public: bool,
+    /// The ports whose previews are open without a credential even if `public` is false.
+    pub public_ports: BTreeSet<u16>,
+    pub preview_token_hash: TokenHash,
+    /// The version of the key that signs file links; see [`atoll_api::file_link`].
+    pub signing_key_version: u32,
+    /// Signed preview URLs issued up to this time are revoked.
+    pub previews_revoked_at_ms: u64,
+}
+
+/// The source of a sandbox's disk, and the copies that are made of it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Storage {
+    pub disk: Disk,
+    /// The latest checkpoint while the sandbox has an owner. The sandbox restarts from it if the owner is lost.
+    pub checkpoint: Option<Checkpoint>,
+    /// The memory image to resume from after a move, a fork or a create from a snapshot. Cleared once the sandbox runs.
+    pub memory: Option<String>,
+    /// Pending captures of the disk, by number.
+    pub captures: BTreeMap<u64, CapturePurpose>,
+    /// The number of captures requested so far.
+    pub captures_asked: u64,
+    /// The result of the last snapshot that has finished.
+    pub snapshot_taken: Option<SnapshotTaken>,
+    /// Why the last attempt to archive the sandbox failed.
+    pub archive_failure: Option<String>,
+    /// The `desired_version` of the last restore from a checkpoint, or 0 if there was none.
+    pub restored_version: u64,
+}
+
+/// How a sandbox was created.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Origin {
+    /// The sandbox that this one was forked from, which may no longer exist.
+    pub parent: Option<SandboxId>,
+    /// The snapshot that is built as this sandbox's image, which may no longer exist.
+    pub build: Option<uuid::Uuid>,
+    /// Set if the sandbox was created for a warm pool.
+    pub warm: Option<Warm>,
+    /// Set if the create request had an idempotency key.
+    pub request: Option<CreateRequest>,
+}
+
+/// The state of the latest resize.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Resize {
+    /// The resources before a resize to `spec.resources`, until the owner reports the result.
+    pub previous: Option<Resources>,
+    /// Why the last resize failed.
+    pub failure: Option<String>,
+}
+
+impl Access {
+    /// Returns the access settings of a new sandbox.
+    pub fn new(public: bool, preview_token_hash: TokenHash) -> Access {
+        Access {
+            public,
+            public_ports: BTreeSet::new(),
+            preview_token_hash,
+            signing_key_version: 0,
+            previews_revoked_at_ms: 0,
+        }
+    }
+}
+
+impl SandboxRecord {
+    /// The stored format keeps the kind in `spec.volumes`, from where it also reaches the runner.
+    pub fn kind(&self) -> RecordKind {
+        match self.spec.volumes {
+            Volumes::Itself => RecordKind::Volume,
+            Volumes::None | Volumes::Mounted(_) => RecordKind::Sandbox,
+        }
+    }
+
+    pub fn is_volume(&self) -> bool {
+        self.kind() == RecordKind::Volume
+    }
+}

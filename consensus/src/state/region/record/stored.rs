@@ -1,0 +1,179 @@
+//! The flat form in which a [`SandboxRecord`] is stored in snapshots and sent to other nodes.
+//!
+//! Every release must be able to read it: never rename or remove a field, and give each new field a default.
+//! `#[serde(flatten)]` cannot replace this struct, because it decodes ids as if MessagePack were a text format.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use atoll_api::ids::{OrganizationId, SandboxId};
+use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
+use atoll_api::tokens::TokenHash;
+use serde::{Deserialize, Serialize};
+
+use crate::state::region::{
+    Access, CapturePurpose, Checkpoint, CreateRequest, Disk, Intervals, Origin, Resize, SandboxRecord,
+    SnapshotTaken, Storage, Waiting, Warm,
+};
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredRecord {
+    organization_id: OrganizationId,
+    name: String,
+    spec: SandboxSpec,
+    labels: BTreeMap<String, String>,
+    public: bool,
+    auto_stop_minutes: u32,
+    #[serde(default)]
+    auto_pause_minutes: u32,
+    auto_archive_minutes: u32,
+    auto_delete_minutes: i32,
+    preview_token_hash: TokenHash,
+    desired: Desired,
+    phase: Phase,
+    placement: Placement,
+    created_at_ms: u64,
+    updated_at_ms: u64,
+    #[serde(default)]
+    desired_version: u64,
+    #[serde(default)]
+    disk: Disk,
+    #[serde(default)]
+    checkpoint: Option<Checkpoint>,
+    #[serde(default)]
+    parent: Option<SandboxId>,
+    #[serde(default)]
+    build: Option<uuid::Uuid>,
+    #[serde(default)]
+    captures: BTreeMap<u64, CapturePurpose>,
+    #[serde(default)]
+    captures_asked: u64,
+    #[serde(default)]
+    snapshot_taken: Option<SnapshotTaken>,
+    #[serde(default)]
+    archive_failure: Option<String>,
+    #[serde(default)]
+    stop_reason: Option<String>,
+    #[serde(default)]
+    restored_version: u64,
+    #[serde(default)]
+    warm: Option<Warm>,
+    #[serde(default)]
+    signing_key_version: u32,
+    #[serde(default)]
+    resized_from: Option<Resources>,
+    #[serde(default)]
+    resize_failure: Option<String>,
+    #[serde(default)]
+    destroy_at_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    request: Option<CreateRequest>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    public_ports: BTreeSet<u16>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    memory: Option<String>,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    previews_revoked_at_ms: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    untouched_since_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    waiting: Option<Waiting>,
+}
+
+fn is_zero(time_ms: &u64) -> bool {
+    *time_ms == 0
+}
+
+impl From<SandboxRecord> for StoredRecord {
+    fn from(record: SandboxRecord) -> StoredRecord {
+        StoredRecord {
+            organization_id: record.organization_id,
+            name: record.name,
+            spec: record.spec,
+            labels: record.labels,
+            public: record.access.public,
+            auto_stop_minutes: record.intervals.auto_stop_minutes,
+            auto_pause_minutes: record.intervals.auto_pause_minutes,
+            auto_archive_minutes: record.intervals.auto_archive_minutes,
+            auto_delete_minutes: record.intervals.auto_delete_minutes,
+            preview_token_hash: record.access.preview_token_hash,
+            desired: record.desired,
+            phase: record.phase,
+            placement: record.placement,
+            created_at_ms: record.created_at_ms,
+            updated_at_ms: record.updated_at_ms,
+            desired_version: record.desired_version,
+            disk: record.storage.disk,
+            checkpoint: record.storage.checkpoint,
+            parent: record.origin.parent,
+            build: record.origin.build,
+            captures: record.storage.captures,
+            captures_asked: record.storage.captures_asked,
+            snapshot_taken: record.storage.snapshot_taken,
+            archive_failure: record.storage.archive_failure,
+            stop_reason: record.stop_reason,
+            restored_version: record.storage.restored_version,
+            warm: record.origin.warm,
+            signing_key_version: record.access.signing_key_version,
+            resized_from: record.resize.previous,
+            resize_failure: record.resize.failure,
+            destroy_at_ms: record.destroy_at_ms,
+            request: record.origin.request,
+            public_ports: record.access.public_ports,
+            memory: record.storage.memory,
+            previews_revoked_at_ms: record.access.previews_revoked_at_ms,
+            untouched_since_ms: record.untouched_since_ms,
+            waiting: record.waiting,
+        }
+    }
+}
+
+impl From<StoredRecord> for SandboxRecord {
+    fn from(stored: StoredRecord) -> SandboxRecord {
+        SandboxRecord {
+            organization_id: stored.organization_id,
+            name: stored.name,
+            spec: stored.spec,
+            labels: stored.labels,
+            desired: stored.desired,
+            phase: stored.phase,
+            placement: stored.placement,
+            created_at_ms: stored.created_at_ms,
+            updated_at_ms: stored.updated_at_ms,
+            desired_version: stored.desired_version,
+            stop_reason: stored.stop_reason,
+            destroy_at_ms: stored.destroy_at_ms,
+            untouched_since_ms: stored.untouched_since_ms,
+            waiting: stored.waiting,
+            intervals: Intervals {
+                auto_stop_minutes: stored.auto_stop_minutes,
+                auto_pause_minutes: stored.auto_pause_minutes,
+                auto_archive_minutes: stored.auto_archive_minutes,
+                auto_delete_minutes: stored.auto_delete_minutes,
+            },
+            access: Access {
+                public: stored.public,
+                public_ports: stored.public_ports,
+                preview_token_hash: stored.preview_token_hash,
+                signing_key_version: stored.signing_key_version,
+                previews_revoked_at_ms: stored.previews_revoked_at_ms,
+            },
+            storage: Storage {
+                disk: stored.disk,
+                checkpoint: stored.checkpoint,
+                memory: stored.memory,
+                captures: stored.captures,
+                captures_asked: stored.captures_asked,
+                snapshot_taken: stored.snapshot_taken,
+                archive_failure: stored.archive_failure,
+                restored_version: stored.restored_version,
+            },
+            origin: Origin {
+                parent: stored.parent,
+                build: stored.build,
+                warm: stored.warm,
+                request: stored.request,
+            },
+            resize: Resize { previous: stored.resized_from, failure: stored.resize_failure },
+        }
+    }
+}
