@@ -180,6 +180,10 @@ async fn a_wiped_node_catches_up_by_snapshot_when_the_log_is_purged() {
 
     until_all_have(&simulation, 0..200).await;
     assert!(simulation.disk(follower).snapshot("cluster").unwrap().is_some());
+    assert!(
+        simulation.node(leader).cluster().is_leader(),
+        "the follower caught up only under another leader"
+    );
 }
 
 #[tokio::test(start_paused = true)]
