@@ -50,8 +50,9 @@ fn tests_of(source: &str) -> BTreeSet<String> {
             tests.insert(name.to_owned());
         }
         marked = line.starts_with("#[test]")
+            || line.starts_with("on_both_paths!")
             || line.starts_with("#[tokio::test")
-            || marked && line.starts_with("#[");
+            || marked && (line.starts_with("#[") || line.starts_with("///"));
     }
     tests
 }
