@@ -1,5 +1,6 @@
 //! Starts, suspends, restores and stops one run of a sandbox.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -97,7 +98,11 @@ pub(super) async fn end(sandbox: &Sandbox, grace: Duration) -> Result<(), Runtim
         live.cgroup.kill().map_err(host("kill a sandbox"))?;
     }
     // Frozen processes do not handle SIGTERM, and in cgroup v1 not even SIGKILL.
-    live.cgroup.thaw().map_err(host("thaw a sandbox"))?;
+    match live.cgroup.thaw() {
+        // The sandbox has already ended, and `watch` has removed its cgroup.
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        thawed => thawed.map_err(host("thaw a sandbox"))?,
+    }
     if !grace.is_zero() {
         let asked = live.clone();
         blocking(move || {
