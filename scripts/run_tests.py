@@ -31,7 +31,11 @@ LOG_LINES_SHOWN = 400
 SPLIT: dict[str, Callable[[str], str]] = {
     "atoll-node/e2e": lambda test: test.rpartition("::")[0],
     "atoll-chaos-tests/real": lambda test: test,
+    "atoll-runner-tests/embedded": lambda test: "bombs" if "bombs_of_" in test else "",
 }
+# These jobs exhaust the host's memory and disk on purpose, which can cost another job's cluster its Raft leader.
+# They run last and alone.
+EXCLUSIVE = ["atoll-runner-tests/embedded bombs"]
 # The longest jobs start first, so that none of them runs alone at the end.
 LONGEST = ["atoll-node/e2e embedded", "atoll-runner-tests/embedded", "atoll-daemon/toolbox", "atoll-node/e2e"]
 
@@ -207,11 +211,12 @@ def main() -> int:
         signal.signal(number, lambda *_: runner.interrupted.set())
     slots = 1 if arguments.host_network else int(os.environ.get("ATOLL_TEST_JOBS", 2))
     with ThreadPoolExecutor(slots) as tests, ThreadPoolExecutor(1) as background:
-        futures = [tests.submit(runner.run, job) for job in sorted(jobs, key=start_order)]
+        futures = [tests.submit(runner.run, job) for job in sorted(jobs, key=start_order) if job.name not in EXCLUSIVE]
         if arguments.when_idle:
             check = Job(arguments.when_idle, ["chrt", "--idle", "0", arguments.when_idle], Path.cwd(), None)
             futures.append(background.submit(runner.run, check))
     results = [future.result() for future in futures]
+    results += [runner.run(job) for job in jobs if job.name in EXCLUSIVE]
 
     passed = sum(result.passed for result in results)
     failed = sum(result.failed for result in results)
