@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use atoll_api::access::{AuthorizedSandbox, DAEMON_PORT, Target};
-use atoll_api::ids::RequestId;
+use atoll_api::ids::{NodeId, RequestId};
 use atoll_api::sandbox::Placement;
 use atoll_api::trace::SPANS;
 use atoll_common::traces;
@@ -15,7 +15,7 @@ use atoll_mesh::stream::{StreamHeader, read_message};
 use atoll_mesh::tunnel::{TUNNEL_ANSWER_BYTES_MAX, TunnelAnswer};
 use atoll_reconciler::RunnerDialError;
 use tokio::time::Instant;
-use tracing::{Instrument, debug, info_span};
+use tracing::{Instrument, debug, info, info_span};
 
 use crate::routing::directory::{Freshness, MeshDirectory};
 use crate::routing::local::LocalSandboxes;
@@ -156,16 +156,26 @@ impl Dialer {
             idle_timer,
             trace: traces::current(),
         };
-        let mut tunnel =
-            self.link.open(placement.node_id, header, ATTEMPT_DEADLINE).await.map_err(unreachable)?;
+        open_tunnel(self.link.as_ref(), placement.node_id, header).await
+    }
+}
+
+/// Opens a tunnel, and retries once if the stream breaks during the handshake.
+///
+/// A connection to a node that has restarted appears healthy until its next packet is reset. The retry uses a new
+/// connection. It is safe because none of the client's bytes have been sent yet.
+async fn open_tunnel(link: &dyn Link, owner: NodeId, header: StreamHeader) -> Result<Attempt, DialError> {
+    let mut may_retry = true;
+    loop {
+        let mut tunnel = link.open(owner, header.clone(), ATTEMPT_DEADLINE).await.map_err(unreachable)?;
         match read_message(&mut tunnel, TUNNEL_ANSWER_BYTES_MAX).await {
-            Ok(TunnelAnswer::Connected) => Ok(Attempt::Connected(tunnel)),
-            Ok(TunnelAnswer::Moved { .. }) => Ok(Attempt::Moved),
-            Ok(TunnelAnswer::Refused(fault)) => Err(fault.into()),
-            Err(error) => {
-                Err(DialError::Unreachable(format!("tunnel to node {}: {error}", placement.node_id)))
-            }
+            Ok(TunnelAnswer::Connected) => return Ok(Attempt::Connected(tunnel)),
+            Ok(TunnelAnswer::Moved { .. }) => return Ok(Attempt::Moved),
+            Ok(TunnelAnswer::Refused(fault)) => return Err(fault.into()),
+            Err(error) if may_retry => info!(%owner, %error, "tunnel handshake failed; retrying"),
+            Err(error) => return Err(DialError::Unreachable(format!("tunnel to node {owner}: {error}"))),
         }
+        may_retry = false;
     }
 }
 
@@ -195,6 +205,48 @@ pub fn dial_error(error: RunnerDialError, target: Target) -> DialError {
         RunnerDialError::Host(cause) => {
             tracing::warn!(cause, "cannot dial into a sandbox of this node");
             DialError::Unreachable("what runs its sandboxes does not answer now".to_owned())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use atoll_mesh::stream::write_message;
+
+    use super::*;
+
+    /// A link whose first `broken` streams close without a response.
+    struct StaleLink {
+        broken: usize,
+        opened: AtomicUsize,
+    }
+
+    #[async_trait]
+    impl Link for StaleLink {
+        fn local_node(&self) -> NodeId {
+            NodeId(1)
+        }
+
+        async fn open(&self, _: NodeId, _: StreamHeader, _: Duration) -> Result<ByteStream, LinkError> {
+            let (local, mut remote) = tokio::io::duplex(1024);
+            if self.opened.fetch_add(1, Ordering::Relaxed) >= self.broken {
+                write_message(&mut remote, &TunnelAnswer::Connected).await.unwrap();
+            }
+            Ok(Box::new(local))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_broken_handshake_is_retried_once() {
+        for (broken, connects, opened) in [(0, true, 1), (1, true, 2), (2, false, 2)] {
+            let link = StaleLink { broken, opened: AtomicUsize::new(0) };
+
+            let attempt = open_tunnel(&link, NodeId(2), StreamHeader::Status).await;
+
+            assert_eq!(matches!(attempt, Ok(Attempt::Connected(_))), connects);
+            assert_eq!(link.opened.into_inner(), opened);
         }
     }
 }
