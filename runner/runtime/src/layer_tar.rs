@@ -8,7 +8,7 @@ mod reader;
 mod writer;
 
 pub use blob_reader::BlobReader;
-pub use entry_path::{EntryPath, Meaning, OPAQUE_NAME, WHITEOUT_PREFIX};
+pub use entry_path::{EntryPath, Meaning, OPAQUE_NAME, PATH_BYTES_MAX, WHITEOUT_PREFIX, escape_path};
 pub use error::LayerError;
 pub use extended::SparseMap;
 pub use reader::{Entry, Kind, TarReader};

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
 
-use atoll_runtime::layer_tar::{Head, TarWriter, Type};
+use atoll_runtime::layer_tar::{Head, OPAQUE_NAME, TarWriter, Type, escape_path};
 
 use super::BuildError;
 use super::accounts::{Owner, owner_of};
@@ -241,8 +241,9 @@ impl<'a> Copying<'a> {
         Ok(())
     }
 
-    pub(super) fn place_mark(&mut self, path: &[u8]) {
-        self.planned.insert(path.to_vec(), Planned { node: Node::mark(), tree: None });
+    /// Hides the image's entries below `dir`.
+    pub(super) fn make_opaque(&mut self, dir: &[u8]) {
+        self.planned.insert(join(dir, OPAQUE_NAME), Planned { node: Node::mark(), tree: None });
     }
 
     /// Copies the content of folder `source` into `dest`, which is created if it does not exist.
@@ -342,7 +343,12 @@ impl<'a> Copying<'a> {
         let failed = |error: std::io::Error| BuildError::Host(format!("write a layer: {error}"));
         let mut tar = TarWriter::new(&mut *out);
         for (path, Planned { node, tree }) in &self.planned {
-            let mut head = head(path, node);
+            let stored_path = match (path.strip_suffix(OPAQUE_NAME), &node.kind, tree) {
+                // Only the marker from `make_opaque` is a file without a source.
+                (Some(dir), Kind::File(_), None) => [&escape_path(dir)[..], OPAQUE_NAME].concat(),
+                _ => escape_path(path),
+            };
+            let mut head = head(&stored_path, node);
             match (&node.kind, tree) {
                 (Kind::File(content), Some(tree)) => {
                     head.size = content.size;

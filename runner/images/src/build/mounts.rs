@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io::{self, Seek};
 use std::sync::Arc;
 
-use atoll_runtime::layer_tar::{OPAQUE_NAME, TarWriter, Type, WHITEOUT_PREFIX};
+use atoll_runtime::layer_tar::{TarWriter, Type, WHITEOUT_PREFIX};
 
 use super::BuildError;
 use super::copy::{Copying, head};
@@ -84,7 +84,7 @@ pub fn write_mounts(
             (Some(node), tree) if node.is_dir() => {
                 copying.place_dir(&target, node)?;
                 if image.below(&target).next().is_some() {
-                    copying.place_mark(&join(&target, OPAQUE_NAME));
+                    copying.make_opaque(&target);
                 }
                 if let Some(tree) = tree {
                     copying.dir(tree, &shown.source, &target)?;

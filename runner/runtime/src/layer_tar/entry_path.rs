@@ -1,14 +1,21 @@
 //! Validates paths in a layer's tar, and interprets their last names by OCI's rules for deleted files.
+//!
+//! OCI layers cannot represent a file whose name begins with `.wh.`. Atoll stores such a name behind
+//! [`ESCAPE_PREFIX`], which is in the namespace that layers reserve for metadata.
 
 use super::LayerError;
 
-const PATH_BYTES_MAX: usize = 4095;
+pub const PATH_BYTES_MAX: usize = 4095;
 const NAME_BYTES_MAX: usize = 255;
 pub const WHITEOUT_PREFIX: &[u8] = b".wh.";
 pub const OPAQUE_NAME: &[u8] = b".wh..wh..opq";
+const ESCAPE_PREFIX: &[u8] = b".wh..wh.atoll";
 
 /// Relative, without `.`, `..` and empty names.
 pub struct EntryPath<'a> {
+    /// The components as the tar has them.
+    raw: Vec<&'a [u8]>,
+    /// The components without [`ESCAPE_PREFIX`].
     names: Vec<&'a [u8]>,
 }
 
@@ -26,10 +33,10 @@ pub enum Meaning<'a> {
 
 impl<'a> EntryPath<'a> {
     pub fn parse(written: &'a [u8]) -> Result<EntryPath<'a>, LayerError> {
-        let names: Vec<&[u8]> =
+        let raw: Vec<&[u8]> =
             written.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".").collect();
-        let path = EntryPath { names };
-        if written.len() > PATH_BYTES_MAX || path.names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
+        let path = EntryPath { names: raw.iter().copied().map(unescape).collect(), raw };
+        if path.is_too_long() {
             return Err(path.bad("is longer than a path may be"));
         }
         if path.names.iter().any(|name| *name == b".." || name.contains(&0)) {
@@ -38,10 +45,23 @@ impl<'a> EntryPath<'a> {
         Ok(path)
     }
 
+    /// The limits apply to the file that the entry refers to. A whiteout's own name is longer than that file's.
+    fn is_too_long(&self) -> bool {
+        let Some((&last, above)) = self.names.split_last() else { return false };
+        let last = match self.meaning() {
+            Ok(Meaning::Opaque) => None,
+            Ok(Meaning::Whiteout(deleted)) => Some(deleted),
+            _ => Some(last),
+        };
+        let mut lengths = above.iter().copied().chain(last).map(<[u8]>::len);
+        let with_separators: usize = lengths.clone().map(|length| length + 1).sum();
+        with_separators > PATH_BYTES_MAX + 1 || lengths.any(|length| length > NAME_BYTES_MAX)
+    }
+
     pub fn meaning(&self) -> Result<Meaning<'a>, LayerError> {
-        let Some((name, above)) = self.names.split_last() else { return Ok(Meaning::Root) };
-        if above.iter().any(|name| name.starts_with(WHITEOUT_PREFIX)) {
-            return match above.iter().any(|name| name.starts_with(b".wh..wh.")) {
+        let Some((name, above)) = self.raw.split_last() else { return Ok(Meaning::Root) };
+        if above.iter().any(|name| is_marker(name)) {
+            return match above.iter().any(|name| is_marker(name) && name.starts_with(b".wh..wh.")) {
                 true => Ok(Meaning::Ignored),
                 false => Err(self.bad("lies below a deleted folder's mark")),
             };
@@ -49,11 +69,13 @@ impl<'a> EntryPath<'a> {
         if *name == OPAQUE_NAME {
             return Ok(Meaning::Opaque);
         }
-        let Some(deleted) = name.strip_prefix(WHITEOUT_PREFIX) else { return Ok(Meaning::Entry(name)) };
-        match deleted {
+        if !is_marker(name) {
+            return Ok(Meaning::Entry(unescape(name)));
+        }
+        match &name[WHITEOUT_PREFIX.len()..] {
             b"" | b"." | b".." => Err(self.bad("marks something impossible as deleted")),
-            deleted if deleted.starts_with(WHITEOUT_PREFIX) => Ok(Meaning::Ignored),
-            deleted => Ok(Meaning::Whiteout(deleted)),
+            deleted if is_marker(deleted) => Ok(Meaning::Ignored),
+            deleted => Ok(Meaning::Whiteout(unescape(deleted))),
         }
     }
 
@@ -92,6 +114,27 @@ impl<'a> EntryPath<'a> {
         let path = String::from_utf8_lossy(&self.joined()).into_owned();
         LayerError::Bad(format!("/{} {why}", path.chars().take(200).collect::<String>().escape_debug()))
     }
+}
+
+/// Returns the path under which a layer stores the file at `path`.
+pub fn escape_path(path: &[u8]) -> Vec<u8> {
+    let mut escaped = Vec::with_capacity(path.len());
+    for name in path.split_inclusive(|byte| *byte == b'/') {
+        if name.starts_with(WHITEOUT_PREFIX) {
+            escaped.extend_from_slice(ESCAPE_PREFIX);
+        }
+        escaped.extend_from_slice(name);
+    }
+    escaped
+}
+
+fn unescape(name: &[u8]) -> &[u8] {
+    name.strip_prefix(ESCAPE_PREFIX).filter(|rest| rest.starts_with(WHITEOUT_PREFIX)).unwrap_or(name)
+}
+
+/// Whether a name in a tar is a whiteout or other metadata, and not the name of a file.
+fn is_marker(name: &[u8]) -> bool {
+    name.starts_with(WHITEOUT_PREFIX) && unescape(name) == name
 }
 
 fn join(names: &[&[u8]]) -> Vec<u8> {

@@ -3,11 +3,11 @@
 use super::LayerError;
 
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
-const XATTRS_MAX: usize = 128;
+pub(super) const XATTRS_MAX: usize = 128;
 /// The kernel's own limits per name and value.
 const XATTR_NAME_BYTES_MAX: usize = 255;
 const XATTR_BYTES_MAX: usize = 64 * 1024;
-const REGIONS_MAX: usize = 1024 * 1024;
+pub(super) const REGIONS_MAX: usize = 1024 * 1024;
 
 /// Values that replace those of the next header.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use super::extended::{Extended, SparseMap};
 
 pub const BLOCK: usize = 512;
 /// Per PAX header or GNU long name.
-const EXTENSION_BYTES_MAX: u64 = 1024 * 1024;
+pub(super) const EXTENSION_BYTES_MAX: u64 = 1024 * 1024;
 
 /// An entry, including what its extension headers say.
 #[derive(Debug)]

@@ -6,8 +6,8 @@ use std::io::{self, BufWriter, Read, Seek, Write};
 use rustix::fs::Stat;
 use tar::{EntryType, Header};
 
-use super::extended::SparseMap;
-use super::reader::BLOCK;
+use super::extended::{REGIONS_MAX, SparseMap, XATTRS_MAX};
+use super::reader::{BLOCK, EXTENSION_BYTES_MAX};
 
 const NAME_FIELD_BYTES: usize = 100;
 /// Eleven octal digits.
@@ -54,6 +54,11 @@ impl Head {
             size: 0,
             sparse: None,
         }
+    }
+
+    /// The size of the content without its holes.
+    pub fn stored_bytes(&self) -> u64 {
+        self.sparse.as_ref().map_or(self.size, |map| map.0.iter().map(|(_, length)| length).sum())
     }
 
     pub fn mark(path: &[u8]) -> Head {
@@ -108,10 +113,7 @@ impl<W: Write> TarWriter<W> {
     /// Like [`TarWriter::append`], but `content` is as a tar stores it: for a sparse file, only its regions.
     pub fn append_stored(&mut self, head: &Head, content: impl Read) -> io::Result<()> {
         let stored = self.begin(head)?;
-        let length = match &head.sparse {
-            Some(sparse) => sparse.0.iter().map(|(_, length)| length).sum(),
-            None => head.size,
-        };
+        let length = head.stored_bytes();
         if io::copy(&mut content.take(length), &mut self.out)? < length {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -121,18 +123,14 @@ impl<W: Write> TarWriter<W> {
     /// Writes the headers and the map of a sparse file. Returns the length of the stored content, map included.
     fn begin(&mut self, head: &Head) -> io::Result<u64> {
         let map = head.sparse.as_ref().map(map_bytes);
-        let stored = match (&head.sparse, &map) {
-            (Some(sparse), Some(map)) => {
-                map.len() as u64 + sparse.0.iter().map(|(_, length)| length).sum::<u64>()
-            }
-            _ => head.size,
-        };
+        let stored = map.as_ref().map_or(0, |map| map.len() as u64) + head.stored_bytes();
         let path = match head.kind {
             Type::Dir if head.path.is_empty() => b"./".to_vec(),
             Type::Dir => [&head.path, b"/".as_slice()].concat(),
             _ => head.path.clone(),
         };
         let records = records(head, &path, stored);
+        check_readable(head, &records)?;
         if !records.is_empty() {
             let mut extended = header(EntryType::XHeader, b"PaxHeaders/entry", records.len() as u64);
             extended.set_cksum();
@@ -177,6 +175,22 @@ impl<W: Write> TarWriter<W> {
         let rest = (written.next_multiple_of(BLOCK as u64) - written) as usize;
         self.out.write_all(&[0; BLOCK][..rest])
     }
+}
+
+/// Rejects an entry that [`super::TarReader`] would reject or misread.
+fn check_readable(head: &Head, records: &[u8]) -> io::Result<()> {
+    let problem = if head.xattrs.len() > XATTRS_MAX || records.len() as u64 > EXTENSION_BYTES_MAX {
+        format!(
+            "has more than {XATTRS_MAX} extended attributes, or more than {EXTENSION_BYTES_MAX} bytes of them"
+        )
+    } else if head.xattrs.iter().any(|(name, _)| name.contains(&b'=')) {
+        "has an extended attribute with '=' in its name".to_owned()
+    } else if head.sparse.as_ref().is_some_and(|map| map.0.len() > REGIONS_MAX) {
+        format!("has more than {REGIONS_MAX} holes")
+    } else {
+        return Ok(());
+    };
+    Err(io::Error::other(format!("/{} cannot be stored because it {problem}", head.path.escape_ascii())))
 }
 
 fn entry_type(kind: Type) -> EntryType {

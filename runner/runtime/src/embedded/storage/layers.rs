@@ -31,6 +31,7 @@ use crate::image::{Digest, Image, Layer};
 use crate::layer_tar::{BlobReader, LayerError, TarReader};
 use unlisted::Unlisted;
 
+mod budget;
 mod index;
 mod lookup;
 mod sudo;

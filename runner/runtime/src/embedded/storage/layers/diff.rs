@@ -2,8 +2,8 @@
 //! is deterministic.
 //!
 //! Sparse files use PAX sparse format 1.0, which GNU tar, Go's tar and Atoll's reader support, so holes take
-//! no space. Timestamps have nanosecond precision. The layer omits sockets, devices, names that begin with
-//! `.wh.` (which a layer cannot represent), and files created by the runtime and the daemon.
+//! no space. Timestamps have nanosecond precision. The layer omits sockets, devices, and files created by the
+//! runtime and the daemon. Writing fails if the layer would exceed a limit of the unpacker.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -17,15 +17,17 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
+use super::budget::Budget;
 use super::index::{Folder, Index, Look};
-use super::unpack::{ID_MAX, OPAQUE_XATTR, path_of};
-use crate::layer_tar::{Head, OPAQUE_NAME, SparseMap, TarWriter, Type, WHITEOUT_PREFIX};
+use super::unpack::{ID_MAX, Limits, OPAQUE_XATTR, path_of};
+use crate::layer_tar::{
+    Head, OPAQUE_NAME, PATH_BYTES_MAX, SparseMap, TarWriter, Type, WHITEOUT_PREFIX, escape_path,
+};
 
 /// Of a layer without an entry, as [`write_changes`] writes it when nothing has changed since the last checkpoint. It is not to be used:
 /// its root would have the time of its unpacking.
 pub const EMPTY_LAYER_BYTES: u64 = 1024;
 
-const PATH_BYTES_MAX: usize = 4095;
 const XATTR_BYTES_MAX: usize = 64 * 1024;
 /// Mount points, which nobody inside can change, and the daemon's own folder.
 const OURS: [&[u8]; 5] = [b".atoll", b"etc/hostname", b"etc/hosts", b"etc/resolv.conf", b"run/atoll-daemon"];
@@ -66,7 +68,16 @@ pub fn write_changes(
     let look = Look::new(before, unsure_from_ns);
     let tar = if reading == Reading::Moving { TarWriter::filling(out) } else { TarWriter::new(out) };
     let (links, listed) = (HashMap::new(), HashSet::new());
-    let mut walk = Walk { root: dir.as_fd(), tar, reading, links, look, from, listed };
+    let mut walk = Walk {
+        root: dir.as_fd(),
+        tar,
+        reading,
+        links,
+        look,
+        from,
+        listed,
+        budget: Budget::new(Limits::default()),
+    };
     let root = walk.look.see(before.root.as_ref(), &fstat(&dir)?, false);
     walk.look.now.root = Some(root);
     if root.changed > from {
@@ -87,6 +98,7 @@ pub fn write_changes(
 struct Walk<'a, W: Write> {
     root: BorrowedFd<'a>,
     tar: TarWriter<W>,
+    budget: Budget,
     reading: Reading,
     /// By the device and inode of a file with several names.
     links: HashMap<(u64, u64), Links>,
@@ -132,18 +144,14 @@ impl<W: Write> Walk<'_, W> {
         let mut folder = Folder { since: self.look.since(path), opaque, ..Folder::default() };
         // Before the folder's own content, so that an unpacker that deletes on the way deletes nothing new.
         if opaque > self.from {
-            self.mark(&join(path, OPAQUE_NAME))?;
+            self.mark(path, OPAQUE_NAME)?;
         }
         let mut found = Vec::new();
         for name in names {
-            if name.starts_with(WHITEOUT_PREFIX) {
-                tracing::warn!(name = %name.escape_ascii(), "left out: a layer cannot carry a name with .wh.");
-                continue;
-            }
             let full = join(path, &name);
             if full.len() > PATH_BYTES_MAX {
                 return Err(io::Error::other(format!(
-                    "a path in the sandbox is longer than {PATH_BYTES_MAX} bytes and cannot be stored: {}…",
+                    "a path in the sandbox is longer than {PATH_BYTES_MAX} bytes and cannot be stored; shorten or remove /{}…",
                     full[..100].escape_ascii()
                 )));
             }
@@ -164,7 +172,7 @@ impl<W: Write> Walk<'_, W> {
         if !is_covered && folder.since <= self.from {
             let from = self.from;
             for (name, _) in folder.removed.iter().filter(|(_, number)| **number > from) {
-                self.mark(&join(path, &[WHITEOUT_PREFIX, name].concat()))?;
+                self.whiteout(path, name)?;
             }
         }
         let mut below = Vec::new();
@@ -185,8 +193,8 @@ impl<W: Write> Walk<'_, W> {
     fn entry(&mut self, dir: BorrowedFd<'_>, name: &[u8], full: &[u8], stat: &Stat) -> io::Result<()> {
         let kind = FileType::from_raw_mode(stat.st_mode);
         if kind == FileType::CharacterDevice {
-            let (above, name) = full.split_at(full.len() - name.len());
-            return self.mark(&[above, WHITEOUT_PREFIX, name].concat());
+            let parent = &full[..full.len().saturating_sub(name.len() + 1)];
+            return self.whiteout(parent, name);
         }
         self.list_above(full)?;
         if kind == FileType::Directory {
@@ -196,20 +204,26 @@ impl<W: Write> Walk<'_, W> {
             && let Some(links) = self.links.get_mut(&(stat.st_dev, stat.st_ino))
         {
             links.written += 1;
-            let head = Head { link: links.first.clone(), ..Head::new(Type::HardLink, full, stat) };
-            return self.tar.append(&head, None);
+            let head =
+                Head { link: links.first.clone(), ..Head::new(Type::HardLink, &escape_path(full), stat) };
+            return self.append(&head, None);
         }
         let Some((head, mut content)) = self.unless_gone(self.open_entry(dir, name, full, stat))? else {
             return Ok(());
         };
         if stat.st_nlink > 1 {
             #[allow(clippy::useless_conversion, reason = "it has 32 bits on arm64")]
-            let links = Links { first: full.to_vec(), written: 1, all: stat.st_nlink.into() };
+            let links = Links { first: head.path.clone(), written: 1, all: stat.st_nlink.into() };
             self.links.insert((stat.st_dev, stat.st_ino), links);
         }
+        self.append(&head, content.as_mut())
+    }
+
+    fn append(&mut self, head: &Head, content: Option<&mut File>) -> io::Result<()> {
+        self.budget.charge(head)?;
         match self.reading {
-            Reading::Unread => self.tar.append_stored(&head, io::repeat(0)),
-            _ => self.tar.append(&head, content.as_mut()),
+            Reading::Unread => self.tar.append_stored(head, io::repeat(0)),
+            _ => self.tar.append(head, content),
         }
     }
 
@@ -275,7 +289,7 @@ impl<W: Write> Walk<'_, W> {
         }
         let Some(dir) = self.unless_gone(self.open_dir(path))? else { return Ok(()) };
         let head = self.head(dir.as_fd(), b".", path, Type::Dir, &fstat(&dir)?)?;
-        self.tar.append(&head, None)
+        self.append(&head, None)
     }
 
     fn head(
@@ -294,15 +308,19 @@ impl<W: Write> Walk<'_, W> {
                 stat.st_gid
             )));
         }
-        let mut head = Head::new(kind, full, stat);
+        let mut head = Head::new(kind, &escape_path(full), stat);
         head.xattrs = xattrs(dir, name, full)?;
         Ok(head)
     }
 
     /// Adds an empty file whose name says what was deleted.
-    fn mark(&mut self, path: &[u8]) -> io::Result<()> {
-        self.list_above(path)?;
-        self.tar.append(&Head::mark(path), None)
+    fn mark(&mut self, parent: &[u8], marker: &[u8]) -> io::Result<()> {
+        self.list_above(&join(parent, marker))?;
+        self.append(&Head::mark(&join(&escape_path(parent), marker)), None)
+    }
+
+    fn whiteout(&mut self, parent: &[u8], deleted: &[u8]) -> io::Result<()> {
+        self.mark(parent, &[WHITEOUT_PREFIX, &escape_path(deleted)].concat())
     }
 
     fn open_dir(&self, path: &[u8]) -> io::Result<OwnedFd> {

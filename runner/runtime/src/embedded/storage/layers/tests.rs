@@ -16,6 +16,7 @@ use super::diff::Reading;
 use super::*;
 use crate::image::{Compression, ImageConfig};
 
+mod limits;
 mod store;
 
 /// A mounted overlay, gone with this value.
@@ -140,15 +141,30 @@ fn walk(root: &Path, path: &Path, seen: &mut BTreeMap<Vec<u8>, String>, links: &
 struct Hand {
     rng: StdRng,
     root: PathBuf,
+    names: Vec<String>,
 }
 
 impl Hand {
+    fn new(seed: u64, root: &Path) -> Hand {
+        let names = ["a", "b", "c", "d d", "ü", &"l".repeat(255)].map(str::to_owned).to_vec();
+        Hand { rng: StdRng::seed_from_u64(seed), root: root.to_owned(), names }
+    }
+
+    /// In half of the runs, uses names that have a special meaning in a layer.
+    fn with_reserved_names(mut self) -> Hand {
+        if self.rng.random() {
+            let longest = format!(".wh.{}", "l".repeat(251));
+            let names = ["a", ".wh.a", ".wh.", ".wh..wh..opq", ".wh..wh.atoll.wh.a", &longest];
+            self.names = names.map(str::to_owned).to_vec();
+        }
+        self
+    }
+
     fn any_path(&mut self) -> PathBuf {
         let depth = self.rng.random_range(1..=3);
-        let long = "l".repeat(120);
         let mut path = self.root.clone();
         for _ in 0..depth {
-            path.push(["a", "b", "c", "d d", "ü", &long].choose(&mut self.rng).unwrap());
+            path.push(self.names.choose(&mut self.rng).unwrap());
         }
         path
     }
@@ -266,7 +282,7 @@ fn any_tree_is_the_same_after_commit_and_unpack() {
         let world = World::new();
         let (below, upper, work, merged) =
             (world.sub("below"), world.sub("upper"), world.sub("work"), world.sub("merged"));
-        let mut hand = Hand { rng: StdRng::seed_from_u64(seed), root: below.clone() };
+        let mut hand = Hand::new(seed, &below).with_reserved_names();
         (0..60).for_each(|_| hand.act());
         let first = world.add(&diff_of(&below)).unwrap();
         assert_eq!(tree(&first), tree(&below), "seed {seed}: the lower layer");
@@ -298,7 +314,7 @@ fn any_tree_is_the_same_after_checkpoints() {
         let world = World::new();
         let [below, upper, work, merged, again] =
             ["below", "upper", "work", "merged", "again"].map(|name| world.sub(name));
-        let mut hand = Hand { rng: StdRng::seed_from_u64(seed), root: below.clone() };
+        let mut hand = Hand::new(seed, &below).with_reserved_names();
         (0..40).for_each(|_| hand.act());
         let first = world.add(&diff_of(&below)).unwrap();
         let _overlay = Overlay::mount(&merged, std::slice::from_ref(&first), Some((&upper, &work)));
@@ -401,7 +417,7 @@ fn holes_stay_holes_and_gnu_tar_reads_them() {
 fn what_gnu_tar_writes_is_read_in_each_of_its_formats() {
     let world = World::new();
     let from = world.sub("from");
-    let mut hand = Hand { rng: StdRng::seed_from_u64(7), root: from.clone() };
+    let mut hand = Hand::new(7, &from);
     (0..80).for_each(|_| hand.act());
     let whole_seconds = |tree: BTreeMap<Vec<u8>, String>| -> Vec<String> {
         tree.into_values().map(|line| line.split('.').next().unwrap().to_owned()).collect()

@@ -21,7 +21,7 @@ pub const ID_MAX: u32 = 65535;
 const LINK_BYTES_MAX: usize = 4095;
 /// Maximum total length of the folders' paths. They are kept in memory to set the folders' times at the end, and to
 /// know which ones were not listed.
-const DIR_PATH_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub(super) const DIR_PATH_BYTES_MAX: usize = 64 * 1024 * 1024;
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Limits for one layer.
@@ -36,7 +36,8 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Limits {
-        Limits { entries: 2_000_000, bytes: 64 << 30, file_bytes: 1 << 40 }
+        // A sandbox can create a sparse file as large as ext4 allows, and its checkpoint must be restorable.
+        Limits { entries: 2_000_000, bytes: 64 << 30, file_bytes: (16 << 40) - 4096 }
     }
 }
 
