@@ -10,7 +10,7 @@ use crate::state::cluster::ClusterState;
 ///
 /// While no node is lost, a leader proposes on its own only commands of version 1, whatever the current nodes
 /// support: a node of that version may join later and read the log from its beginning.
-pub const COMMAND_VERSION: u32 = 18;
+pub const COMMAND_VERSION: u32 = 19;
 
 /// A capability that every node must have before any node uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,6 +99,8 @@ pub enum Feature {
     VolumeMoves,
     /// Archiving the idle sandboxes of a lost node from their checkpoints.
     LostNodeArchives,
+    /// Records that say whether the last checkpoint has failed or is still pending.
+    CheckpointStatus,
 }
 
 impl Feature {
@@ -131,6 +133,7 @@ impl Feature {
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
+            Self::CheckpointStatus => 19,
         }
     }
 }

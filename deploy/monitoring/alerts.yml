@@ -36,6 +36,11 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "{{ $value }} sandboxes of node {{ $labels.node }} would lose their disks with it" }
+      - alert: AtollCheckpointsFail
+        expr: atoll_sandboxes_checkpoint_failing > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "Checkpoints fail for {{ $value }} sandboxes of node {{ $labels.node }}" }
       - alert: AtollBucketFails
         expr: atoll_bucket_up == 0
         for: 10m

@@ -54,7 +54,7 @@ pub struct Sandbox {
     /// The warm pool that it came from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warm_pool_id: Option<uuid::Uuid>,
-    /// `None`, `InProgress` while it is being archived, `Completed` when it is.
+    /// The state of the last checkpoint or archive: `None`, `InProgress`, `Completed` or `Error`.
     pub backup_state: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_created_at: Option<Timestamp>,
@@ -64,6 +64,9 @@ pub struct Sandbox {
     /// How much the last backup holds of what the sandbox has written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_bytes: Option<u64>,
+    /// Why checkpoints are failing. The other backup fields then describe the last successful checkpoint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_error_reason: Option<String>,
     /// The sandbox that it is a fork of.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -188,6 +191,7 @@ impl From<Sandbox> for SandboxListItem {
             backup_created_at: _,
             backup_copies: _,
             backup_bytes: _,
+            backup_error_reason: _,
             parent_id: _,
             linked_sandbox_id: _,
             volumes: _,

@@ -218,6 +218,12 @@ impl Owner {
             ReportKind::Captured { number, result } => {
                 return self.captures.settle(sandbox_id, generation, number, result).await;
             }
+            ReportKind::CheckpointFailed { reason } => {
+                return self.captures.report_failure(sandbox_id, generation, reason).await;
+            }
+            ReportKind::CheckpointUnchanged => {
+                return self.captures.report_unchanged(sandbox_id, generation).await;
+            }
             ReportKind::Checkpointed(taken) => {
                 return self.captures.keep_checkpoint(sandbox_id, generation, taken).await;
             }

@@ -151,6 +151,14 @@ impl NodeCollector {
             None,
             lone as f64,
         )?;
+        let failing =
+            state.assignments(self.me).filter(|(_, record)| record.storage.checkpoint_failure.is_some());
+        page.one(
+            "atoll_sandboxes_checkpoint_failing",
+            "Sandboxes and volumes of this node whose last checkpoint failed",
+            None,
+            failing.count() as f64,
+        )?;
 
         let bucket = self.bucket.as_ref();
         page.one(

@@ -428,6 +428,8 @@ fn log_report(report: &Report) {
         ReportKind::Captured { number, result } => {
             tracing::info!(%sandbox_id, %generation, number, ?result, "captured")
         }
+        ReportKind::CheckpointUnchanged => {}
+        ReportKind::CheckpointFailed { reason } => tracing::warn!(%sandbox_id, reason, "checkpoint failed"),
         ReportKind::Checkpointed(taken) => {
             tracing::debug!(%sandbox_id, %generation, bytes = taken.kept.bytes, "checkpoint taken")
         }

@@ -63,6 +63,8 @@ pub struct CheckpointWish {
     pub every: Option<Duration>,
     /// The one in the record.
     pub last: Option<CheckpointTaken>,
+    /// Whether the record warns that `last` lacks changes. The next check is then reported even if it finds none.
+    pub is_behind: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,6 +125,12 @@ pub enum ReportKind {
     },
     /// What the disk has changed since the checkpoint in the record is kept on this node.
     Checkpointed(CheckpointTaken),
+    /// The checkpoint in the record has all changes; see [`CheckpointWish::is_behind`].
+    CheckpointUnchanged,
+    /// A checkpoint has failed and will be retried. The reason is for the user.
+    CheckpointFailed {
+        reason: String,
+    },
     /// The sandbox now has these resources, or a reason for the user why it still has the old ones.
     Resized {
         resources: Resources,

@@ -287,14 +287,8 @@ impl Operations {
         how: Stillness,
     ) -> Result<Option<CheckpointTaken>, OperationError> {
         let since = wish.last.as_ref().map(|last| last.mark);
-        match self.runtime.has_changed(incarnation, since).await {
-            Ok(true) => {}
-            Ok(false) => return Ok(None),
-            // Nothing was done to the sandbox. An older runner does not know the question.
-            Err(error) => {
-                tracing::debug!(%error, "no checkpoint now");
-                return Ok(None);
-            }
+        if !self.runtime.has_changed(incarnation, since).await.map_err(unreadable)? {
+            return Ok(None);
         }
         let ahead = match how {
             Stillness::Already => wish.clone(),
@@ -404,7 +398,7 @@ impl Operations {
         let read = read.await;
         // Even if reading has failed. If this fails as well, the core assumes that the sandbox may be frozen.
         self.runtime.resume(incarnation).await?;
-        Ok(read?)
+        read.map_err(unreadable)
     }
 
     async fn read_changes(
@@ -559,6 +553,14 @@ fn ended_unready(exit: Result<Exit, RuntimeError>) -> OperationError {
     match exit {
         Ok(exit) => OperationError::Final(format!("{} before it was ready", exit_words(&exit))),
         Err(error) => error.into(),
+    }
+}
+
+/// Converts an error that has not left the sandbox frozen.
+fn unreadable(error: RuntimeError) -> OperationError {
+    match error.into() {
+        OperationError::Passing(reason) => OperationError::Unreadable(reason),
+        other => other,
     }
 }
 

@@ -433,7 +433,7 @@ impl Reconciler {
                 slot.image = ImageHere::Unknown;
                 slot.failed_passing(running.kind, desired_version, IMAGE_GONE, now);
             }
-            Err(OperationError::Passing(reason)) => {
+            Err(OperationError::Passing(reason) | OperationError::Unreadable(reason)) => {
                 slot.failed_passing(running.kind, desired_version, &reason, now);
             }
         }

@@ -337,7 +337,8 @@ async fn whatever_breaks_off_a_capture_the_sandbox_is_not_left_frozen() {
     let reason = first.until_captured(1).await.unwrap_err();
     assert!(reason.contains("disk"), "{reason}");
     eventually("it goes on", async || !fake.is_paused(incarnation(1, 1))).await;
-    first.until_running(1).await;
+    eventually("it serves requests", async || first.runner.status().counts.serving == 1).await;
+    assert_eq!(first.wanted[&1].phase, Phase::Running);
 
     // The node's process dies while the sandbox is frozen.
     fake.set_fault(FakeVerb::Commit, Some(Fault::Hang));

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::apply::Judged;
 use super::index::NodeUsage;
 use super::queue::Begins;
-use super::{BucketCopy, NewSandbox, RegionRejection, RegionState, SandboxRecord};
+use super::{BucketCopy, CheckpointFailure, NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
 /// Pending captures per sandbox. One reading of the disk serves them all, but each takes memory in every replica.
 pub const CAPTURES_MAX: usize = 64;
@@ -266,6 +266,10 @@ impl RegionState {
             CaptureReport { number: 0, outcome: CaptureOutcome::Taken(checkpoint), .. } => {
                 self.note_checkpoint(sandbox_id, checkpoint);
             }
+            CaptureReport { number: 0, outcome: CaptureOutcome::Failed { reason }, .. } => {
+                let failure = CheckpointFailure { reason, at_ms: now_ms };
+                self.revise(sandbox_id, |record| record.storage.checkpoint_failure = Some(failure));
+            }
             report => {
                 self.answer_captures(sandbox_id, |asked, _| asked <= report.number, &report, now_ms);
             }
@@ -316,6 +320,10 @@ impl RegionState {
             && !record.is_archived()
             && record.storage.checkpoint.as_ref().is_none_or(is_newer)
         {
+            // A report that only updates the holders does not show that checkpoints work again.
+            if record.restore_point().is_none_or(|known| known.taken_at_ms < checkpoint.taken_at_ms) {
+                record.storage.checkpoint_failure = None;
+            }
             let in_bucket = record.storage.checkpoint.take().and_then(|known| known.in_bucket);
             record.storage.checkpoint = Some(Checkpoint { in_bucket, ..checkpoint });
         }
@@ -377,6 +385,7 @@ impl RegionState {
                 CaptureOutcome::Taken(checkpoint) => {
                     let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);
                     record.storage.disk = Disk::Checkpoint(Checkpoint { in_bucket, ..checkpoint.clone() });
+                    record.storage.checkpoint_failure = None;
                 }
                 CaptureOutcome::Failed { reason } => {
                     record.storage.archive_failure = Some(reason.clone());

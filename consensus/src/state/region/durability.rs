@@ -16,6 +16,14 @@ impl SandboxRecord {
         Durability::of_labels(&self.labels).unwrap_or_default()
     }
 
+    /// The newest image of the disk: the last checkpoint, or else the archive or fork that the disk was created from.
+    pub fn restore_point(&self) -> Option<&Checkpoint> {
+        match (&self.storage.checkpoint, &self.storage.disk) {
+            (Some(checkpoint), _) | (None, Disk::Checkpoint(checkpoint)) => Some(checkpoint),
+            (None, Disk::Image | Disk::Awaited) => None,
+        }
+    }
+
     /// As users see it: a stopped sandbox is as good as before when its node is lost, if its disk is elsewhere, too.
     pub fn phase_for_users(&self) -> &Phase {
         let owner = self.placement.node_id;

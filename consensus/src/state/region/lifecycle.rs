@@ -183,6 +183,7 @@ impl RegionState {
                 record.storage.disk = Disk::Checkpoint(checkpoint.clone());
                 record.storage.checkpoint = Some(checkpoint);
             }
+            record.storage.checkpoint_failure = None;
             // It is created again with `spec.resources`, so no resize is pending.
             record.resize.previous = None;
             record.phase = Phase::Pending;

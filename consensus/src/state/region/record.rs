@@ -72,6 +72,8 @@ pub struct Storage {
     pub disk: Disk,
     /// The latest checkpoint while the sandbox has an owner. The sandbox restarts from it if the owner is lost.
     pub checkpoint: Option<Checkpoint>,
+    /// Set from a failed checkpoint until the next successful one.
+    pub checkpoint_failure: Option<CheckpointFailure>,
     /// The memory image to resume from after a move, a fork or a create from a snapshot. Cleared once the sandbox runs.
     pub memory: Option<String>,
     /// Pending captures of the disk, by number.
@@ -84,6 +86,13 @@ pub struct Storage {
     pub archive_failure: Option<String>,
     /// The `desired_version` of the last restore from a checkpoint, or 0 if there was none.
     pub restored_version: u64,
+}
+
+/// The latest failed attempt to take or replicate a checkpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckpointFailure {
+    pub reason: String,
+    pub at_ms: u64,
 }
 
 /// How a sandbox was created.

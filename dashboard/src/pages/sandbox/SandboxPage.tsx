@@ -1,4 +1,4 @@
-import { Anchor, Breadcrumbs, Button, Group, Loader, Stack, Tabs, Text, TextInput, Title } from '@mantine/core'
+import { Alert, Anchor, Breadcrumbs, Button, Group, Loader, Stack, Tabs, Text, TextInput, Title } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, Suspense, lazy } from 'react'
 import { Link, useNavigate, useParams } from 'react-router'
@@ -54,6 +54,11 @@ export function SandboxPage(): ReactNode {
             <Actions sandbox={sandbox} />
           </Group>
           {sandbox.errorReason ? <Text c="red">{sandbox.errorReason}</Text> : null}
+          {sandbox.backupErrorReason ? (
+            <Alert color="red" title="Checkpoints are failing" style={{ overflowWrap: 'anywhere' }}>
+              Recent changes exist on one node only. Reason: {sandbox.backupErrorReason}
+            </Alert>
+          ) : null}
           <Tabs value={view} onChange={(next) => void navigate(`/sandboxes/${id}/${next}`)} keepMounted={false}>
             <Tabs.List>
               {Object.entries(VIEWS).map(([path, { name }]) => (

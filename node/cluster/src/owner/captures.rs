@@ -21,6 +21,9 @@ use atoll_runtime::Kept;
 use atoll_store::copies::{Copies, forget, supersede};
 use tracing::{debug, info, warn};
 
+/// A failure reason can quote a path in the sandbox, and every replica stores it.
+const REASON_BYTES_MAX: usize = 1024;
+
 pub struct Captures {
     me: NodeId,
     cluster: ClusterGroup,
@@ -113,12 +116,38 @@ impl Captures {
         generation: Generation,
         checkpoint: Checkpoint,
     ) {
+        self.report_outcome(sandbox_id, generation, CaptureOutcome::Taken(checkpoint)).await;
+    }
+
+    pub(super) async fn report_failure(
+        &self,
+        sandbox_id: SandboxId,
+        generation: Generation,
+        mut reason: String,
+    ) {
+        if self.cluster.supports(Feature::CheckpointStatus) {
+            reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+            self.report_outcome(sandbox_id, generation, CaptureOutcome::Failed { reason }).await;
+        }
+    }
+
+    /// Clears a recorded failure after the runner has found that the last checkpoint has all changes.
+    pub(super) async fn report_unchanged(&self, sandbox_id: SandboxId, generation: Generation) {
+        let last = self.region.read(|state| state.sandboxes.get(&sandbox_id)?.storage.checkpoint.clone());
+        if let Some(last) = last {
+            // The smallest step, so that this report cannot replace a newer checkpoint.
+            let confirmed = Checkpoint { taken_at_ms: last.taken_at_ms + 1, ..last };
+            self.report_checkpoint(sandbox_id, generation, confirmed).await;
+        }
+    }
+
+    async fn report_outcome(&self, sandbox_id: SandboxId, generation: Generation, outcome: CaptureOutcome) {
         let placement = Placement { node_id: self.me, generation };
         let report = RegionCommand::ReportCapture {
             sandbox_id,
             placement,
             number: 0,
-            outcome: CaptureOutcome::Taken(checkpoint),
+            outcome,
             refused: BTreeMap::new(),
             now_ms: now_ms(),
             memory: None,

@@ -264,13 +264,18 @@ impl RegionHandler {
             if !self.saving.begin(sandbox_id, &record).await? {
                 return Ok(());
             }
-            let before = taken_at(&record);
+            let (before, earlier_failure) = (taken_at(&record), record.storage.checkpoint_failure.clone());
             loop {
                 changes.borrow_and_update();
                 let now = self.group.read(|state| state.sandboxes.get(&sandbox_id).cloned());
                 record = now.ok_or("it was deleted meanwhile")?;
                 if taken_at(&record) != before {
                     break;
+                }
+                if let Some(failure) = &record.storage.checkpoint_failure
+                    && Some(failure) != earlier_failure.as_ref()
+                {
+                    return Err(format!("the checkpoint failed: {}", failure.reason));
                 }
                 changes.changed().await.map_err(|_| "the node is stopping")?;
             }

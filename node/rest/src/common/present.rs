@@ -41,6 +41,7 @@ fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
             ("Completed", Some(last))
         }
         (Desired::Archived, _) => ("InProgress", None),
+        _ if record.storage.checkpoint_failure.is_some() => ("Error", record.storage.checkpoint.as_ref()),
         _ => match &record.storage.checkpoint {
             Some(last) => ("Completed", Some(last)),
             None => ("None", None),
@@ -97,6 +98,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, vocabulary: Vocabul
         backup_created_at,
         backup_copies,
         backup_bytes,
+        backup_error_reason: record.storage.checkpoint_failure.map(|failure| failure.reason),
         parent_id: record.origin.parent,
         linked_sandbox_id: record.spec.link.map(|link| link.to),
         volumes: {
@@ -166,7 +168,10 @@ pub(crate) fn volume(VolumeView { disk, used_bytes }: VolumeView) -> VolumeDto {
     let SandboxView { sandbox_id, region, record, .. } = disk;
     let state = volume_state(record.desired, &record.phase);
     let error_reason = match &record.phase {
-        _ if state != VolumeState::Error => None,
+        _ if state != VolumeState::Error => {
+            let failure = record.storage.checkpoint_failure.as_ref();
+            failure.map(|failure| format!("checkpoints are failing: {}", failure.reason))
+        }
         Phase::Failed { reason } => Some(reason.clone()),
         _ => Some("its node cannot be reached, and no other one has its files".to_owned()),
     };

@@ -230,7 +230,11 @@ async fn start(
                 tracing::warn!(sandbox_id = %incarnation.sandbox_id, reason, "start a build's sandbox again");
                 steps.runtime.stop(incarnation, 0).await?;
             }
-            Err(OperationError::Passing(reason) | OperationError::Final(reason)) => {
+            Err(
+                OperationError::Passing(reason)
+                | OperationError::Final(reason)
+                | OperationError::Unreadable(reason),
+            ) => {
                 return Err(BuildError::Host(format!("the step's sandbox did not start: {reason}")));
             }
             // A lease does not count for steps of builds.

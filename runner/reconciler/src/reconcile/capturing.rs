@@ -124,6 +124,7 @@ impl Reconciler {
         };
         slot.container = match error {
             OperationError::Unleased => slot.after_unleased(running.kind),
+            OperationError::Unreadable(_) => slot.container,
             _ => slot.after_failed(running.kind),
         };
         match error {
@@ -140,7 +141,7 @@ impl Reconciler {
                 slot.fail(desired_version, DISK_GONE);
             }
             OperationError::Final(reason) => slot.capturing.fail(&reason),
-            OperationError::Passing(reason) => {
+            OperationError::Passing(reason) | OperationError::Unreadable(reason) => {
                 slot.capturing.attempts += 1;
                 if slot.capturing.attempts >= ATTEMPTS_MAX {
                     slot.capturing.fail(&reason);

@@ -9,6 +9,8 @@
 
 use std::time::{Duration, Instant};
 
+use atoll_runtime::Incarnation;
+
 use super::{Action, Container, Kind, Operation, OperationError, OperationId, Reconciler, Stillness};
 use crate::assignment::{Assignment, CheckpointTaken, CheckpointWish, Report, ReportKind};
 
@@ -47,6 +49,10 @@ impl Checkpointing {
         if is_other && container == Container::Serving {
             self.has_begun_to_serve(now);
         }
+    }
+
+    fn is_behind(&self) -> bool {
+        self.wish.as_ref().is_some_and(|wish| wish.is_behind)
     }
 
     pub(super) fn due(&self, now: Instant) -> Option<Kind> {
@@ -138,24 +144,21 @@ impl Reconciler {
         let Some(slot) = self.slots.get_mut(&incarnation) else { return };
         let Some(running) = slot.operation.take() else { return };
         slot.waiting_since = now;
-        match result {
+        let report = match result {
             Ok(taken) => {
                 slot.not_before = now;
                 slot.checkpointing.failures = 0;
                 slot.checkpointing.plan_next(slot.container, taken.is_some(), now);
-                if let (Some(taken), Some(desired_version)) = (taken, desired_version) {
-                    actions.push(Action::Send(Report {
-                        sandbox_id: incarnation.sandbox_id,
-                        generation: incarnation.generation,
-                        desired_version,
-                        kind: ReportKind::Checkpointed(taken),
-                    }));
+                match taken {
+                    Some(taken) => Some(ReportKind::Checkpointed(taken)),
+                    None => slot.checkpointing.is_behind().then_some(ReportKind::CheckpointUnchanged),
                 }
             }
             // Whether the sandbox is still there is found out by whoever watches it.
             Err(error) => {
                 slot.container = match error {
                     OperationError::Unleased => slot.after_unleased(running.kind),
+                    OperationError::Unreadable(_) => slot.container,
                     _ => slot.after_failed(running.kind),
                 };
                 let checkpointing = &mut slot.checkpointing;
@@ -164,7 +167,17 @@ impl Reconciler {
                 }
                 let pause = AGAIN_AFTER * (1 << checkpointing.failures.min(FAILURES_COUNTED_MAX));
                 checkpointing.next_at = Some(now + pause);
+                match error {
+                    OperationError::Final(reason)
+                    | OperationError::Passing(reason)
+                    | OperationError::Unreadable(reason) => Some(ReportKind::CheckpointFailed { reason }),
+                    _ => None,
+                }
             }
+        };
+        if let (Some(kind), Some(desired_version)) = (report, desired_version) {
+            let Incarnation { sandbox_id, generation } = incarnation;
+            actions.push(Action::Send(Report { sandbox_id, generation, desired_version, kind }));
         }
     }
 }

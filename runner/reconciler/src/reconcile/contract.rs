@@ -97,6 +97,8 @@ pub enum OperationError {
     Final(String),
     /// May pass: engine restarting, host busy, deadline missed.
     Passing(String),
+    /// The disk could not be read for a capture or a checkpoint. The sandbox is in the same state as before.
+    Unreadable(String),
     /// The paused sandbox cannot go on, for this reason, and is stopped.
     MemoryLost(String),
     /// The sandbox is paused, and has kept its memory for this reason.

@@ -38,7 +38,7 @@ impl Resizing {
         self.answer = match result {
             Ok(()) => Some(Ok(())),
             Err(OperationError::Final(reason)) => Some(Err(reason)),
-            Err(OperationError::Passing(reason)) => {
+            Err(OperationError::Passing(reason) | OperationError::Unreadable(reason)) => {
                 self.attempts += 1;
                 (self.attempts >= ATTEMPTS_MAX).then_some(Err(reason))
             }

@@ -11,8 +11,8 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use crate::state::region::{
-    Access, CapturePurpose, Checkpoint, CreateRequest, Disk, Intervals, Origin, Resize, SandboxRecord,
-    SnapshotTaken, Storage, Waiting, Warm,
+    Access, CapturePurpose, Checkpoint, CheckpointFailure, CreateRequest, Disk, Intervals, Origin, Resize,
+    SandboxRecord, SnapshotTaken, Storage, Waiting, Warm,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -77,6 +77,8 @@ pub(super) struct StoredRecord {
     untouched_since_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     waiting: Option<Waiting>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    checkpoint_failure: Option<CheckpointFailure>,
 }
 
 fn is_zero(time_ms: &u64) -> bool {
@@ -104,6 +106,7 @@ impl From<SandboxRecord> for StoredRecord {
             desired_version: record.desired_version,
             disk: record.storage.disk,
             checkpoint: record.storage.checkpoint,
+            checkpoint_failure: record.storage.checkpoint_failure,
             parent: record.origin.parent,
             build: record.origin.build,
             captures: record.storage.captures,
@@ -160,6 +163,7 @@ impl From<StoredRecord> for SandboxRecord {
             storage: Storage {
                 disk: stored.disk,
                 checkpoint: stored.checkpoint,
+                checkpoint_failure: stored.checkpoint_failure,
                 memory: stored.memory,
                 captures: stored.captures,
                 captures_asked: stored.captures_asked,

@@ -12,7 +12,7 @@ fn taken(mark: u64) -> CheckpointTaken {
 
 impl World {
     fn keeps(&mut self, number: u8, every: Option<Duration>, last: Option<CheckpointTaken>) -> &mut World {
-        let wish = CheckpointWish { name: "atoll.internal/o/s".into(), every, last };
+        let wish = CheckpointWish { name: "atoll.internal/o/s".into(), every, last, is_behind: false };
         self.wanted.get_mut(&sandbox(number)).unwrap().checkpoint = Some(wish);
         self.tell()
     }
@@ -128,4 +128,16 @@ fn one_that_failed_is_tried_again_and_the_sandbox_goes_on() {
     assert_eq!(world.seconds_until_operation(), Some(60));
     world.checkpoints(1, Ok(Some(taken(7))));
     assert_eq!(world.seconds_until_operation(), Some(10));
+}
+
+#[test]
+fn an_unreadable_disk_is_reported_and_does_not_interrupt_the_sandbox() {
+    let mut world = World::new();
+    world.running(1).keeps(1, Some(INTERVAL), None).later(Duration::from_secs(5)).operations();
+
+    world.checkpoints(1, Err(OperationError::Unreadable("path too long".into())));
+
+    assert!(world.reports().contains(&ReportKind::CheckpointFailed { reason: "path too long".into() }));
+    assert!(world.core.reachable().all(|reachable| reachable.serving));
+    assert_eq!(world.seconds_until_operation(), Some(30));
 }
