@@ -245,8 +245,16 @@ impl RegionHandler {
         let view = self.found(caller, sandbox).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
         self.cluster.require(Feature::Checkpoints, "take no checkpoints")?;
-        if !matches!(record.phase, Phase::Running | Phase::Stopped) {
-            return Ok(view);
+        match record.phase {
+            // There is no disk that could have changed.
+            Phase::Archived | Phase::Pending => return Ok(view),
+            Phase::Lost if *record.phase_for_users() == Phase::Stopped => return Ok(view),
+            Phase::Lost | Phase::Archiving => {
+                let message =
+                    "the disk cannot be saved while its node is unreachable or it is being archived";
+                return Err(OpError::Unavailable { message: message.into(), retry_after_s: 5 });
+            }
+            _ => {}
         }
         let saved = tokio::time::timeout(SAVED_WITHIN, self.until_saved(sandbox_id, record.clone())).await;
         let saved = saved.unwrap_or_else(|_| Err("its disk is still being saved".to_owned()));
