@@ -292,6 +292,7 @@ fn commands(
             phase,
             now_ms,
             reason: None,
+            is_saved: None,
         };
         let wish = |desired| RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: None };
         let disk = Checkpoint {

@@ -80,6 +80,7 @@ pub fn report(number: u64, phase: Phase) -> RegionCommand {
         phase,
         now_ms: NOW_MS + number,
         reason: None,
+        is_saved: None,
     }
 }
 

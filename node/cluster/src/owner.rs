@@ -177,14 +177,16 @@ impl Owner {
     async fn propose(&self, report: Report) {
         let Report { sandbox_id, generation, desired_version, kind } = report;
         let placement = Placement { node_id: self.me, generation };
-        let in_phase = |phase, reason| RegionCommand::ReportPhase {
+        let report_phase = |phase, reason, is_saved| RegionCommand::ReportPhase {
             sandbox_id,
             placement,
             desired_version,
             phase,
             now_ms: now_ms(),
             reason,
+            is_saved,
         };
+        let in_phase = |phase, reason| report_phase(phase, reason, None);
         // Replicas of earlier releases would not keep a reason, and differ from others.
         let because = |phase, reason| {
             let is_understood = self.cluster.supports(Feature::SuspendToDisk);
@@ -192,6 +194,17 @@ impl Owner {
         };
         let command = match kind {
             ReportKind::Phase(phase) => in_phase(phase, None),
+            ReportKind::StoppedUnsaved => report_phase(
+                Phase::Stopped,
+                None,
+                self.cluster.supports(Feature::CheckpointStatus).then_some(false),
+            ),
+            ReportKind::FinalCheckpoint(taken) => {
+                if !self.captures.keep_final_checkpoint(sandbox_id, generation, taken).await {
+                    return;
+                }
+                report_phase(Phase::Stopped, None, Some(true))
+            }
             ReportKind::BeganAnew { reason } => because(Phase::Running, reason),
             ReportKind::OnlyFrozen { reason } => because(Phase::Paused, reason),
             ReportKind::Deleted => {

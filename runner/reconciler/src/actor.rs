@@ -428,9 +428,10 @@ fn log_report(report: &Report) {
         ReportKind::Captured { number, result } => {
             tracing::info!(%sandbox_id, %generation, number, ?result, "captured")
         }
-        ReportKind::CheckpointUnchanged => {}
+        ReportKind::StoppedUnsaved => tracing::info!(%sandbox_id, "stopped; saving the disk"),
+        ReportKind::CheckpointUnchanged | ReportKind::FinalCheckpoint(None) => {}
         ReportKind::CheckpointFailed { reason } => tracing::warn!(%sandbox_id, reason, "checkpoint failed"),
-        ReportKind::Checkpointed(taken) => {
+        ReportKind::Checkpointed(taken) | ReportKind::FinalCheckpoint(Some(taken)) => {
             tracing::debug!(%sandbox_id, %generation, bytes = taken.kept.bytes, "checkpoint taken")
         }
         ReportKind::Resized { resources, result } => {

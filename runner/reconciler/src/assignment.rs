@@ -127,6 +127,10 @@ pub enum ReportKind {
     Checkpointed(CheckpointTaken),
     /// The checkpoint in the record has all changes; see [`CheckpointWish::is_behind`].
     CheckpointUnchanged,
+    /// The sandbox has stopped, and a [`ReportKind::FinalCheckpoint`] will follow.
+    StoppedUnsaved,
+    /// The checkpoint of a stopped sandbox, or `None` if the one in the record already has all changes.
+    FinalCheckpoint(Option<CheckpointTaken>),
     /// A checkpoint has failed and will be retried. The reason is for the user.
     CheckpointFailed {
         reason: String,

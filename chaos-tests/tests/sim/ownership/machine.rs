@@ -343,6 +343,7 @@ impl Process {
                         phase: Phase::Running,
                         now_ms: self.machine.now_ms(),
                         reason: None,
+                        is_saved: None,
                     };
                     let _ = timeout(ANSWER_WITHIN, self.region.propose(report)).await;
                 }

@@ -7,6 +7,7 @@ use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
 
 use super::capture::CaptureReport;
 use super::index::NodeUsage;
+use super::lifecycle::PhaseReport;
 use super::queue::Begins;
 use super::{
     Disk, Intervals, NewSandbox, PreviewTokenRecord, RegionCommand, RegionOutcome, RegionRejection,
@@ -39,9 +40,14 @@ impl RegionState {
             SetDesired { sandbox_id, desired, now_ms, reason } => {
                 self.set_desired(sandbox_id, desired, now_ms, reason)
             }
-            ReportPhase { sandbox_id, placement, desired_version, phase, now_ms, reason } => {
-                self.report_phase(sandbox_id, placement, desired_version, phase, now_ms, reason)
-            }
+            ReportPhase { sandbox_id, placement, desired_version, phase, now_ms, reason, is_saved } => self
+                .report_phase(
+                    sandbox_id,
+                    placement,
+                    desired_version,
+                    PhaseReport { phase, reason, is_saved },
+                    now_ms,
+                ),
             SetEgress { sandbox_id, egress, now_ms } => {
                 self.set_setting(sandbox_id, now_ms, |record| record.spec.egress = egress)
             }

@@ -385,6 +385,7 @@ impl RegionState {
                 CaptureOutcome::Taken(checkpoint) => {
                     let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);
                     record.storage.disk = Disk::Checkpoint(Checkpoint { in_bucket, ..checkpoint.clone() });
+                    record.storage.is_unsaved = false;
                     record.storage.checkpoint_failure = None;
                 }
                 CaptureOutcome::Failed { reason } => {

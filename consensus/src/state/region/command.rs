@@ -112,6 +112,9 @@ pub enum RegionCommand {
         /// Why it came to this phase otherwise than was asked: see [`SandboxRecord::stop_reason`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
+        /// With `Stopped`: whether the recorded checkpoint has the final contents of the disk. Earlier releases ignore it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        is_saved: Option<bool>,
     },
     /// Replaces the rules for what the sandbox may connect to.
     SetEgress {

@@ -32,6 +32,7 @@ impl SandboxRecord {
         };
         let is_kept = self.phase == Phase::Lost
             && self.desired == Desired::Stopped
+            && !self.storage.is_unsaved
             && self.storage.checkpoint.as_ref().is_some_and(has_copy)
             && self.durability().is_mobile();
         if is_kept { &Phase::Stopped } else { &self.phase }
@@ -111,6 +112,7 @@ impl RegionState {
             (record.storage.disk, record.storage.checkpoint) = (Disk::Checkpoint(last), None);
             (record.storage.memory, record.resize.previous, record.storage.archive_failure) =
                 (None, None, None);
+            record.storage.is_unsaved = false;
             record.touch(now_ms);
         });
         Ok(())
@@ -178,7 +180,10 @@ impl RegionState {
         let node = self.nodes.get(&owner);
         let is_given_up = node.is_some_and(|node| node.is_given_up);
         let is_let_go = || {
-            node.is_some_and(|node| node.fences) && !self.is_mostly_down() && record.durability().is_mobile()
+            node.is_some_and(|node| node.fences)
+                && !self.is_mostly_down()
+                && !record.storage.is_unsaved
+                && record.durability().is_mobile()
         };
         record.spec.link.is_none()
             && record.member_of().is_none()

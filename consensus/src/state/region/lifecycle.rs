@@ -18,6 +18,13 @@ pub const REPEAT_WINDOW_MS: u64 = 120_000;
 /// Of one sandbox. More than anybody listens on.
 pub const PUBLIC_PORTS_MAX: usize = 64;
 
+/// The contents of an owner's [`super::RegionCommand::ReportPhase`].
+pub(super) struct PhaseReport {
+    pub(super) phase: Phase,
+    pub(super) reason: Option<String>,
+    pub(super) is_saved: Option<bool>,
+}
+
 impl RegionState {
     pub(super) fn create_sandbox(
         &mut self,
@@ -184,6 +191,7 @@ impl RegionState {
                 record.storage.checkpoint = Some(checkpoint);
             }
             record.storage.checkpoint_failure = None;
+            record.storage.is_unsaved = false;
             // It is created again with `spec.resources`, so no resize is pending.
             record.resize.previous = None;
             record.phase = Phase::Pending;
@@ -266,9 +274,8 @@ impl RegionState {
         sandbox_id: SandboxId,
         placement: Placement,
         desired_version: u64,
-        phase: Phase,
+        PhaseReport { phase, reason, is_saved }: PhaseReport,
         now_ms: u64,
-        reason: Option<String>,
     ) -> Judged {
         let record = self.reported_record(sandbox_id, placement)?;
         if record.desired_version != desired_version {
@@ -301,9 +308,18 @@ impl RegionState {
         }
         let is_deleted = phase == Phase::Stopped && record.is_ephemeral();
         let has_ended = matches!(phase, Phase::Stopped | Phase::Failed { .. });
-        if record.phase != phase {
+        let is_transition = record.phase != phase;
+        // A delayed or repeated report of the stop must not undo the report of its checkpoint.
+        if let Some(is_saved) = is_saved.filter(|is_saved| *is_saved || is_transition) {
+            self.revise(sandbox_id, |record| {
+                record.storage.is_unsaved = !is_saved;
+                record.storage.checkpoint_failure = None;
+            });
+        }
+        if is_transition {
             self.revise(sandbox_id, |record| {
                 record.phase = phase;
+                record.storage.is_unsaved &= record.phase != Phase::Running;
                 record.stop_reason = reason.or(record.stop_reason.take());
                 if !matches!(record.phase, Phase::Starting | Phase::Resuming) {
                     record.storage.memory = None;

@@ -74,6 +74,8 @@ pub struct Storage {
     pub checkpoint: Option<Checkpoint>,
     /// Set from a failed checkpoint until the next successful one.
     pub checkpoint_failure: Option<CheckpointFailure>,
+    /// Set from a stop until `checkpoint` has the final contents of the disk. Meanwhile the sandbox does not fail over.
+    pub is_unsaved: bool,
     /// The memory image to resume from after a move, a fork or a create from a snapshot. Cleared once the sandbox runs.
     pub memory: Option<String>,
     /// Pending captures of the disk, by number.

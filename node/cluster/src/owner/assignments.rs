@@ -169,7 +169,7 @@ impl Owner {
             name: image_name(record.organization_id, sandbox_id),
             every: (interval_s > 0).then(|| Duration::from_secs(interval_s.into())),
             last: record.storage.checkpoint.as_ref().filter(|checkpoint| checkpoint.mark != 0).map(last),
-            is_behind: record.storage.checkpoint_failure.is_some(),
+            is_behind: record.storage.is_unsaved || record.storage.checkpoint_failure.is_some(),
         })
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
 use atoll_api::ids::{Generation, NodeId, SandboxId};
-use atoll_api::sandbox::Placement;
+use atoll_api::sandbox::{Phase, Placement};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
@@ -84,6 +84,31 @@ impl Captures {
         // The region remembers which one the bucket has.
         let checkpoint = Checkpoint { image: reference, bytes, taken_at_ms, holders, mark, in_bucket: None };
         self.report_checkpoint(sandbox_id, generation, checkpoint).await;
+    }
+
+    /// Records the checkpoint of a stopped sandbox. Returns whether the sandbox can and must now be marked as saved.
+    pub(super) async fn keep_final_checkpoint(
+        &self,
+        sandbox_id: SandboxId,
+        generation: Generation,
+        taken: Option<CheckpointTaken>,
+    ) -> bool {
+        let image = taken.as_ref().map(|taken| taken.kept.reference.clone());
+        if let Some(taken) = taken {
+            self.keep_checkpoint(sandbox_id, generation, taken).await;
+        }
+        self.region.read(|state| {
+            let Some(SandboxRecord { phase, storage, .. }) = state.sandboxes.get(&sandbox_id) else {
+                return false;
+            };
+            let is_recorded =
+                image.is_none_or(|image| storage.checkpoint.as_ref().is_some_and(|last| last.image == image));
+            // The report of the stop itself may still be in flight.
+            let is_unmarked = storage.is_unsaved
+                || storage.checkpoint_failure.is_some()
+                || matches!(phase, Phase::Stopping | Phase::Lost);
+            is_recorded && is_unmarked
+        })
     }
 
     /// Makes copies again whose nodes are gone, or that somebody wants now.

@@ -13,7 +13,7 @@ use tracing::info;
 use crate::plane::not_found;
 use crate::region::{RegionHandler, SETTLE_DEADLINE};
 
-/// Includes the grace period that the sandbox's processes get.
+/// Includes the grace period that the sandbox's processes get, and the replication of its final checkpoint.
 const STOP_DEADLINE: Duration = Duration::from_secs(30);
 
 impl RegionHandler {
@@ -70,9 +70,11 @@ impl RegionHandler {
         self.set_desired(view.sandbox_id, Desired::Stopped).await?;
         let settled = self
             .settled(view.sandbox_id, STOP_DEADLINE, |record| {
+                let is_saving = record.storage.is_unsaved && record.storage.checkpoint_failure.is_none();
                 // It may have been started again already.
                 record.desired == Desired::Running
-                    || matches!(record.phase, Phase::Stopped | Phase::Failed { .. } | Phase::Lost)
+                    || record.phase == Phase::Stopped && !is_saving
+                    || matches!(record.phase, Phase::Failed { .. } | Phase::Lost)
             })
             .await?;
         // An ephemeral sandbox is deleted when it stops. Return its last record, marked as deleted.

@@ -42,6 +42,7 @@ fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
         }
         (Desired::Archived, _) => ("InProgress", None),
         _ if record.storage.checkpoint_failure.is_some() => ("Error", record.storage.checkpoint.as_ref()),
+        _ if record.storage.is_unsaved => ("InProgress", record.storage.checkpoint.as_ref()),
         _ => match &record.storage.checkpoint {
             Some(last) => ("Completed", Some(last)),
             None => ("None", None),

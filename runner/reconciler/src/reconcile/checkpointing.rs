@@ -9,6 +9,7 @@
 
 use std::time::{Duration, Instant};
 
+use atoll_api::sandbox::{Desired, Phase};
 use atoll_runtime::Incarnation;
 
 use super::{Action, Container, Kind, Operation, OperationError, OperationId, Reconciler, Stillness};
@@ -39,6 +40,10 @@ pub(super) struct Checkpointing {
     is_used: bool,
     /// Since the last one that worked. Each holds the sandbox still, too.
     failures: u32,
+    /// Whether the sandbox was stopped when the latest checkpoint began.
+    began_stopped: bool,
+    /// The `desired_version` for which the checkpoint of the stopped sandbox was last attempted.
+    final_version: Option<u64>,
 }
 
 impl Checkpointing {
@@ -48,6 +53,15 @@ impl Checkpointing {
         self.wish.clone_from(&assignment.checkpoint);
         if is_other && container == Container::Serving {
             self.has_begun_to_serve(now);
+        }
+        // This also resumes a final checkpoint that a restart of the node has interrupted.
+        let is_scheduled = self.next_at.is_some() && self.final_version == Some(assignment.desired_version);
+        if self.is_behind()
+            && assignment.phase == Phase::Stopped
+            && assignment.desired == Desired::Stopped
+            && !is_scheduled
+        {
+            self.hurry(now);
         }
     }
 
@@ -60,7 +74,8 @@ impl Checkpointing {
         is_due.then_some(Kind::Checkpoint)
     }
 
-    pub(super) fn begin(&self, container: Container) -> Option<Operation> {
+    pub(super) fn begin(&mut self, container: Container) -> Option<Operation> {
+        self.began_stopped = container == Container::Stopped;
         let how = match container {
             Container::Serving => Stillness::ByFreezing,
             _ => Stillness::Already,
@@ -125,7 +140,7 @@ impl Checkpointing {
             }
             (Container::Serving, None) => None,
             // Until the record has it, and nothing has changed since.
-            _ => has_changed.then_some(now + AGAIN_AFTER),
+            _ => (has_changed || self.is_behind()).then_some(now + AGAIN_AFTER),
         };
     }
 }
@@ -140,16 +155,21 @@ impl Reconciler {
     ) {
         let Some(incarnation) = self.operations.remove(&operation_id) else { return };
         self.touch(incarnation);
-        let desired_version = self.assignment_of(incarnation).map(|assignment| assignment.desired_version);
+        let assignment = self.assignment_of(incarnation);
+        let desired_version = assignment.map(|assignment| assignment.desired_version);
+        let stays_stopped = assignment.is_some_and(|assignment| assignment.desired == Desired::Stopped);
         let Some(slot) = self.slots.get_mut(&incarnation) else { return };
         let Some(running) = slot.operation.take() else { return };
         slot.waiting_since = now;
+        let is_final = stays_stopped && slot.checkpointing.began_stopped && !running.cancelled;
+        slot.checkpointing.final_version = desired_version.filter(|_| is_final);
         let report = match result {
             Ok(taken) => {
                 slot.not_before = now;
                 slot.checkpointing.failures = 0;
                 slot.checkpointing.plan_next(slot.container, taken.is_some(), now);
                 match taken {
+                    taken if is_final => Some(ReportKind::FinalCheckpoint(taken)),
                     Some(taken) => Some(ReportKind::Checkpointed(taken)),
                     None => slot.checkpointing.is_behind().then_some(ReportKind::CheckpointUnchanged),
                 }

@@ -76,7 +76,13 @@ impl Reconciler {
             let repeat = !recorded && said.at.is_none_or(|at| now >= at + REPORT_AGAIN_AFTER);
             if said.report != report || repeat {
                 *said = Said { report: report.clone(), at: (!recorded).then_some(now) };
-                actions.push(Action::Send(report));
+                let slot = self.slots.get(&assignment.incarnation());
+                let awaits_checkpoint = !recorded
+                    && report.kind == ReportKind::Phase(Phase::Stopped)
+                    && assignment.checkpoint.is_some()
+                    && slot.is_some_and(|slot| slot.container == Container::Stopped);
+                let kind = if awaits_checkpoint { ReportKind::StoppedUnsaved } else { report.kind };
+                actions.push(Action::Send(Report { kind, ..report }));
             } else if recorded {
                 said.at = None;
             }

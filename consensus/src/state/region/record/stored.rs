@@ -77,6 +77,8 @@ pub(super) struct StoredRecord {
     untouched_since_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     waiting: Option<Waiting>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_unsaved: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     checkpoint_failure: Option<CheckpointFailure>,
 }
@@ -106,6 +108,7 @@ impl From<SandboxRecord> for StoredRecord {
             desired_version: record.desired_version,
             disk: record.storage.disk,
             checkpoint: record.storage.checkpoint,
+            is_unsaved: record.storage.is_unsaved,
             checkpoint_failure: record.storage.checkpoint_failure,
             parent: record.origin.parent,
             build: record.origin.build,
@@ -163,6 +166,7 @@ impl From<StoredRecord> for SandboxRecord {
             storage: Storage {
                 disk: stored.disk,
                 checkpoint: stored.checkpoint,
+                is_unsaved: stored.is_unsaved,
                 checkpoint_failure: stored.checkpoint_failure,
                 memory: stored.memory,
                 captures: stored.captures,

@@ -296,7 +296,15 @@ fn neither_the_loss_of_its_node_nor_its_start_elsewhere_is_a_use_of_a_sandbox() 
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
     let report = |world: &World, phase, now_ms| {
         let (placement, desired_version) = (at(2, 2), world.record(1).desired_version);
-        RegionCommand::ReportPhase { sandbox_id, placement, desired_version, phase, now_ms, reason: None }
+        RegionCommand::ReportPhase {
+            sandbox_id,
+            placement,
+            desired_version,
+            phase,
+            now_ms,
+            reason: None,
+            is_saved: None,
+        }
     };
 
     let node_id = atoll_api::ids::NodeId(1);
@@ -334,4 +342,45 @@ fn a_stopped_sandbox_of_a_lost_node_is_archived_from_its_copy() {
     assert!(
         matches!(&world.record(1).storage.disk, Disk::Checkpoint(last) if last.image == checkpoint(1).image)
     );
+}
+
+/// Returns a region in which sandbox 1 has a replicated checkpoint and has then stopped with these reports.
+fn stopped_with_reports(reports: &[bool]) -> World {
+    let mut world = World::with_nodes(3).running(1, 1);
+    world.accept(promise(1));
+    world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
+    world.accept(world.wish(1, Desired::Stopped));
+    for saved in reports {
+        let mut report = world.report(1, Phase::Stopped);
+        if let RegionCommand::ReportPhase { is_saved, .. } = &mut report {
+            *is_saved = Some(*saved);
+        }
+        world.accept(report);
+    }
+    world
+}
+
+#[test]
+fn a_stopped_sandbox_fails_over_only_after_its_final_checkpoint() {
+    for (reports, fails_over) in [(&[false][..], false), (&[false, true], true), (&[true, false], true)] {
+        let mut world = stopped_with_reports(reports);
+        world.accept(world.wish(1, Desired::Running));
+
+        world.accept(judge(1, NodeHealth::Down));
+
+        assert_eq!(world.state.may_restart(world.record(1)), fails_over, "{reports:?}");
+    }
+}
+
+#[test]
+fn removing_the_node_releases_an_unsaved_sandbox() {
+    let mut world = stopped_with_reports(&[false]);
+    world.accept(judge(1, NodeHealth::Down));
+    assert_eq!(world.record(1).phase_for_users(), &Phase::Lost);
+
+    world.accept(RegionCommand::GiveUpNode { node_id: atoll_api::ids::NodeId(1) });
+
+    assert!(world.state.may_restart(world.record(1)));
+    world.accept(place(1, at(2, 2)));
+    assert!(!world.record(1).storage.is_unsaved);
 }

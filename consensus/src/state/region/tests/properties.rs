@@ -138,7 +138,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
             .prop_map(|(sandbox_id, desired, now_ms)| SetDesired { sandbox_id, desired, now_ms, reason: None }),
         8 => (a_sandbox(), a_placement(), 0..4u64, a_phase(), a_time()).prop_map(
             |(sandbox_id, placement, desired_version, phase, now_ms)| {
-                ReportPhase { sandbox_id, placement, desired_version, phase, now_ms, reason: None }
+                ReportPhase { sandbox_id, placement, desired_version, phase, now_ms, reason: None, is_saved: None }
             }
         ),
         3 => (a_sandbox(), a_placement())
@@ -261,6 +261,7 @@ fn archiving(sandbox_id: SandboxId) -> Vec<Step> {
         phase,
         now_ms,
         reason: None,
+        is_saved: None,
     };
     let wish = |desired| RegionCommand::SetDesired { sandbox_id, desired, now_ms, reason: None };
     let taken = CaptureOutcome::Taken(checkpoint(1));

@@ -207,6 +207,7 @@ pub(crate) fn report(n: u8, placement: Placement, desired_version: u64, phase: P
         phase,
         now_ms: NOW_MS + 2,
         reason: None,
+        is_saved: None,
     }
 }
 

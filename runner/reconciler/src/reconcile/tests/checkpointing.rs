@@ -92,7 +92,9 @@ fn a_stopped_sandbox_has_one_at_once_and_costs_nothing_once_that_is_recorded() {
     world.wish(1, Desired::Stopped).ok(1);
     assert_eq!(world.operations(), ["Stop g1", "Checkpoint g1"]);
     world.checkpoints(1, Ok(Some(taken(7))));
-    assert!(world.reports().contains(&ReportKind::Checkpointed(taken(7))));
+    assert!(
+        world.reports().ends_with(&[ReportKind::StoppedUnsaved, ReportKind::FinalCheckpoint(Some(taken(7)))])
+    );
     world.recorded(1, Phase::Stopped).keeps(1, None, Some(taken(7)));
 
     assert_eq!(world.seconds_until_operation(), Some(15), "whether the report arrived");
@@ -140,4 +142,19 @@ fn an_unreadable_disk_is_reported_and_does_not_interrupt_the_sandbox() {
     assert!(world.reports().contains(&ReportKind::CheckpointFailed { reason: "path too long".into() }));
     assert!(world.core.reachable().all(|reachable| reachable.serving));
     assert_eq!(world.seconds_until_operation(), Some(30));
+}
+
+#[test]
+fn the_final_checkpoint_is_reported_until_the_record_has_it() {
+    let mut world = World::new();
+    world.running(1).keeps(1, None, None).wish(1, Desired::Stopped).ok(1).checkpoints(1, Ok(None));
+    world.operations();
+    world.reports();
+
+    world.wanted.get_mut(&sandbox(1)).unwrap().checkpoint.as_mut().unwrap().is_behind = true;
+    world.recorded(1, Phase::Stopped);
+
+    assert_eq!(world.operations(), ["Checkpoint g1"]);
+    assert!(world.checkpoints(1, Ok(None)).reports().contains(&ReportKind::FinalCheckpoint(None)));
+    assert_eq!(world.seconds_until_operation(), Some(15));
 }
