@@ -12,6 +12,7 @@ use utoipa::ToSchema;
 mod account;
 mod catalogue;
 mod domain;
+mod durability;
 mod member;
 mod object_storage;
 mod runner;
@@ -33,6 +34,7 @@ pub use catalogue::{
     UpdateDockerRegistry,
 };
 pub use domain::{Domain, PointDomain};
+pub use durability::Failover;
 pub use member::{
     AuditLog, AuditScenarios, AuditTargetScenario, AvailableSandboxClass, CreateOrganizationInvitation,
     DayOfUse, InvitationToken, NewOrganizationInvitation, OrganizationInvitation, OrganizationRole,

@@ -7,6 +7,7 @@ use atoll_api::sandbox::{Desired, Phase};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::Failover;
 use crate::{BuildInfo, Timestamp};
 
 /// A sandbox, as every answer about a single one shows it.
@@ -67,6 +68,9 @@ pub struct Sandbox {
     /// Why checkpoints are failing. The other backup fields then describe the last successful checkpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_error_reason: Option<String>,
+    /// The latest restart from a checkpoint after the loss of a node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_failover: Option<Failover>,
     /// The sandbox that it is a fork of.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -192,6 +196,7 @@ impl From<Sandbox> for SandboxListItem {
             backup_copies: _,
             backup_bytes: _,
             backup_error_reason: _,
+            last_failover: _,
             parent_id: _,
             linked_sandbox_id: _,
             volumes: _,

@@ -196,6 +196,9 @@ pub struct SandboxStateUpdatedWebhook {
     pub organization_id: OrganizationId,
     pub old_state: SandboxState,
     pub new_state: SandboxState,
+    /// Present if the sandbox is restarting from a checkpoint because its node was lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failover: Option<crate::Failover>,
     pub updated_at: Timestamp,
 }
 

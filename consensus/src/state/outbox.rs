@@ -15,7 +15,7 @@ use atoll_api::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::region::Stage;
+use super::region::{Failover, Stage};
 
 pub const WAITING_PER_ORGANIZATION_MAX: usize = 1_000;
 pub const DELIVERED_PER_ORGANIZATION_MAX: usize = 100;
@@ -80,6 +80,9 @@ pub struct SandboxChange {
     pub before: Option<Stage>,
     /// `None`: it is gone.
     pub after: Option<Stage>,
+    /// Set if this change is a restart from a checkpoint on another node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<Box<Failover>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -55,7 +55,7 @@ pub use query::{Cursor, Page, SandboxFilter, is_claimable_as};
 pub use queue::{TIMED_OUT_MAX, WAITING_MAX, Waiting};
 pub use quota::{DefaultQuota, Quota, QuotaChange};
 pub use recent::Seen;
-pub use record::{Access, CheckpointFailure, Origin, RecordKind, Resize, SandboxRecord, Storage};
+pub use record::{Access, CheckpointFailure, Failover, Origin, RecordKind, Resize, SandboxRecord, Storage};
 pub use stage::{Beginning, Stage, Work};
 pub use tokens::PREVIEW_TOKENS_PER_SANDBOX_MAX;
 pub use volumes::{Tie, VOLUMES_MAX, some_of};

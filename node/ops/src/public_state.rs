@@ -1,8 +1,8 @@
 //! The state of a sandbox as the public API names it, for responses, filters and events.
 
 use atoll_api::sandbox::{Desired, Phase};
-use atoll_api_rest::{BuildProgress, SandboxState, Start, VolumeState};
-use atoll_consensus::state::region::{Beginning, Disk, SandboxRecord, Stage, Work};
+use atoll_api_rest::{BuildProgress, SandboxState, Start, Timestamp, VolumeState};
+use atoll_consensus::state::region::{Beginning, Disk, Failover, SandboxRecord, Stage, Work};
 use atoll_reconciler::DISK_GONE;
 
 use crate::SandboxView;
@@ -27,6 +27,14 @@ pub fn state_at(stage: &Stage, progress: BuildProgress) -> SandboxState {
             Work::Resize => SandboxState::Resizing,
         },
         (state, _) => state,
+    }
+}
+
+pub fn public_failover(failover: &Failover) -> atoll_api_rest::Failover {
+    atoll_api_rest::Failover {
+        at: Timestamp(failover.at_ms),
+        checkpoint: failover.checkpoint_image.clone(),
+        checkpoint_created_at: Timestamp(failover.checkpoint_taken_at_ms),
     }
 }
 

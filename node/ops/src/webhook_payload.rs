@@ -12,7 +12,7 @@ use atoll_consensus::state::region::Stage;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::public_state::{state_at, volume_state};
+use crate::public_state::{public_failover, state_at, volume_state};
 use crate::volume_names::name_given;
 
 /// The event of a message that somebody tries an endpoint with.
@@ -92,7 +92,7 @@ fn sandbox(organization_id: OrganizationId, at: Timestamp, change: &SandboxChang
             },
         );
     };
-    if old_state == new_state {
+    if old_state == new_state && change.failover.is_none() {
         return None;
     }
     let event = WebhookEvent::SandboxStateUpdated;
@@ -105,6 +105,7 @@ fn sandbox(organization_id: OrganizationId, at: Timestamp, change: &SandboxChang
             organization_id,
             old_state,
             new_state,
+            failover: change.failover.as_deref().map(public_failover),
             updated_at: at,
         },
     )

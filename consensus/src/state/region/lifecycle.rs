@@ -7,8 +7,8 @@ use super::apply::Judged;
 use super::index::{Expiring, NodeUsage};
 use super::queue::Begins;
 use super::{
-    Access, CapturePurpose, Disk, NewSandbox, NodeHealth, Origin, RegionRejection, RegionState, Resize,
-    SandboxRecord, Storage, Warm,
+    Access, CapturePurpose, Disk, Failover, NewSandbox, NodeHealth, Origin, RegionRejection, RegionState,
+    Resize, SandboxRecord, Storage, Warm,
 };
 
 /// How long after its creation the id of a deleted sandbox is remembered. Longer than any proposer repeats a
@@ -189,6 +189,13 @@ impl RegionState {
             if let Some(checkpoint) = last {
                 record.storage.disk = Disk::Checkpoint(checkpoint.clone());
                 record.storage.checkpoint = Some(checkpoint);
+            }
+            if let Some(checkpoint) = record.restore_point().filter(|_| record.phase != Phase::Pending) {
+                record.storage.failover = Some(Failover {
+                    at_ms: now_ms,
+                    checkpoint_image: checkpoint.image.clone(),
+                    checkpoint_taken_at_ms: checkpoint.taken_at_ms,
+                });
             }
             record.storage.checkpoint_failure = None;
             record.storage.is_unsaved = false;

@@ -76,6 +76,8 @@ pub struct Storage {
     pub checkpoint_failure: Option<CheckpointFailure>,
     /// Set from a stop until `checkpoint` has the final contents of the disk. Meanwhile the sandbox does not fail over.
     pub is_unsaved: bool,
+    /// The latest restart from a checkpoint after the loss of a node. No decision of the state machine depends on it.
+    pub failover: Option<Failover>,
     /// The memory image to resume from after a move, a fork or a create from a snapshot. Cleared once the sandbox runs.
     pub memory: Option<String>,
     /// Pending captures of the disk, by number.
@@ -95,6 +97,14 @@ pub struct Storage {
 pub struct CheckpointFailure {
     pub reason: String,
     pub at_ms: u64,
+}
+
+/// A restart on another node. Changes made after the checkpoint are lost.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failover {
+    pub at_ms: u64,
+    pub checkpoint_image: String,
+    pub checkpoint_taken_at_ms: u64,
 }
 
 /// How a sandbox was created.

@@ -4,7 +4,7 @@ use atoll_api::ids::{Generation, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use serde::{Deserialize, Serialize};
 
-use super::{RegionState, SandboxRecord};
+use super::{Failover, RegionState, SandboxRecord};
 use crate::state::outbox::{Event, SandboxChange};
 
 /// Everything that the public state of a sandbox follows from. Events have it, and not the public state, so that nodes of different releases
@@ -75,6 +75,7 @@ pub(super) struct Glimpse {
     created_at_ms: u64,
     /// `None`: it was not there, or nobody's.
     stage: Option<Stage>,
+    failover: Option<Failover>,
     /// When it went.
     gone_at_ms: u64,
 }
@@ -86,6 +87,7 @@ impl Glimpse {
             volume: record.is_volume().then(|| record.name.clone()),
             created_at_ms: record.created_at_ms,
             stage: record.member_of().is_none().then(|| record.stage()),
+            failover: record.storage.failover.clone(),
             gone_at_ms: record.updated_at_ms,
         }
     }
@@ -120,7 +122,14 @@ impl RegionState {
     /// At the end of each command.
     pub(super) fn note_events(&mut self) {
         for (sandbox_id, glimpse) in std::mem::take(&mut self.index.glimpses) {
-            let Glimpse { organization_id, volume, created_at_ms, stage: before, gone_at_ms } = glimpse;
+            let Glimpse {
+                organization_id,
+                volume,
+                created_at_ms,
+                stage: before,
+                failover: earlier,
+                gone_at_ms,
+            } = glimpse;
             let now = self.sandboxes.get(&sandbox_id).filter(|record| record.member_of().is_none());
             let after = now.map(SandboxRecord::stage);
             if before == after {
@@ -130,7 +139,10 @@ impl RegionState {
             // One of a warm pool begins anew when it is claimed.
             let created_at_ms = now.map_or(created_at_ms, |record| record.created_at_ms);
             let isolation = now.map(|record| record.spec.isolation).unwrap_or_default();
-            let change = SandboxChange { sandbox_id, volume, isolation, created_at_ms, before, after };
+            let failover = now.and_then(|record| record.storage.failover.clone());
+            let failover = failover.filter(|failover| Some(failover) != earlier.as_ref()).map(Box::new);
+            let change =
+                SandboxChange { sandbox_id, volume, isolation, created_at_ms, before, after, failover };
             self.outbox.note(organization_id, at_ms, Event::Sandbox(change));
         }
     }

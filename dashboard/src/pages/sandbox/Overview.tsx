@@ -26,6 +26,12 @@ export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
     ['Last used', <Moment key="used" at={sandbox.lastActivityAt} />],
     ['Used in all', <Use key="use" sandbox={sandbox} />],
     ['Files copied to another node', <Moment key="copied" at={sandbox.backupCreatedAt} />],
+    ...(sandbox.lastFailover
+      ? ([
+          ['Last failover', <Moment key="failover" at={sandbox.lastFailover.at} />],
+          ['Checkpoint restored', <Moment key="restored" at={sandbox.lastFailover.checkpointCreatedAt} />],
+        ] as [string, ReactNode][])
+      : []),
     ['Stops when idle for', sandbox.autoStopInterval ? `${sandbox.autoStopInterval} min` : 'never stops by itself'],
     ...(sandbox.parentId
       ? [['Copy of', <Anchor key="parent" component={Link} to={`/sandboxes/${sandbox.parentId}`}>{sandbox.parentId}</Anchor>] as [string, ReactNode]]

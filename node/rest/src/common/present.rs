@@ -9,7 +9,7 @@ use atoll_api_rest::{
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource, SnapshotState as State};
 use atoll_consensus::state::region::{Checkpoint, Disk, SandboxRecord};
 use atoll_ops::builds::is_build;
-use atoll_ops::public_state::{is_recoverable, state_of, volume_state};
+use atoll_ops::public_state::{is_recoverable, public_failover, state_of, volume_state};
 use atoll_ops::volume_names::volume_name;
 use atoll_ops::{AnyVolume, BucketView, BuildView, SandboxView, VolumeView, WarmPoolView};
 use axum::response::Response;
@@ -100,6 +100,7 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, vocabulary: Vocabul
         backup_copies,
         backup_bytes,
         backup_error_reason: record.storage.checkpoint_failure.map(|failure| failure.reason),
+        last_failover: record.storage.failover.as_ref().map(public_failover),
         parent_id: record.origin.parent,
         linked_sandbox_id: record.spec.link.map(|link| link.to),
         volumes: {

@@ -24,6 +24,7 @@ fn each_event_is_sent_in_the_documented_shape() {
     let of_sandbox = |volume: Option<&str>, before, after| {
         let (sandbox_id, volume) = (sandbox_id(), volume.map(str::to_owned));
         OutboxEvent::Sandbox(SandboxChange {
+            failover: None,
             sandbox_id,
             volume,
             isolation: Default::default(),
@@ -81,6 +82,7 @@ fn a_change_that_the_public_api_has_no_word_for_is_no_event() {
     let starting = sandbox(|record| record.phase = Phase::Starting).stage();
     assert_ne!(pending, starting);
     let change = SandboxChange {
+        failover: None,
         isolation: Default::default(),
         sandbox_id: sandbox_id(),
         volume: None,

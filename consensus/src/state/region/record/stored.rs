@@ -11,8 +11,8 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use crate::state::region::{
-    Access, CapturePurpose, Checkpoint, CheckpointFailure, CreateRequest, Disk, Intervals, Origin, Resize,
-    SandboxRecord, SnapshotTaken, Storage, Waiting, Warm,
+    Access, CapturePurpose, Checkpoint, CheckpointFailure, CreateRequest, Disk, Failover, Intervals, Origin,
+    Resize, SandboxRecord, SnapshotTaken, Storage, Waiting, Warm,
 };
 
 #[derive(Serialize, Deserialize)]
@@ -77,6 +77,8 @@ pub(super) struct StoredRecord {
     untouched_since_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     waiting: Option<Waiting>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    failover: Option<Failover>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_unsaved: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -108,6 +110,7 @@ impl From<SandboxRecord> for StoredRecord {
             desired_version: record.desired_version,
             disk: record.storage.disk,
             checkpoint: record.storage.checkpoint,
+            failover: record.storage.failover,
             is_unsaved: record.storage.is_unsaved,
             checkpoint_failure: record.storage.checkpoint_failure,
             parent: record.origin.parent,
@@ -166,6 +169,7 @@ impl From<StoredRecord> for SandboxRecord {
             storage: Storage {
                 disk: stored.disk,
                 checkpoint: stored.checkpoint,
+                failover: stored.failover,
                 is_unsaved: stored.is_unsaved,
                 checkpoint_failure: stored.checkpoint_failure,
                 memory: stored.memory,
