@@ -159,7 +159,9 @@ impl RegionState {
 
     /// Whether another node may start this sandbox from its checkpoint now.
     pub fn may_restart(&self, record: &SandboxRecord) -> bool {
-        record.phase == Phase::Lost && self.is_mobile(record)
+        // A failed sandbox keeps its phase when its node goes down, so a later start finds it there.
+        let is_stranded = record.phase == Phase::Starting && !self.is_up(&record.placement.node_id);
+        (record.phase == Phase::Lost || is_stranded) && self.is_mobile(record)
     }
 
     /// Whether a sandbox that does not answer soon will, on another node: it was placed there just now, or will be if its own is lost.
@@ -187,7 +189,7 @@ impl RegionState {
         };
         record.spec.link.is_none()
             && record.member_of().is_none()
-            && record.storage.checkpoint.as_ref().is_some_and(has_copy)
+            && record.restore_point().is_some_and(has_copy)
             && (is_given_up || is_let_go())
     }
 

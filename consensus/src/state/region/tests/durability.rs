@@ -384,3 +384,31 @@ fn removing_the_node_releases_an_unsaved_sandbox() {
     world.accept(place(1, at(2, 2)));
     assert!(!world.record(1).storage.is_unsaved);
 }
+
+#[test]
+fn a_restored_archive_fails_over_before_its_first_checkpoint() {
+    let mut world = World::with_nodes(3).running(1, 1);
+    world.accept(promise(1));
+    let archive = held_by(&[1, 2]);
+    world.state.sandboxes.get_mut(&sandbox_id(1)).unwrap().storage.disk = Disk::Checkpoint(archive.clone());
+
+    world.accept(judge(1, NodeHealth::Down));
+
+    assert!(world.state.may_restart(world.record(1)));
+    world.accept(place(1, at(2, 2)));
+    assert_eq!(world.record(1).storage.failover.as_ref().unwrap().checkpoint_image, archive.image);
+}
+
+#[test]
+fn a_failed_sandbox_of_a_lost_node_can_be_started_elsewhere() {
+    let mut world = World::with_nodes(3).running(1, 1);
+    world.accept(promise(1));
+    world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
+    world.accept(world.report(1, Phase::Failed { reason: "out of memory".into() }));
+    world.accept(judge(1, NodeHealth::Down));
+
+    world.accept(world.wish(1, Desired::Running));
+
+    assert!(world.state.may_restart(world.record(1)));
+    world.accept(place(1, at(2, 2)));
+}
