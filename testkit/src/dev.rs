@@ -3,6 +3,7 @@
 use std::fs;
 use std::io;
 use std::net::{TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -179,6 +180,12 @@ impl DevCluster {
 
     pub fn disk(&self, index: usize) -> &FaultyDisk {
         &self.disks[index]
+    }
+
+    /// Makes a node's image store reject or accept new blobs.
+    pub fn set_store_writable(&self, index: usize, writable: bool) -> io::Result<()> {
+        let mode = fs::Permissions::from_mode(if writable { 0o700 } else { 0o500 });
+        fs::set_permissions(self.node(index).data_dir.join("store/ingest"), mode)
     }
 
     /// Whether the node's process has ended, for whatever reason.

@@ -18,6 +18,7 @@ use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, answer, read_message, write_message};
 use atoll_reconciler::RunnerHandle;
 use futures_util::future::BoxFuture;
+use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
@@ -83,27 +84,45 @@ impl Copies {
     }
 
     async fn copy_to(&self, near: &BTreeSet<NodeId>, wanted: usize, hold: HoldRequest) -> BTreeSet<NodeId> {
-        let reference = &hold.reference;
         let others: Vec<NodeId> = self.region.read(|state| {
-            let ready = state.nodes.iter().filter(|(_, node)| node.health == NodeHealth::Ready);
-            ready.map(|(node_id, _)| *node_id).filter(|node_id| *node_id != self.me).collect()
+            let up = state.nodes.iter().filter(|(_, node)| node.health != NodeHealth::Down);
+            up.map(|(node_id, _)| *node_id).filter(|node_id| *node_id != self.me).collect()
         });
-        let mut holders = BTreeSet::new();
-        // Begin with a random node, to spread the copies.
-        let first = usize::try_from(rand::random::<u32>()).unwrap_or_default() % others.len().max(1);
-        let mut turn: Vec<&NodeId> = others.iter().cycle().skip(first).take(others.len()).collect();
-        // A zone may be lost as a whole.
-        let same_zone: BTreeSet<NodeId> = self.cluster.read(|state| {
+        let targets = self.rank(others, &[self.me].into(), near);
+        self.copy_to_first(&targets, wanted, &hold).await
+    }
+
+    /// Sorts the candidates for a new replica, best first. The nodes in `near` have most of the image already.
+    fn rank(
+        &self,
+        mut candidates: Vec<NodeId>,
+        holders: &BTreeSet<NodeId>,
+        near: &BTreeSet<NodeId>,
+    ) -> Vec<NodeId> {
+        // Ties are broken randomly, which spreads the replicas.
+        candidates.shuffle(&mut rand::rng());
+        self.cluster.read(|state| {
             let zone = |node_id: &NodeId| state.nodes.get(node_id).and_then(|node| node.zone.as_ref());
-            others.iter().copied().filter(|node_id| zone(node_id) == zone(&self.me)).collect()
+            candidates.retain(|node_id| state.nodes.contains_key(node_id));
+            candidates.sort_by_key(|node_id| {
+                // A cordoned node may be about to leave, and a zone may fail as a whole.
+                let shares_zone = holders.iter().any(|holder| zone(holder) == zone(node_id));
+                (state.nodes[node_id].cordoned, shares_zone, !near.contains(node_id))
+            });
         });
-        turn.sort_by_key(|node_id| (same_zone.contains(node_id), !near.contains(node_id)));
+        candidates
+    }
+
+    /// Asks the targets in order until `wanted` of them have the image, and returns those.
+    async fn copy_to_first(&self, targets: &[NodeId], wanted: usize, hold: &HoldRequest) -> BTreeSet<NodeId> {
+        let reference = &hold.reference;
+        let mut holders = BTreeSet::new();
         let mut refusals = 0;
-        for node_id in turn {
+        for node_id in targets {
             if holders.len() >= wanted || refusals >= REFUSALS_MAX {
                 break;
             }
-            match self.ask_to_hold(*node_id, &hold).await {
+            match self.ask_to_hold(*node_id, hold).await {
                 Ok(()) => {
                     holders.insert(*node_id);
                 }

@@ -229,7 +229,12 @@ fn never_copied(region: &Region) {
             });
         }
     };
-    // Such nodes take no copies.
+    let accept_replicas = |accept| {
+        for node in others {
+            region.world.cluster.set_store_writable(node, accept).unwrap();
+        }
+    };
+    accept_replicas(false);
     cordon(0, &Method::PUT);
     let health = || region.metric(0, "atoll_region_nodes{health=\"cordoned\"}");
     region.world.eventually(GOES_ON_WITHIN, || (health() == 4.0, health()));
@@ -240,6 +245,7 @@ fn never_copied(region: &Region) {
     region.service.lock().unwrap().stop();
     let fetched = region.fetched();
     region.world.cluster.kill(0).unwrap();
+    accept_replicas(true);
     cordon(1, &Method::DELETE);
     // Its next node waits for the bucket.
     region.world.eventually(GOES_ON_WITHIN, || {

@@ -137,7 +137,7 @@ impl RegionState {
     }
 
     /// Whether another node has it. The bucket does not count.
-    pub(super) fn is_held_beside(&self, owner: NodeId, checkpoint: &Checkpoint) -> bool {
+    pub fn is_held_beside(&self, owner: NodeId, checkpoint: &Checkpoint) -> bool {
         checkpoint.holders.iter().any(|node_id| *node_id != owner && self.is_up(node_id))
     }
 

@@ -18,6 +18,7 @@ use atoll_consensus::state::region::{
 use atoll_images::store::{Origin, Reference, Store};
 use atoll_reconciler::{Captured, CheckpointTaken};
 use atoll_runtime::Kept;
+use atoll_store::bucket::Bucket;
 use atoll_store::copies::{Copies, forget, supersede};
 use tracing::{debug, info, warn};
 
@@ -30,14 +31,24 @@ pub struct Captures {
     region: RegionGroup,
     copies: Copies,
     store: Store,
+    /// Whether a bucket receives each checkpoint that is recorded.
+    has_bucket: bool,
     /// Captures being settled: the runner repeats its reports meanwhile.
     under_way: Mutex<BTreeSet<(SandboxId, u64)>>,
 }
 
 impl Captures {
-    pub fn new(cluster: ClusterGroup, copies: Copies, store: Store) -> Captures {
+    pub fn new(cluster: ClusterGroup, copies: Copies, store: Store, bucket: Option<&Bucket>) -> Captures {
         let (me, region) = (copies.me, copies.region.clone());
-        Captures { me, cluster, region, copies, store, under_way: Mutex::default() }
+        Captures {
+            me,
+            cluster,
+            region,
+            copies,
+            store,
+            has_bucket: bucket.is_some(),
+            under_way: Mutex::default(),
+        }
     }
 
     pub async fn settle(
@@ -71,14 +82,22 @@ impl Captures {
         // Who has the last one lacks only what has changed since.
         let known = self.region.read(|state| {
             let record = state.sandboxes.get(&sandbox_id)?;
-            Some((record.storage.checkpoint.clone(), record.durability().copies))
+            Some((record.restore_point().cloned(), record.durability().copies))
         });
         let Some((last, copies)) = known else { return };
         // The clock of an earlier owner may be ahead of this one's.
         let taken_at_ms = last.as_ref().map_or(0, |last| last.taken_at_ms + 1).max(now_ms());
         let near = last.as_ref().map(|last| last.holders.clone()).unwrap_or_default();
-        let old = last.map(|last| last.image);
+        let old = last.as_ref().map(|last| last.image.clone());
         let mut holders = self.copies.copy_unnamed(&reference, &near, copies, old.as_deref()).await;
+        // Replacing a replicated checkpoint with a local one would leave nothing to fail over to.
+        let is_last_replicated =
+            || self.region.read(|state| last.iter().any(|last| state.is_held_beside(self.me, last)));
+        if holders.is_empty() && !self.has_bucket && is_last_replicated() {
+            let reason = "no other node accepted a replica; check their logs and free disk space";
+            warn!(%sandbox_id, reason, "checkpoint failed");
+            return self.report_failure(sandbox_id, generation, reason.to_owned()).await;
+        }
         holders.insert(self.me);
         supersede(&self.store, old.as_deref());
         // The region remembers which one the bucket has.

@@ -274,7 +274,12 @@ impl Control {
             region: replicas.region.clone(),
             runner: sandboxes.runner.clone(),
             activity: sandboxes.activity.clone(),
-            captures: Captures::new(replicas.cluster.clone(), self.copies.clone(), sandboxes.store.clone()),
+            captures: Captures::new(
+                replicas.cluster.clone(),
+                self.copies.clone(),
+                sandboxes.store.clone(),
+                sandboxes.bucket.as_ref(),
+            ),
             buckets: SandboxBuckets { cluster: replicas.cluster.clone(), secrets: replicas.secrets.clone() },
             secrets,
             specs: Mutex::default(),
