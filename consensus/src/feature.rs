@@ -101,6 +101,8 @@ pub enum Feature {
     LostNodeArchives,
     /// Records that say whether the last checkpoint has failed or is still pending.
     CheckpointStatus,
+    /// Requests for the images that a node stores.
+    Inventories,
 }
 
 impl Feature {
@@ -133,7 +135,7 @@ impl Feature {
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
-            Self::CheckpointStatus => 19,
+            Self::CheckpointStatus | Self::Inventories => 19,
         }
     }
 }

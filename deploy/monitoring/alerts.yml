@@ -41,6 +41,11 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations: { summary: "Checkpoints fail for {{ $value }} sandboxes of node {{ $labels.node }}" }
+      - alert: AtollUnderReplicated
+        expr: sum(atoll_objects_under_replicated) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $value }} disks, snapshots or images have too few replicas" }
       - alert: AtollBucketFails
         expr: atoll_bucket_up == 0
         for: 10m

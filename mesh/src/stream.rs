@@ -93,6 +93,8 @@ pub enum StreamHeader {
     LastUses,
     /// When the receiver has seen some API keys in use, owned by `node`. Only to nodes that know it.
     KeyUses,
+    /// A request to count the replicas in the receiver's region. Sent only to nodes that support it.
+    Replication,
 }
 
 impl StreamHeader {
@@ -117,6 +119,7 @@ impl StreamHeader {
             | StreamHeader::Events
             | StreamHeader::LastUses
             | StreamHeader::KeyUses
+            | StreamHeader::Replication
             | StreamHeader::Cause => StreamClass::Bulk,
         }
     }

@@ -34,7 +34,7 @@ pub use catalogue::{
     UpdateDockerRegistry,
 };
 pub use domain::{Domain, PointDomain};
-pub use durability::Failover;
+pub use durability::{Failover, ObjectKind, ReplicationStatus, UnderReplicatedObject};
 pub use member::{
     AuditLog, AuditScenarios, AuditTargetScenario, AvailableSandboxClass, CreateOrganizationInvitation,
     DayOfUse, InvitationToken, NewOrganizationInvitation, OrganizationInvitation, OrganizationRole,

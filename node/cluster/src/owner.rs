@@ -42,7 +42,6 @@ use crate::routing::activity::Activity;
 const IDLE_TICK: Duration = Duration::from_secs(3);
 const FORGET_EVERY: Duration = Duration::from_secs(60);
 const PROPOSALS_IN_FLIGHT_MAX: usize = 64;
-const COPIES_TICK: Duration = Duration::from_secs(30);
 /// Reports proposed at the same time. More wait in the runner's bounded channel.
 const REPORTS_IN_FLIGHT_MAX: usize = 256;
 
@@ -139,16 +138,6 @@ impl Owner {
                     }
                 };
                 futures_util::stream::iter(idle).for_each_concurrent(PROPOSALS_IN_FLIGHT_MAX, propose).await;
-            }
-        })
-    }
-
-    /// Lets no checkpoint stay on this node alone for long.
-    pub fn restore_copies(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let mut tick = tokio::time::interval(COPIES_TICK);
-            while cancel.run_until_cancelled(tick.tick()).await.is_some() {
-                cancel.run_until_cancelled(self.captures.restore_copies()).await;
             }
         })
     }

@@ -1,6 +1,7 @@
 //! Operations on the cluster itself: nodes, join tokens and credentials for pushes.
 
 mod backup;
+mod replication;
 mod status;
 mod trust;
 mod warm_pools;
@@ -32,6 +33,7 @@ use atoll_mesh::link::Link;
 use atoll_ops::callers::{PUSH_GRANT_NAME, may_administer};
 use atoll_ops::cluster::{self as ask, ClusterOp};
 use atoll_ops::*;
+use atoll_store::replication::Replication;
 
 use crate::region::unavailable;
 
@@ -58,6 +60,8 @@ pub struct ClusterHandler {
     pub secrets: Arc<Secrets>,
     pub link: Arc<dyn Link>,
     pub moves: MovesHere,
+    pub disk_replication: Arc<Replication>,
+    pub image_replication: Arc<Replication>,
     pub key_uses: Arc<KeyUses>,
     pub peers: Arc<Peers>,
     /// Where collectors may be.
@@ -98,6 +102,10 @@ impl ClusterHandler {
             ClusterOp::DrainNode(ask::DrainNode { node_id, dry_run }) => {
                 self.administrator(caller)?;
                 ask::DrainNode::reply(self.drain(node_id, dry_run).await?)
+            }
+            ClusterOp::CheckReplication(check) => {
+                self.administrator(caller)?;
+                ask::CheckReplication::reply(self.check_replication(check).await?)
             }
             ClusterOp::Rotate(ask::Rotate { what }) => {
                 self.administrator(caller)?;

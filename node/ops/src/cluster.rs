@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, SandboxId, UserId, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api::permissions::Permissions;
+use atoll_api_rest::ReplicationStatus;
 use atoll_consensus::state::cluster::{ApiKeyRecord, OrganizationRecord, Suspension};
 use atoll_consensus::state::region::Quota;
 
@@ -26,6 +27,8 @@ operations! {
         HoldVersion { held: bool } -> (),
         /// For administrators. Moves the next running sandbox of a cordoned node to another one.
         DrainNode { node_id: NodeId, dry_run: bool } -> DrainStep,
+        /// For administrators. With `leaving`, reports the objects that depend on that node, and `evacuate` starts to copy them.
+        CheckReplication { leaving: Option<NodeId>, evacuate: bool } -> ReplicationStatus,
         /// For administrators. Of the CA, only the beginning: see `ClusterView::ca_awaits`.
         Rotate { what: Rotated } -> (),
         /// For administrators. Of organizations without a quota of their own. Returns what it is then.

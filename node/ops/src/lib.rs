@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
 use atoll_api::webhooks::MessageId;
+use atoll_api_rest::ReplicationStatus;
 use atoll_consensus::feature::Unsupported;
 use atoll_consensus::state::cluster::{
     ApiKeyRecord, OrganizationRecord, RegistryRecord, SecretRecord, SnapshotRecord, WebhookRecord,
@@ -190,6 +191,7 @@ pub enum OpResponse {
     EndpointSecret(EndpointSecret),
     MessageId(MessageId),
     Messages(MessagePage),
+    Replication(ReplicationStatus),
 }
 
 /// Converts the type of an answer to and from [`OpResponse`].
@@ -248,6 +250,7 @@ replies! {
     Option<Order> = KeptOrder,
     Metrics = Metrics,
     DrainStep = Drain,
+    ReplicationStatus = Replication,
     Backup = Backup(Box),
     (OrganizationId, OrganizationRecord) = Organization(Box),
     MemberView = Member(Box),

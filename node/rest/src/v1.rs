@@ -201,6 +201,8 @@ pub(crate) fn api(version: &str) -> (Router<RestState>, utoipa::openapi::OpenApi
         .routes(routes!(cluster::remove_node))
         .routes(routes!(cluster::cordon_node, cluster::uncordon_node))
         .routes(routes!(cluster::drain_node))
+        .routes(routes!(cluster::evacuate_node))
+        .routes(routes!(cluster::replication))
         .routes(routes!(cluster::hold, cluster::end_hold))
         .routes(routes!(quotas::set_default))
         .routes(routes!(cluster::rotate))

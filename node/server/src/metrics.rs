@@ -19,6 +19,7 @@ use atoll_consensus::{Consensus, RegionGroup};
 use atoll_edge::Traffic;
 use atoll_reconciler::RunnerHandle;
 use atoll_store::bucket::Bucket;
+use atoll_store::replication::Replication;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, prometheus_text};
 use prometheus_client::metrics::MetricType;
@@ -40,6 +41,7 @@ pub struct NodeCollector {
     pub region: RegionGroup,
     pub runner: RunnerHandle,
     pub bucket: Option<Bucket>,
+    pub replication: [Arc<Replication>; 2],
     pub public: Arc<PublicCertificates>,
     /// Each component, and whether it works.
     pub components: Box<dyn Fn() -> Vec<(String, bool)> + Send + Sync>,
@@ -93,6 +95,13 @@ impl NodeCollector {
             "Whether a component of this node works, as /api/health/ready says",
             None,
             components.map(|(component, is_up)| ([("component", component)], f64::from(u8::from(is_up)))),
+        )?;
+        let under_replicated: usize = self.replication.iter().map(|scope| scope.under_replicated()).sum();
+        page.one(
+            "atoll_objects_under_replicated",
+            "Disks, snapshots and images with too few replicas, in the Raft groups that this node leads",
+            None,
+            under_replicated as f64,
         )?;
         let fenced = f64::from(u8::from(self.runner.is_fenced()));
         page.one(

@@ -98,6 +98,9 @@ impl Streams {
                 serve_hold(&services.store, &services.sandboxes.runner, stream).await
             }
             StreamHeader::Backup => self.services()?.control.cluster_handler.serve_backup(stream).await,
+            StreamHeader::Replication => {
+                self.services()?.control.cluster_handler.serve_replication(stream).await
+            }
             StreamHeader::Checkpoint => self.services()?.saving.serve(stream).await,
             StreamHeader::Drain => serve_drain(&self.moves, stream).await,
             StreamHeader::Events => self.services()?.told.serve(stream).await,

@@ -43,6 +43,10 @@ pub enum Question {
     Reaches { organization_id: OrganizationId, digest: Digest },
     /// A new name record. Answered with `Nothing`.
     Announce(Named),
+    /// Requests the records of all pushed tags. The response is `Words`.
+    Tags,
+    /// Asks which of these images the receiver has completely. The response is `Replicas`.
+    Replicas { manifests: Vec<Digest> },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +59,7 @@ pub enum Answer {
     Nothing,
     Words(Vec<Named>),
     Reaches(bool),
+    Replicas(Vec<Digest>),
 }
 
 /// Accepts an offer, from this byte on.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use atoll_api::ids::NodeId;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
 use atoll_consensus::state::region::NodeHealth;
-use atoll_images::store::{Origin, Progress, Reference, Store};
+use atoll_images::store::{Named, Origin, Progress, Reference, Store};
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, answer, read_message, write_message};
@@ -23,6 +23,8 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Semaphore;
 use tracing::{debug, info, warn};
+
+use crate::replication::Assessment;
 
 /// Per node that is asked for a copy.
 const COPY_DEADLINE: Duration = Duration::from_secs(600);
@@ -38,8 +40,8 @@ const COPYING_MAX: usize = 4;
 pub struct Copies {
     pub me: NodeId,
     pub region: RegionGroup,
-    cluster: ClusterGroup,
-    link: Arc<dyn Link>,
+    pub(crate) cluster: ClusterGroup,
+    pub(crate) link: Arc<dyn Link>,
     copying: Arc<Semaphore>,
 }
 
@@ -48,13 +50,30 @@ impl Copies {
         Copies { me, region, cluster, link, copying: Arc::new(Semaphore::new(COPYING_MAX)) }
     }
 
-    /// [`Copies::copy`] in the background, when it is this image's turn.
-    pub async fn copy_in_turn(self, reference: String) {
+    /// Replicates a pushed image and the records of its names to one more node.
+    pub async fn copy_pushed(self, reference: String, names: Vec<Named>) {
+        let hold = HoldRequest {
+            reference: reference.clone(),
+            replica_names: Some(names),
+            ..HoldRequest::default()
+        };
         if let Ok(_turn) = self.copying.acquire().await
-            && self.copy(&reference, 1).await.is_empty()
+            && self.copy_to(&BTreeSet::new(), 1, hold).await.is_empty()
         {
             warn!(reference, "a pushed image is on this node only");
         }
+    }
+
+    /// Adds the replicas that an object lacks, and returns the nodes that received one.
+    pub(crate) async fn repair(&self, found: &Assessment) -> BTreeSet<NodeId> {
+        let Assessment { object, holders, candidates, .. } = found;
+        let hold = HoldRequest {
+            reference: object.image.clone(),
+            replica_names: Some(object.tag().cloned().into_iter().collect()),
+            ..HoldRequest::default()
+        };
+        let targets = self.rank(candidates.clone(), holders, &BTreeSet::new());
+        self.copy_to_first(&targets, found.missing(), &hold).await
     }
 
     /// Returns the nodes that have a copy now, at most `wanted`. None is not an error: the image is then as safe as before, on one node.
@@ -73,13 +92,18 @@ impl Copies {
         old: Option<&str>,
     ) -> BTreeSet<NodeId> {
         let (reference, old) = (reference.to_owned(), old.map(str::to_owned));
-        self.copy_to(near, wanted, HoldRequest { reference, old, is_unnamed: true, is_unpacked: false }).await
+        self.copy_to(near, wanted, HoldRequest { reference, old, is_unnamed: true, ..HoldRequest::default() })
+            .await
     }
 
     /// Has a node fetch an image and unpack it, so that a sandbox made from it starts at once.
     pub async fn prepare(&self, node_id: NodeId, reference: &str) -> Result<(), String> {
-        let hold =
-            HoldRequest { reference: reference.to_owned(), old: None, is_unnamed: true, is_unpacked: true };
+        let hold = HoldRequest {
+            reference: reference.to_owned(),
+            is_unnamed: true,
+            is_unpacked: true,
+            ..HoldRequest::default()
+        };
         self.ask_to_hold(node_id, &hold).await
     }
 
@@ -164,6 +188,9 @@ struct HoldRequest {
     /// Sandboxes can be made from it as soon as it is there.
     #[serde(default)]
     is_unpacked: bool,
+    /// If set, the receiver fetches every platform of the image and stores these name records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    replica_names: Option<Vec<Named>>,
 }
 
 type HoldAnswer = Result<(), String>;
@@ -175,10 +202,10 @@ pub fn serve_hold<'a>(
     mut stream: ByteStream,
 ) -> BoxFuture<'a, anyhow::Result<()>> {
     Box::pin(async move {
-        let HoldRequest { reference, old, is_unnamed, is_unpacked } =
+        let HoldRequest { reference, old, is_unnamed, is_unpacked, replica_names } =
             read_message(&mut stream, MESSAGE_BYTES_MAX).await?;
         let holding = async {
-            hold(store, &reference, is_unnamed).await?;
+            hold(store, &reference, is_unnamed, replica_names).await?;
             supersede(store, old.as_deref());
             if is_unpacked {
                 runner.provide(&reference).await.map_err(|error| error.to_string())?;
@@ -213,11 +240,23 @@ pub async fn forget(store: &Store, image: &str) {
     }
 }
 
-async fn hold(store: &Store, reference: &str, is_unnamed: bool) -> HoldAnswer {
+async fn hold(
+    store: &Store,
+    reference: &str,
+    is_unnamed: bool,
+    replica_names: Option<Vec<Named>>,
+) -> HoldAnswer {
     let name: Reference = reference.parse().map_err(|error| format!("{error}"))?;
     let Some(digest) = name.digest().filter(|_| name.is_local()) else {
         return Err("only pinned images of the nodes' own are copied".to_owned());
     };
+    if let Some(names) = replica_names {
+        store.fetch_replica(digest).await.map_err(|error| error.to_string())?;
+        return names
+            .iter()
+            .try_for_each(|named| store.import_name(named))
+            .map_err(|error| error.to_string());
+    }
     if is_unnamed {
         return store.pull_unnamed(&name, digest).await.map_err(|error| error.to_string());
     }

@@ -12,6 +12,7 @@ pub mod credentials;
 pub mod gc;
 pub mod names;
 pub mod registry;
+pub mod replication;
 pub mod s3;
 
 use std::sync::Arc;

@@ -28,6 +28,7 @@ mod proof;
 mod reach;
 mod reference;
 mod registry;
+mod replica;
 mod unnamed;
 
 pub use access::{Credentials, KnownCredentials, Mirror, Mirrors, Registries};

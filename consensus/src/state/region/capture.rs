@@ -310,6 +310,21 @@ impl RegionState {
 
     fn note_checkpoint(&mut self, sandbox_id: SandboxId, checkpoint: Checkpoint) {
         self.glimpse(sandbox_id);
+        if let Some(record) = self.sandboxes.get_mut(&sandbox_id)
+            && record.storage.checkpoint.is_none()
+        {
+            let is_archive = record.desired == Desired::Archived && !record.is_archive_awaited();
+            match &mut record.storage.disk {
+                // The replication controller reports new holders of an archive or of a fork's source.
+                Disk::Checkpoint(source) if source.image == checkpoint.image && checkpoint.mark == 0 => {
+                    source.holders = checkpoint.holders;
+                    return;
+                }
+                // A delayed checkpoint must not take precedence over the archive.
+                _ if is_archive => return,
+                _ => {}
+            }
+        }
         // Reports may overtake each other.
         let is_newer = |known: &Checkpoint| {
             let is_same = checkpoint.taken_at_ms == known.taken_at_ms && checkpoint.image == known.image;

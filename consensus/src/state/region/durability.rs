@@ -125,17 +125,6 @@ impl RegionState {
             .filter(move |(_, record)| record.storage.checkpoint.as_ref().is_some_and(is_lone))
     }
 
-    /// Sandboxes of this node whose checkpoint fewer others have than should, and could.
-    pub fn lacking_copies(&self, owner: NodeId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
-        let is_other = move |node_id: &&NodeId| **node_id != owner && self.is_up(node_id);
-        let others = self.nodes.keys().filter(is_other).count();
-        self.assignments(owner).filter(move |(_, record)| {
-            let wanted = record.durability().copies.min(others);
-            let lacks = |last: &Checkpoint| last.holders.iter().filter(is_other).count() < wanted;
-            record.storage.checkpoint.as_ref().is_some_and(lacks)
-        })
-    }
-
     /// Whether another node has it. The bucket does not count.
     pub fn is_held_beside(&self, owner: NodeId, checkpoint: &Checkpoint) -> bool {
         checkpoint.holders.iter().any(|node_id| *node_id != owner && self.is_up(node_id))

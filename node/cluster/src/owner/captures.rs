@@ -23,7 +23,7 @@ use atoll_store::copies::{Copies, forget, supersede};
 use tracing::{debug, info, warn};
 
 /// A failure reason can quote a path in the sandbox, and every replica stores it.
-const REASON_BYTES_MAX: usize = 1024;
+const REASON_CHARS_MAX: usize = 500;
 
 pub struct Captures {
     me: NodeId,
@@ -130,30 +130,6 @@ impl Captures {
         })
     }
 
-    /// Makes copies again whose nodes are gone, or that somebody wants now.
-    pub async fn restore_copies(&self) {
-        let lacking: Vec<_> = self.region.read(|state| {
-            let lacking = state.lacking_copies(self.me).filter_map(|(sandbox_id, record)| {
-                let copies = record.durability().copies;
-                Some((sandbox_id, record.placement.generation, record.storage.checkpoint.clone()?, copies))
-            });
-            lacking.collect()
-        });
-        for (sandbox_id, generation, checkpoint, copies) in lacking {
-            let near = &checkpoint.holders;
-            let mut holders = self.copies.copy_unnamed(&checkpoint.image, near, copies, None).await;
-            if holders.is_empty() {
-                // No node can take one now.
-                return;
-            }
-            if holders.is_subset(near) {
-                continue;
-            }
-            holders.insert(self.me);
-            self.report_checkpoint(sandbox_id, generation, Checkpoint { holders, ..checkpoint }).await;
-        }
-    }
-
     pub(super) async fn report_checkpoint(
         &self,
         sandbox_id: SandboxId,
@@ -163,14 +139,9 @@ impl Captures {
         self.report_outcome(sandbox_id, generation, CaptureOutcome::Taken(checkpoint)).await;
     }
 
-    pub(super) async fn report_failure(
-        &self,
-        sandbox_id: SandboxId,
-        generation: Generation,
-        mut reason: String,
-    ) {
+    pub(super) async fn report_failure(&self, sandbox_id: SandboxId, generation: Generation, reason: String) {
         if self.cluster.supports(Feature::CheckpointStatus) {
-            reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+            let reason = reason.chars().take(REASON_CHARS_MAX).collect();
             self.report_outcome(sandbox_id, generation, CaptureOutcome::Failed { reason }).await;
         }
     }

@@ -248,6 +248,7 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
         | ClusterOp::ResizeWarmPool(cluster::ResizeWarmPool { size, .. }) => {
             OpResponse::WarmPool(Box::new(warm_pool_view(*size)))
         }
+        ClusterOp::CheckReplication(_) => OpResponse::Replication(Default::default()),
         ClusterOp::DrainNode(cluster::DrainNode { node_id, .. }) => {
             let moved = atoll_ops::MovedSandbox {
                 sandbox_id: sandbox_id(),

@@ -148,6 +148,8 @@ fn needed(operation: &str) -> &'static [Permission] {
         | "cordonNode"
         | "createJoinToken"
         | "drainNode"
+        | "evacuateNode"
+        | "getReplication"
         | "getCluster"
         | "holdCluster"
         | "readBlob"

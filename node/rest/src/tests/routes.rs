@@ -163,6 +163,8 @@ async fn every_route_calls_its_operation_and_responds_in_the_documented_shape() 
         ("DELETE", format!("/api/cluster/nodes/{}", NodeId(6)), Value::Null, 204, Some(cluster::RemoveNode { node_id: NodeId(6) }.into()), ""),
         ("PUT", format!("/api/cluster/nodes/{}/cordon", NodeId(6)), Value::Null, 204, Some(cluster::CordonNode { node_id: NodeId(6), cordoned: true }.into()), ""),
         ("DELETE", format!("/api/cluster/nodes/{}/cordon", NodeId(6)), Value::Null, 204, Some(cluster::CordonNode { node_id: NodeId(6), cordoned: false }.into()), ""),
+        ("GET", "/api/cluster/replication".into(), json!(null), 200, Some(cluster::CheckReplication { leaving: None, evacuate: false }.into()), ""),
+        ("POST", format!("/api/cluster/nodes/{}/evacuate", NodeId(6)), json!({}), 200, Some(cluster::CheckReplication { leaving: Some(NodeId(6)), evacuate: true }.into()), ""),
         ("POST", format!("/api/cluster/nodes/{}/drain", NodeId(6)), json!({"dryRun": true}), 200, Some(cluster::DrainNode { node_id: NodeId(6), dry_run: true }.into()), ""),
         ("GET", "/api/runners?regionId=eu".to_owned(), Value::Null, 200, Some(cluster::ClusterStatus {}.into()), "List[Runner]"),
         ("GET", format!("/api/runners/{}", NodeId(6)), Value::Null, 200, Some(cluster::ClusterStatus {}.into()), "Runner"),
@@ -409,7 +411,7 @@ async fn the_document_lists_every_route_under_its_reference_name() {
     // Our own: the cluster with its quota, the links of invitations, days of use, users, settings, domains, and what webhooks are about. What sandboxes have used is in another
     // document, which has no names.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
-    assert_eq!(all, documented + 36);
+    assert_eq!(all, documented + 38);
 
     for (model, required) in Reference::ours().required {
         let schema = &document["components"]["schemas"][&model]["required"];

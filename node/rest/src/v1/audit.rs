@@ -121,7 +121,7 @@ fn ends(key: &ApiKey) -> (String, String) {
 }
 
 /// Where the last word of a path is not what the public API calls the action.
-const ACTIONS: [(&str, &str); 22] = [
+const ACTIONS: [(&str, &str); 23] = [
     ("access", "update_access"),
     ("autoarchive", "set_auto_archive_interval"),
     ("autodelete", "set_auto_delete_interval"),
@@ -132,6 +132,7 @@ const ACTIONS: [(&str, &str); 22] = [
     ("default-queue-timeout", "update_default_queue_timeout"),
     ("default-region", "set_default"),
     ("drain", "update_draining"),
+    ("evacuate", "update_draining"),
     ("labels", "replace_labels"),
     ("leave", "leave_organization"),
     ("network", "update_network_settings"),

@@ -3,7 +3,7 @@
 use atoll_api::ids::NodeId;
 use atoll_api_rest::{
     Cluster, ClusterGroup, ClusterNode, CreateJoinToken, DrainNode, DrainStep, ErrorBody, JoinToken,
-    MovedSandbox, Timestamp,
+    MovedSandbox, ReplicationStatus, Timestamp,
 };
 use atoll_consensus::state::region::NodeHealth;
 use atoll_ops::{GroupStatusView, Invitation, NodeView, Rotated, cluster as ask};
@@ -196,4 +196,30 @@ pub(crate) fn node_id(path: &Segments) -> Result<NodeId, ApiError> {
 pub(crate) async fn remove_node(requester: Requester, path: Segments) -> Result<StatusCode, ApiError> {
     requester.ask(ask::RemoveNode { node_id: node_id(&path)? }).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the disks, snapshots and images that have too few replicas. For administrators.
+#[utoipa::path(
+    get, path = "/cluster/replication", operation_id = "getReplication", tag = "cluster", security(("bearer" = [])),
+    responses((status = 200, body = ReplicationStatus), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn replication(requester: Requester) -> Result<Json<ReplicationStatus>, ApiError> {
+    Ok(Json(requester.ask(ask::CheckReplication { leaving: None, evacuate: false }).await?))
+}
+
+/// Starts to copy a node's replicas to other nodes, and lists the objects that still depend on it. Repeat the request
+/// until the list is empty. For administrators.
+#[utoipa::path(
+    post, path = "/cluster/nodes/{id}/evacuate", operation_id = "evacuateNode", tag = "cluster", security(("bearer" = [])),
+    params(("id" = String, Path)),
+    request_body = DrainNode,
+    responses((status = 200, body = ReplicationStatus), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(crate) async fn evacuate_node(
+    requester: Requester,
+    path: Segments,
+    Body(request): Body<DrainNode>,
+) -> Result<Json<ReplicationStatus>, ApiError> {
+    let op = ask::CheckReplication { leaving: Some(node_id(&path)?), evacuate: !request.dry_run };
+    Ok(Json(requester.ask(op).await?))
 }

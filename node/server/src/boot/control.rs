@@ -53,6 +53,7 @@ use atoll_store::build_logs::BuildLogs;
 use atoll_store::catalogue::{Builder, Catalogue, Puller};
 use atoll_store::copies::Copies;
 use atoll_store::names::OwnImages;
+use atoll_store::replication::{Replication, Scope};
 use atoll_store::s3::Contexts;
 use tokio::sync::{broadcast, mpsc};
 use tokio::task::JoinHandle;
@@ -151,6 +152,9 @@ impl Control {
         let (audit, noting) = AuditLog::open(&process.layout.audit_dir(), process.cancel.clone())?;
         process.tasks.spawn(noting);
         let draining = CancellationToken::new();
+        let copies = Copies::new(*me, region.clone(), cluster.clone(), link.clone());
+        let [disk_replication, image_replication] = [Scope::Region, Scope::Cluster]
+            .map(|scope| Arc::new(Replication::new(scope, config.region.clone(), copies.clone())));
         let plane = Arc::new(ControlPlane {
             home: config.region.clone(),
             names_per_region: config.names_per_region,
@@ -165,6 +169,8 @@ impl Control {
                 link: link.clone(),
                 moves: replicas.streams.moves.clone(),
                 key_uses,
+                disk_replication,
+                image_replication,
                 peers: replicas.peers.clone(),
                 reach: webhooks_reach(config)?,
             },
@@ -225,7 +231,6 @@ impl Control {
         if replicas.streams.services.set(services).is_err() {
             bail!("services are set once");
         }
-        let copies = Copies::new(*me, region.clone(), cluster.clone(), link.clone());
         let contexts = Contexts::new(store.clone());
         let (leaving, leasing) = (CancellationToken::new(), Mutex::default());
         Ok(Control {
@@ -241,6 +246,11 @@ impl Control {
             leaving,
             leasing,
         })
+    }
+
+    pub(super) fn replication(&self) -> [Arc<Replication>; 2] {
+        let handler = &self.plane.cluster_handler;
+        [handler.disk_replication.clone(), handler.image_replication.clone()]
     }
 
     /// Tells the region that this node is about to end, while it can still hear the answer.
@@ -287,7 +297,6 @@ impl Control {
         tasks.spawn(owner.clone().follow_placements(cancel.clone()));
         tasks.spawn(owner.clone().retire_idle(cancel.clone()));
         tasks.spawn(owner.clone().forget_gone(cancel.clone()));
-        tasks.spawn(owner.clone().restore_copies(cancel.clone()));
         tasks.spawn(owner.clone().confirm_checkpoints(cancel.clone()));
         tasks.spawn(owner.clone().propose_reports(reports, cancel.clone()));
         let uploads = Uploads {
@@ -331,6 +340,9 @@ impl Control {
     ) {
         let Process { config, tasks, cancel, .. } = process;
         tasks.spawn(controller.judge(cancel.clone()));
+        for replication in self.replication() {
+            tasks.spawn(replication.run(cancel.clone()));
+        }
         let refill = Arc::new(Refill {
             home: config.region.clone(),
             cluster: replicas.cluster.clone(),

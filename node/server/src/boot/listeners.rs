@@ -74,7 +74,7 @@ impl Listeners {
             replicas.region.clone(),
             sandboxes.runner.clone(),
         );
-        let metrics = metrics(process, replicas, sandboxes, &traffic, readiness.clone());
+        let metrics = metrics(process, replicas, sandboxes, control, &traffic, readiness.clone());
         let blobs = AnyStore { store: sandboxes.store.clone(), peers: sandboxes.peer_stores.clone() };
         let objects = Issuer::new(objects_key(&replicas.secrets.now()));
         let secrets = replicas.secrets.clone();
@@ -209,6 +209,7 @@ fn metrics(
     process: &Process,
     replicas: &Replicas,
     sandboxes: &Sandboxes,
+    control: &Control,
     traffic: &Traffic,
     readiness: LookOver,
 ) -> Metrics {
@@ -227,6 +228,7 @@ fn metrics(
         bucket: sandboxes.bucket.clone(),
         public: replicas.public.clone(),
         components: Box::new(components),
+        replication: control.replication(),
     };
     Metrics::new(collector, traffic)
 }

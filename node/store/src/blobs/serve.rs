@@ -58,6 +58,16 @@ impl BlobServer {
                 Question::Reaches { organization_id, digest } => {
                     Answer::Reaches(self.reach.here(organization_id, digest).await?)
                 }
+                Question::Tags => {
+                    let store = self.store.clone();
+                    Answer::Words(tokio::task::spawn_blocking(move || store.pushed_tags()).await??)
+                }
+                Question::Replicas { manifests } => {
+                    let store = self.store.clone();
+                    let present =
+                        move || manifests.into_iter().filter(|digest| store.has_replica(*digest)).collect();
+                    Answer::Replicas(tokio::task::spawn_blocking(present).await?)
+                }
                 Question::Announce(named) => {
                     self.store.adopt_name(&named)?;
                     Answer::Nothing

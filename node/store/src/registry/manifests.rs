@@ -83,13 +83,13 @@ impl Registry {
         })?;
         // It stays available by its digest while there is room, even after the tag has moved.
         let pinned = Version::Digest(digest);
-        self.say(repository, &pinned, digest, Origin::Untagged).await?;
+        let mut names = vec![self.say(repository, &pinned, digest, Origin::Untagged).await?];
         if let Version::Tag(_) = version {
-            self.say(repository, version, digest, Origin::Given).await?;
+            names.push(self.say(repository, version, digest, Origin::Given).await?);
         }
         if let Some(copies) = &self.copies {
             let name = repository.reference(pinned)?.to_string();
-            self.tasks.spawn(copies.clone().copy_in_turn(name));
+            self.tasks.spawn(copies.clone().copy_pushed(name, names));
         }
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::CREATED;
@@ -154,14 +154,14 @@ impl Registry {
         version: &Version,
         digest: Digest,
         origin: Origin,
-    ) -> Result<(), RegistryError> {
+    ) -> Result<Named, RegistryError> {
         let (latest, _) = self.latest(repository, version).await?;
         let name = repository.reference(version.clone())?;
         let after_ms = latest.map_or(0, |named| named.set_ms);
         let word = self.store.set_name_after(&name, digest, origin, after_ms)?;
         self.reach.named(repository.organization_id);
         self.peers.announce(&word).await;
-        Ok(())
+        Ok(word)
     }
 
     /// Fetches the blobs that the manifest refers to, if the organization may read them.

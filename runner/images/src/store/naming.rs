@@ -103,6 +103,19 @@ impl Store {
         Ok(decided.is_some())
     }
 
+    /// Stores another node's record of a name, unless this node has a later record.
+    pub fn import_name(&self, named: &Named) -> Result<(), StoreError> {
+        self.names().decide(&named.name.parse()?, |here| Named::later(here, Some(named.clone())))?;
+        Ok(())
+    }
+
+    /// The records of tags that were pushed to the cluster, including removals. Blocks on the disk.
+    pub fn pushed_tags(&self) -> Result<Vec<Named>, StoreError> {
+        let mut names = self.words_below(&format!("{}/", super::LOCAL_HOST))?;
+        names.retain(|named| !named.name.contains('@'));
+        Ok(names)
+    }
+
     /// Removes the name from this node only. Returns whether it was there.
     pub fn remove_name(&self, name: &Reference) -> Result<bool, StoreError> {
         Ok(self.names().remove(&name.to_string())?)

@@ -1,6 +1,6 @@
 //! What outlives a node.
 
-use atoll_api::durability::{COPIES, ON_NODE_LOSS, ON_PARTITION};
+use atoll_api::durability::{ON_NODE_LOSS, ON_PARTITION};
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::world::*;
@@ -261,20 +261,16 @@ fn a_checkpoint_gets_another_copy_when_its_holder_is_lost() {
 }
 
 #[test]
-fn a_sandbox_gets_as_many_copies_as_its_label_says_and_nodes_can_have() {
-    let mut world = World::with_nodes(3).running(1, 1);
-    world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    let lacks = |world: &World| world.state.lacking_copies(atoll_api::ids::NodeId(1)).count() > 0;
-    assert!(!lacks(&world));
+fn the_holders_of_an_archive_can_be_updated_but_not_its_contents() {
+    let mut world = stopped_with_reports(&[true]);
+    world.accept(judge(1, NodeHealth::Down));
+    world.accept(RegionCommand::ArchiveLost { sandbox_id: sandbox_id(1), now_ms: NOW_MS });
+    let repaired = Checkpoint { mark: 0, ..held_by(&[2, 3]) };
 
-    let labels = [(COPIES.to_owned(), "4".to_owned())].into();
-    world.accept(RegionCommand::SetLabels { sandbox_id: sandbox_id(1), labels, now_ms: NOW_MS });
-    assert!(lacks(&world));
+    world.accept(report_checkpoint(1, (1, 1), repaired.clone()));
+    world.accept(report_checkpoint(1, (1, 1), Checkpoint { image: "delayed".into(), ..held_by(&[1]) }));
 
-    world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2, 3])));
-    assert!(!lacks(&world));
-    world.accept(judge(3, NodeHealth::Down));
-    assert!(!lacks(&world), "there is no other node");
+    assert_eq!(world.record(1).restore_point(), Some(&repaired));
 }
 
 #[test]

@@ -1,0 +1,234 @@
+//! Keeps every checkpoint, archive, volume, snapshot and pushed image at its configured replica count.
+//!
+//! A *survey* lists these objects and asks each node which of them it has. It does not trust the holders that Raft has
+//! recorded, so it also finds replicas that were deleted or corrupted. Repairs, the status report and `atoll node leave`
+//! all use the same survey.
+
+mod assess;
+mod inventory;
+mod objects;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use atoll_api::ids::{NodeId, RegionName};
+use atoll_api_rest::UnderReplicatedObject;
+use atoll_common::clock::now_ms;
+use atoll_consensus::Feature;
+use atoll_consensus::group::GroupError;
+use atoll_consensus::state::region::{CaptureOutcome, Checkpoint, RegionCommand};
+use atoll_runtime::Digest;
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::{self, StreamExt};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info};
+
+pub(crate) use assess::Assessment;
+use assess::{Member, assess};
+use inventory::Inventory;
+use objects::Referrer;
+
+use crate::copies::Copies;
+
+const SURVEY_INTERVAL: Duration = Duration::from_secs(15);
+/// Added to the interval, so that surveys take a bounded share of the CPU however many objects there are.
+const INTERVAL_PER_OBJECT: Duration = Duration::from_millis(10);
+const CONCURRENT_REPAIRS: usize = 4;
+
+/// The objects that one survey covers. The leader of the corresponding Raft group repairs them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// The disks of this node's region.
+    Region,
+    /// Snapshots and pushed images.
+    Cluster,
+}
+
+/// The replication controller of one [`Scope`].
+pub struct Replication {
+    scope: Scope,
+    home: RegionName,
+    copies: Copies,
+    /// The node that was last asked to be evacuated.
+    evacuating: watch::Sender<Option<NodeId>>,
+    under_replicated: AtomicUsize,
+}
+
+impl Replication {
+    pub fn new(scope: Scope, home: RegionName, copies: Copies) -> Replication {
+        Replication {
+            scope,
+            home,
+            copies,
+            evacuating: watch::Sender::new(None),
+            under_replicated: AtomicUsize::new(0),
+        }
+    }
+
+    /// Whether every node can report its inventory. An upgrade hold does not matter, because no new command is used.
+    pub fn is_supported(&self) -> bool {
+        let required = Feature::Inventories.since();
+        self.copies.cluster.read(|state| state.nodes.values().all(|node| node.command_version >= required))
+    }
+
+    /// The number of objects that lacked replicas in the last survey. It is 0 unless this node is the leader.
+    pub fn under_replicated(&self) -> usize {
+        self.under_replicated.load(Ordering::Relaxed)
+    }
+
+    /// Starts one attempt to replace a node's replicas. Callers repeat it until [`Replication::report`] is empty.
+    pub fn evacuate(&self, node_id: NodeId) {
+        self.evacuating.send_replace(Some(node_id));
+    }
+
+    /// Lists the objects that lack replicas, or that would lack some without the node `leaving`.
+    pub fn report(
+        &self,
+        leaving: Option<NodeId>,
+    ) -> BoxFuture<'_, Result<Vec<UnderReplicatedObject>, GroupError>> {
+        Box::pin(async move {
+            let describe = |found: Assessment| UnderReplicatedObject {
+                kind: found.object.kind,
+                name: found.object.name,
+                image: found.object.image,
+                nodes: found.holders.into_iter().collect(),
+                desired_replicas: found.target,
+            };
+            Ok(self
+                .survey(leaving)
+                .await?
+                .into_iter()
+                .filter(|found| found.missing() > 0)
+                .map(describe)
+                .collect())
+        })
+    }
+
+    pub fn run(self: Arc<Self>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let loops = async { tokio::join!(self.repair_periodically(), self.evacuate_on_request()) };
+            cancel.run_until_cancelled(loops).await;
+        })
+    }
+
+    async fn repair_periodically(&self) {
+        let mut degraded_before: BTreeSet<Digest> = BTreeSet::new();
+        loop {
+            let is_leader = match self.scope {
+                Scope::Region => self.copies.region.is_leader(),
+                Scope::Cluster => self.copies.cluster.is_leader(),
+            };
+            let mut surveyed = Vec::new();
+            if is_leader && self.is_supported() {
+                surveyed = self.survey_or_skip(None).await;
+            }
+            let interval = SURVEY_INTERVAL + INTERVAL_PER_OBJECT * surveyed.len() as u32;
+            let degraded = surveyed.iter().filter(|found| found.missing() > 0);
+            self.under_replicated.store(degraded.clone().count(), Ordering::Relaxed);
+            let degraded = degraded.map(|found| found.object.manifest).collect();
+            // Waiting for a second survey avoids copying a node's data because of a short restart.
+            surveyed.retain(|found| found.missing() == 0 || degraded_before.contains(&found.object.manifest));
+            // An object without a reachable replica has no source to copy from.
+            surveyed.retain(|found| !found.holders.is_empty());
+            degraded_before = degraded;
+            self.repair_all(surveyed).await;
+            tokio::time::sleep(interval).await;
+        }
+    }
+
+    async fn evacuate_on_request(&self) {
+        let mut requests = self.evacuating.subscribe();
+        while requests.changed().await.is_ok() {
+            let leaving = *requests.borrow_and_update();
+            self.repair_all(self.survey_or_skip(leaving).await).await;
+        }
+    }
+
+    async fn survey_or_skip(&self, leaving: Option<NodeId>) -> Vec<Assessment> {
+        self.survey(leaving)
+            .await
+            .inspect_err(|error| debug!(%error, "replica survey skipped"))
+            .unwrap_or_default()
+    }
+
+    async fn survey(&self, leaving: Option<NodeId>) -> Result<Vec<Assessment>, GroupError> {
+        let Copies { cluster, region, link, .. } = &self.copies;
+        match self.scope {
+            Scope::Region => region.linearize().await?,
+            Scope::Cluster => cluster.linearize().await?,
+        }
+        let nodes: Vec<(NodeId, RegionName)> = cluster.read(|state| {
+            let in_scope = state
+                .nodes
+                .iter()
+                .filter(|(_, node)| self.scope == Scope::Cluster || node.region == self.home);
+            in_scope.map(|(node_id, node)| (*node_id, node.region.clone())).collect()
+        });
+        let (objects, inventories) = match self.scope {
+            Scope::Region => {
+                (region.read(objects::disks), nodes.iter().map(|_| Some(Inventory::default())).collect())
+            }
+            Scope::Cluster => {
+                let inventories =
+                    join_all(nodes.iter().map(|(node_id, _)| Inventory::of_tags(link.as_ref(), *node_id)))
+                        .await;
+                let tags = inventories.iter().flatten().flat_map(|inventory| inventory.tags.values());
+                (
+                    cluster.read(|state| [objects::snapshots(state), objects::tagged(state, tags)].concat()),
+                    inventories,
+                )
+            }
+        };
+        let listed = objects.as_slice();
+        let members = nodes.into_iter().zip(inventories).map(|((node_id, region), inventory)| async move {
+            let inventory = async { inventory?.with_objects(link.as_ref(), node_id, listed).await }.await;
+            Member { node_id, region, inventory }
+        });
+        let members = join_all(members).await;
+        Ok(objects.into_iter().filter_map(|object| assess(object, &members, leaving)).collect())
+    }
+
+    async fn repair_all(&self, surveyed: Vec<Assessment>) {
+        stream::iter(surveyed).for_each_concurrent(CONCURRENT_REPAIRS, |found| self.repair(found)).await;
+    }
+
+    async fn repair(&self, mut found: Assessment) {
+        if found.missing() > 0 {
+            for node_id in self.copies.repair(&found).await {
+                info!(image = found.object.image, %node_id, "replica added");
+                found.holders.insert(node_id);
+            }
+        }
+        self.record_holders(found).await;
+    }
+
+    /// Corrects the holders in a sandbox's record, which decide whether and where the sandbox fails over.
+    async fn record_holders(&self, found: Assessment) {
+        let is_complete = found.missing() == 0;
+        let Assessment { object, mut holders, candidates, .. } = found;
+        let Referrer::Sandbox { sandbox_id, placement, checkpoint } = object.referrer else { return };
+        if !is_complete {
+            // An unreachable node may return with its replica.
+            holders.extend(checkpoint.holders.iter().filter(|node_id| !candidates.contains(node_id)));
+        }
+        if holders == checkpoint.holders {
+            return;
+        }
+        // The state machine ignores this report if the sandbox has a newer checkpoint or owner by now.
+        let report = RegionCommand::ReportCapture {
+            sandbox_id,
+            placement,
+            number: 0,
+            outcome: CaptureOutcome::Taken(Checkpoint { holders, ..checkpoint }),
+            refused: BTreeMap::new(),
+            now_ms: now_ms(),
+            memory: None,
+        };
+        if let Err(error) = self.copies.region.propose(report).await {
+            debug!(%sandbox_id, %error, "holders not recorded; the next survey retries");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Asks a node which images it stores.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use atoll_api::ids::NodeId;
+use atoll_images::store::Named;
+use atoll_mesh::link::Link;
+use atoll_mesh::stream::{StreamHeader, call};
+use atoll_runtime::Digest;
+use tracing::debug;
+
+use super::objects::Object;
+use crate::blobs::{Answer, Question};
+
+const RESPONSE_DEADLINE: Duration = Duration::from_secs(4);
+/// Keeps a request below the message limit of `Blob` streams.
+const MANIFESTS_PER_REQUEST: usize = 500;
+
+/// The part of a node's store that a survey has asked about.
+#[derive(Debug, Default)]
+pub(super) struct Inventory {
+    pub(super) tags: BTreeMap<String, Named>,
+    pub(super) manifests: BTreeSet<Digest>,
+}
+
+impl Inventory {
+    pub(super) fn contains(&self, object: &Object) -> bool {
+        self.manifests.contains(&object.manifest)
+            && object.tag().is_none_or(|tag| self.tags.get(&tag.name) == Some(tag))
+    }
+
+    /// Starts an inventory with the node's tags. Returns `None` if the node does not respond.
+    pub(super) async fn of_tags(link: &dyn Link, node_id: NodeId) -> Option<Inventory> {
+        let Answer::Words(tags) = request(link, node_id, Question::Tags).await? else { return None };
+        let tags = tags.into_iter().map(|tag| (tag.name.clone(), tag)).collect();
+        Some(Inventory { tags, manifests: BTreeSet::new() })
+    }
+
+    /// Adds the objects that the node has completely. Returns `None` if the node does not respond.
+    pub(super) async fn with_objects(
+        mut self,
+        link: &dyn Link,
+        node_id: NodeId,
+        objects: &[Object],
+    ) -> Option<Inventory> {
+        for batch in objects.chunks(MANIFESTS_PER_REQUEST) {
+            let manifests = batch.iter().map(|object| object.manifest).collect();
+            let Answer::Replicas(present) = request(link, node_id, Question::Replicas { manifests }).await?
+            else {
+                return None;
+            };
+            self.manifests.extend(present);
+        }
+        Some(self)
+    }
+}
+
+async fn request(link: &dyn Link, node_id: NodeId, question: Question) -> Option<Answer> {
+    let response = call(link, node_id, StreamHeader::Blob, &question, RESPONSE_DEADLINE).await;
+    response.inspect_err(|error| debug!(%node_id, %error, "inventory request failed")).ok()
+}

@@ -1,0 +1,107 @@
+//! Lists the images that the cluster must not lose.
+
+use std::collections::BTreeMap;
+
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::{Desired, Placement};
+use atoll_api_rest::ObjectKind;
+use atoll_consensus::state::cluster::ClusterState;
+use atoll_consensus::state::region::{Checkpoint, RegionState};
+use atoll_images::store::{Named, Reference};
+use atoll_runtime::Digest;
+
+use crate::blobs::names_of;
+
+/// The replica count of objects that have no setting for it.
+const DEFAULT_REPLICAS: usize = 2;
+
+/// An image that cluster state or a tag refers to.
+#[derive(Debug, Clone)]
+pub struct Object {
+    pub kind: ObjectKind,
+    pub name: String,
+    /// A reference that is pinned to `manifest`.
+    pub image: String,
+    pub manifest: Digest,
+    /// The configured replica count, including the owner's copy.
+    pub replicas: usize,
+    pub referrer: Referrer,
+}
+
+/// The record that refers to an [`Object`].
+#[derive(Debug, Clone)]
+pub enum Referrer {
+    Sandbox {
+        sandbox_id: SandboxId,
+        placement: Placement,
+        checkpoint: Checkpoint,
+    },
+    Snapshot,
+    /// Tags are not in Raft, so a replica includes the tag's record.
+    Tag(Named),
+}
+
+impl Object {
+    /// Returns `None` for an image that an external registry or Docker Engine stores.
+    pub(super) fn new(kind: ObjectKind, name: &str, image: &str, referrer: Referrer) -> Option<Object> {
+        let manifest = image.parse().ok().filter(Reference::is_local)?.digest()?;
+        let (name, image) = (name.to_owned(), image.to_owned());
+        Some(Object { kind, name, image, manifest, replicas: DEFAULT_REPLICAS, referrer })
+    }
+
+    pub fn tag(&self) -> Option<&Named> {
+        match &self.referrer {
+            Referrer::Tag(tag) => Some(tag),
+            Referrer::Sandbox { .. } | Referrer::Snapshot => None,
+        }
+    }
+}
+
+/// The checkpoints and archives of a region's sandboxes and volumes. Each includes the layers of its base image.
+pub(super) fn disks(state: &RegionState) -> Vec<Object> {
+    let live = state.sandboxes.iter().filter(|(_, record)| record.desired != Desired::Deleted);
+    live.filter_map(|(&sandbox_id, record)| {
+        let checkpoint = record.restore_point()?;
+        let kind = if record.is_volume() {
+            ObjectKind::Volume
+        } else if record.is_archived() {
+            ObjectKind::Archive
+        } else {
+            ObjectKind::Sandbox
+        };
+        let referrer =
+            Referrer::Sandbox { sandbox_id, placement: record.placement, checkpoint: checkpoint.clone() };
+        let object = Object::new(kind, &record.name, &checkpoint.image, referrer)?;
+        Some(Object { replicas: record.durability().copies + 1, ..object })
+    })
+    .collect()
+}
+
+/// The disk and memory images of snapshots, including built images.
+pub(super) fn snapshots(state: &ClusterState) -> Vec<Object> {
+    let mut objects = Vec::new();
+    for (name, snapshot) in state.all_snapshots() {
+        let images = snapshot.memory.iter().map(|memory| &memory.image).chain([&snapshot.image]);
+        objects.extend(
+            images.filter_map(|image| Object::new(ObjectKind::Snapshot, name, image, Referrer::Snapshot)),
+        );
+    }
+    objects
+}
+
+/// The pushed images, according to the latest record of each tag on any node.
+pub(super) fn tagged<'a>(state: &ClusterState, records: impl Iterator<Item = &'a Named>) -> Vec<Object> {
+    let mut latest: BTreeMap<&str, Option<Named>> = BTreeMap::new();
+    for record in records {
+        let known = latest.entry(&record.name).or_default();
+        *known = Named::later(known.take(), Some(record.clone()));
+    }
+    let deleted: Vec<String> = state.deleted_organizations.keys().copied().map(names_of).collect();
+    let is_live =
+        |tag: &Named| !tag.is_removed() && !deleted.iter().any(|prefix| tag.name.starts_with(prefix));
+    let object = |tag: Named| {
+        let image = tag.name.parse::<Reference>().ok()?.pinned(tag.digest).to_string();
+        Object::new(ObjectKind::Image, &tag.name, &image, Referrer::Tag(tag.clone()))
+    };
+    latest.into_values().flatten().filter(is_live).filter_map(object).collect()
+}

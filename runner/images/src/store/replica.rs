@@ -1,0 +1,37 @@
+//! Complete local copies of images, including every platform of an index.
+
+use std::collections::BTreeSet;
+
+use atoll_runtime::Digest;
+
+use super::layout::read_small;
+use super::{MANIFEST_BYTES_MAX, Parsed, Store, StoreError};
+
+impl Store {
+    /// Whether this machine has the manifest and every blob that it refers to. Blocks on the disk.
+    pub fn has_replica(&self, manifest: Digest) -> bool {
+        self.has_blob(&manifest) && self.led_to([manifest]).iter().all(|digest| self.has_blob(digest))
+    }
+
+    /// Unlike opening the blob, this does not count as a use.
+    fn has_blob(&self, digest: &Digest) -> bool {
+        self.blobs().path(digest).exists() || self.seeds().iter().any(|seed| seed.open_blob(digest).is_some())
+    }
+
+    /// Fetches the missing blobs of an image from other nodes.
+    pub async fn fetch_replica(&self, manifest: Digest) -> Result<(), StoreError> {
+        let _in_use = self.keep_while_used(manifest);
+        let (mut manifests, mut seen) = (vec![manifest], BTreeSet::new());
+        while let Some(digest) = manifests.pop() {
+            let (file, _) = self.fetch_by_digest(digest).await?;
+            let parsed = Parsed::read(&read_small(file, &digest, MANIFEST_BYTES_MAX)?)?;
+            for part in parsed.references() {
+                match parsed {
+                    Parsed::Index(_) => manifests.extend(seen.insert(part).then_some(part)),
+                    Parsed::Manifest(_) => drop(self.fetch_by_digest(part).await?),
+                }
+            }
+        }
+        Ok(())
+    }
+}
