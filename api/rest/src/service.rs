@@ -190,6 +190,9 @@ pub struct DrainStep {
     /// Sandboxes, running or not, whose disk no other node has a copy of.
     #[serde(default)]
     pub only_here: u32,
+    /// The names of up to 100 of those sandboxes.
+    #[serde(default)]
+    pub only_here_names: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -7,6 +7,7 @@ pub(crate) mod images;
 pub(crate) mod keys;
 pub(crate) mod login;
 pub(crate) mod manual;
+pub(crate) mod node_removal;
 pub(crate) mod nodes;
 pub(crate) mod organizations;
 pub(crate) mod resources;

@@ -23,7 +23,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             }
             Command::Cluster(ClusterCommand::Status(show)) => commands::nodes::status(show).await?,
             Command::Cluster(ClusterCommand::RemoveNode { node, force }) => {
-                commands::nodes::remove(&node, force).await?;
+                commands::node_removal::remove(&node, force).await?;
             }
             Command::Cluster(ClusterCommand::Rotate { what, dry_run, api }) => {
                 commands::rotate::run(what, dry_run, &api).await?;
@@ -44,7 +44,9 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Cluster(ClusterCommand::Backup { file, passphrase_file, disks, api, .. }) => {
                 backup::run(&file, &passphrase_file, disks, &api).await?;
             }
-            Command::Node(NodeCommand::Leave { node, force }) => commands::nodes::leave(&node, force).await?,
+            Command::Node(NodeCommand::Leave { node, force }) => {
+                commands::node_removal::leave(&node, force).await?
+            }
             Command::Node(NodeCommand::Cordon(node)) => commands::nodes::cordon(&node, true).await?,
             Command::Node(NodeCommand::Uncordon(node)) => commands::nodes::cordon(&node, false).await?,
             Command::Node(NodeCommand::Drain(node)) => commands::nodes::drain(&node).await?,

@@ -531,6 +531,9 @@ pub struct DrainStep {
     /// Sandboxes, running or not, of whose disk no other node has a copy, or none yet with the last changes.
     #[serde(default)]
     pub only_here: u32,
+    /// The names of up to 100 of those sandboxes.
+    #[serde(default)]
+    pub only_here_names: Vec<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

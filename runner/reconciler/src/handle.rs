@@ -314,11 +314,6 @@ impl RunnerHandle {
         self.runtime.has_changed(incarnation, Some(mark)).await
     }
 
-    /// Whether the checkpoint with this mark surely has all that is on the disk.
-    pub async fn is_saved(&self, incarnation: Incarnation, mark: u64) -> bool {
-        matches!(self.has_changed(incarnation, mark).await, Ok(false))
-    }
-
     /// Lets a sandbox go on that was to be released.
     pub async fn keep(&self, incarnation: Incarnation) {
         self.leave(incarnation, false).await;

@@ -1,14 +1,15 @@
-//! `atoll node cordon | uncordon | drain`, `atoll cluster status` and `remove-node`: an operator's commands about nodes.
+//! `atoll node cordon | uncordon | drain`, and `atoll cluster status`: an operator's commands about nodes.
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use atoll_api::ids::NodeId;
 use atoll_api::isolation::Isolation;
-use atoll_api_rest::{Cluster, DrainStep, MovedSandbox};
+use atoll_api_rest::{Cluster, DrainStep, MovedSandbox, ReplicationStatus};
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use super::node_removal::list_objects;
 use crate::args::{ApiArgs, NodeArgs, Output, ShowArgs};
 use crate::client::{Client, text};
 use crate::output::{Table, harmless, say, show};
@@ -34,50 +35,7 @@ const FAILURES_MAX: u32 = 5;
 const OTHERS_TRIED_MAX: u32 = 50;
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
-/// A checkpoint is taken when a sandbox stops, and copied within seconds.
-const COPIED_WITHIN: Duration = Duration::from_secs(90);
-
-/// Drains a node, waits until others have all disks, and removes it.
-pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
-    drain(args).await?;
-    let client = Client::new(&args.api)?;
-    let Node { id, name, .. } = Node::find(&client, &args.node).await?;
-    let began = std::time::Instant::now();
-    let mut told = 0;
-    loop {
-        let DrainStep { only_here, left, .. } = drain_step(&client, &id, true).await?;
-        if args.dry_run {
-            say(format_args!(
-                "{name} would leave for good; {only_here} of its sandboxes have no copy on another node yet"
-            ));
-            return Ok(());
-        }
-        if left > 0 {
-            // Somebody has started one again.
-            drain(args).await?;
-        } else if only_here == 0 {
-            break;
-        } else if std::mem::replace(&mut told, only_here) != only_here {
-            eprintln!("waiting for copies of {only_here} sandboxes on other nodes");
-        }
-        if began.elapsed() > COPIED_WITHIN {
-            if force {
-                eprintln!("{only_here} sandboxes of {name} have no copy on another node and are lost");
-                break;
-            }
-            bail!(
-                "{only_here} sandboxes of {name} have no copy on another node and would be lost: delete them, or use --force; \
-                 until then {name} stays, cordoned"
-            );
-        }
-        tokio::time::sleep(TRY_AGAIN_AFTER).await;
-    }
-    client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
-    say(format_args!("{name} has left the cluster for good; on its machine, stop and disable its services"));
-    Ok(())
-}
-
-async fn drain_step(client: &Client, node_id: &str, dry_run: bool) -> Result<DrainStep> {
+pub(super) async fn drain_step(client: &Client, node_id: &str, dry_run: bool) -> Result<DrainStep> {
     let path = format!("/cluster/nodes/{node_id}/drain");
     let answer = client.send(Method::POST, &path, Some(json!({ "dryRun": dry_run }))).await?;
     serde_json::from_value(answer).context("the answer is no step of a drain")
@@ -120,26 +78,17 @@ pub async fn drain(args: &NodeArgs) -> Result<()> {
     }
 }
 
-pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
-    let client = Client::new(&args.api)?;
-    let Node { id, name, health, sandboxes } = Node::find(&client, &args.node).await?;
-    if !force && (health != "down" || sandboxes > 0) {
-        bail!(
-            "{name} is {health} and has {sandboxes} sandboxes: --force removes it all the same. Those with a copy on another node \
-             go on there, and the others are lost"
-        );
-    }
-    if args.dry_run {
-        say(format_args!("{name} is {health}, has {sandboxes} sandboxes, and would be removed for good"));
-        return Ok(());
-    }
-    client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
-    say(format_args!("{name} is removed from the cluster"));
-    Ok(())
-}
-
 pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
-    let answer = Client::new(&api)?.send(Method::GET, "/cluster", None).await?;
+    let client = Client::new(&api)?;
+    let (answer, replication) = tokio::join!(
+        client.send(Method::GET, "/cluster", None),
+        client.send(Method::GET, "/cluster/replication", None)
+    );
+    let mut answer = answer?;
+    // The rest of the status is also available to other users, without a quorum, and from earlier releases.
+    if let (Some(fields), Ok(replication)) = (answer.as_object_mut(), &replication) {
+        fields.insert("replication".into(), replication.clone());
+    }
     let output = output.unwrap_or(Output::Json);
     if output != Output::Table {
         return show(output, &answer, || unreachable!("that is for tables"));
@@ -169,6 +118,13 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
             [group.name.clone(), leader, term, names(&group.voters), names(&group.learners)]
         }),
     ));
+    // Scripts may parse the two tables, so the warning goes to standard error.
+    if let Ok(replication) = replication {
+        let replication: ReplicationStatus = serde_json::from_value(replication)?;
+        if replication.under_replicated > 0 {
+            eprintln!("\nThese objects have too few replicas:{}", list_objects(&replication));
+        }
+    }
     Ok(())
 }
 
@@ -216,15 +172,15 @@ pub async fn hold(api: &ApiArgs, held: bool) -> Result<()> {
 }
 
 #[derive(Clone)]
-struct Node {
-    id: String,
-    name: String,
-    health: String,
-    sandboxes: u64,
+pub(super) struct Node {
+    pub(super) id: String,
+    pub(super) name: String,
+    pub(super) health: String,
+    pub(super) sandboxes: u64,
 }
 
 impl Node {
-    async fn find(client: &Client, wanted: &str) -> Result<Node> {
+    pub(super) async fn find(client: &Client, wanted: &str) -> Result<Node> {
         Node::among(&Node::all(client).await?, wanted).cloned()
     }
 

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use atoll_api::ids::{Generation, NodeId, SandboxId};
-use atoll_api::sandbox::{Phase, Placement};
+use atoll_api::sandbox::{Desired, Phase, Placement};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::plan::{Liveness, next_owner};
@@ -25,7 +25,7 @@ use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, answer, call, read_message};
 use atoll_ops::{DrainStep, MovedSandbox};
 use atoll_reconciler::{Carried, Released};
-use atoll_runtime::{Incarnation, Kept};
+use atoll_runtime::{Incarnation, Kept, RuntimeError};
 use atoll_store::copies::Copies;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -44,6 +44,7 @@ const HANDED_WITHIN: Duration = Duration::from_secs(20);
 const REMEMBERED_WITHIN: Duration = Duration::from_secs(8);
 const STARTED_WITHIN: Duration = Duration::from_secs(30);
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
+const NAMES_MAX: usize = 100;
 const QUESTION_BYTES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -126,10 +127,10 @@ impl Moves {
         let next = if dry_run { None } else { wanted.or_else(|| next_after(*turn, &movable)) };
         let next = next.and_then(|sandbox_id| movable.remove_entry(&sandbox_id));
         let left = movable.len() as u32;
-        match next {
+        let moved = match next {
             None => {
-                only_here.extend(moves.unsaved().await);
-                Ok(DrainStep { moved: None, left, staying, only_here: only_here.len() as u32 })
+                only_here.extend(moves.unsaved(&movable).await);
+                None
             }
             Some((sandbox_id, record)) => {
                 *turn = Some(sandbox_id);
@@ -147,25 +148,38 @@ impl Moves {
                 };
                 let moved =
                     moved.map_err(|reason| format!("{name} ({sandbox_id}) stays for now: {reason}"))?;
-                Ok(DrainStep { moved: Some(moved), left, staying, only_here: only_here.len() as u32 })
+                Some(moved)
             }
-        }
+        };
+        let only_here_names = moves.owner.region.read(|state| {
+            let records = only_here.iter().filter_map(|sandbox_id| state.sandboxes.get(sandbox_id));
+            records.take(NAMES_MAX).map(|record| record.name.clone()).collect()
+        });
+        Ok(DrainStep { moved, left, staying, only_here: only_here.len() as u32, only_here_names })
     }
 
-    /// Stopped ones whose last changes are still being saved.
-    async fn unsaved(&self) -> BTreeSet<SandboxId> {
-        let stopped: Vec<(SandboxId, Generation, u64)> = self.owner.region.read(|state| {
-            let stopped =
-                state.assignments(self.owner.me).filter(|(_, record)| record.phase == Phase::Stopped);
-            let marked = stopped.filter_map(|(sandbox_id, record)| {
-                Some((sandbox_id, record.placement.generation, record.storage.checkpoint.as_ref()?.mark))
+    /// Returns the sandboxes that stay here and have changed since their last checkpoint, and starts to save them.
+    async fn unsaved(&self, movable: &BTreeMap<SandboxId, SandboxRecord>) -> BTreeSet<SandboxId> {
+        let staying: Vec<(Incarnation, Option<u64>)> = self.owner.region.read(|state| {
+            let staying = state.assignments(self.owner.me).filter(|(sandbox_id, record)| {
+                !movable.contains_key(sandbox_id)
+                    && record.desired != Desired::Deleted
+                    && record.member_of().is_none()
             });
-            marked.collect()
+            staying
+                .map(|(sandbox_id, record)| {
+                    let mark = record.storage.checkpoint.as_ref().map(|checkpoint| checkpoint.mark);
+                    (Incarnation { sandbox_id, generation: record.placement.generation }, mark)
+                })
+                .collect()
         });
         let mut unsaved = BTreeSet::new();
-        for (sandbox_id, generation, mark) in stopped {
-            if !self.owner.runner.is_saved(Incarnation { sandbox_id, generation }, mark).await {
-                unsaved.insert(sandbox_id);
+        for (incarnation, mark) in staying {
+            if !matches!(
+                self.owner.runner.save(incarnation, mark).await,
+                Ok(false) | Err(RuntimeError::NotFound)
+            ) {
+                unsaved.insert(incarnation.sandbox_id);
             }
         }
         unsaved

@@ -256,7 +256,13 @@ pub fn healthy_cluster(op: &ClusterOp) -> OpResponse {
                 to: *node_id,
                 interruption_ms: 400,
             };
-            OpResponse::Drain(DrainStep { moved: Some(moved), left: 2, staying: 1, only_here: 1 })
+            OpResponse::Drain(DrainStep {
+                moved: Some(moved),
+                left: 2,
+                staying: 1,
+                only_here: 1,
+                only_here_names: vec!["linked".into()],
+            })
         }
         ClusterOp::DefaultQuota(cluster::DefaultQuota { change }) => {
             OpResponse::Quota(atoll_consensus::state::region::DefaultQuota::default().changed(*change).quota)

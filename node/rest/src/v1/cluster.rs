@@ -180,7 +180,13 @@ pub(crate) async fn drain_node(
         runner_id: moved.to.to_string(),
         interruption_ms: moved.interruption_ms,
     });
-    Ok(Json(DrainStep { moved, left: step.left, staying: step.staying, only_here: step.only_here }))
+    Ok(Json(DrainStep {
+        moved,
+        left: step.left,
+        staying: step.staying,
+        only_here: step.only_here,
+        only_here_names: step.only_here_names,
+    }))
 }
 
 pub(crate) fn node_id(path: &Segments) -> Result<NodeId, ApiError> {

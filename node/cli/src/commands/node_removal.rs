@@ -1,0 +1,137 @@
+//! `atoll node leave` and `atoll cluster remove-node`, which check what depends on a node before they remove it.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use atoll_api_rest::{Cluster, DrainStep, ReplicationStatus};
+use atoll_consensus::Feature;
+use reqwest::Method;
+use serde_json::json;
+
+use super::nodes::{Node, drain, drain_step};
+use crate::args::NodeArgs;
+use crate::client::Client;
+use crate::output::{harmless, say};
+
+/// How long `leave` waits while no further object is replicated.
+const STALL_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const OBJECTS_SHOWN_MAX: usize = 20;
+
+/// Drains a node, waits until its data is replicated without it, and removes it.
+pub async fn leave(args: &NodeArgs, force: bool) -> Result<()> {
+    drain(args).await?;
+    let client = Client::new(&args.api)?;
+    let Node { id, name, .. } = Node::find(&client, &args.node).await?;
+    let (mut fewest, mut progressed_at) = (usize::MAX, Instant::now());
+    loop {
+        let step = drain_step(&client, &id, true).await?;
+        let status = evacuate(&client, &id, args.dry_run).await?;
+        let listed = list_unsaved(&step) + &list_objects(&status);
+        if args.dry_run {
+            let only_here = step.only_here;
+            say(format_args!(
+                "{name} would leave for good; {only_here} of its sandboxes have no copy on another node yet"
+            ));
+            if !listed.is_empty() {
+                eprintln!("These objects would be replicated first:{listed}");
+            }
+            return Ok(());
+        }
+        let remaining = step.only_here as usize + status.under_replicated + status.unreachable_regions.len();
+        if step.left > 0 {
+            // A user has started a sandbox since the drain.
+            drain(args).await?;
+        } else if remaining == 0 {
+            break;
+        } else if remaining < fewest {
+            (fewest, progressed_at) = (remaining, Instant::now());
+            eprintln!("waiting for {remaining} objects to be replicated to other nodes");
+        }
+        if progressed_at.elapsed() > STALL_TIMEOUT {
+            ensure!(
+                force,
+                "{name} stays cordoned, because these objects still depend on it:{listed}\n\
+                 Run the command again to keep waiting, delete the objects, or use --force to remove the node anyway"
+            );
+            eprintln!("warning: these objects still depend on {name}:{listed}");
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
+    say(format_args!("{name} has left the cluster for good; on its machine, stop and disable its services"));
+    Ok(())
+}
+
+pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
+    let client = Client::new(&args.api)?;
+    let Node { id, name, health, sandboxes } = Node::find(&client, &args.node).await?;
+    let mut lost = match evacuate(&client, &id, true).await {
+        Ok(status) => status,
+        // A stolen machine must be removable whatever state the cluster is in.
+        Err(error) if force => {
+            eprintln!("warning: cannot check what would be lost: {}", harmless(&format!("{error:#}")));
+            ReplicationStatus::default()
+        }
+        Err(error) => return Err(error),
+    };
+    lost.objects.retain(|object| object.nodes.is_empty());
+    lost.under_replicated = lost.unavailable;
+    let listed = list_objects(&lost);
+    if !listed.is_empty() {
+        eprintln!("warning: no other reachable node has these objects:{listed}");
+    }
+    if !force && (health != "down" || sandboxes > 0 || lost.unavailable > 0) {
+        bail!(
+            "{name} is {health} and has {sandboxes} sandboxes. Use `atoll node leave` while it runs, or --force to \
+             remove it now and lose the data that has no other replica"
+        );
+    }
+    if args.dry_run {
+        say(format_args!("{name} is {health}, has {sandboxes} sandboxes, and would be removed for good"));
+        return Ok(());
+    }
+    client.send(Method::DELETE, &format!("/cluster/nodes/{id}"), None).await?;
+    say(format_args!("{name} is removed from the cluster"));
+    Ok(())
+}
+
+/// Returns the objects that depend on the node, and starts to copy them unless this is a dry run.
+async fn evacuate(client: &Client, node_id: &str, dry_run: bool) -> Result<ReplicationStatus> {
+    let cluster: Cluster = serde_json::from_value(client.send(Method::GET, "/cluster", None).await?)?;
+    if cluster.nodes.iter().any(|node| node.version < Feature::Inventories.since()) {
+        eprintln!("warning: archives, snapshots and images are not checked until all nodes are upgraded");
+        return Ok(ReplicationStatus::default());
+    }
+    let path = format!("/cluster/nodes/{node_id}/evacuate");
+    let response = client.send(Method::POST, &path, Some(json!({ "dryRun": dry_run }))).await?;
+    serde_json::from_value(response).context("parse the replication status")
+}
+
+fn list_unsaved(step: &DrainStep) -> String {
+    let lines = step
+        .only_here_names
+        .iter()
+        .map(|name| format!("sandbox {name}: its latest changes are on this node only"));
+    list(lines, step.only_here as usize)
+}
+
+/// Formats one indented line for each object. Every line starts with a newline.
+pub(super) fn list_objects(status: &ReplicationStatus) -> String {
+    let regions =
+        status.unreachable_regions.iter().map(|region| format!("the disks of region {region}: not checked"));
+    let objects = status.objects.iter().map(|object| {
+        let (kind, replicas) = (object.kind.name(), object.nodes.len());
+        format!("{kind} {}: {replicas} of {} replicas", object.name, object.desired_replicas)
+    });
+    list(regions.chain(objects), status.unreachable_regions.len() + status.under_replicated)
+}
+
+fn list(lines: impl Iterator<Item = String>, total: usize) -> String {
+    let mut shown: Vec<String> = lines.take(OBJECTS_SHOWN_MAX).collect();
+    if total > shown.len() {
+        shown.push(format!("and {} more", total - shown.len()));
+    }
+    shown.iter().map(|line| format!("\n  {}", harmless(line))).collect()
+}
