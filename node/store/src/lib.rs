@@ -14,6 +14,7 @@ pub mod names;
 pub mod registry;
 pub mod replication;
 pub mod s3;
+pub mod scrub;
 
 use std::sync::Arc;
 

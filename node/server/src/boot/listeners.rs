@@ -262,6 +262,7 @@ fn registry(
         surely_in_use: Default::default(),
     };
     tasks.spawn(collector.run(cancel.clone()));
+    tasks.spawn(atoll_store::scrub::run(store.clone(), cancel.clone()));
     registry
 }
 

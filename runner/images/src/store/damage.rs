@@ -37,9 +37,16 @@ impl Store {
         BlobCheck { store: self.clone(), digest, unread: bytes, sha256: Context::new(&SHA256) }
     }
 
+    /// The digests of all blobs in the store. Blocks on the disk.
+    pub fn digests(&self) -> io::Result<Vec<Digest>> {
+        self.blobs().list()?.map(|blob| Ok(blob?.0)).collect()
+    }
+
     /// Reads the whole blob. Returns whether it was dropped.
-    pub(super) async fn drop_if_damaged(&self, digest: Digest) -> bool {
-        let Some((mut file, bytes)) = self.blobs().open_blob(&digest) else { return false };
+    pub async fn drop_if_damaged(&self, digest: Digest) -> bool {
+        // `open_blob` would record a use, which delays garbage collection.
+        let Ok(mut file) = std::fs::File::open(self.blobs().path(&digest)) else { return false };
+        let Ok(bytes) = file.metadata().map(|metadata| metadata.len()) else { return false };
         let mut check = self.check(digest, bytes);
         let read_all = move || {
             let mut chunk = vec![0; CHUNK_BYTES];

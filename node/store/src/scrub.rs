@@ -1,0 +1,69 @@
+//! Verifies every blob against its digest in the background. A corrupt blob is deleted, and the replication controller
+//! then replaces the replica.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use atoll_images::store::Store;
+use futures_util::future::BoxFuture;
+use rand::seq::SliceRandom;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+const FIRST_PASS_AFTER: Duration = Duration::from_secs(3600);
+const PASS_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// The pause after each blob, as a multiple of the time that it took. The scrubber thus works 5% of the time.
+const PAUSE_FACTOR: u32 = 19;
+
+pub fn run(store: Store, cancel: CancellationToken) -> BoxFuture<'static, ()> {
+    let passes = async move {
+        tokio::time::sleep(FIRST_PASS_AFTER).await;
+        loop {
+            match scrub(&store).await {
+                Ok(corrupt) => info!(corrupt, "verified the image store"),
+                Err(error) => warn!(%error, "cannot verify the image store"),
+            }
+            tokio::time::sleep(PASS_INTERVAL).await;
+        }
+    };
+    Box::pin(async move {
+        cancel.run_until_cancelled(passes).await;
+    })
+}
+
+/// Returns the number of corrupt blobs.
+async fn scrub(store: &Store) -> io::Result<usize> {
+    let listed = store.clone();
+    let mut digests = tokio::task::spawn_blocking(move || listed.digests()).await??;
+    // A node that restarts before the end of each pass must not always skip the same blobs.
+    digests.shuffle(&mut rand::rng());
+    let mut corrupt = 0;
+    for digest in digests {
+        let started = Instant::now();
+        corrupt += usize::from(store.drop_if_damaged(digest).await);
+        tokio::time::sleep(started.elapsed() * PAUSE_FACTOR).await;
+    }
+    Ok(corrupt)
+}
+
+#[cfg(test)]
+mod tests {
+    use atoll_images::store::{ConfigChange, StoreConfig};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_replica_with_a_corrupt_layer_stops_counting() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(StoreConfig { dir: dir.path().into(), ..StoreConfig::default() }).unwrap();
+        let mut writer = store.writer().unwrap();
+        writer.write(b"layer").await.unwrap();
+        let layer = store.finish_layer(writer).await.unwrap();
+        let (manifest, _) = store.commit_image(None, &[layer], ConfigChange::Keep).await.unwrap();
+        assert_eq!((scrub(&store).await.unwrap(), store.has_replica(manifest)), (0, true));
+
+        std::fs::write(dir.path().join("blobs/sha256").join(layer.blob.hex()), b"lAyer").unwrap();
+
+        assert_eq!((scrub(&store).await.unwrap(), store.has_replica(manifest)), (1, false));
+    }
+}
