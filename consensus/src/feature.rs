@@ -103,6 +103,8 @@ pub enum Feature {
     CheckpointStatus,
     /// Requests for the images that a node stores.
     Inventories,
+    /// Moving volumes together with the sandboxes that mount them.
+    GroupMoves,
 }
 
 impl Feature {
@@ -135,7 +137,7 @@ impl Feature {
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
-            Self::CheckpointStatus | Self::Inventories => 19,
+            Self::CheckpointStatus | Self::Inventories | Self::GroupMoves => 19,
         }
     }
 }

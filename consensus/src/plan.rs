@@ -158,16 +158,21 @@ fn place_again(
     commands.extend(placements.take(REPLACEMENTS_MAX));
 }
 
-/// The node that a sandbox is best handed to, by its own: preferably one that has its checkpoint.
+/// Chooses the node to move a sandbox and its `companions` to, preferably one that has its checkpoint.
 pub fn next_owner(
     state: &RegionState,
     liveness: &Liveness,
     barred: &Barred,
     record: &SandboxRecord,
+    companions: &[&SandboxRecord],
 ) -> Option<NodeId> {
-    let (planned, needs) = (BTreeMap::new(), Needs::from(&record.spec));
-    let is_other =
-        |node_id: &NodeId| *node_id != record.placement.node_id && barred.can_run(node_id, &record.spec);
+    let planned = BTreeMap::new();
+    let needs =
+        companions.iter().fold(Needs::from(&record.spec), |all, other| all.plus(Needs::from(&other.spec)));
+    let is_other = |node_id: &NodeId| {
+        *node_id != record.placement.node_id
+            && companions.iter().chain([&record]).all(|member| barred.can_run(node_id, &member.spec))
+    };
     let has_copy = |node_id: &NodeId| {
         record.storage.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.holders.contains(node_id))
     };

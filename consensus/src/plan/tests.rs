@@ -140,7 +140,7 @@ fn who_mounts_a_bucket_goes_only_to_where_that_can_be() {
         let barred = Barred { without_buckets: [NodeId(unfit)].into(), ..Barred::default() };
         let planned = super::plan(&world.state, &alive, &Cordoned::new(), &barred, NOW_MS + 4, &CONFIG);
         assert_eq!(planned, [place(1, at(fit, 2))]);
-        assert_eq!(next_owner(&world.state, &alive, &barred, record), Some(NodeId(fit)));
+        assert_eq!(next_owner(&world.state, &alive, &barred, record, &[]), Some(NodeId(fit)));
     }
 }
 

@@ -526,7 +526,7 @@ pub struct DrainStep {
     pub moved: Option<MovedSandbox>,
     /// Running sandboxes that can still be moved.
     pub left: u32,
-    /// Running sandboxes that cannot: linked ones, members of warm pools, and those with volumes.
+    /// Running sandboxes that cannot: linked ones, members of warm pools, and those that share a volume with a paused sandbox.
     pub staying: u32,
     /// Sandboxes, running or not, of whose disk no other node has a copy, or none yet with the last changes.
     #[serde(default)]

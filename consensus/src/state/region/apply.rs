@@ -10,7 +10,7 @@ use super::index::NodeUsage;
 use super::lifecycle::PhaseReport;
 use super::queue::Begins;
 use super::{
-    Disk, Intervals, NewSandbox, PreviewTokenRecord, RegionCommand, RegionOutcome, RegionRejection,
+    Disk, Intervals, Move, NewSandbox, PreviewTokenRecord, RegionCommand, RegionOutcome, RegionRejection,
     RegionState, SandboxRecord, SshTokenRecord,
 };
 use crate::state::outbox::Unknown;
@@ -129,9 +129,9 @@ impl RegionState {
             SetDestroyAt { sandbox_id, destroy_at_ms, now_ms } => {
                 self.set_destroy_at(sandbox_id, destroy_at_ms, now_ms)
             }
-            MoveSandbox { sandbox_id, from, placement, checkpoint, now_ms, memory } => {
-                self.move_sandbox(sandbox_id, from, placement, *checkpoint, now_ms, memory)
-            }
+            MoveSandbox { sandbox_id, from, placement, checkpoint, now_ms, memory } => self
+                .move_sandbox(Move { sandbox_id, from, placement, checkpoint: *checkpoint, memory }, now_ms),
+            MoveGroup { moves, now_ms } => self.move_together(moves, now_ms),
             NoteBucketCopy { sandbox_id, placement, news } => {
                 self.note_bucket_copy(sandbox_id, placement, news)
             }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     BucketNews, BuildOutcome, CaptureOutcome, Checkpoint, CreateRequest, DefaultQuota, Issuer, MemoryOutcome,
-    MemoryWish, NodeHealth, QuotaChange,
+    MemoryWish, Move, NodeHealth, QuotaChange,
 };
 use crate::state::outbox::OutboxCommand;
 
@@ -366,6 +366,11 @@ pub enum RegionCommand {
     SetDefaultQuota(DefaultQuota),
     /// About the events for webhooks. Proposed only if every node supports it.
     Outbox(OutboxCommand),
+    /// `MoveSandbox` for volumes and the running sandboxes that mount them. Proposed only if every node supports it.
+    MoveGroup {
+        moves: Vec<Move>,
+        now_ms: u64,
+    },
 }
 
 /// Whether a node freezes its sandboxes before anybody may place them elsewhere: that is when it was out of touch with the region's leader for

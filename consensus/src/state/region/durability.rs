@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use atoll_api::durability::{Durability, OnPartition};
 use atoll_api::ids::{NodeId, SandboxId};
-use atoll_api::sandbox::{Desired, Phase, Placement};
+use atoll_api::sandbox::{Desired, Phase};
 
 use super::apply::Judged;
-use super::index::NodeUsage;
 use super::{Checkpoint, Disk, NodeHealth, RegionRejection, RegionState, SandboxRecord};
 
 impl SandboxRecord {
@@ -53,52 +52,6 @@ impl RegionState {
             return Err(RegionRejection::RunsAlone);
         }
         self.set_setting(sandbox_id, now_ms, |record| record.labels = labels)
-    }
-
-    /// Whether its owner can hand it to another node now. A volume, if nobody mounts it.
-    pub fn is_movable(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
-        record.desired == Desired::Running
-            && record.phase == Phase::Running
-            && record.member_of().is_none()
-            && record.storage.captures.is_empty()
-            && record.resize.previous.is_none()
-            && record.spec.link.is_none()
-            && record.spec.volumes.mounted().is_empty()
-            && self.users_of(sandbox_id).next().is_none()
-            && self.linked_to(sandbox_id).next().is_none()
-    }
-
-    pub(super) fn move_sandbox(
-        &mut self,
-        sandbox_id: SandboxId,
-        from: Placement,
-        placement: Placement,
-        checkpoint: Checkpoint,
-        now_ms: u64,
-        memory: Option<String>,
-    ) -> Judged {
-        if self.live_record(sandbox_id)?.placement == placement {
-            return Ok(());
-        }
-        let record = self.reported_record(sandbox_id, from)?;
-        if placement.generation.0.checked_sub(1) != Some(from.generation.0) {
-            return Err(RegionRejection::StaleGeneration { current: from.generation });
-        }
-        if !self.is_movable(sandbox_id, record) {
-            return Err(RegionRejection::InTransition);
-        }
-        self.judge_room(placement.node_id, NodeUsage::of(record.spec.resources, Desired::Running))?;
-        let in_bucket = record.storage.checkpoint.as_ref().and_then(|last| last.in_bucket.clone());
-        let checkpoint = Checkpoint { mark: 0, in_bucket, ..checkpoint };
-        self.revise(sandbox_id, |record| {
-            record.placement = placement;
-            record.storage.disk = Disk::Checkpoint(checkpoint.clone());
-            record.storage.checkpoint = Some(checkpoint);
-            record.phase = Phase::Pending;
-            record.storage.memory = memory;
-            record.displace(now_ms);
-        });
-        Ok(())
     }
 
     pub(super) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) -> Judged {

@@ -7,43 +7,36 @@
 //! What it has in memory goes with it if the runtime can write that to disk. It has some seconds for the way; what takes longer stays behind, and
 //! the programs end.
 //!
+//! A volume moves in one step with the running sandboxes that mount it.
+//!
 //! Whatever fails before the region has agreed, the sandbox goes on here.
+
+mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use atoll_api::ids::{Generation, NodeId, SandboxId};
-use atoll_api::sandbox::{Desired, Phase, Placement};
-use atoll_common::clock::now_ms;
+use atoll_api::ids::{NodeId, SandboxId};
+use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::Feature;
-use atoll_consensus::plan::{Liveness, next_owner};
-use atoll_consensus::state::region::{Checkpoint, RegionCommand, RegionOutcome, SandboxRecord};
+use atoll_consensus::state::region::SandboxRecord;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::link::Link;
 use atoll_mesh::stream::{StreamHeader, answer, call, read_message};
-use atoll_ops::{DrainStep, MovedSandbox};
-use atoll_reconciler::{Carried, Released};
-use atoll_runtime::{Incarnation, Kept, RuntimeError};
+use atoll_ops::DrainStep;
+use atoll_runtime::{Incarnation, RuntimeError};
 use atoll_store::copies::Copies;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
-use tracing::{info, warn};
 
 use super::Owner;
-use crate::leader::queue::barred;
 use crate::membership::peers::Peers;
 
 /// For one sandbox, whose disk may be large. Shorter than what callers wait for a verb.
 const STEP_DEADLINE: Duration = Duration::from_secs(35);
-/// From freezing it until the region has agreed.
-const HANDED_WITHIN: Duration = Duration::from_secs(20);
-/// For the memory alone.
-const REMEMBERED_WITHIN: Duration = Duration::from_secs(8);
-const STARTED_WITHIN: Duration = Duration::from_secs(30);
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(200);
 const NAMES_MAX: usize = 100;
 const QUESTION_BYTES_MAX: usize = 1024;
 
@@ -122,10 +115,13 @@ impl Moves {
         let moves = here.get().ok_or("the node is still starting")?;
         let turn = tokio::time::timeout(STEP_DEADLINE, Arc::clone(&moves.turn).lock_owned());
         let mut turn = turn.await.map_err(|_| "another sandbox of the node is still being moved")?;
-        let (mut movable, staying, mut only_here) = moves.sandboxes();
+        let (mut movable, staying, mut only_here) =
+            moves.sandboxes(only.is_none() && moves.owner.cluster.supports(Feature::GroupMoves));
         let (wanted, to) = only.unzip();
         let next = if dry_run { None } else { wanted.or_else(|| next_after(*turn, &movable)) };
         let next = next.and_then(|sandbox_id| movable.remove_entry(&sandbox_id));
+        let group = next.as_ref().and_then(|(id, _)| moves.owner.region.read(|state| state.move_group(*id)));
+        let companions = group.iter().flatten().filter_map(|id| movable.remove_entry(id)).collect();
         let left = movable.len() as u32;
         let moved = match next {
             None => {
@@ -139,7 +135,7 @@ impl Moves {
                 let moves = Arc::clone(moves);
                 let handed = tokio::spawn(async move {
                     let _turn = turn;
-                    moves.hand_over(sandbox_id, &record, to).await
+                    moves.transfer((sandbox_id, record), companions, to).await
                 });
                 let moved = match tokio::time::timeout(STEP_DEADLINE, handed).await {
                     Ok(Ok(moved)) => moved,
@@ -186,144 +182,26 @@ impl Moves {
     }
 
     /// Those that can move now, how many others run here, and which would be lost with this node.
-    fn sandboxes(&self) -> (BTreeMap<SandboxId, SandboxRecord>, u32, BTreeSet<SandboxId>) {
+    fn sandboxes(&self, with_groups: bool) -> (BTreeMap<SandboxId, SandboxRecord>, u32, BTreeSet<SandboxId>) {
         let moves_volumes = self.owner.cluster.supports(Feature::VolumeMoves);
         self.owner.region.read(|state| {
             let running =
                 state.assignments(self.owner.me).filter(|(_, record)| record.phase == Phase::Running);
+            let mut grouped = BTreeSet::new();
+            for (id, _) in
+                state.assignments(self.owner.me).filter(|(_, record)| with_groups && record.is_volume())
+            {
+                if !grouped.contains(&id) {
+                    grouped.extend(state.move_group(id).into_iter().flatten());
+                }
+            }
             let (movable, staying): (Vec<_>, Vec<_>) = running.partition(|(sandbox_id, record)| {
-                state.is_movable(*sandbox_id, record) && (moves_volumes || !record.is_volume())
+                grouped.contains(sandbox_id)
+                    || state.is_movable(*sandbox_id, record) && (moves_volumes || !record.is_volume())
             });
             let movable = movable.into_iter().map(|(sandbox_id, record)| (sandbox_id, record.clone()));
             let only_here = state.lost_with(self.owner.me).map(|(sandbox_id, _)| sandbox_id).collect();
             (movable.collect(), staying.len() as u32, only_here)
         })
-    }
-
-    async fn hand_over(
-        &self,
-        sandbox_id: SandboxId,
-        record: &SandboxRecord,
-        to: Option<NodeId>,
-    ) -> Result<MovedSandbox, String> {
-        let (from, runner) = (record.placement, &self.owner.runner);
-        let silence = self.peers.silence_ms();
-        let liveness: Liveness = silence.into_iter().map(|(node_id, ms)| (node_id, Some(ms))).collect();
-        let barred = barred(&self.owner.cluster, &self.owner.region, &self.peers);
-        let to = to.or_else(|| self.owner.region.read(|state| next_owner(state, &liveness, &barred, record)));
-        let to = to.ok_or("no other node has room for it")?;
-        let spec = self.owner.wanted_checkpoint(sandbox_id, record);
-        let spec = spec.ok_or("some nodes do not know checkpoints yet")?;
-        if let Some(checkpoint) = &record.storage.checkpoint {
-            self.copies.prepare(to, &checkpoint.image).await?;
-        }
-
-        let can_remember = self.owner.cluster.supports(Feature::SuspendToDisk);
-        let carried = match can_remember && !record.is_volume() && !self.heavy().remove(&sandbox_id) {
-            true => Carried::DiskAndMemory,
-            false => Carried::Disk,
-        };
-        let began = Instant::now();
-        let incarnation = Incarnation { sandbox_id, generation: from.generation };
-        let handed = async {
-            let Released { disk, memory } = runner.release(incarnation, &spec, carried).await?;
-            let memory = match memory {
-                Some(memory) => self.send_memory(sandbox_id, to, memory).await,
-                None => None,
-            };
-            let checkpoint = match disk {
-                Some(taken) => {
-                    self.copies.prepare(to, &taken.kept.reference).await?;
-                    Checkpoint {
-                        image: taken.kept.reference,
-                        bytes: taken.kept.bytes,
-                        taken_at_ms: now_ms(),
-                        holders: [from.node_id, to].into(),
-                        mark: 0,
-                        in_bucket: None,
-                    }
-                }
-                // Nothing has changed since.
-                None => record
-                    .storage
-                    .checkpoint
-                    .clone()
-                    .ok_or("there is no checkpoint of it: Docker makes none")?,
-            };
-            let generation = Generation(from.generation.0.saturating_add(1));
-            let placement = Placement { node_id: to, generation };
-            let (checkpoint, now_ms) = (Box::new(checkpoint), now_ms());
-            let command =
-                RegionCommand::MoveSandbox { sandbox_id, from, placement, checkpoint, now_ms, memory };
-            match self.owner.region.propose(command).await {
-                Ok(RegionOutcome::Applied) => Ok(()),
-                Ok(RegionOutcome::Rejected(rejection)) => Err(rejection.to_string()),
-                Err(error) => Err(error.to_string()),
-            }
-        };
-        let handed = tokio::time::timeout(HANDED_WITHIN, handed).await;
-        if let Err(reason) = handed.unwrap_or_else(|_| Err("it takes too long".to_owned())) {
-            // The region may have agreed all the same.
-            while self.owner.region.linearize().await.is_err() {
-                tokio::time::sleep(ASK_AGAIN_AFTER).await;
-            }
-            let is_ours = |record: &SandboxRecord| record.placement == from;
-            if self.owner.region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_ours)) {
-                warn!(%sandbox_id, reason, "not handed over");
-                if carried == Carried::DiskAndMemory {
-                    self.heavy().insert(sandbox_id);
-                }
-                runner.keep(incarnation).await;
-                return Err(reason);
-            }
-        }
-        self.until_running(sandbox_id, to).await?;
-        let interruption_ms = began.elapsed().as_millis() as u64;
-        info!(%sandbox_id, %to, interruption_ms, "handed over");
-        Ok(MovedSandbox { sandbox_id, name: record.name.clone(), to, interruption_ms })
-    }
-
-    /// Returns the image's name if the next owner has it in time.
-    async fn send_memory(&self, sandbox_id: SandboxId, to: NodeId, memory: Kept) -> Option<String> {
-        let sent = tokio::time::timeout(REMEMBERED_WITHIN, self.copies.prepare(to, &memory.reference)).await;
-        match sent.unwrap_or_else(|_| Err("it takes too long".to_owned())) {
-            Ok(()) => Some(memory.reference),
-            Err(reason) => {
-                warn!(%sandbox_id, bytes = memory.bytes, reason, "what it has in memory stays behind");
-                None
-            }
-        }
-    }
-
-    fn heavy(&self) -> std::sync::MutexGuard<'_, BTreeSet<SandboxId>> {
-        self.heavy.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-    }
-
-    async fn until_running(&self, sandbox_id: SandboxId, to: NodeId) -> Result<(), String> {
-        let mut changes = self.owner.region.changes();
-        let running = async {
-            loop {
-                changes.borrow_and_update();
-                let phase = self.owner.region.read(|state| {
-                    let record = state.sandboxes.get(&sandbox_id)?;
-                    (record.placement.node_id == to).then(|| record.phase.clone())
-                });
-                match phase {
-                    Some(Phase::Running) => return Ok(()),
-                    Some(Phase::Failed { reason }) => {
-                        return Err(format!("it does not start there: {reason}"));
-                    }
-                    // Somebody has deleted it, or moved it on.
-                    None => return Ok(()),
-                    Some(_) => {}
-                }
-                if changes.changed().await.is_err() {
-                    return Err("the node is stopping".to_owned());
-                }
-            }
-        };
-        tokio::time::timeout(STARTED_WITHIN, running)
-            .await
-            .unwrap_or_else(|_| Err("it starts slowly there".into()))
     }
 }

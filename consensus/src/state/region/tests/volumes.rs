@@ -121,3 +121,30 @@ fn volumes_that_one_sandbox_mounts_stay_together() {
 
     assert_eq!((tie(1), tie(3), tie(4)), (Tie::To(NodeId(1)), Tie::To(NodeId(1)), Tie::To(NodeId(1))));
 }
+
+#[test]
+fn a_volume_moves_only_together_with_its_running_users() {
+    let mut world = world(2);
+    let move_group = |members: &[u8]| {
+        let moves = members.iter().map(|n| Move {
+            sandbox_id: sandbox_id(*n),
+            from: at(1, 1),
+            placement: at(2, 2),
+            checkpoint: held_by(&[1, 2]),
+            memory: None,
+        });
+        RegionCommand::MoveGroup { moves: moves.collect(), now_ms: NOW_MS }
+    };
+    world.refuse(move_group(&[1]), RegionRejection::InTransition);
+    world.refuse(move_group(&[2]), RegionRejection::InTransition);
+    world.accept(create(3, user(3, &[1], 1)));
+    world.refuse(move_group(&[1, 2]), RegionRejection::InTransition);
+    world.accept(world.wish(3, Desired::Stopped));
+    world.accept(world.report(3, Phase::Stopped));
+
+    world.accept(move_group(&[1, 2]));
+    world.accept(move_group(&[1, 2]));
+
+    assert_eq!([1, 2, 3].map(|n| world.record(n).placement), [at(2, 2), at(2, 2), at(1, 1)]);
+    assert!(world.state.is_left_behind(sandbox_id(3), world.record(3)));
+}

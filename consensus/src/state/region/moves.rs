@@ -1,0 +1,112 @@
+//! Planned moves of running sandboxes and volumes to another node.
+
+use std::collections::BTreeSet;
+
+use atoll_api::ids::SandboxId;
+use atoll_api::sandbox::{Desired, Phase, Placement};
+use serde::{Deserialize, Serialize};
+
+use super::apply::Judged;
+use super::index::NodeUsage;
+use super::{Checkpoint, Disk, RegionRejection, RegionState, SandboxRecord};
+
+/// The move of one sandbox or volume, which its owner has frozen.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    pub sandbox_id: SandboxId,
+    pub from: Placement,
+    pub placement: Placement,
+    pub checkpoint: Checkpoint,
+    /// The memory image to resume from.
+    pub memory: Option<String>,
+}
+
+impl RegionState {
+    /// Whether the sandbox can move now without any other. A volume can if no sandbox mounts it.
+    pub fn is_movable(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
+        self.is_ready_to_move(sandbox_id, record)
+            && record.spec.volumes.mounted().is_empty()
+            && self.users_of(sandbox_id).next().is_none()
+    }
+
+    /// Returns the sandbox and everything that must move with it because they share volumes, or `None` if one of them
+    /// cannot move now. Stopped sandboxes stay behind and follow their volumes when they start.
+    pub fn move_group(&self, sandbox_id: SandboxId) -> Option<BTreeSet<SandboxId>> {
+        let owner = self.sandboxes.get(&sandbox_id)?.placement.node_id;
+        let (mut group, mut seen, mut pending) =
+            (BTreeSet::new(), BTreeSet::from([sandbox_id]), vec![sandbox_id]);
+        while let Some(id) = pending.pop() {
+            let record = self.sandboxes.get(&id)?;
+            let is_inactive = matches!(
+                (record.desired, &record.phase),
+                (Desired::Stopped, Phase::Stopped) | (Desired::Archived, _)
+            );
+            if record.placement.node_id == owner && !is_inactive {
+                if !self.is_ready_to_move(id, record) {
+                    return None;
+                }
+                group.insert(id);
+            }
+            let volumes = record.spec.volumes.mounted().iter().map(|mount| mount.volume);
+            let users = self.users_of(id).map(|(user, _)| user);
+            pending.extend(volumes.chain(users).filter(|neighbor| seen.insert(*neighbor)));
+        }
+        Some(group)
+    }
+
+    fn is_ready_to_move(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
+        record.desired == Desired::Running
+            && record.phase == Phase::Running
+            && record.member_of().is_none()
+            && record.storage.captures.is_empty()
+            && record.resize.previous.is_none()
+            && record.spec.link.is_none()
+            && self.linked_to(sandbox_id).next().is_none()
+    }
+
+    pub(super) fn move_sandbox(&mut self, single: Move, now_ms: u64) -> Judged {
+        let is_movable = self.is_movable(single.sandbox_id, self.live_record(single.sandbox_id)?);
+        self.apply_moves(vec![single], is_movable.then_some(()).ok_or(RegionRejection::InTransition), now_ms)
+    }
+
+    pub(super) fn move_together(&mut self, moves: Vec<Move>, now_ms: u64) -> Judged {
+        let first = moves.first().ok_or(RegionRejection::NotFound)?;
+        // A sandbox that has mounted one of the volumes since the owner froze the group is not in the command.
+        let is_complete = self.move_group(first.sandbox_id)
+            == Some(moves.iter().map(|each| each.sandbox_id).collect())
+            && moves.iter().all(|each| each.placement.node_id == first.placement.node_id);
+        self.apply_moves(moves, is_complete.then_some(()).ok_or(RegionRejection::InTransition), now_ms)
+    }
+
+    /// Applies all moves or none. `movable` does not matter for a repeated command.
+    fn apply_moves(&mut self, moves: Vec<Move>, movable: Judged, now_ms: u64) -> Judged {
+        let first = moves.first().ok_or(RegionRejection::NotFound)?;
+        if self.live_record(first.sandbox_id)?.placement == first.placement {
+            return Ok(());
+        }
+        let mut usage = NodeUsage::default();
+        for Move { sandbox_id, from, placement, .. } in &moves {
+            let record = self.reported_record(*sandbox_id, *from)?;
+            if placement.generation.0.checked_sub(1) != Some(from.generation.0) {
+                return Err(RegionRejection::StaleGeneration { current: from.generation });
+            }
+            usage = usage.plus(NodeUsage::of(record.spec.resources, Desired::Running));
+        }
+        movable?;
+        self.judge_room(first.placement.node_id, usage)?;
+        for Move { sandbox_id, placement, checkpoint, memory, .. } in moves {
+            self.revise(sandbox_id, |record| {
+                let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);
+                let checkpoint = Checkpoint { mark: 0, in_bucket, ..checkpoint };
+                record.placement = placement;
+                record.storage.disk = Disk::Checkpoint(checkpoint.clone());
+                record.storage.checkpoint = Some(checkpoint);
+                record.storage.checkpoint_failure = None;
+                record.phase = Phase::Pending;
+                record.storage.memory = memory;
+                record.displace(now_ms);
+            });
+        }
+        Ok(())
+    }
+}
