@@ -19,7 +19,7 @@ use reqwest::{Method, Response};
 
 use crate::args::ApiArgs;
 use crate::client::Client;
-use crate::host::restore::{announce_blob, digest_of, write_newer_state, write_state};
+use crate::host::restore::{BackupFile, announce_blob, digest_of, write_newer_state, write_state};
 
 /// How often the state is read again because an image was gone when its turn came.
 const ROUNDS: u32 = 4;
@@ -84,7 +84,18 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     let out: File = out.finish().context("write the backup")?;
     out.sync_all()?;
     let bytes = out.metadata()?.len();
+    if (!with_disks || !missing.is_empty())
+        && let Some(kept) = preserve_disks(file, &passphrase)?
+    {
+        let lacks =
+            if with_disks { "lacks some disks" } else { "has no disks (use --disks to include them)" };
+        eprintln!("warning: the new backup {lacks}, so the previous file is kept as {}", kept.display());
+    }
     std::fs::rename(&partial, file).with_context(|| format!("rename it to {}", file.display()))?;
+    let directory = std::path::absolute(file)?.with_file_name(".");
+    File::open(directory)
+        .and_then(|directory| directory.sync_all())
+        .context("sync the backup's directory")?;
     println!("{}: {}, {:.1} MB", file.display(), contents(&backup, images), bytes as f64 / 1e6);
     ensure!(
         missing.is_empty(),
@@ -92,6 +103,27 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
         missing.join("\n")
     );
     Ok(())
+}
+
+/// Renames an existing backup that may contain disks to an unused name, and returns that name.
+fn preserve_disks(file: &Path, passphrase: &str) -> Result<Option<PathBuf>> {
+    if !file.is_file() {
+        return Ok(None);
+    }
+    let has_disks = || BackupFile::open(File::open(file)?, passphrase)?.has_blobs();
+    // A file with another passphrase cannot be inspected.
+    if !has_disks().unwrap_or(true) {
+        return Ok(None);
+    }
+    let numbered = |number: u32| {
+        let mut name = file.as_os_str().to_owned();
+        name.push(format!(".previous-{number}"));
+        PathBuf::from(name)
+    };
+    let kept = (1..u32::MAX).map(numbered).find(|name| !name.exists()).context("find an unused file name")?;
+    std::fs::rename(file, &kept)
+        .with_context(|| format!("keep the previous backup as {}", kept.display()))?;
+    Ok(Some(kept))
 }
 
 async fn read_state(client: &Client) -> Result<(Bytes, Backup)> {

@@ -65,6 +65,10 @@ impl<R: Read> BackupFile<R> {
         Ok(BackupFile { backup: read_state(&mut rest)?, rest })
     }
 
+    pub fn has_blobs(mut self) -> Result<bool> {
+        Ok(self.next_blob()?.is_some())
+    }
+
     /// The digest and length of the blob whose bytes follow.
     fn next_blob(&mut self) -> Result<Option<(Digest, u64)>> {
         loop {
