@@ -105,6 +105,8 @@ pub enum Feature {
     Inventories,
     /// Moving volumes together with the sandboxes that mount them.
     GroupMoves,
+    /// Restoring more than one region from a backup.
+    RegionRestore,
 }
 
 impl Feature {
@@ -137,7 +139,7 @@ impl Feature {
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
-            Self::CheckpointStatus | Self::Inventories | Self::GroupMoves => 19,
+            Self::CheckpointStatus | Self::Inventories | Self::GroupMoves | Self::RegionRestore => 19,
         }
     }
 }

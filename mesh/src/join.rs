@@ -54,6 +54,9 @@ pub struct JoinRequest {
     /// The newest kind of state command this node knows.
     pub command_version: u32,
     pub software_version: String,
+    /// Set if the node brings its region back from a backup of the cluster with this id.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restores: Option<Uuid>,
 }
 
 /// `host:port` each, as other machines reach them.
@@ -80,6 +83,9 @@ pub struct JoinResponse {
     pub cluster_id: Uuid,
     /// Members at the moment of joining: whom to dial first.
     pub peers: Vec<JoinPeer>,
+    /// Whether the node is the first one of its region. Earlier releases omit it.
+    #[serde(default)]
+    pub is_founder: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

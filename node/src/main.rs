@@ -18,7 +18,7 @@ use atoll_cli::args::{Cli, ClusterCommand, Command, JoinArgs, LifeArgs, NodeComm
 use atoll_cli::commands::backup;
 use atoll_cli::host::make_config;
 use atoll_cli::host::recover::Recovery;
-use atoll_cli::host::restore::{BackupFile, restore};
+use atoll_cli::host::restore::{BackupFile, restore, restore_region};
 use atoll_cli::output::harmless;
 use atoll_cluster::membership::{bootstrap, joining};
 use atoll_common::config::Config;
@@ -81,6 +81,8 @@ fn begin_other(command: Command) -> Result<ExitCode> {
             file,
             passphrase_file,
             region,
+            peer,
+            token,
             dry_run,
             config,
             make,
@@ -96,7 +98,13 @@ fn begin_other(command: Command) -> Result<ExitCode> {
             let (mut config, path) = make_config::given_or_made(config.as_deref(), &make, &region)?;
             privileges::take_on_node_user(&mut config)?;
             on_threads(Threads::OnePerCore, async {
-                println!("{}", restore(&config, backup).await?);
+                let outcome = match peer.zip(token) {
+                    Some((peer, token)) => {
+                        restore_region(&config, backup, &peer, &token.parse().context("--token")?).await?
+                    }
+                    None => restore(&config, backup).await?,
+                };
+                println!("{outcome}");
                 let path = path.display();
                 println!(
                     "Next, as root: atoll runner --config {path}\nand beside it: atoll node start --config {path}"

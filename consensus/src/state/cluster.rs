@@ -61,6 +61,10 @@ pub use webhooks::{
 pub struct ClusterState {
     pub identity: Option<ClusterIdentity>,
     pub regions: BTreeMap<RegionName, RegionRecord>,
+    /// The other regions of the backup that this cluster was restored from. Their ordinals stay reserved, because sandbox
+    /// ids contain them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unrestored_regions: BTreeMap<RegionName, RegionOrdinal>,
     pub nodes: BTreeMap<NodeId, NodeRecord>,
     /// Nodes that were removed: their certificates are refused for ever.
     pub removed_nodes: BTreeMap<NodeId, u64>,

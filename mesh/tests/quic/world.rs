@@ -244,6 +244,7 @@ impl JoinHandler for Joins {
         }
         let node_id = atoll_certs::ca::node_id_of_request(&request.csr_der).unwrap();
         Ok(JoinResponse {
+            is_founder: false,
             node_chain_pem: self.ca.sign_node(&request.csr_der, node_id, SystemTime::now()).unwrap(),
             ca_pem: self.ca.certificate().to_pem(),
             cluster_secret: ClusterSecret::from_bytes([7; 32]),
@@ -271,6 +272,7 @@ pub fn join_request(key: &NodeKey, token: &JoinToken, name: &str) -> JoinRequest
             sandboxes_max: 100,
         },
         command_version: 1,
+        restores: None,
         software_version: "test".into(),
     }
 }

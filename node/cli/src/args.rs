@@ -282,9 +282,15 @@ pub enum ClusterCommand {
         /// Holds the passphrase.
         #[arg(long, value_name = "FILE")]
         passphrase_file: PathBuf,
-        /// The one whose sandboxes come back. The others are left out.
+        /// The region to restore on this machine.
         #[arg(long)]
         region: RegionName,
+        /// Restore a further region: the mesh address of a node that was restored from the same backup.
+        #[arg(long, value_name = "HOST:PORT", requires = "token")]
+        peer: Option<String>,
+        /// A join token of the restored cluster, from `atoll cluster token create`.
+        #[arg(long, requires = "peer")]
+        token: Option<String>,
         /// Only read the whole backup, and say what would come back.
         #[arg(long)]
         dry_run: bool,

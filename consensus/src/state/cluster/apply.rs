@@ -216,10 +216,19 @@ impl ClusterState {
         if self.regions.contains_key(name) {
             return Ok(());
         }
-        let taken: BTreeSet<RegionOrdinal> = self.regions.values().map(|region| region.ordinal).collect();
+        let taken: BTreeSet<RegionOrdinal> = self
+            .regions
+            .values()
+            .map(|region| region.ordinal)
+            .chain(self.unrestored_regions.values().copied())
+            .collect();
         let mut ordinals = (0..RegionOrdinal::COUNT).filter_map(RegionOrdinal::new);
         let lowest_free = ordinals.find(|ordinal| !taken.contains(ordinal));
-        let ordinal = lowest_free.ok_or(ClusterRejection::TooManyRegions(RegionOrdinal::COUNT))?;
+        let ordinal = self
+            .unrestored_regions
+            .remove(name)
+            .or(lowest_free)
+            .ok_or(ClusterRejection::TooManyRegions(RegionOrdinal::COUNT))?;
         self.regions.insert(name.clone(), RegionRecord { ordinal, founder, created_at_ms: now_ms });
         Ok(())
     }

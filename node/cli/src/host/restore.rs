@@ -12,11 +12,13 @@ use anyhow::{Context, Result, ensure};
 use atoll_api::ids::{NodeId, RegionName};
 use atoll_api::wire;
 use atoll_certs::identity::NodeKey;
+use atoll_certs::join_token::JoinToken;
 use atoll_certs::sealed_file::{Sealer, Unsealer};
 use atoll_cluster::membership::bootstrap::{node_record, prepare_data_dir};
+use atoll_cluster::membership::joining::request_admission;
 use atoll_cluster::membership::trust::cluster_ca;
 use atoll_common::clock::now_ms;
-use atoll_common::config::Config;
+use atoll_common::config::{Config, Layout};
 use atoll_consensus::Offline;
 use atoll_consensus::state::region::RegionState;
 use atoll_images::store::{Reference, Store, Version};
@@ -147,7 +149,16 @@ fn region_anew(
     let region = region.begun_anew_by(node_id, &images, backup.taken_at_ms, now_ms());
     let sandboxes = region.sandboxes.len();
     let regions_left_out = backup.regions.keys().cloned().collect();
-    Ok((region, Outcome { node_id: None, sandboxes, sandboxes_lost: before - sandboxes, regions_left_out }))
+    Ok((
+        region,
+        Outcome {
+            node_id: None,
+            has_joined: false,
+            sandboxes,
+            sandboxes_lost: before - sandboxes,
+            regions_left_out,
+        },
+    ))
 }
 
 fn read_state(from: &mut impl Read) -> Result<Backup> {
@@ -168,6 +179,8 @@ fn array<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
 pub struct Outcome {
     /// `None` in a dry run.
     pub node_id: Option<NodeId>,
+    /// Whether the node has joined a cluster that was restored before.
+    pub has_joined: bool,
     pub sandboxes: usize,
     /// Their disks are not in the backup.
     pub sandboxes_lost: usize,
@@ -176,8 +189,11 @@ pub struct Outcome {
 
 impl Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Outcome { node_id, sandboxes, sandboxes_lost, regions_left_out } = self;
+        let Outcome { node_id, has_joined, sandboxes, sandboxes_lost, regions_left_out } = self;
         match node_id {
+            Some(node_id) if *has_joined => {
+                write!(f, "Node {node_id} has joined the cluster with {sandboxes} sandboxes.")?
+            }
             Some(node_id) => write!(
                 f,
                 "Node {node_id} is the cluster's only one now, with {sandboxes} sandboxes; keys work as before."
@@ -188,7 +204,10 @@ impl Display for Outcome {
             write!(f, "\n{sandboxes_lost} sandboxes are lost: the backup has no disk of them.")?;
         }
         for region in regions_left_out {
-            write!(f, "\nRegion {region} is left out: the first node that joins it begins it anew.")?;
+            write!(
+                f,
+                "\nRegion {region} is left out: restore it on another machine with --peer and --token."
+            )?;
         }
         Ok(())
     }
@@ -216,20 +235,48 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
     std::fs::write(layout.ca_certificate(), ca.certificate().to_pem()).context("write the CA certificate")?;
 
     let cluster = cluster.begun_anew_by(node_id, node_record(config, now_ms), now_ms)?;
-    // What an earlier try has left: without an identity, it is nobody's.
-    match std::fs::remove_dir_all(layout.consensus_dir()) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(error).context("clear the storage");
-        }
-        _ => {}
-    }
-    let offline = Offline::open(&layout.consensus_dir()).context("open the storage")?;
+    let offline = empty_storage(&layout)?;
     offline.begin_with(&GroupName::Cluster, node_id, cluster).context("write the cluster's state")?;
     let group = GroupName::Region(home.clone());
     offline.begin_with(&group, node_id, region).context("write the region's state")?;
     // Last: it makes the node complete, and without it the restore can be repeated.
     identity.save(&layout.identity_dir()).context("save the identity")?;
     Ok(Outcome { node_id: Some(node_id), ..outcome })
+}
+
+/// Restores one more region, and joins the cluster that [`restore`] has started from the same backup.
+pub async fn restore_region<R: Read>(
+    config: &Config,
+    mut file: BackupFile<R>,
+    peer: &str,
+    token: &JoinToken,
+) -> Result<Outcome> {
+    let (home, layout) = (&config.region, config.layout());
+    file.ensure_has(home)?;
+    prepare_data_dir(config)?;
+    let blobs = file.unpack(&open_store(config)?).await?;
+    let cluster_id =
+        file.backup.cluster.identity.as_ref().context("the backup has no cluster identity")?.cluster_id;
+
+    let identity = request_admission(config, peer, token, Some(cluster_id)).await?;
+    let node_id = identity.node_id();
+    let (region, outcome) =
+        region_anew(&mut file.backup, home, node_id, |manifest| blobs.contains(manifest))?;
+    let group = GroupName::Region(home.clone());
+    empty_storage(&layout)?.begin_with(&group, node_id, region).context("write the region's state")?;
+    identity.save(&layout.identity_dir()).context("save the identity")?;
+    Ok(Outcome { node_id: Some(node_id), has_joined: true, regions_left_out: Vec::new(), ..outcome })
+}
+
+fn empty_storage(layout: &Layout) -> Result<Offline> {
+    // The node has no identity yet, so these files are left from an interrupted restore.
+    match std::fs::remove_dir_all(layout.consensus_dir()) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            return Err(error).context("clear the storage");
+        }
+        _ => {}
+    }
+    Offline::open(&layout.consensus_dir()).context("open the storage")
 }
 
 /// Of an image that is pinned.

@@ -11,10 +11,11 @@ use atoll_certs::ca::node_id_of_request;
 use atoll_certs::seal::ClusterSecret;
 use atoll_common::clock::now_ms;
 use atoll_common::secrets::Secrets;
+use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
 use atoll_consensus::state::cluster::{
-    ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection, NodeAddresses, NodeCapacity, NodeCas,
-    NodeRecord,
+    ClusterCommand, ClusterIdentity, ClusterOutcome, ClusterRejection, ClusterState, NodeAddresses,
+    NodeCapacity, NodeCas, NodeRecord,
 };
 use atoll_mesh::endpoint::Members;
 use atoll_mesh::join::{JoinHandler, JoinPeer, JoinRefusal, JoinRequest, JoinResponse};
@@ -110,6 +111,9 @@ impl JoinHandler for Admission {
             cordoned: false,
             cas: NodeCas::default(),
         };
+        self.cluster
+            .read(|state| check_restore(state, &request, node_id))
+            .map_err(JoinRefusal::Unacceptable)?;
         let token_hash = Some(request.token_secret.hash());
         let admit = ClusterCommand::AdmitNode { token_hash, node_id, node, now_ms: now_ms() };
         match self.cluster.propose(admit).await {
@@ -128,6 +132,7 @@ impl JoinHandler for Admission {
         });
         info!(%node_id, name = %request.name, region = %request.region, "node admitted");
         Ok(JoinResponse {
+            is_founder: self.cluster.read(|state| is_founder(state, &request, node_id)),
             node_chain_pem,
             ca_pem: identity.ca_certificate_pem,
             cluster_secret: ClusterSecret::clone(&self.secrets.now()),
@@ -142,6 +147,30 @@ impl Admission {
         let ca = cluster_ca(identity, &self.secrets.now())?;
         ca.sign_node(csr_der, node_id, SystemTime::now()).context("sign the certificate")
     }
+}
+
+fn is_founder(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> bool {
+    state.regions.get(&request.region).is_some_and(|region| region.founder == node_id)
+}
+
+/// Prevents a restored region from competing with a running region of the same name.
+fn check_restore(state: &ClusterState, request: &JoinRequest, node_id: NodeId) -> Result<(), String> {
+    // An older node would assign other ordinals to the regions that are still to be restored.
+    if !state.unrestored_regions.is_empty() && request.command_version < Feature::RegionRestore.since() {
+        return Err("this cluster was restored by a newer release; upgrade the node first".into());
+    }
+    let Some(cluster_id) = request.restores else { return Ok(()) };
+    let is_same_cluster = state.identity.as_ref().is_some_and(|identity| identity.cluster_id == cluster_id);
+    let is_vacant =
+        state.unrestored_regions.contains_key(&request.region) || is_founder(state, request, node_id);
+    if is_same_cluster && is_vacant {
+        return Ok(());
+    }
+    Err(format!(
+        "region {} already has nodes, or the cluster was not restored from this backup; \
+         use `atoll node join` to add a node",
+        request.region
+    ))
 }
 
 fn refusal(rejection: ClusterRejection) -> JoinRefusal {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use atoll_api::ids::NodeId;
-use atoll_certs::identity::NodeKey;
+use atoll_certs::identity::{NodeIdentity, NodeKey};
 use atoll_certs::join_token::JoinToken;
 use atoll_common::config::Config;
 use atoll_common::files::write_private;
@@ -20,6 +20,21 @@ pub fn join_cluster<'a>(
     peer: &'a str,
     token: &'a JoinToken,
 ) -> BoxFuture<'a, Result<NodeId>> {
+    Box::pin(async move {
+        let identity = request_admission(config, peer, token, None).await?;
+        identity.save(&config.layout().identity_dir()).context("save the identity")?;
+        Ok(identity.node_id())
+    })
+}
+
+/// Joins the cluster and returns the node's identity. The join can be repeated until the caller saves that identity.
+/// See [`JoinRequest::restores`] for the last argument.
+pub fn request_admission<'a>(
+    config: &'a Config,
+    peer: &'a str,
+    token: &'a JoinToken,
+    restores: Option<uuid::Uuid>,
+) -> BoxFuture<'a, Result<NodeIdentity>> {
     Box::pin(async move {
         let layout = config.layout();
         prepare_data_dir(config)?;
@@ -40,22 +55,20 @@ pub fn join_cluster<'a>(
             capacity: NodeCapacity { total: capacity.total, sandboxes_max: capacity.sandboxes_max },
             command_version: COMMAND_VERSION,
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
+            restores,
         };
         let response = join(peer, token, &request).await.with_context(|| format!("join through {peer}"))?;
 
-        let node_id = key.node_id();
+        ensure!(
+            restores.is_none() || response.is_founder,
+            "the region cannot be restored: another node has joined it first, or {peer} runs an older release"
+        );
         response.cluster_secret.save(&layout.cluster_secret()).context("save the cluster secret")?;
         std::fs::write(layout.ca_certificate(), &response.ca_pem).context("write the CA certificate")?;
         let peers: BTreeMap<NodeId, String> =
             response.peers.iter().map(|peer| (peer.node_id, peer.mesh.clone())).collect();
         write_private(&layout.first_peers(), &serde_json::to_vec_pretty(&peers)?)
             .context("write the first peers")?;
-        // The identity is saved last: it makes the node complete, and without it the join can be repeated.
-        response
-            .identity(key, SystemTime::now())
-            .context("read the node's certificate")?
-            .save(&layout.identity_dir())
-            .context("save the identity")?;
-        Ok(node_id)
+        response.identity(key, SystemTime::now()).context("read the node's certificate")
     })
 }
