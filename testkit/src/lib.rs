@@ -1,6 +1,7 @@
 //! The harness that the integration tests of several crates share.
 
 pub mod dev;
+pub mod extra_node;
 pub mod host_sandboxes;
 pub mod network;
 pub mod s3;

@@ -17,6 +17,7 @@ mod disks;
 mod docker_inside;
 mod domains;
 mod doors;
+mod durability;
 mod editors;
 mod events;
 mod frameworks;
@@ -71,6 +72,7 @@ fn main() -> ExitCode {
     let with_own_cluster = [
         certificate::trials(),
         queue::trials(),
+        durability::trials(),
         traces::trials(),
         upgrade::trials(),
         bucket::trials(),

@@ -1,0 +1,24 @@
+//! Acknowledged data survives stops, node failures and changes of membership. Each test has its own cluster.
+
+mod cluster;
+mod model;
+mod scenarios;
+
+use atoll_testkit::Suite;
+use libtest_mimic::Trial;
+
+use crate::caught;
+
+pub fn trials() -> Vec<Trial> {
+    let test = |suite: Suite, name: &str, body: fn()| {
+        suite.test(&format!("durability::{name}"), move || caught(body))
+    };
+    vec![
+        test(Suite::Default, "random_operations_match_the_model", || model::run(1, 30)),
+        test(Suite::Faults, "many_random_operations_match_the_model", || model::run(6, 300)),
+        test(Suite::Default, "checkpoints_succeed_or_fail_visibly", scenarios::checkpoint_failures),
+        test(Suite::Default, "volumes_and_pushed_images_outlive_their_nodes", scenarios::volumes_and_images),
+        test(Suite::Faults, "a_backup_restores_every_region", scenarios::restore_regions),
+        test(Suite::Faults, "lost_replicas_are_reported_and_repaired", scenarios::repair),
+    ]
+}

@@ -1,0 +1,272 @@
+//! Runs random operations on real nodes and compares the sandboxes' files with a model of the manual's failure table.
+//!
+//! The model allows one kind of loss: when the node of a running sandbox is killed, the writes since its last
+//! acknowledged checkpoint may disappear, and the sandbox must then report a failover.
+//!
+//! `ATOLL_MODEL_SEED` and `ATOLL_MODEL_OPERATIONS` override the seed and the length of a run.
+
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+use reqwest::Method;
+use serde_json::json;
+
+use super::cluster::{Cluster, TIMEOUT};
+
+const SANDBOXES_MAX: usize = 6;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Operation {
+    Write,
+    Stop,
+    Start,
+    Pause,
+    Backup,
+    Fork,
+    Snapshot,
+    CreateFromSnapshot,
+    Archive,
+    Resize,
+    Drain,
+    JoinOrLeave,
+    Kill,
+    StopAndKill,
+}
+use Operation::*;
+
+const SANDBOX_OPERATIONS: [Operation; 13] = [
+    Write,
+    Write,
+    Write,
+    Write,
+    Stop,
+    Start,
+    Pause,
+    Backup,
+    Fork,
+    Snapshot,
+    CreateFromSnapshot,
+    Archive,
+    Resize,
+];
+const NODE_OPERATIONS: [Operation; 4] = [Drain, JoinOrLeave, Kill, StopAndKill];
+
+struct Sandbox {
+    id: String,
+    state: &'static str,
+    /// One line for each write.
+    contents: String,
+    /// The length of `contents` at the last acknowledged checkpoint.
+    durable: Option<usize>,
+}
+
+struct Model {
+    cluster: Cluster,
+    rng: StdRng,
+    sandboxes: Vec<Sandbox>,
+    /// The name and the contents of each snapshot.
+    snapshots: Vec<(String, String)>,
+    step: usize,
+}
+
+/// Each round has every node operation once and every sandbox operation `repeats` times, in random order.
+pub fn run(repeats: usize, operations: usize) {
+    let setting = |name, default| std::env::var(name).map_or(default, |value| value.parse().unwrap());
+    let (seed, operations) = (setting("ATOLL_MODEL_SEED", 1), setting("ATOLL_MODEL_OPERATIONS", operations));
+    println!("seed {seed}, {operations} operations");
+    let (cluster, rng) = (Cluster::start("eu,eu,eu"), StdRng::seed_from_u64(seed as u64));
+    let mut model = Model { cluster, rng, sandboxes: Vec::new(), snapshots: Vec::new(), step: 0 };
+    for _ in 0..2 {
+        let id = model.cluster.create(json!({ "autoStopInterval": 0 }));
+        model.cluster.exec(&id, "mkdir -p data && touch data/0");
+        model.add(id, String::new());
+    }
+    while model.step < operations {
+        let mut round = [&SANDBOX_OPERATIONS.repeat(repeats)[..], &NODE_OPERATIONS].concat();
+        round.shuffle(&mut model.rng);
+        for operation in round.into_iter().take(operations - model.step) {
+            let index = model.rng.random_range(0..model.sandboxes.len());
+            model.step += 1;
+            println!(
+                "{} {operation:?} {} ({})",
+                model.step, model.sandboxes[index].id, model.sandboxes[index].state
+            );
+            model.apply(operation, index);
+        }
+    }
+    model.replace_all_nodes_and_verify();
+}
+
+impl Model {
+    /// Performs an operation, after the operations that establish its precondition.
+    fn apply(&mut self, operation: Operation, index: usize) {
+        let id = self.sandboxes[index].id.clone();
+        let must_run = match operation {
+            Write | Pause | Resize | Kill | StopAndKill => true,
+            Start | Drain | JoinOrLeave => false,
+            // A sandbox whose node has left must be started on another node first.
+            _ => self.sandboxes[index].state != "archived" && self.cluster.owner(&id).is_none(),
+        };
+        if must_run {
+            self.apply(Start, index);
+        }
+        let state = self.sandboxes[index].state;
+        match operation {
+            Write => self.write(index),
+            Start => {
+                self.cluster.act(&id, "start");
+                self.cluster.wait_for(&id, "started");
+                self.sandboxes[index].state = "started";
+                assert_eq!(self.read(&id), self.sandboxes[index].contents, "the files of {id}");
+            }
+            Stop if matches!(state, "started" | "paused") => self.checkpoint(index, "stop", "stopped"),
+            Stop | Backup => self.checkpoint(index, "backup", state),
+            Archive if state == "archived" => self.apply(Start, index),
+            Archive => {
+                self.apply(Stop, index);
+                self.checkpoint(index, "archive", "archived");
+            }
+            Pause => {
+                assert_eq!(self.cluster.act(&id, "pause")["state"], "paused");
+                self.sandboxes[index].state = "paused";
+            }
+            Resize => {
+                self.apply(Stop, index);
+                let memory = 3 - self.cluster.sandbox(&id)["memory"].as_u64().unwrap();
+                self.cluster.post(&format!("/api/sandbox/{id}/resize"), json!({ "memory": memory }));
+                self.cluster.wait_for(&id, "stopped");
+            }
+            Fork => {
+                let fork = self.cluster.act(&id, "fork")["id"].as_str().unwrap().to_owned();
+                self.add(fork, self.sandboxes[index].contents.clone());
+            }
+            CreateFromSnapshot if !self.snapshots.is_empty() => {
+                let snapshot = self.snapshots.choose(&mut self.rng).unwrap().clone();
+                self.create_from(snapshot);
+            }
+            Snapshot | CreateFromSnapshot => {
+                let name = format!("snapshot-{}", self.step);
+                self.cluster.post(&format!("/api/sandbox/{id}/snapshot"), json!({ "name": name }));
+                self.snapshots.push((name, self.sandboxes[index].contents.clone()));
+            }
+            Drain => {
+                let node = self.random_node();
+                self.cluster.atoll(&["node", "drain", &node]);
+                self.cluster.atoll(&["node", "uncordon", &node]);
+            }
+            JoinOrLeave if self.cluster.nodes.len() == 3 => self.cluster.join(),
+            JoinOrLeave => {
+                let node = self.random_node();
+                self.cluster.leave(&node);
+            }
+            Kill | StopAndKill => {
+                self.apply(Backup, index);
+                let owner = self.cluster.owner(&id).unwrap();
+                self.write(index);
+                if operation == StopAndKill {
+                    self.checkpoint(index, "stop", "stopped");
+                }
+                self.kill(&owner);
+            }
+        }
+    }
+
+    fn write(&mut self, index: usize) {
+        let (sandbox, step) = (&mut self.sandboxes[index], self.step);
+        // The padding makes a checkpoint take longer than a kill. The rename makes the write atomic.
+        let command =
+            format!("head -c 500000 /dev/urandom > padding && echo {step} > new && mv new data/{step:06}");
+        self.cluster.exec(&sandbox.id, &command);
+        sandbox.contents += &format!("{step}\n");
+    }
+
+    fn read(&self, id: &str) -> String {
+        self.cluster.exec(id, "cat data/*")
+    }
+
+    fn checkpoint(&mut self, index: usize, action: &str, state: &'static str) {
+        let sandbox = &mut self.sandboxes[index];
+        assert_eq!(self.cluster.act(&sandbox.id, action)["state"], state);
+        (sandbox.state, sandbox.durable) = (state, Some(sandbox.contents.len()));
+    }
+
+    fn create_from(&mut self, (name, contents): (String, String)) {
+        self.add(self.cluster.create(json!({ "snapshot": name, "autoStopInterval": 0 })), contents);
+    }
+
+    fn add(&mut self, id: String, contents: String) {
+        self.cluster.wait_for(&id, "started");
+        assert_eq!(self.read(&id), contents, "the files of the new sandbox {id}");
+        self.sandboxes.push(Sandbox { id, state: "started", contents, durable: None });
+        if self.sandboxes.len() > SANDBOXES_MAX {
+            // A sandbox that has forks cannot be deleted.
+            let is_deleted = |sandbox: &Sandbox| {
+                self.cluster
+                    .world
+                    .send(self.cluster.request(Method::DELETE, &format!("/api/sandbox/{}", sandbox.id)))
+                    .status
+                    == 200
+            };
+            self.sandboxes.remove(self.sandboxes.iter().position(is_deleted).unwrap());
+        }
+    }
+
+    fn random_node(&mut self) -> String {
+        self.cluster.nodes.choose(&mut self.rng).unwrap().name.clone()
+    }
+
+    /// Kills a node, and restarts it once all of its sandboxes with an acknowledged checkpoint run elsewhere.
+    fn kill(&mut self, name: &str) {
+        let node = self.cluster.kill(name);
+        let is_on_node = |cluster: &Cluster, id: &str| cluster.owner(id).as_deref() == Some(name);
+        for index in 0..self.sandboxes.len() {
+            let Sandbox { ref id, state, durable, .. } = self.sandboxes[index];
+            if state == "stopped" && is_on_node(&self.cluster, id) {
+                self.apply(Start, index);
+            } else if state == "started" && durable.is_some() {
+                self.cluster
+                    .world
+                    .eventually(TIMEOUT, || (!is_on_node(&self.cluster, id), self.cluster.sandbox(id)));
+            }
+        }
+        self.cluster.restart(node);
+        for index in 0..self.sandboxes.len() {
+            self.accept_rollback(index);
+        }
+    }
+
+    fn accept_rollback(&mut self, index: usize) {
+        let Sandbox { id, state, contents, durable } = &self.sandboxes[index];
+        if self.cluster.owner(id).is_none() && *state != "started" {
+            return;
+        }
+        let record = self.cluster.wait_for(id, state);
+        if *state != "started" {
+            return;
+        }
+        let found = self.read(id);
+        if found != *contents {
+            assert!(
+                contents.starts_with(&found) && Some(found.len()) >= *durable,
+                "{id} has {found:?} of {contents:?}"
+            );
+            assert!(record["lastFailover"]["checkpoint"].is_string(), "a silent rollback: {record}");
+            self.sandboxes[index].contents = found;
+        }
+    }
+
+    fn replace_all_nodes_and_verify(&mut self) {
+        println!("replacing all nodes");
+        self.apply(Archive, 0);
+        self.cluster.join();
+        while self.cluster.nodes.len() > 1 {
+            self.cluster.leave(&self.cluster.nodes[0].name.clone());
+        }
+        for index in 0..self.sandboxes.len() {
+            self.apply(Start, index);
+        }
+        for snapshot in std::mem::take(&mut self.snapshots) {
+            self.create_from(snapshot);
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Durability cases that the model does not generate.
+
+use reqwest::Method;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use super::cluster::{Cluster, TIMEOUT};
+
+/// The sum of a metric over the nodes that `atoll dev` has started and that still run.
+fn metric(cluster: &Cluster, name: &str) -> f64 {
+    let (world, ready) = (&cluster.world, &cluster.world.cluster.ready);
+    let pages = ready.nodes.iter().filter_map(|node| {
+        world.try_send(world.http.get(format!("{}/metrics", node.http)).bearer_auth(&ready.api_key)).ok()
+    });
+    pages
+        .map(|page| {
+            page.body.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok()).unwrap()
+        })
+        .sum()
+}
+
+pub fn checkpoint_failures() {
+    let cluster = Cluster::start("eu,eu");
+    cluster.atoll(&["node", "cordon", "n2"]);
+    let id = cluster.create(json!({}));
+    let fails_with = |reason: &str| {
+        let response = cluster.try_post(&format!("/api/sandbox/{id}/backup"), &json!({})).expect(503);
+        let sandbox = cluster.sandbox(&id);
+        assert!(response.body.contains(reason), "{}", response.body);
+        assert!(sandbox["backupErrorReason"].as_str().unwrap().contains(reason));
+        assert_eq!(
+            json!([sandbox["state"], sandbox["backupState"], sandbox["backupCopies"]]),
+            json!(["started", "Error", 2])
+        );
+        assert_eq!(metric(&cluster, "atoll_sandboxes_checkpoint_failing"), 1.0);
+    };
+
+    cluster.exec(&id, "truncate -s 1200G sparse && echo kept > .wh.name");
+    cluster.act(&id, "pause");
+    assert_eq!(cluster.act(&id, "backup")["backupCopies"], 2, "the cordoned node has a replica");
+    cluster.act(&id, "start");
+
+    cluster.exec(
+        &id,
+        r#"python3 -c 'import os; [(os.mkdir("x" * 200), os.chdir("x" * 200)) for _ in range(21)]'"#,
+    );
+    fails_with("longer than 4095 bytes");
+    cluster.exec(&id, "rm -r xxx*");
+    assert_eq!(cluster.act(&id, "backup")["backupState"], "Completed");
+
+    cluster.world.cluster.set_store_writable(1, false).unwrap();
+    cluster.exec(&id, "touch later");
+    fails_with("no other node accepted");
+    assert_eq!(cluster.act(&id, "stop")["backupState"], "Error");
+    cluster.world.cluster.set_store_writable(1, true).unwrap();
+
+    assert_eq!(cluster.act(&id, "archive")["backupState"], "Completed");
+    cluster.act(&id, "start");
+    assert_eq!(
+        cluster.exec(&id, "cat .wh.name && stat -c %s sparse later"),
+        format!("kept\n{}\n0\n", 1200_u64 << 30)
+    );
+}
+
+/// Pushes an image without layers, and returns the paths of its tag and its configuration blob.
+fn push(cluster: &Cluster) -> [String; 2] {
+    const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+    let config =
+        json!({ "os": "linux", "architecture": "amd64", "rootfs": { "type": "layers", "diff_ids": [] } })
+            .to_string();
+    let digest = format!("sha256:{}", hex::encode(Sha256::digest(&config)));
+    let manifest = json!({
+        "schemaVersion": 2, "mediaType": MANIFEST, "layers": [],
+        "config": { "mediaType": "application/vnd.oci.image.config.v1+json", "digest": digest, "size": config.len() },
+    });
+    let repository = format!("/v2/{}/app", cluster.world.cluster.ready.organization_id);
+    let tag = format!("{repository}/manifests/1");
+    cluster
+        .world
+        .send(
+            cluster
+                .request(Method::POST, &format!("{repository}/blobs/uploads/?digest={digest}"))
+                .body(config),
+        )
+        .expect(201);
+    cluster
+        .world
+        .send(cluster.request(Method::PUT, &tag).header("content-type", MANIFEST).body(manifest.to_string()))
+        .expect(201);
+    [tag, format!("{repository}/blobs/{digest}")]
+}
+
+pub fn volumes_and_images() {
+    let mut cluster = Cluster::start("eu");
+    let paths = push(&cluster);
+    cluster.post("/api/volumes", json!({ "name": "shared" }));
+    let mount = json!({ "volumes": [{ "volumeId": "shared", "mountPath": "/data" }] });
+    let users = [0, 1, 2].map(|number| {
+        let id = cluster.create(mount.clone());
+        cluster.exec(&id, &format!("echo {number} | tee own > /data/{number}"));
+        id
+    });
+    cluster.act(&users[2], "stop");
+    let (_, warning) = cluster.atoll(&["cluster", "remove-node", "--force", "--dry-run", "n1"]);
+    assert!(warning.contains("/app:1: 0 of 1 replicas") && warning.contains(&users[2]), "{warning}");
+    cluster.join();
+
+    cluster.atoll(&["node", "drain", "n1"]);
+    assert_eq!(users.each_ref().map(|id| cluster.owner(id).unwrap()), ["extra-1", "extra-1", "n1"]);
+    cluster.leave("n1");
+
+    cluster.act(&users[2], "start");
+    for (number, id) in users.iter().enumerate() {
+        cluster.wait_for(id, "started");
+        assert_eq!(cluster.exec(id, "cat own /data/?"), format!("{number}\n0\n1\n2\n"));
+    }
+    for path in paths {
+        cluster.get(&path);
+    }
+}
+
+pub fn repair() {
+    let mut cluster = Cluster::start("eu,eu,eu");
+    cluster.atoll(&["node", "cordon", "n3"]);
+    let paths = push(&cluster);
+    let id = cluster.create(json!({ "name": "cold" }));
+    cluster.exec(&id, "echo kept > file");
+    cluster.post(&format!("/api/sandbox/{id}/snapshot"), json!({ "name": "saved" }));
+    cluster.act(&id, "stop");
+    cluster.act(&id, "archive");
+    cluster.atoll(&["node", "uncordon", "n3"]);
+    let wait_for_degraded = |cluster: &Cluster, count: u32| {
+        cluster.world.eventually(TIMEOUT, || {
+            std::thread::sleep(std::time::Duration::from_millis(500));
+            let found = metric(cluster, "atoll_objects_under_replicated");
+            (found == f64::from(count), found)
+        });
+        let status: Value = serde_json::from_str(&cluster.atoll(&["cluster", "status"]).0).unwrap();
+        assert_eq!(status["replication"]["underReplicated"], count, "{status}");
+    };
+
+    cluster.world.cluster.set_store_writable(2, false).unwrap();
+    cluster.kill("n1");
+    wait_for_degraded(&cluster, 3);
+    let (_, warning) = cluster.atoll(&["cluster", "status", "--output", "table"]);
+    assert!(
+        warning.contains("archive cold: 1 of 2") && warning.contains("snapshot saved: 1 of 2"),
+        "{warning}"
+    );
+    cluster.world.cluster.set_store_writable(2, true).unwrap();
+    wait_for_degraded(&cluster, 0);
+
+    // Only the repaired replicas remain.
+    let store = cluster.world.cluster.node(1).data_dir.join("store");
+    for file in ["blobs/sha256", "names"].iter().flat_map(|dir| std::fs::read_dir(store.join(dir)).unwrap()) {
+        std::fs::remove_file(file.unwrap().path()).unwrap();
+    }
+    cluster.act(&id, "start");
+    for id in [id, cluster.create(json!({ "snapshot": "saved" }))] {
+        assert_eq!(cluster.exec(&id, "cat file"), "kept\n");
+    }
+    for path in paths {
+        cluster.get(&path);
+    }
+}
+
+pub fn restore_regions() {
+    let mut cluster = Cluster::start("eu,us,ap");
+    let sandboxes = ["eu", "us", "ap"].map(|region| {
+        let id = cluster.create(json!({ "target": region }));
+        cluster.exec(&id, &format!("echo {region} > file"));
+        cluster.act(&id, "stop");
+        (region, id)
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let [file, kept, passphrase] =
+        ["backup", "backup.previous-1", "passphrase"].map(|name| format!("{}/{name}", dir.path().display()));
+    std::fs::write(&passphrase, "correct horse").unwrap();
+    let backup = ["cluster", "backup", &file, "--passphrase-file", &passphrase, "--disks"];
+    cluster.atoll(&backup);
+    let (_, warning) = cluster.atoll(&backup[..5]);
+    assert!(warning.contains("has no disks") && warning.contains(&kept), "{warning}");
+    for name in ["n1", "n2", "n3"] {
+        cluster.kill(name);
+    }
+
+    let restore = ["cluster", "restore", &kept, "--passphrase-file", &passphrase, "--region"];
+    cluster.add(&[&restore[..], &["us"]].concat()).unwrap();
+    let mut restore_further = |region| {
+        let (peer, token) = (cluster.nodes[0].mesh.clone(), cluster.join_token());
+        cluster.add(&[&restore[..], &[region, "--peer", &peer, "--token", &token]].concat())
+    };
+    restore_further("ap").unwrap();
+    restore_further("eu").unwrap();
+
+    assert!(restore_further("eu").unwrap_err().to_string().contains("already has nodes"));
+    for (region, id) in sandboxes {
+        cluster.act(&id, "start");
+        assert_eq!(cluster.exec(&id, "cat file"), format!("{region}\n"));
+    }
+}
