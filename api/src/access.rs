@@ -51,6 +51,10 @@ impl Caller {
         Caller { organization_id, user_id, key_name: "nobody".to_owned(), permissions: Some(BTreeSet::new()) }
     }
 
+    pub fn issuer(&self, key: Option<TokenHash>) -> Issuer {
+        Issuer { organization_id: self.organization_id, user_id: self.user_id, key }
+    }
+
     pub fn is_nobody(&self) -> bool {
         *self == Caller::nobody()
     }
@@ -58,6 +62,17 @@ impl Caller {
     pub fn may(&self, permission: Permission) -> bool {
         allow(&self.permissions, permission)
     }
+}
+
+/// The user and API key that a token or a connection derives its access from. The access ends when either of them
+/// loses the required permission.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Issuer {
+    pub organization_id: OrganizationId,
+    pub user_id: UserId,
+    /// `None` for a login, and in tokens that earlier releases have issued.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<TokenHash>,
 }
 
 /// What is known of a sandbox that decides about access and routing.

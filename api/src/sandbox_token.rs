@@ -15,9 +15,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::Mac;
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Target, is_ours};
+use crate::access::{Issuer, Target, is_ours};
 use crate::file_link::SigningSecret;
-use crate::ids::{ParseIdError, SandboxId, UserId};
+use crate::ids::{OrganizationId, ParseIdError, SandboxId, UserId};
+use crate::tokens::TokenHash;
 use crate::wire;
 
 const PREFIX: &str = "sbx_";
@@ -119,6 +120,9 @@ pub struct Claims {
     /// With whose membership it ends. `None`: not known. Nodes of earlier releases ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<UserId>,
+    /// See [`Issuer::key`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer_key: Option<TokenHash>,
 }
 
 /// Claims whose signature was found right; only [`SandboxToken::verify`] makes one.
@@ -134,8 +138,8 @@ impl TokenGrant {
         self.0.expires_at_ms
     }
 
-    pub fn issuer(&self) -> Option<UserId> {
-        self.0.issuer
+    pub fn issuer(&self, organization_id: OrganizationId) -> Option<Issuer> {
+        Some(Issuer { organization_id, user_id: self.0.issuer?, key: self.0.issuer_key })
     }
 
     pub fn has(&self, operation: Operation) -> bool {
@@ -255,6 +259,7 @@ mod tests {
             ports: ports.map(|ports| ports.iter().copied().collect()),
             expires_at_ms: 5,
             issuer: None,
+            issuer_key: None,
         }
     }
 

@@ -107,6 +107,8 @@ pub enum Feature {
     GroupMoves,
     /// Restoring more than one region from a backup.
     RegionRestore,
+    /// Tokens and invitations that end with the API key that issued them.
+    KeyBoundTokens,
 }
 
 impl Feature {
@@ -139,7 +141,11 @@ impl Feature {
             Self::DockerInSandbox | Self::SandboxClasses => 16,
             Self::LastUses | Self::ClassFilter | Self::VolumeMoves => 17,
             Self::LostNodeArchives => 18,
-            Self::CheckpointStatus | Self::Inventories | Self::GroupMoves | Self::RegionRestore => 19,
+            Self::CheckpointStatus
+            | Self::Inventories
+            | Self::GroupMoves
+            | Self::RegionRestore
+            | Self::KeyBoundTokens => 19,
         }
     }
 }

@@ -2,8 +2,9 @@
 //! Edge and SSH know nothing else of the cluster.
 
 use async_trait::async_trait;
-use atoll_api::access::{AuthorizedSandbox, Caller, PreviewGrant, SandboxFacts, SshGrant};
-use atoll_api::ids::{OrganizationId, RequestId, SandboxId, UserId};
+use atoll_api::access::{AuthorizedSandbox, Caller, Issuer, PreviewGrant, SandboxFacts, SshGrant};
+use atoll_api::ids::{OrganizationId, RequestId, SandboxId};
+use atoll_api::permissions::Permission;
 use atoll_api::tokens::{ApiKey, Login, SignedPreviewToken, SshToken};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -91,9 +92,9 @@ pub trait Directory: Send + Sync + 'static {
     async fn login(&self, _: &Login) -> Result<Caller, DirectoryError> {
         Err(no_logins())
     }
-    /// Whether somebody who has made a token for a sandbox no longer belongs to its organization.
-    fn has_left(&self, _: OrganizationId, _: UserId) -> bool {
-        false
+    /// Whether the issuer of a token or a connection still has the permission.
+    async fn issuer_may(&self, _: Issuer, _: Permission) -> bool {
+        true
     }
     /// The sandbox and port that a custom domain leads to.
     fn domain(&self, _name: &str) -> Option<(SandboxId, u16)> {

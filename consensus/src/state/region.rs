@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use atoll_api::ids::{
-    ClaimId, Generation, NodeId, OrganizationId, RegionOrdinal, SandboxId, UserId, WarmPoolId,
-};
+use atoll_api::ids::{ClaimId, Generation, NodeId, OrganizationId, RegionOrdinal, SandboxId, WarmPoolId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use atoll_api::tokens::TokenHash;
@@ -41,6 +39,7 @@ mod warm;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use atoll_api::access::Issuer;
 pub use bucket::{BUCKET_LAG_MS_MAX, BucketCopy, BucketNews};
 pub use build::BuildOutcome;
 pub use capture::{
@@ -235,13 +234,6 @@ pub struct PreviewTokenRecord {
     /// `None`: not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<Issuer>,
-}
-
-/// Who has made a token, as a member of what: it ends when they leave.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Issuer {
-    pub organization_id: OrganizationId,
-    pub user_id: UserId,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

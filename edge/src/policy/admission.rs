@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use atoll_api::access::{self, AuthorizedSandbox, Caller, Credential, PreviewGrant, SandboxFacts, Target};
 use atoll_api::file_link::SigningSecret;
 use atoll_api::ids::SandboxId;
+use atoll_api::permissions::Permission;
 use atoll_api::sandbox::Phase;
 use atoll_api::sandbox_token::Part;
 use atoll_mesh::dial::{self, DirectoryError};
@@ -91,14 +92,14 @@ impl Gateway {
                     let verify = |secret: &SigningSecret, version| token.verify(secret, version, sandbox_id);
                     let could_be_right = token.claims_to_open(sandbox_id, now_ms);
                     match self.signed(&facts, could_be_right, verify).await {
-                        Ok(Some(grant))
-                            if grant.issuer().is_some_and(|issuer| {
-                                self.directory.has_left(facts.organization_id, issuer)
-                            }) =>
-                        {
-                            continue;
+                        Ok(Some(grant)) => {
+                            if let Some(issuer) = grant.issuer(facts.organization_id)
+                                && !self.directory.issuer_may(issuer, Permission::WriteSandboxes).await
+                            {
+                                continue;
+                            }
+                            Credential::Token(grant, part_of(request_target))
                         }
-                        Ok(Some(grant)) => Credential::Token(grant, part_of(request_target)),
                         Ok(None) => continue,
                         Err(reason) => {
                             denial = reason;

@@ -357,7 +357,8 @@ async fn a_sandbox_token_opens_what_it_was_made_for_and_nothing_else(via: ProxyP
     let token = |version, expires_at_ms| {
         let operations = [Operation::Files].into();
         let ports = Some([3000].into());
-        let claims = Claims { sandbox_id: id, operations, ports, expires_at_ms, issuer: None };
+        let claims =
+            Claims { sandbox_id: id, operations, ports, expires_at_ms, issuer: None, issuer_key: None };
         let token = SandboxToken::sign(&signing_secret(), version, &claims).unwrap();
         token.reveal().to_owned()
     };
@@ -647,6 +648,7 @@ async fn of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_
         ports: None,
         expires_at_ms: u64::MAX,
         issuer: None,
+        issuer_key: None,
     };
     let of_another =
         format!("Bearer {}", SandboxToken::sign(&signing_secret(), 0, &claims).unwrap().reveal());

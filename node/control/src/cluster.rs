@@ -35,6 +35,7 @@ use atoll_ops::cluster::{self as ask, ClusterOp};
 use atoll_ops::*;
 use atoll_store::replication::Replication;
 
+use crate::caller_key::CallerKey;
 use crate::region::unavailable;
 
 const JOIN_TTL_S_MAX: u64 = 7 * 24 * 3600;
@@ -82,7 +83,7 @@ impl ClusterHandler {
             ClusterOp::GrantPush(_) => ask::GrantPush::reply(self.grant_push(caller).await?),
             ClusterOp::CreateJoinToken(ask::CreateJoinToken { ttl_s, uses }) => {
                 self.administrator(caller)?;
-                ask::CreateJoinToken::reply(self.create_join_token(ttl_s, uses).await?)
+                ask::CreateJoinToken::reply(self.create_join_token(caller, ttl_s, uses).await?)
             }
             ClusterOp::RemoveNode(ask::RemoveNode { node_id }) => {
                 self.administrator(caller)?;
@@ -229,7 +230,7 @@ impl ClusterHandler {
         status.health.get(&node_id).copied()
     }
 
-    async fn create_join_token(&self, ttl_s: u64, uses: u32) -> Result<Invitation, OpError> {
+    async fn create_join_token(&self, caller: &Caller, ttl_s: u64, uses: u32) -> Result<Invitation, OpError> {
         if !(1..=JOIN_TTL_S_MAX).contains(&ttl_s) || !(1..=JOIN_USES_MAX).contains(&uses) {
             let message = format!("ttlSeconds must be 1 to {JOIN_TTL_S_MAX} and uses 1 to {JOIN_USES_MAX}");
             return Err(OpError::BadRequest(message));
@@ -238,7 +239,7 @@ impl ClusterHandler {
         let ca = CaCertificate::from_pem(&ca.unwrap_or_default());
         let ca = ca.map_err(|error| OpError::Internal(error.to_string()))?;
         let token = JoinToken::generate(ca.fingerprint());
-        let expires_at_ms = now_ms() + ttl_s * 1000;
+        let expires_at_ms = CallerKey::of(&self.cluster, caller).await?.cap(now_ms() + ttl_s * 1000);
         let token_hash: TokenHash = token.hash();
         self.propose(ClusterCommand::CreateJoinToken { token_hash, uses, expires_at_ms, now_ms: now_ms() })
             .await?;
@@ -262,7 +263,7 @@ impl ClusterHandler {
             )));
         }
         let key = ApiKey::from_random(rand::random());
-        let expires_at_ms = now_ms + PUSH_GRANT_MS;
+        let expires_at_ms = CallerKey::of(&self.cluster, caller).await?.cap(now_ms + PUSH_GRANT_MS);
         let record = ApiKeyRecord {
             name: format!("{PUSH_GRANT_NAME}{}", hex::encode(rand::random::<[u8; 8]>())),
             organization_id: caller.organization_id,

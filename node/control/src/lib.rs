@@ -10,6 +10,7 @@
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
+mod caller_key;
 pub mod catalogue;
 pub mod cluster;
 mod execute;

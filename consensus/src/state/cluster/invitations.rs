@@ -22,6 +22,9 @@ pub struct InvitationRecord {
     pub role_ids: BTreeSet<Uuid>,
     /// Ends with their right to invite.
     pub inviter: UserId,
+    /// The API key that last created or changed the invitation. Deleting the key ends the invitation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inviter_key: Option<TokenHash>,
     /// As the invited are told.
     pub invited_by: String,
     pub token_hash: TokenHash,

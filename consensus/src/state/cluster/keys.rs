@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use atoll_api::access::Issuer;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::permissions::{Permission, allow};
 use atoll_api::tokens::TokenHash;
@@ -63,6 +64,7 @@ impl ClusterState {
             return Err(ClusterRejection::LastAdministrator);
         }
         self.api_keys.remove(&key_hash);
+        self.invitations.retain(|_, invitation| invitation.inviter_key != Some(key_hash));
         Ok(())
     }
 
@@ -73,6 +75,19 @@ impl ClusterState {
                 key.last_used_at_ms = key.last_used_at_ms.max(Some(at_ms));
             }
         }
+    }
+
+    /// Whether the issuer's membership, roles and API key all still grant the permission.
+    pub fn issuer_may(&self, issuer: Issuer, permission: Permission, now_ms: u64) -> bool {
+        let Issuer { organization_id, user_id, key } = issuer;
+        let credential_allows = match key {
+            Some(hash) => self.api_key(hash, now_ms).is_some_and(|key| allow(&key.permissions, permission)),
+            None => !self.has_left(organization_id, user_id),
+        };
+        credential_allows
+            && self
+                .member_permissions(organization_id, user_id)
+                .is_some_and(|roles| allow(&roles, permission))
     }
 
     /// By the name that its user gave it.

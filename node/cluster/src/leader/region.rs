@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use atoll_api::ids::{NodeId, OrganizationId, RegionName};
 use atoll_api::isolation::Isolation;
+use atoll_api::permissions::Permission;
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_common::clock::now_ms;
 use atoll_consensus::feature::COMMAND_VERSION;
@@ -179,7 +180,7 @@ impl RegionController {
                         break;
                     }
                 }
-                if let Some(command) = self.access_of_former_members(now_ms).await
+                if let Some(command) = self.revoked_access(now_ms).await
                     && let Err(error) = self.region.propose(command).await
                 {
                     debug!(%error, "tokens of former members are not ended yet");
@@ -254,13 +255,12 @@ impl RegionController {
         more.chain(less).map(RegionCommand::Outbox).collect()
     }
 
-    async fn access_of_former_members(&self, now_ms: u64) -> Option<RegionCommand> {
+    async fn revoked_access(&self, now_ms: u64) -> Option<RegionCommand> {
         let former = || -> BTreeSet<Issuer> {
             self.cluster.read(|cluster| {
-                let has_left = |issuer: &Issuer| {
-                    cluster.member_permissions(issuer.organization_id, issuer.user_id).is_none()
-                };
-                self.region.read(|region| region.issuers().filter(has_left).collect())
+                let is_revoked =
+                    |issuer: &Issuer| !cluster.issuer_may(*issuer, Permission::WriteSandboxes, now_ms);
+                self.region.read(|region| region.issuers().filter(is_revoked).collect())
             })
         };
         if former().is_empty() {

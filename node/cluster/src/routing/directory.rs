@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use atoll_api::access::{Caller, PreviewGrant, SandboxFacts, SshGrant};
-use atoll_api::ids::{OrganizationId, RegionName, RegionOrdinal, SandboxId, UserId};
-use atoll_api::permissions::common;
+use atoll_api::access::{Caller, Issuer, PreviewGrant, SandboxFacts, SshGrant};
+use atoll_api::ids::{OrganizationId, RegionName, RegionOrdinal, SandboxId};
+use atoll_api::permissions::{Permission, common};
 use atoll_api::sandbox::{Phase, Placement};
 use atoll_api::tokens::{ApiKey, Login, SignedPreviewToken, SshToken, TokenHash};
 use atoll_common::clock::now_ms;
@@ -130,8 +130,10 @@ impl Directory for MeshDirectory {
         }
     }
 
-    fn has_left(&self, organization_id: OrganizationId, user_id: UserId) -> bool {
-        self.cluster.read(|state| state.has_left(organization_id, user_id))
+    async fn issuer_may(&self, issuer: Issuer, permission: Permission) -> bool {
+        let may = || self.cluster.read(|state| state.issuer_may(issuer, permission, now_ms()));
+        // The key or the role may have just been created through another node.
+        may() || self.cluster.linearize().await.is_ok() && may()
     }
 
     fn domain(&self, name: &str) -> Option<(SandboxId, u16)> {

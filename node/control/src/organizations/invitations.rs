@@ -1,5 +1,6 @@
 //! Operations on invitations. Whoever has the link of one may take it; somebody who logs in also sees those for their address.
 
+use crate::caller_key::CallerKey;
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::tokens::{ApiKey, TokenHash};
@@ -49,7 +50,8 @@ impl MemberHandler {
         self.owns(caller, organization_id)?;
         let email = address(&email).map_err(OpError::BadRequest)?;
         let now_ms = now_ms();
-        let expires_at_ms = ends(expires_at_ms, now_ms)?.unwrap_or(now_ms + VALID_FOR_MS);
+        let key = CallerKey::of(&self.cluster, caller).await?;
+        let expires_at_ms = key.cap(ends(expires_at_ms, now_ms)?.unwrap_or(now_ms + VALID_FOR_MS));
         let token = hex::encode(rand::random::<[u8; 32]>());
         let invitation_id = Uuid::new_v4();
         let invitation = InvitationRecord {
@@ -58,6 +60,7 @@ impl MemberHandler {
             role,
             role_ids,
             inviter: caller.user_id,
+            inviter_key: key.hash,
             invited_by: self.cluster.read(|state| name_of(state, caller)),
             token_hash: TokenHash::of(&token),
             created_at_ms: now_ms,
@@ -89,8 +92,16 @@ impl MemberHandler {
         self.owns(caller, organization_id)?;
         let now_ms = now_ms();
         let known = self.record(invitation_id, |known| known.organization_id == organization_id)?;
-        let expires_at_ms = ends(expires_at_ms, now_ms)?.unwrap_or(known.expires_at_ms);
-        let invitation = InvitationRecord { role, role_ids, expires_at_ms, updated_at_ms: now_ms, ..known };
+        let key = CallerKey::of(&self.cluster, caller).await?;
+        let expires_at_ms = key.cap(ends(expires_at_ms, now_ms)?.unwrap_or(known.expires_at_ms));
+        let invitation = InvitationRecord {
+            role,
+            role_ids,
+            expires_at_ms,
+            updated_at_ms: now_ms,
+            inviter_key: key.hash,
+            ..known
+        };
         let command = ClusterCommand::PutInvitation {
             invitation_id,
             invitation: Box::new(invitation.clone()),
@@ -165,7 +176,10 @@ impl MemberHandler {
             (caller.user_id, None)
         };
         let key = (!is_login(caller)).then(|| ApiKey::from_random(rand::random()));
-        let record = |key: &ApiKey| first_key(key, organization_id, user_id);
+        // Otherwise the holder of a temporary key could redeem their own invitation for a permanent key.
+        let inviter_key = self.record(invitation.invitation_id, |_| true)?.inviter_key;
+        let expires_at_ms = self.cluster.read(|state| state.api_keys.get(&inviter_key?)?.expires_at_ms);
+        let record = |key: &ApiKey| first_key(key, organization_id, user_id, expires_at_ms);
         let joining = Joining { user_id, user, key: key.as_ref().map(|key| (key.hash(), record(key))) };
         self.join(invitation.invitation_id, joining).await?;
         Ok(Joined {

@@ -12,6 +12,7 @@ use atoll_ops::callers::{LOGIN_NAME, PUSH_GRANT_NAME, is_login, may_administer};
 use atoll_ops::{NewApiKey, OpError, Password, cluster as ask};
 use tracing::info;
 
+use crate::caller_key::CallerKey;
 use crate::cluster::ClusterHandler;
 
 impl ClusterHandler {
@@ -71,13 +72,7 @@ impl ClusterHandler {
         if expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
             return Err(OpError::BadRequest("expiresAt must be in the future".into()));
         }
-        let own_end = self.cluster.read(|state| {
-            if is_login(caller) {
-                return None;
-            }
-            let own = state.api_key_named(caller.organization_id, caller.user_id, &caller.key_name);
-            own.map_or(Some(now_ms), |(_, own)| own.expires_at_ms)
-        });
+        let own_end = CallerKey::of(&self.cluster, caller).await?.expires_at_ms;
         let expires_at_ms = end_of(expires_at_ms, own_end).ok_or_else(|| {
             OpError::Forbidden("your API key ends before that: choose an earlier expiresAt".into())
         })?;

@@ -14,6 +14,7 @@ use atoll_ops::{NewApiKey, OpError, Password};
 use tracing::info;
 use uuid::Uuid;
 
+use crate::caller_key::CallerKey;
 use crate::cluster::ClusterHandler;
 use crate::region::unavailable;
 
@@ -50,7 +51,12 @@ impl ClusterHandler {
             UserRecord { name, email, email_verified: true, created_at_ms, personal: Some(organization_id) };
         self.propose(ClusterCommand::LogIn { user_id, user: Box::new(user), organization }).await?;
         let key = ApiKey::from_random(rand::random());
-        let record = first_key(&key, organization_id, user_id);
+        let record = first_key(
+            &key,
+            organization_id,
+            user_id,
+            CallerKey::of(&self.cluster, caller).await?.expires_at_ms,
+        );
         self.propose(ClusterCommand::CreateApiKey { key_hash: key.hash(), key: record.clone() }).await?;
         info!(%user_id, by = caller.key_name, "user created");
         Ok(NewApiKey { secret: Password(key.reveal().to_owned()), record })
@@ -71,7 +77,12 @@ impl ClusterHandler {
 }
 
 /// It may do all that its user may.
-pub(crate) fn first_key(key: &ApiKey, organization_id: OrganizationId, user_id: UserId) -> ApiKeyRecord {
+pub(crate) fn first_key(
+    key: &ApiKey,
+    organization_id: OrganizationId,
+    user_id: UserId,
+    expires_at_ms: Option<u64>,
+) -> ApiKeyRecord {
     ApiKeyRecord {
         name: "first".to_owned(),
         organization_id,
@@ -79,7 +90,7 @@ pub(crate) fn first_key(key: &ApiKey, organization_id: OrganizationId, user_id: 
         hint: hint(key),
         may_administer: false,
         created_at_ms: now_ms(),
-        expires_at_ms: None,
+        expires_at_ms,
         permissions: None,
         last_used_at_ms: None,
     }

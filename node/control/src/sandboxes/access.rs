@@ -11,6 +11,7 @@ use atoll_consensus::state::region::{Issuer, RegionCommand};
 use atoll_ops::regional as ask;
 use atoll_ops::*;
 
+use crate::caller_key::CallerKey;
 use crate::region::{RegionHandler, bad_request};
 
 const SSH_EXPIRY_MINUTES_MAX: u64 = 60 * 24 * 30;
@@ -69,22 +70,22 @@ impl RegionHandler {
         expires_in_s: u64,
     ) -> Result<SignedPreview, OpError> {
         let view = self.found_to_change(caller, &sandbox).await?;
+        let key = CallerKey::of(&self.cluster, caller).await?;
         let token = SignedPreviewToken::from_random(view.sandbox_id.region(), rand::random());
         self.propose(RegionCommand::IssuePreviewToken {
             token_hash: token.hash(),
             sandbox_id: view.sandbox_id,
             port,
-            expires_at_ms: now_ms() + expires_in_s * 1000,
-            issuer: self.issuer(caller),
+            expires_at_ms: key.cap(now_ms() + expires_in_s * 1000),
+            issuer: self.issuer(caller, key),
         })
         .await?;
         Ok(SignedPreview { sandbox_id: view.sandbox_id, port, token: token.reveal().to_owned() })
     }
 
-    /// With whose membership a token ends.
-    fn issuer(&self, caller: &Caller) -> Option<Issuer> {
+    fn issuer(&self, caller: &Caller, key: CallerKey) -> Option<Issuer> {
         self.cluster.require(Feature::TokenIssuers, "forgets who made a token").ok()?;
-        Some(Issuer { organization_id: caller.organization_id, user_id: caller.user_id })
+        Some(caller.issuer(key.hash))
     }
 
     fn all_know_signing_keys(&self) -> Result<(), OpError> {
@@ -126,12 +127,14 @@ impl RegionHandler {
         self.cluster.require(Feature::SandboxTokens, "knows no sandbox tokens")?;
         let ask::GrantAccess { sandbox, operations, ports, expires_at_ms } = grant;
         let view = self.found(caller, &sandbox).await?;
+        let key = CallerKey::of(&self.cluster, caller).await?;
         let claims = Claims {
             sandbox_id: view.sandbox_id,
             operations: operations.into_iter().collect(),
             ports: ports.map(|ports| ports.into_iter().collect()),
-            expires_at_ms,
+            expires_at_ms: key.cap(expires_at_ms),
             issuer: Some(caller.user_id),
+            issuer_key: key.hash,
         };
         let secret = signing_secret(&self.secrets.now());
         let token = SandboxToken::sign(&secret, view.record.access.signing_key_version, &claims);
@@ -154,15 +157,16 @@ impl RegionHandler {
             )));
         }
         let view = self.found_to_change(caller, &sandbox).await?;
+        let key = CallerKey::of(&self.cluster, caller).await?;
         let token = SshToken::from_random(view.sandbox_id.region(), rand::random());
         let created_at_ms = now_ms();
-        let expires_at_ms = created_at_ms + expires_in_minutes * 60_000;
+        let expires_at_ms = key.cap(created_at_ms + expires_in_minutes * 60_000);
         self.propose(RegionCommand::IssueSshToken {
             token_hash: token.hash(),
             sandbox_id: view.sandbox_id,
             expires_at_ms,
             now_ms: created_at_ms,
-            issuer: self.issuer(caller),
+            issuer: self.issuer(caller, key),
         })
         .await?;
         Ok(SshAccess {

@@ -35,6 +35,12 @@ pub(crate) struct Requester {
 }
 
 impl Requester {
+    /// Limits the expiry time of a derived credential to that of the request's API key.
+    pub(crate) fn cap_expiry(&self, expires_at_ms: u64) -> u64 {
+        let key = self.key_hash().and_then(|hash| self.state.facts.api_key(hash));
+        expires_at_ms.min(key.and_then(|key| key.expires_at_ms).unwrap_or(u64::MAX))
+    }
+
     pub(crate) async fn ask<A: Ask>(&self, op: A) -> Result<A::Answer, ApiError> {
         let answer = self.state.control.perform(&self.caller, &self.request_id, op.into()).await?;
         Ok(A::read(answer)?)

@@ -44,12 +44,18 @@ pub(crate) async fn caller(
     };
     let facts = state.directory.sandbox(sandbox_id).await.map_err(gone)?;
     let grant = signed(state.directory.as_ref(), &facts, could_be_right, verify).await.map_err(gone)?;
-    let has_left = |issuer| state.directory.has_left(facts.organization_id, issuer);
-    let grant = grant
-        .filter(|grant| now_ms() < grant.expires_at_ms() && !grant.issuer().is_some_and(has_left))
-        .ok_or(ApiError::Unauthorized("the token has expired or was revoked, or is another sandbox's"))?;
+    const REVOKED: ApiError =
+        ApiError::Unauthorized("the token has expired or was revoked, or is another sandbox's");
+    let grant = grant.filter(|grant| now_ms() < grant.expires_at_ms()).ok_or(REVOKED)?;
     if !grant.has(operation) {
         return Err(NOT_FOR_THIS);
+    }
+    let needed =
+        if operation == Operation::Delete { Permission::DeleteSandboxes } else { Permission::WriteSandboxes };
+    if let Some(issuer) = grant.issuer(facts.organization_id)
+        && !state.directory.issuer_may(issuer, needed).await
+    {
+        return Err(REVOKED);
     }
     Ok(Caller {
         organization_id: facts.organization_id,

@@ -488,8 +488,12 @@ impl Directory for FakeDirectory {
             })
             .ok_or(DirectoryError::NotFound)
     }
-    fn has_left(&self, _: OrganizationId, user_id: UserId) -> bool {
-        user_id == FORMER_MEMBER
+    async fn issuer_may(
+        &self,
+        issuer: atoll_api::access::Issuer,
+        _: atoll_api::permissions::Permission,
+    ) -> bool {
+        issuer.user_id != FORMER_MEMBER
     }
     async fn ssh_token_ended(&self, _: &SshGrant) {
         std::future::pending().await

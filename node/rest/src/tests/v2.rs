@@ -257,6 +257,7 @@ async fn a_sandboxs_token_ends_that_sandbox_if_it_may_and_does_nothing_else() {
             ports: None,
             expires_at_ms,
             issuer,
+            issuer_key: None,
         };
         SandboxToken::sign(&SigningSecret::new(SIGNING_SECRET), version, &claims).unwrap()
     };

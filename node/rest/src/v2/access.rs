@@ -64,7 +64,7 @@ pub(crate) async fn grant(
     if ports.as_ref().is_some_and(|ports| ports.len() > PORTS_MAX || ports.contains(&0)) {
         return Err(ApiError::Invalid(format!("ports must be at most {PORTS_MAX}, each from 1 to 65535")));
     }
-    let expires_at_ms = now_ms() + ttl_s * 1000;
+    let expires_at_ms = requester.cap_expiry(now_ms() + ttl_s * 1000);
     let op = ask::GrantAccess {
         sandbox: named(&path)?,
         operations: operations.clone(),
@@ -148,7 +148,7 @@ pub(crate) async fn sign_file(
     }
     let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
     let key = requester.ask(ask::SigningKey { sandbox: view.sandbox_id.into() }).await?;
-    let expires_s = expires_at.0 / 1000;
+    let expires_s = requester.cap_expiry(expires_at.0) / 1000;
     let signature =
         SigningKey::of_client(view.sandbox_id, key.0).sign(operation, &file, &expires_s.to_string());
     let query = form_urlencoded::Serializer::new(String::new())

@@ -75,7 +75,7 @@ pub(super) async fn make(
         Err(error) => return Err(images::why_unusable(requester, image, error).await),
     };
     idempotency::is_answer_to(&view, request)?;
-    let expires_at_ms = now_ms() + access::TTL_S_DEFAULT * 1000;
+    let expires_at_ms = requester.cap_expiry(now_ms() + access::TTL_S_DEFAULT * 1000);
     let grant = ask::GrantAccess {
         sandbox: view.sandbox_id.into(),
         operations: access::grantable(&requester.caller),

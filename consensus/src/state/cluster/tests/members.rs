@@ -67,6 +67,7 @@ fn role(n: u128, of: u128, name: &str, permissions: &[Permission]) -> ClusterCom
 
 fn invite(n: u128, to: u128, email: &str, role: MemberRole) -> ClusterCommand {
     let invitation = InvitationRecord {
+        inviter_key: None,
         organization_id: organization(to),
         email: email.into(),
         role,

@@ -32,7 +32,7 @@ pub(crate) fn organization(n: u128) -> OrganizationId {
 
 /// Somebody in the first organization.
 pub(crate) fn issuer(n: u128) -> Issuer {
-    Issuer { organization_id: organization(1), user_id: UserId(uuid::Uuid::from_u128(n)) }
+    Issuer { organization_id: organization(1), user_id: UserId(uuid::Uuid::from_u128(n)), key: None }
 }
 
 pub(crate) fn token(n: u8) -> TokenHash {

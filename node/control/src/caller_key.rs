@@ -1,0 +1,47 @@
+//! Looks up the caller's API key, so that no credential derived from it outlives it.
+
+use atoll_api::access::Caller;
+use atoll_api::tokens::TokenHash;
+use atoll_consensus::Feature;
+use atoll_consensus::group::ClusterGroup;
+use atoll_ops::OpError;
+use atoll_ops::callers::is_login;
+
+use crate::region::unavailable;
+
+/// Both fields are `None` for a login.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct CallerKey {
+    /// Also `None` during an upgrade, because replicas of earlier releases would drop it from their state.
+    pub(crate) hash: Option<TokenHash>,
+    pub(crate) expires_at_ms: Option<u64>,
+}
+
+impl CallerKey {
+    pub(crate) async fn of(cluster: &ClusterGroup, caller: &Caller) -> Result<CallerKey, OpError> {
+        if is_login(caller) {
+            return Ok(CallerKey::default());
+        }
+        let find = || {
+            cluster.read(|state| {
+                let (hash, key) =
+                    state.api_key_named(caller.organization_id, caller.user_id, &caller.key_name)?;
+                Some(CallerKey {
+                    hash: state.supports(Feature::KeyBoundTokens).then_some(hash),
+                    expires_at_ms: key.expires_at_ms,
+                })
+            })
+        };
+        if let Some(key) = find() {
+            return Ok(key);
+        }
+        // Another node may have authenticated a key that this replica has not received yet.
+        cluster.linearize().await.map_err(unavailable)?;
+        find().ok_or_else(|| OpError::Forbidden("your API key has been deleted".into()))
+    }
+
+    /// Limits an expiry time to the key's.
+    pub(crate) fn cap(self, expires_at_ms: u64) -> u64 {
+        expires_at_ms.min(self.expires_at_ms.unwrap_or(u64::MAX))
+    }
+}
