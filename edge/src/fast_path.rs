@@ -20,6 +20,7 @@ use crate::local_reply::LocalReply;
 use crate::message::fields::Name;
 use crate::message::{Request, Response};
 use crate::policy::client_info::ClientInfo;
+use crate::policy::destination::Destination;
 use crate::policy::resolve::Resolution;
 use crate::refusal::Refusal;
 use crate::telemetry::request_info::{Outcome, RequestInfo};
@@ -67,6 +68,8 @@ enum Failure {
     ClientGone,
     /// The program ended before its answer did. All we can do is to end, too.
     CutShort,
+    /// The credential was revoked while the request was in progress.
+    Revoked,
 }
 
 impl From<Refusal> for Failure {
@@ -95,6 +98,7 @@ impl Forwarder {
                 let reply = self.gateway.refusal(&in_flight.request, &in_flight.info, &refusal);
                 (in_flight.send_reply(reply).await.is_ok(), Some("refused"))
             }
+            Err(Failure::Revoked) => (false, Some("the credential was revoked")),
             Err(Failure::ClientGone) => (false, Some("the client has gone")),
             Err(Failure::CutShort) => (false, Some("the program ended before its answer did")),
         };
@@ -112,11 +116,27 @@ impl Forwarder {
 
     async fn exchange(&self, in_flight: &mut InFlight<'_>) -> Result<(), Failure> {
         // `None`: to the API.
-        let mut to = match self.gateway.resolve(&in_flight.request, None, &mut in_flight.info).await? {
+        let to = match self.gateway.resolve(&in_flight.request, None, &mut in_flight.info).await? {
             Resolution::Sandbox(to) => Some(to),
             Resolution::Api => None,
             Resolution::Reply(reply) => return in_flight.send_reply(reply).await,
         };
+        // Pooled connections outlive a request, so the request is cancelled and the stream is not guarded.
+        let revocation = to.as_ref().and_then(|to| to.revocation);
+        let forwarding = std::pin::pin!(self.forward(in_flight, to));
+        let Some(revocation) = revocation else { return forwarding.await };
+        tokio::select! {
+            biased;
+            result = forwarding => result,
+            () = revocation.wait(self.gateway.directory.clone()) => Err(Failure::Revoked),
+        }
+    }
+
+    async fn forward(
+        &self,
+        in_flight: &mut InFlight<'_>,
+        mut to: Option<Destination>,
+    ) -> Result<(), Failure> {
         let key = exchange::key_of(in_flight, to.as_ref());
         let (mut upstream, mut response) = self.send_request(in_flight, to.as_ref(), key).await?;
         let head = &mut response.head;

@@ -129,7 +129,10 @@ impl EdgeProxy {
                 Exchange::Upgrade => upstream::api_upgrade_peer(self.gateway.connect_api().await?),
             })),
             Resolution::Sandbox(to) => {
-                let stream = self.gateway.dial(&to.sandbox, to.idle_timer, &ctx.info).await?;
+                let mut stream = self.gateway.dial(&to.sandbox, to.idle_timer, &ctx.info).await?;
+                if let Some(revocation) = to.revocation {
+                    stream = revocation.guard(stream, self.gateway.directory.clone());
+                }
                 let peer = upstream::sandbox_peer(&to.sandbox, stream, exchange);
                 UpstreamRoute::ToSandbox(Box::new(to), Box::new(peer))
             }

@@ -16,5 +16,6 @@ pub mod keys;
 pub mod login;
 pub mod redirect;
 pub mod resolve;
+pub mod revocation;
 pub mod route;
 pub mod warning;

@@ -17,6 +17,7 @@ use crate::message::target::split_query;
 use crate::policy::cookie::{self, Claim};
 use crate::policy::credentials::Presented;
 use crate::policy::fair_share::RequestPermit;
+use crate::policy::revocation::Revocation;
 use crate::refusal::Refusal;
 use crate::telemetry::audit;
 
@@ -45,6 +46,7 @@ impl Gateway {
             // Where nothing is needed it may be wrong, and nobody asks.
             let is_proven =
                 !matches!(presented, Presented::Cookie(_) | Presented::Nothing) && !facts.is_open(target);
+            let key = if let Presented::ApiKey(key) = &presented { Some(key.hash()) } else { None };
             let credential = match presented {
                 Presented::ApiKey(key) => match self.api_key(&key).await {
                     Ok(caller) => Credential::Caller(caller),
@@ -120,12 +122,15 @@ impl Gateway {
                         _ => None,
                     };
                     let is_running = facts.phase == Phase::Running;
+                    let revocation =
+                        Revocation::of(&credential, key, &facts).filter(|_| !facts.is_open(target));
                     let caller = (target == Target::Daemon).then(|| audit::by(credential, &facts));
                     let permit =
                         self.fair_share.take(facts.organization_id, sandbox_id).ok_or(Refusal::Overloaded)?;
                     return Ok(Admitted {
                         sandbox,
                         permit,
+                        revocation,
                         is_running,
                         is_proven,
                         is_key_unknown,
@@ -186,6 +191,7 @@ impl Gateway {
 pub struct Admitted {
     pub sandbox: AuthorizedSandbox,
     pub permit: RequestPermit,
+    pub revocation: Option<Revocation>,
     pub is_running: bool,
     /// Whether the client itself has put something into the request that opens what is closed to others.
     pub is_proven: bool,

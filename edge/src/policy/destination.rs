@@ -9,6 +9,7 @@ use crate::policy::cors::Cors;
 use crate::policy::fair_share::RequestPermit;
 use crate::policy::headers::{self, Audience, Forwarded};
 use crate::policy::redirect;
+use crate::policy::revocation::Revocation;
 use crate::telemetry::request_info::RequestInfo;
 
 /// What a sandbox says below a path has the origin of the dashboard and its keys. As a page it gets an origin of its own.
@@ -33,6 +34,7 @@ const OF_THE_ORIGIN: [&str; 12] = [
 pub struct Destination {
     pub sandbox: AuthorizedSandbox,
     pub _permit: RequestPermit,
+    pub revocation: Option<Revocation>,
     /// As the directory said when the request was admitted.
     pub is_running: bool,
     pub audience: Audience,

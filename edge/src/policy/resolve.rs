@@ -39,6 +39,7 @@ use crate::telemetry::span;
 /// Longer than the dialer's own deadline, so it only matters if the dialer misses that.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS + 2_000);
 
+#[expect(clippy::large_enum_variant, reason = "boxing would add an allocation to every request")]
 pub enum Resolution {
     /// The edge answers by itself.
     Reply(LocalReply),
@@ -236,6 +237,7 @@ impl Gateway {
         Ok(Destination {
             sandbox: admitted.sandbox,
             _permit: admitted.permit,
+            revocation: admitted.revocation,
             is_running: admitted.is_running,
             audience,
             target: target.into_owned(),
@@ -282,6 +284,7 @@ impl Gateway {
         Ok(Destination {
             sandbox: admitted.sandbox,
             _permit: admitted.permit,
+            revocation: admitted.revocation,
             is_running: admitted.is_running,
             audience: Audience::Daemon,
             target: target.into_owned(),

@@ -33,6 +33,8 @@ use crate::common::present;
 use crate::common::vocabulary::Vocabulary;
 
 const PING_INTERVAL_MS: u64 = 25_000;
+/// How often the credential of an open socket is checked.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const PONG_DEADLINE_MS: u64 = 20_000;
 const CONNECT_DEADLINE_MS: u64 = 10_000;
 const SEND_DEADLINE_MS: u64 = 5_000;
@@ -168,6 +170,7 @@ impl Listener {
         let every = Duration::from_millis(PING_INTERVAL_MS);
         let mut ping = interval_at(Instant::now() + every, every);
         ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut recheck = interval_at(Instant::now() + RECHECK_INTERVAL, RECHECK_INTERVAL);
         let mut pong_due: Option<Instant> = None;
         loop {
             let pong_late = async {
@@ -183,8 +186,8 @@ impl Listener {
                     Packet::Disconnect => return Err(Ended::Left),
                     Packet::Connect { .. } | Packet::ForeignNamespace(_) | Packet::Other => {}
                 },
+                _ = recheck.tick() => self.still_valid(&shown).await?,
                 _ = ping.tick() => {
-                    self.still_valid(&shown).await?;
                     self.send("2".to_owned()).await?;
                     pong_due.get_or_insert(Instant::now() + Duration::from_millis(PONG_DEADLINE_MS));
                 }
