@@ -2,7 +2,7 @@
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{OrganizationId, UserId};
-use atoll_api::permissions::{Permission, Permissions, allow};
+use atoll_api::permissions::{Permission, Permissions, allow, common};
 use atoll_api::tokens::{ApiKey, TokenHash};
 use atoll_cluster::membership::bootstrap::hint;
 use atoll_common::clock::now_ms;
@@ -65,6 +65,8 @@ impl ClusterHandler {
         if let Some(beyond) = beyond(&permissions, &own) {
             return Err(OpError::Forbidden(format!("you have no permission {beyond} to give away")));
         }
+        // A key without a list has the rights of an owner, which no list of permissions includes.
+        let permissions = common(&permissions, &own);
         if administers && !self.cluster.read(|state| may_administer(state, caller)) {
             return Err(OpError::Forbidden("your API key may not administer the cluster itself".into()));
         }
@@ -114,10 +116,17 @@ impl ClusterHandler {
         }
         let found = self.cluster.read(|state| {
             let (key_hash, key) = state.api_key_named(caller.organization_id, user_id, name)?;
-            Some((key_hash, key.may_administer, may_administer(state, caller)))
+            let granted =
+                common(&key.permissions, &state.member_permissions(caller.organization_id, user_id)?);
+            Some((key_hash, granted, key.may_administer, may_administer(state, caller)))
         });
-        let (key_hash, administers, may_administer) =
+        let (key_hash, granted, administers, may_administer) =
             found.ok_or_else(|| OpError::NotFound(format!("API key {name} not found")))?;
+        if common(&granted, &caller.permissions) != granted {
+            return Err(OpError::Forbidden(
+                "that key has permissions that you lack; ask an owner to delete it".into(),
+            ));
+        }
         if administers && !may_administer {
             let why = "only a key that may administer the cluster deletes another such key";
             return Err(OpError::Forbidden(why.into()));
