@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use atoll_api::access::Caller;
 use atoll_api::sandbox::Egress;
-use atoll_api::secrets::PLACEHOLDER_PREFIX;
+use atoll_api::secrets::{HTTPS_PORT, PLACEHOLDER_PREFIX, SecretHost};
 use atoll_certs::seal::ClusterSecret;
 use atoll_cluster::owner::secrets::{AUTHORITY_SEED, HEARS_WITHIN, key_of, opened};
 use atoll_common::clock::now_ms;
@@ -77,6 +77,13 @@ impl CatalogueHandler {
         for _ in 0..TRIES_MAX {
             let (_, before) = self.secret(caller, secret_id).await?;
             let SecretSpec { value, description, hosts, everywhere } = params.clone();
+            let is_widened = hosts.as_ref().is_some_and(|hosts| adds_hosts(&before.hosts, hosts))
+                || everywhere == Some(true) && !before.everywhere;
+            if is_widened && value.is_none() && caller.permissions.is_some() {
+                return Err(OpError::Forbidden(
+                    "to add hosts or to set everywhere, send the value again or ask an owner".into(),
+                ));
+            }
             let value = value.or_else(|| opened(&self.secrets.now(), secret_id, &before).map(Password));
             let key = Some(before.sealed_key.clone());
             let secret = SecretRecord {
@@ -157,6 +164,15 @@ impl CatalogueHandler {
         let organization_id = caller.organization_id;
         self.propose(ClusterCommand::DeleteSecret { secret_id, organization_id }).await
     }
+}
+
+/// An empty list stands for every host on port 443.
+fn adds_hosts(before: &[String], after: &[String]) -> bool {
+    let was_allowed = |host: &String| match before.is_empty() {
+        true => host.parse::<SecretHost>().is_ok_and(|host| host.port == HTTPS_PORT),
+        false => before.contains(host),
+    };
+    after.is_empty() && !before.is_empty() || !after.iter().all(was_allowed)
 }
 
 impl RegionHandler {

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use atoll_api::access::Caller;
 use atoll_api::buckets::{BucketAccess, BucketMount, Endpoint};
 use atoll_api::ids::{RegionName, RequestId, SandboxId};
+use atoll_api::permissions::Permission;
 use atoll_api::sandbox::VolumeMount;
-use atoll_api::secrets::SecretHost;
+use atoll_api::secrets::{HTTPS_PORT, SecretHost};
 use atoll_cluster::leader::webhooks::reach::Reach;
 use atoll_cluster::owner::buckets::key_of;
 use atoll_cluster::owner::secrets::opened;
@@ -28,6 +29,7 @@ use crate::plane::ControlPlane;
 use crate::region::{RegionHandler, unavailable};
 use crate::requirements::not_suspended;
 
+use service::Detail;
 pub use service::reach;
 
 const UNKNOWN: &str = "mounts no buckets";
@@ -76,10 +78,12 @@ impl BucketHandler {
             Some(endpoint) => endpoint,
             None => amazons(&region)?,
         };
+        let detail =
+            if matches!(keys, BucketKeys::OfSecrets { .. }) { Detail::Summary } else { Detail::Full };
         let (access_key_id, secret_access_key) = self.keys(caller, keys, &endpoint)?;
         let access =
             BucketAccess { endpoint, region, bucket, prefix, read_only, access_key_id, secret_access_key };
-        service::check(&self.reach, &access).await.map_err(OpError::BadRequest)?;
+        service::check(&self.reach, &access, detail).await.map_err(OpError::BadRequest)?;
         let ordinal = self.cluster.read(|state| state.regions.get(&self.home).map(|region| region.ordinal));
         let ordinal = ordinal.ok_or_else(|| OpError::Unavailable {
             message: format!("region {} is being founded", self.home),
@@ -128,6 +132,12 @@ impl BucketHandler {
             }
             BucketKeys::OfSecrets { access_key_id, secret_access_key } => (access_key_id, secret_access_key),
         };
+        if !caller.may(Permission::ManageSecrets) {
+            return Err(OpError::Forbidden(format!(
+                "using secrets as bucket keys requires the permission {}",
+                Permission::ManageSecrets
+            )));
+        }
         let value = |name: &str| {
             let found = self.cluster.read(|state| {
                 let mut own = state.secrets_of(caller.organization_id);
@@ -138,7 +148,19 @@ impl BucketHandler {
             let is_for = |host: &String| {
                 host.parse::<SecretHost>().is_ok_and(|host| host.matches(&endpoint.host, endpoint.port))
             };
-            if !secret.hosts.is_empty() && !secret.hosts.iter().any(is_for) {
+            // As in a sandbox, a secret without hosts is for any HTTPS server on port 443.
+            let is_allowed = match secret.hosts.is_empty() {
+                true => endpoint.port == HTTPS_PORT,
+                false => secret.hosts.iter().any(is_for),
+            };
+            // Owners may change the hosts anyway, and their private S3 servers often have no name or certificate.
+            let is_owner = caller.permissions.is_none();
+            if !endpoint.tls && !is_owner {
+                return Err(OpError::Forbidden(format!(
+                    "only an owner may send the secret {name} without HTTPS"
+                )));
+            }
+            if !(is_allowed || is_owner && secret.hosts.is_empty()) {
                 let message = format!("the secret {name} is not for {endpoint}: add that to its hosts");
                 return Err(OpError::BadRequest(message));
             }

@@ -34,15 +34,31 @@ impl HttpConnector for Connector {
     }
 }
 
+/// How much of the server's response an error may contain.
+#[derive(Clone, Copy)]
+pub(super) enum Detail {
+    Full,
+    /// S3 errors quote the access key id, so none of the response is shown if the keys are secrets.
+    Summary,
+}
+
 /// Lists what is there. An error says what to do.
-pub(super) async fn check(reach: &Arc<Reach>, access: &BucketAccess) -> Result<(), String> {
+pub(super) async fn check(reach: &Arc<Reach>, access: &BucketAccess, detail: Detail) -> Result<(), String> {
     let about = |error: &dyn std::fmt::Display| format!("bucket {}: {error}", access.bucket);
     let checked = async {
         judge(reach, access).await?;
         let service = service(reach, access).map_err(|error| about(&format!("{error:#}")))?;
         let prefix = Path::parse(&access.prefix).map_err(|error| about(&error))?;
         let listed = service.list(Some(&prefix)).try_next().await;
-        listed.map(drop).map_err(|error| about(&understood(error)))
+        listed.map(drop).map_err(|error| match (understood(error), detail) {
+            (error, Detail::Full) | (error @ BucketError::NoBucket, _) => about(&error),
+            (BucketError::Refused(_), Detail::Summary) => {
+                about(&"access denied; check the values of the secrets")
+            }
+            (_, Detail::Summary) => {
+                about(&format!("cannot list it at {}; check the endpoint and region", access.endpoint))
+            }
+        })
     };
     match tokio::time::timeout(CHECK_DEADLINE, checked).await {
         Ok(checked) => checked,
