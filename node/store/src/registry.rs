@@ -142,6 +142,8 @@ impl Registry {
         let method = &parts.method;
         let is_read = matches!(*method, http::Method::GET | http::Method::HEAD);
         let needed: &[Permission] = match target {
+            // A blob can contain the files of a sandbox.
+            Target::Blob(..) if is_read => &[Permission::WriteSandboxes, Permission::WriteSnapshots],
             _ if is_read => &[],
             Target::Manifest(..) if *method == http::Method::DELETE => &[Permission::DeleteSnapshots],
             _ => &[Permission::WriteSnapshots, Permission::WriteSandboxes],
