@@ -1,11 +1,12 @@
 //! E-mail to people who are invited.
 
-use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
+use atoll_api::ids::OrganizationId;
 use atoll_common::config::MailConfig;
+use atoll_common::tenant_pool::{TenantPermit, TenantPool};
 use atoll_ops::InvitationView;
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
@@ -24,7 +25,9 @@ pub struct Mailer {
     from: Mailbox,
     /// Not as whoever invites calls it: the mail is the cluster's.
     dashboard: String,
-    sent: Mutex<VecDeque<Instant>>,
+    quota: TenantPool,
+    /// Each email holds its permit for an hour.
+    sent: Mutex<Vec<(Instant, TenantPermit)>>,
 }
 
 impl Mailer {
@@ -50,12 +53,18 @@ impl Mailer {
             .parse()
             .context("[mail] from: expected an address, such as Atoll <atoll@example.org>")?;
         let base = config.link_base.as_deref().unwrap_or(own).trim_end_matches('/');
-        Ok(Mailer { server, from, dashboard: format!("{base}/dashboard/"), sent: Mutex::default() })
+        Ok(Mailer {
+            server,
+            from,
+            dashboard: format!("{base}/dashboard/"),
+            quota: TenantPool::new(MAILS_PER_HOUR),
+            sent: Mutex::default(),
+        })
     }
 
     /// Returns whether the server has taken it.
     pub async fn invite(&self, invitation: &InvitationView, token: &str) -> bool {
-        if !self.may_send() {
+        if !self.may_send(invitation.organization_id) {
             warn!(invitation_id = %invitation.invitation_id, "not sent by e-mail: too many in an hour");
             return false;
         }
@@ -90,16 +99,12 @@ impl Mailer {
 }
 
 impl Mailer {
-    fn may_send(&self) -> bool {
+    fn may_send(&self, organization_id: OrganizationId) -> bool {
         let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
-        while sent.front().is_some_and(|at| at.elapsed() > HOUR) {
-            sent.pop_front();
-        }
-        let may = sent.len() < MAILS_PER_HOUR;
-        if may {
-            sent.push_back(Instant::now());
-        }
-        may
+        sent.retain(|(at, _)| at.elapsed() <= HOUR);
+        let Some(permit) = self.quota.try_acquire(organization_id) else { return false };
+        sent.push((Instant::now(), permit));
+        true
     }
 }
 

@@ -10,4 +10,5 @@ pub mod config;
 pub mod files;
 pub mod percent;
 pub mod secrets;
+pub mod tenant_pool;
 pub mod traces;

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use atoll_api::file_link::SigningSecret;
 use atoll_api::ids::NodeId;
 use atoll_api_rest::OidcConfig;
+use atoll_common::tenant_pool::TenantPool;
 use atoll_mesh::dial::Directory;
 use atoll_ops::Control;
 use atoll_ops::audit::AuditEntry;
@@ -30,7 +31,7 @@ use atoll_store::s3::{self, Issuer, ObjectStorage};
 use axum::Router;
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
-use tokio::sync::{Semaphore, broadcast};
+use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 
@@ -72,7 +73,7 @@ pub struct RestParts {
     /// By whom events of other regions are asked for.
     pub listened: Listened,
     /// One permit for each listening SDK, [`LISTENERS_MAX`] in all.
-    pub listeners: Arc<Semaphore>,
+    pub listeners: TenantPool,
     /// Ends every listener, and every build log that is being read. Pass the same token to [`serve`].
     pub closing: CancellationToken,
     pub settings: Arc<RestSettings>,

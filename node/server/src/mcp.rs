@@ -3,27 +3,34 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
+use atoll_api::access::Caller;
+use atoll_api::tokens::Login;
+use atoll_common::tenant_pool::TenantPool;
 use atoll_mcp::Ways;
+use atoll_mesh::dial::{Directory, DirectoryError};
+use atoll_ops::callers::only_pushes;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use http::{StatusCode, header};
+use http::{HeaderMap, StatusCode, header};
 use http_body_util::BodyExt;
 use reqwest::redirect::Policy;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 /// Each may hold some large answers in memory.
 const CALLS_MAX: usize = 256;
-const DEADLINE: Duration = Duration::from_secs(10);
 
 /// `http`: where this node listens. `api`: the socket behind it.
-pub fn router(http: SocketAddr, api: &Path, closing: CancellationToken) -> Result<Router> {
+pub fn router(
+    http: SocketAddr,
+    api: &Path,
+    directory: Arc<dyn Directory>,
+    closing: CancellationToken,
+) -> Result<Router> {
     // A key is for where it was sent, and goes nowhere else.
     let client = || reqwest::Client::builder().no_proxy().redirect(Policy::none());
     let ways = Ways {
@@ -31,9 +38,9 @@ pub fn router(http: SocketAddr, api: &Path, closing: CancellationToken) -> Resul
         toolboxes: client().build().context("make an HTTP client")?,
         api_url: format!("http://{}/api", reached(http)),
     };
-    let desk = Desk { ways: ways.clone(), calls: Arc::new(Semaphore::new(CALLS_MAX)) };
+    let admission = Admission { directory, calls: TenantPool::new(CALLS_MAX) };
     let service = atoll_mcp::http_service(ways, closing);
-    Ok(Router::new().route_service("/mcp", service).layer(from_fn_with_state(desk, admit)))
+    Ok(Router::new().route_service("/mcp", service).layer(from_fn_with_state(admission, admit)))
 }
 
 /// An address that this node can connect to.
@@ -47,28 +54,39 @@ fn reached(listens: SocketAddr) -> SocketAddr {
 }
 
 #[derive(Clone)]
-struct Desk {
-    ways: Ways,
-    calls: Arc<Semaphore>,
+struct Admission {
+    directory: Arc<dyn Directory>,
+    calls: TenantPool,
 }
 
-/// Agents ask a person for a key when they are told that theirs is not right.
-async fn admit(State(desk): State<Desk>, request: Request, next: Next) -> Response {
-    let key = request.headers().get(header::AUTHORIZATION).cloned();
-    let is_known = match key {
-        None => false,
-        Some(key) => {
-            let asked = desk.ways.api.get(format!("{}/api-keys/current", desk.ways.api_url));
-            let answer = asked.header(header::AUTHORIZATION, key).timeout(DEADLINE).send().await;
-            // What else is wrong the tools say.
-            answer.map_or(true, |answer| answer.status() != StatusCode::UNAUTHORIZED)
+async fn authenticate(directory: &dyn Directory, headers: &HeaderMap) -> Result<Caller, DirectoryError> {
+    let value = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.split_once(' '));
+    let token = value
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+        .ok_or(DirectoryError::NotFound)?
+        .1
+        .trim();
+    match token.parse() {
+        Ok(key) => directory.api_key(&key).await,
+        Err(_) => directory.login(&Login::parse(token, None).ok_or(DirectoryError::NotFound)?).await,
+    }
+}
+
+/// MCP clients prompt their user for a key when they receive a 401.
+async fn admit(State(admission): State<Admission>, request: Request, next: Next) -> Response {
+    let caller = match authenticate(admission.directory.as_ref(), request.headers()).await {
+        Ok(caller) if !only_pushes(&caller) => caller,
+        Err(DirectoryError::Unreachable(_)) => {
+            let message = "the API key cannot be verified now: try again soon\n";
+            return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], message).into_response();
+        }
+        _ => {
+            let message = "a valid API key is needed: send it as Authorization: Bearer KEY\n";
+            return (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], message)
+                .into_response();
         }
     };
-    if !is_known {
-        let words = "a valid API key is needed: send it as Authorization: Bearer KEY\n";
-        return (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], words).into_response();
-    }
-    let Ok(call) = desk.calls.try_acquire_owned() else {
+    let Some(call) = admission.calls.try_acquire(caller.organization_id) else {
         let words = "too many agents are served by this node: try again soon, or ask another one\n";
         return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], words).into_response();
     };

@@ -113,11 +113,6 @@ pub(crate) async fn listen(
     }
     let organization = queries.text("organizationId")?.map(str::to_owned);
     let upgrade = upgrade.map_err(|rejection| ApiError::Invalid(rejection.body_text()))?;
-    let permit = state
-        .listeners
-        .clone()
-        .try_acquire_owned()
-        .map_err(|_| ApiError::Unavailable("too many clients listen for events".to_owned()))?;
     let upgrade = upgrade.max_message_size(MESSAGE_BYTES_MAX).max_frame_size(MESSAGE_BYTES_MAX);
     Ok(upgrade.on_upgrade(move |socket| async move {
         let closing = state.closing.clone();
@@ -126,7 +121,6 @@ pub(crate) async fn listen(
             () = closing.cancelled() => Ended::Closing,
         };
         tracing::debug!(?ended, "a listener is gone");
-        drop(permit);
     }))
 }
 
@@ -162,6 +156,9 @@ impl Listener {
         self.send(open_packet()).await?;
         let deadline = Duration::from_millis(CONNECT_DEADLINE_MS);
         let (shown, caller) = timeout(deadline, self.connect()).await.map_err(|_| Ended::TooSlow)??;
+        let Some(_permit) = self.state.listeners.try_acquire(caller.organization_id) else {
+            return self.refuse("", "too many clients listen for events").await;
+        };
         // Subscribed before the answer is sent, so that the client misses nothing from then on.
         let mut events = self.state.events.subscribe();
         let _listening = self.state.listened.listen(caller.organization_id);

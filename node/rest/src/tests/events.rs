@@ -66,11 +66,17 @@ impl Socket {
     }
 
     async fn connected(served: &Served) -> Socket {
+        let (socket, response) = Socket::connect(served).await;
+        assert!(response.starts_with(r#"40{"sid":"#));
+        socket
+    }
+
+    async fn connect(served: &Served) -> (Socket, String) {
         let mut socket = served.listen(EIO).await.unwrap();
         assert!(socket.hear().await.unwrap().starts_with("0{"));
         socket.say(&format!(r#"40{{"token":"{}"}}"#, key().reveal())).await;
-        assert!(socket.hear().await.unwrap().starts_with(r#"40{"sid":"#));
-        socket
+        let response = socket.hear().await.unwrap();
+        (socket, response)
     }
 }
 
@@ -202,14 +208,15 @@ async fn a_listener_without_a_valid_key_is_told_so_and_let_go() {
 #[tokio::test]
 async fn listeners_are_bounded_and_a_place_is_free_again_when_one_leaves() {
     let served = Served::new(World::with_listeners(1));
+    let _unauthenticated = served.listen(EIO).await.unwrap();
     let mut first = Socket::connected(&served).await;
 
-    assert!(served.listen(EIO).await.is_err());
+    assert!(Socket::connect(&served).await.1.contains("too many clients"));
     first.say("41").await;
     assert_eq!(first.hear().await, None);
 
     within(async {
-        while served.listen(EIO).await.is_err() {
+        while Socket::connect(&served).await.1.starts_with("44") {
             tokio::task::yield_now().await;
         }
     })

@@ -1,6 +1,7 @@
 //! The router over fakes, and a test client.
 
 use atoll_common::config::RateLimits;
+use atoll_common::tenant_pool::TenantPool;
 
 use super::*;
 
@@ -70,7 +71,7 @@ impl World {
             blobs: Arc::new(NoBlobs),
             events: events.clone(),
             listened: Default::default(),
-            listeners: Arc::new(Semaphore::new(listeners_max)),
+            listeners: TenantPool::new(listeners_max),
             closing: closing.clone(),
             settings: Arc::new(RestSettings {
                 version: "0.1.0".into(),

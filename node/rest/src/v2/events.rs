@@ -53,6 +53,8 @@ const SOCKET_LIVES: Duration = Duration::from_secs(2 * 60);
 const IDLE_MAX: Duration = Duration::from_secs(45);
 const FRAME_BYTES_MAX: usize = 64 * 1024;
 const SUBSCRIPTIONS_MAX: usize = 10_000;
+/// Longer than any sandbox id or name.
+const ID_BYTES_MAX: usize = 1024;
 const PING_EVERY: Duration = Duration::from_secs(30);
 const SEND_DEADLINE: Duration = Duration::from_secs(5);
 const LOOKS_AT_ONCE: usize = 16;
@@ -88,9 +90,8 @@ pub(crate) async fn listen(
     ))?;
     let permit = state
         .listeners
-        .clone()
-        .try_acquire_owned()
-        .map_err(|_| ApiError::Unavailable("too many clients listen for events".to_owned()))?;
+        .try_acquire(organization_id)
+        .ok_or_else(|| ApiError::Unavailable("too many clients listen for events".to_owned()))?;
     let upgrade =
         upgrade.protocols([PROTOCOL]).max_message_size(FRAME_BYTES_MAX).max_frame_size(FRAME_BYTES_MAX);
     Ok(upgrade.on_upgrade(async move |socket| {
@@ -370,7 +371,9 @@ impl Listener {
                     } else {
                         self.subscriptions.len()
                     };
-                    if others + self.looks.waiting.len() >= SUBSCRIPTIONS_MAX {
+                    if wanted.id.len() > ID_BYTES_MAX
+                        || others + self.looks.waiting.len() >= SUBSCRIPTIONS_MAX
+                    {
                         self.refuse(Some(&wanted.id), "LIMIT").await?;
                     } else {
                         self.looks.add(Why::Subscribe(wanted));

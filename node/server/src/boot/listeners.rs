@@ -15,6 +15,7 @@ use atoll_cluster::leader::certificate::Renewal;
 use atoll_cluster::membership::public_certificate::keep_showing;
 use atoll_cluster::membership::trust::{ListenerKeys, Trust, cookie_key, objects_key, signing_secret};
 use atoll_common::config::{CertificateSource, Config};
+use atoll_common::tenant_pool::TenantPool;
 use atoll_common::traces;
 use atoll_consensus::{ClusterGroup, RegionGroup};
 use atoll_edge::{Edge, EdgeConfig, EdgeHandle, EdgeLimits, Traffic, TrustedProxies};
@@ -29,7 +30,6 @@ use atoll_store::registry::{self, Registry, Uploads};
 use atoll_store::s3::{Issuer, ObjectStorage};
 use rustix::process::{Resource, getrlimit};
 use tokio::net::UnixListener;
-use tokio::sync::Semaphore;
 
 use super::control::Control;
 use super::replicas::{Replicas, public_names};
@@ -94,7 +94,7 @@ impl Listeners {
             blobs: Arc::new(blobs),
             events: control.events.clone(),
             listened: listen_for_events(process, replicas, control),
-            listeners: Arc::new(Semaphore::new(atoll_rest::LISTENERS_MAX)),
+            listeners: TenantPool::new(atoll_rest::LISTENERS_MAX),
             closing: cancel.clone(),
             settings: Arc::new(rest_settings(config, replicas.me, &ssh)?),
         };
@@ -104,7 +104,12 @@ impl Listeners {
             .merge(registry::router(registry))
             .merge(acme::router(replicas.cluster.clone()))
             .merge(pages)
-            .merge(mcp::router(config.listen.http, &layout.api_socket(), cancel.clone())?);
+            .merge(mcp::router(
+                config.listen.http,
+                &layout.api_socket(),
+                control.directory.clone(),
+                cancel.clone(),
+            )?);
         if traces::are_sent() {
             router = router.layer(axum::middleware::from_fn(traced::traced));
         }
