@@ -3,6 +3,16 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+/// The metadata services of Azure and Alibaba Cloud. Those of other clouds are link-local.
+pub const METADATA_ADDRESSES: [Ipv4Addr; 2] =
+    [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200)];
+
+/// Returns the address in the host of a parsed URL, or `None` for a name. The host must come from the URL parser that
+/// the HTTP client uses, which normalizes other notations.
+pub fn literal_address(url_host: &str) -> Option<IpAddr> {
+    url_host.trim_matches(['[', ']']).parse().ok()
+}
+
 pub fn is_public(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => is_public_v4(address),
@@ -20,6 +30,7 @@ fn is_public_v4(address: Ipv4Addr) -> bool {
         || address.is_link_local()
         || address.is_multicast()
         || address.is_documentation()
+        || METADATA_ADDRESSES.contains(&address)
         || is_shared
         || is_protocol
         || is_benchmark

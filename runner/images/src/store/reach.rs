@@ -2,10 +2,10 @@
 //! the node send requests to its own loopback, the cloud's metadata service and machines in its network.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use atoll_api::public_address::is_public;
+use atoll_api::public_address::{is_public, literal_address};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
 /// Where registries, and whatever they redirect to, may be.
@@ -21,8 +21,9 @@ impl Reach {
     /// Whether the host of a URL may be contacted. The addresses of a name are checked when it is resolved.
     pub fn permits_host(&self, host: &str) -> bool {
         let name = without_port(host);
-        let address: Option<IpAddr> = name.trim_start_matches('[').trim_end_matches(']').parse().ok();
-        self.permits_name(name) || address.is_none_or(is_public)
+        // The HTTP client normalizes forms such as `127.1`, and does not call the resolver for them.
+        let is_permitted = |url: reqwest::Url| url.host_str().and_then(literal_address).is_none_or(is_public);
+        self.permits_name(name) || format!("https://{host}/").parse().is_ok_and(is_permitted)
     }
 
     /// The same, with these hosts as further exceptions.
@@ -86,6 +87,12 @@ mod tests {
         for refused in [
             "127.0.0.1:5000",
             "127.9.9.9",
+            "127.1:5000",
+            "2130706433:5000",
+            "0x7f.1",
+            "0177.0.0.1",
+            "127.0.0.1.",
+            "168.63.129.16",
             "10.0.0.6",
             "172.16.0.1:80",
             "192.168.1.1",

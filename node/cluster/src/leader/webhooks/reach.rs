@@ -4,7 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use atoll_api::public_address::is_public;
+use atoll_api::public_address::{is_public, literal_address};
 use ipnet::IpNet;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::redirect::Policy;
@@ -42,9 +42,7 @@ impl Reach {
             );
         }
         let host = url.host_str().unwrap_or_default();
-        // In any notation: a URL has it in the usual one.
-        let address: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
-        match address.is_none_or(|address| self.permits(address)) {
+        match literal_address(host).is_none_or(|address| self.permits(address)) {
             true => Ok(url),
             false => Err(self.refusal(host)),
         }

@@ -77,6 +77,7 @@ fn understood(error: object_store::Error) -> BucketError {
 
 /// The addresses are judged again for each connection.
 async fn judge(reach: &Reach, access: &BucketAccess) -> Result<(), String> {
+    reach.url(&access.endpoint.to_string())?;
     let (host, port) = (access.endpoint.host.as_str(), access.endpoint.port);
     let found = tokio::net::lookup_host((host, port)).await;
     let found: Vec<SocketAddr> = found.map_err(|error| format!("endpoint {host}: {error}"))?.collect();
