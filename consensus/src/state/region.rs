@@ -17,6 +17,7 @@ mod build;
 mod capture;
 mod command;
 mod durability;
+mod footprint;
 mod index;
 mod invariants;
 mod itemized;
@@ -46,6 +47,7 @@ pub use capture::{
     CAPTURES_MAX, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryWish, SnapshotTaken,
 };
 pub use command::{FencePromise, Intervals, NewSandbox, RegionCommand};
+pub use footprint::Footprint;
 pub use index::NodeUsage;
 pub use itemized::{DELETED_KEPT_DAYS, Item, Itemized, Span};
 pub use lifecycle::{PUBLIC_PORTS_MAX, REPEAT_WINDOW_MS};

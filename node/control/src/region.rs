@@ -19,7 +19,7 @@ use atoll_common::secrets::Secrets;
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, GroupError, RegionGroup};
 use atoll_consensus::state::region::{
-    Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
+    Footprint, Intervals, RegionCommand, RegionOutcome, RegionRejection, SandboxRecord,
 };
 use atoll_mesh::dial::{ByteStream, Dial, DialError, IdleTimer};
 use atoll_ops::regional::{self as ask};
@@ -166,7 +166,20 @@ impl RegionHandler {
         }
     }
 
+    pub(crate) fn check_footprint(&self, command: &RegionCommand) -> Result<(), OpError> {
+        if !self.group.read(|state| state.exceeds_footprint(command, Footprint::LIMIT)) {
+            return Ok(());
+        }
+        let Footprint { records, bytes } = Footprint::LIMIT;
+        Err(OpError::BadRequest(format!(
+            "an organization can have {records} sandboxes and volumes in a region, with {} MiB of labels, \
+             variables and network rules in total; delete archived sandboxes that you no longer need",
+            bytes >> 20
+        )))
+    }
+
     pub(crate) async fn propose(&self, command: RegionCommand) -> Result<(), OpError> {
+        self.check_footprint(&command)?;
         match self.group.propose(command).await.map_err(unavailable)? {
             RegionOutcome::Applied => Ok(()),
             RegionOutcome::Rejected(rejection) => Err(rejected(rejection)),

@@ -152,7 +152,7 @@ impl RegionState {
         }
     }
 
-    /// For fields that are neither indexed nor part of the desired state.
+    /// For fields that are not part of the desired state.
     pub(super) fn set_setting(
         &mut self,
         sandbox_id: SandboxId,
@@ -160,11 +160,10 @@ impl RegionState {
         change: impl FnOnce(&mut SandboxRecord),
     ) -> Judged {
         self.live_record(sandbox_id)?;
-        self.glimpse(sandbox_id);
-        if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
+        self.revise(sandbox_id, |record| {
             change(record);
             record.touch(now_ms);
-        }
+        });
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use atoll_api::sandbox::{Desired, Resources};
 use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
+use super::footprint::{Footprint, record_bytes};
 use super::itemized::DeletedItems;
 use super::query::Cursor;
 use super::queue::expiry_of;
@@ -80,6 +81,8 @@ impl NodeUsage {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Index {
+    /// Organizations without records have no entry.
+    pub(super) footprints: BTreeMap<OrganizationId, Footprint>,
     /// Nodes without sandboxes have no entry. Archived sandboxes are on no node, nor are those that wait for one.
     pub(super) by_node: BTreeMap<NodeId, OnNode>,
     /// What each organization uses, without members of warm pools. Those that use nothing have no entry.
@@ -160,6 +163,9 @@ impl Index {
     }
 
     pub(super) fn add_sandbox(&mut self, sandbox_id: SandboxId, record: &SandboxRecord) {
+        let footprint = self.footprints.entry(record.organization_id).or_default();
+        footprint.records += 1;
+        footprint.bytes += record_bytes(&record.spec, &record.labels);
         if let Some(waiting) = record.waiting {
             self.queue.insert(waiting.number, sandbox_id);
             self.patience.insert((waiting.until_ms, sandbox_id));
@@ -207,6 +213,12 @@ impl Index {
 
     /// `record` must be as it was when it was added.
     pub(super) fn drop_sandbox(&mut self, sandbox_id: SandboxId, record: &SandboxRecord) {
+        if let Some(Footprint { records: records @ 2.., bytes }) =
+            self.footprints.remove(&record.organization_id)
+        {
+            let bytes = bytes.saturating_sub(record_bytes(&record.spec, &record.labels));
+            self.footprints.insert(record.organization_id, Footprint { records: records - 1, bytes });
+        }
         let node_id = record.placement.node_id;
         if let Some(waiting) = record.waiting {
             self.queue.remove(&waiting.number);

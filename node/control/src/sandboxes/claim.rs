@@ -79,6 +79,7 @@ impl RegionHandler {
                 sandbox: Box::new(NewSandbox { node_id, ..sandbox(sandbox_id) }),
                 now_ms: now_ms(),
             };
+            self.check_footprint(&command)?;
             // Ask the owner while the claim is being committed, as it learns of the commit as soon as this node does.
             let question = ClaimQuestion { sandbox_id, claim_id, trace: traces::current() };
             let mut granted = Box::pin(self.claims.until_granted(node_id, question));

@@ -306,6 +306,7 @@ impl RegionHandler {
                 }
             };
             let command = command(node_id);
+            self.check_footprint(&command)?;
             let told = tell(&self.cluster, &self.claims.link, node_id, &command);
             match self.group.propose(command).await.map_err(unavailable)? {
                 RegionOutcome::Applied => return Ok(told),

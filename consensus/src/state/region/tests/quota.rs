@@ -172,3 +172,27 @@ fn use_is_counted_by_day_until_it_ends_and_from_when_all_can_count() {
     world.accept(late);
     assert_eq!(used(&world, 31), [(10, [4, 4, 12]), (11, [3, 3, 21])]);
 }
+
+#[test]
+fn an_organization_at_its_footprint_limit_can_only_shrink() {
+    let limit = crate::state::region::Footprint { records: 2, bytes: 10_000 };
+    let exceeds = |world: &World, command| world.state.exceeds_footprint(&command, limit);
+    let label = |n, bytes| RegionCommand::SetLabels {
+        sandbox_id: sandbox_id(n),
+        labels: [("key".to_owned(), "x".repeat(bytes))].into(),
+        now_ms: NOW_MS,
+    };
+    let mut world = World::with_nodes(1).stopped(1, 1).stopped(2, 1);
+    world.accept(label(1, 20_000));
+
+    assert!(exceeds(&world, label(2, 1)) && !exceeds(&world, label(1, 19_000)));
+    world.accept(label(1, 1));
+    assert!(!exceeds(&world, label(2, 5_000)));
+
+    let third = || new_sandbox("third", 1);
+    assert!(exceeds(&world, create(3, third())));
+    assert!(!exceeds(&world, create(3, NewSandbox { organization_id: organization(2), ..third() })));
+    world.accept(world.wish(1, Desired::Deleted));
+    world.accept(report_deleted(1, at(1, 1)));
+    assert!(!exceeds(&world, create(3, third())));
+}

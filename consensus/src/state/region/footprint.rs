@@ -1,0 +1,82 @@
+//! Limits how much replicated state one organization can create in a region.
+//!
+//! Archived sandboxes use no quota, but every node keeps their records in memory. Proposers check the limit, so the log
+//! applies in the same way on every release, and concurrent requests may exceed it slightly.
+
+use std::collections::BTreeMap;
+
+use atoll_api::sandbox::{Egress, SandboxSpec};
+
+use super::{RegionCommand, RegionState};
+
+/// The approximate memory that a string takes in addition to its text.
+const STRING_OVERHEAD_BYTES: usize = 32;
+
+/// The number of sandbox and volume records, and the size of their user-supplied fields.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Footprint {
+    pub records: usize,
+    pub bytes: usize,
+}
+
+impl Footprint {
+    /// The limit for one organization in one region.
+    pub const LIMIT: Footprint = Footprint { records: 200_000, bytes: 256 << 20 };
+}
+
+impl RegionState {
+    /// Whether the command would grow an organization's footprint beyond the limit. Shrinking it is always allowed.
+    pub fn exceeds_footprint(&self, command: &RegionCommand, limit: Footprint) -> bool {
+        use RegionCommand::*;
+        let growth = match command {
+            CreateSandbox { sandbox, .. }
+            | CreateUnbuilt { sandbox, .. }
+            | QueueSandbox { sandbox, .. }
+            | ForkSandbox { sandbox, .. }
+            | ClaimWarm { sandbox, .. } => {
+                Some((sandbox.organization_id, 1, record_bytes(&sandbox.spec, &sandbox.labels)))
+            }
+            SetLabels { sandbox_id, labels, .. } => self.sandboxes.get(sandbox_id).map(|record| {
+                (record.organization_id, 0, map_bytes(labels).saturating_sub(map_bytes(&record.labels)))
+            }),
+            SetEgress { sandbox_id, egress, .. } => self.sandboxes.get(sandbox_id).map(|record| {
+                (
+                    record.organization_id,
+                    0,
+                    egress_bytes(egress).saturating_sub(egress_bytes(&record.spec.egress)),
+                )
+            }),
+            SetSecrets { sandbox_id, secrets, .. } => self.sandboxes.get(sandbox_id).map(|record| {
+                (
+                    record.organization_id,
+                    0,
+                    text_bytes(secrets.keys()).saturating_sub(text_bytes(record.spec.secrets.keys())),
+                )
+            }),
+            _ => None,
+        };
+        let Some((organization_id, records, bytes)) = growth else { return false };
+        let used = self.index.footprints.get(&organization_id).copied().unwrap_or_default();
+        records > 0 && used.records + records > limit.records || bytes > 0 && used.bytes + bytes > limit.bytes
+    }
+}
+
+pub(super) fn record_bytes(spec: &SandboxSpec, labels: &BTreeMap<String, String>) -> usize {
+    let mounts = spec.volumes.mounted().iter().chain(spec.buckets.iter().map(|bucket| &bucket.mount));
+    let paths = mounts.flat_map(|mount| [&mount.path, &mount.sub_path]);
+    let others = spec.entrypoint.iter().chain(spec.secrets.keys()).chain(paths);
+    map_bytes(labels) + map_bytes(&spec.env) + egress_bytes(&spec.egress) + text_bytes(others)
+}
+
+fn egress_bytes(egress: &Egress) -> usize {
+    let optional = [&egress.cidrs_as_given, &egress.domains_as_given, &egress.proxy];
+    text_bytes(egress.cidrs.iter().chain(&egress.domains).chain(optional.into_iter().flatten()))
+}
+
+fn map_bytes(map: &BTreeMap<String, String>) -> usize {
+    text_bytes(map.keys().chain(map.values()))
+}
+
+fn text_bytes<'a>(texts: impl Iterator<Item = &'a String>) -> usize {
+    texts.map(|text| text.len() + STRING_OVERHEAD_BYTES).sum()
+}
