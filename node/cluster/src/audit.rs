@@ -2,6 +2,7 @@
 //! the cluster's state, where each line would cost every node as much as the change itself.
 
 mod file;
+mod retention;
 mod search;
 
 use std::fmt;

@@ -47,7 +47,7 @@ impl AuditEntry {
     /// Clients choose these words, and a line must not be long.
     pub fn shortened(mut self) -> AuditEntry {
         let texts = [&mut self.target_id, &mut self.address, &mut self.user_agent, &mut self.source];
-        for text in texts.into_iter().flatten().chain([&mut self.actor]) {
+        for text in texts.into_iter().flatten().chain([&mut self.actor, &mut self.action]) {
             if let Some((end, _)) = text.char_indices().nth(TEXT_CHARS_MAX) {
                 text.truncate(end);
             }

@@ -71,14 +71,20 @@ impl Files {
     }
 
     fn remove_old(&self, current: &Current, now: SystemTime) -> io::Result<()> {
-        let mut bytes = FILE_BYTES_MAX;
-        for number in numbers(&self.folder)?.into_iter().rev().filter(|number| *number != current.number) {
+        let (mut kept, mut bytes) = (Vec::new(), 0);
+        for number in numbers(&self.folder)?.into_iter().filter(|number| *number != current.number) {
             let path = path(&self.folder, number);
             let found = fs::metadata(&path)?;
-            bytes += found.len();
-            if bytes > ALL_BYTES_MAX || found.modified()? + FILE_KEPT_FOR <= now {
+            if found.modified()? + FILE_KEPT_FOR <= now {
                 fs::remove_file(path)?;
+            } else {
+                bytes += found.len();
+                kept.push(path);
             }
+        }
+        let budget = ALL_BYTES_MAX - FILE_BYTES_MAX;
+        if bytes > budget {
+            super::retention::trim(&kept, budget)?;
         }
         Ok(())
     }

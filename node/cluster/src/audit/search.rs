@@ -109,10 +109,12 @@ mod tests {
     }
 
     #[test]
-    fn old_files_make_room_for_new_ones() {
+    fn a_full_log_drops_the_oldest_entries_of_its_largest_organization() {
         let folder = tempfile::tempdir().unwrap();
         let files = Files::open(folder.path()).unwrap();
         let long = AuditEntry { user_agent: Some("x".repeat(3 << 20)), ..entry(1, OWN, "create") };
+        let quiet = OrganizationId(Uuid::from_u128(2));
+        files.append(&[entry(0, quiet, "delete")]).unwrap();
         for n in 0..60 {
             files.append(&[AuditEntry { at_ms: n, ..long.clone() }]).unwrap();
         }
@@ -122,5 +124,6 @@ mod tests {
         let (count, bytes) = left.fold((0, 0), |(count, bytes), len| (count + 1, bytes + len));
         assert!(((48 << 20)..(66 << 20)).contains(&bytes), "{count} files of {bytes} bytes");
         assert_eq!(files.search(&query(1)).entries[0].at_ms, 59);
+        assert_eq!(files.search(&AuditQuery { organization_id: quiet, ..query(1) }).total, 1);
     }
 }
