@@ -22,6 +22,7 @@ use atoll_cli::host::restore::{BackupFile, restore, restore_region};
 use atoll_cli::output::harmless;
 use atoll_cluster::membership::{bootstrap, joining};
 use atoll_common::config::Config;
+use atoll_common::log_line::LogLine;
 use atoll_common::traces::Traces;
 use atoll_process::{parent, privileges, runner, service_manager, signals};
 use atoll_server::boot;
@@ -245,9 +246,9 @@ fn log_lines<S>() -> Box<dyn Layer<S> + Send + Sync>
 where
     S: tracing::Subscriber + for<'span> LookupSpan<'span>,
 {
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let lines = tracing_subscriber::fmt::layer().with_writer(|| LogLine(std::io::stderr()));
     if std::env::var("ATOLL_LOG_FORMAT").is_ok_and(|format| format == "json") {
-        lines.json().boxed()
+        lines.with_writer(std::io::stderr).json().boxed()
     } else if service_manager::takes_our_log() {
         // It writes the time itself.
         lines.with_ansi(false).without_time().boxed()

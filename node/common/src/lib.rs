@@ -8,6 +8,7 @@ pub mod body_limit;
 pub mod clock;
 pub mod config;
 pub mod files;
+pub mod log_line;
 pub mod percent;
 pub mod secrets;
 pub mod tenant_pool;
