@@ -166,6 +166,7 @@ impl Simulation {
         let consensus = self.start(node).await;
         consensus.found(GroupName::Cluster).await.expect("a new cluster can be founded");
         let identity = ClusterIdentity {
+            denies_private_networks: false,
             cluster_id: uuid::Uuid::nil(),
             ca_certificate_pem: String::new(),
             sealed_ca_key: Vec::new(),

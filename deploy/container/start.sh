@@ -5,6 +5,8 @@
 #   ATOLL_HOST                  name or address at which clients and other nodes reach it; default: localhost
 #   ATOLL_PREVIEW_DOMAIN        default: preview.localhost
 #   ATOLL_SETTINGS              more of the configuration's first lines, such as trusted_proxies = ["10.0.0.0/8"]
+#   ATOLL_DENIED_NETWORKS       runtime.denied_networks, separated by commas; an empty value denies none
+#   ATOLL_ALLOWED_NETWORKS      runtime.allowed_networks, separated by commas
 #   ATOLL_BASE_PORT             the first of its four ports; default: 9100
 #   ATOLL_PEER                  host:port (UDP) of a node whose cluster it joins; without it, it founds one
 #   ATOLL_FOUNDER               the name of the node that founds a cluster all the same
@@ -35,6 +37,9 @@ mesh = "$host:$((port + 3))"
 [runtime]
 node_user = "atoll"
 EOF
+toml_list() { printf '%s = [%s]\n' "$1" "$(sed -E 's/[^, ]+/"&"/g' <<<"$2")" >>$config; }
+[ -z "${ATOLL_DENIED_NETWORKS+set}" ] || toml_list denied_networks "$ATOLL_DENIED_NETWORKS"
+[ -z "${ATOLL_ALLOWED_NETWORKS:-}" ] || toml_list allowed_networks "$ATOLL_ALLOWED_NETWORKS"
 
 /usr/lib/atoll-base/activate
 if [ ! -e /var/lib/atoll/identity/node.pem ]; then

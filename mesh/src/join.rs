@@ -86,6 +86,9 @@ pub struct JoinResponse {
     /// Whether the node is the first one of its region. Earlier releases omit it.
     #[serde(default)]
     pub is_founder: bool,
+    /// The cluster's default for `runtime.denied_networks`. Earlier releases omit it.
+    #[serde(default)]
+    pub denies_private_networks: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

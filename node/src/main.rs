@@ -68,7 +68,7 @@ fn begin_other(command: Command) -> Result<ExitCode> {
         Command::Cluster(ClusterCommand::Init { region, config, make }) => {
             let (mut config, path) = make_config::given_or_made(config.as_deref(), &make, &region)?;
             privileges::take_on_node_user(&mut config)?;
-            let bootstrapped = bootstrap::init_cluster(&config)?;
+            let bootstrapped = bootstrap::init_cluster(&config, bootstrap::PrivateNetworks::Denied)?;
             eprintln!("The cluster's first API key, shown only now:");
             println!("{}", bootstrapped.api_key.reveal());
             eprintln!("organization {}, node {}", bootstrapped.organization_id, bootstrapped.node_id);

@@ -141,6 +141,9 @@ pub struct ClusterIdentity {
     /// Sealed with the cluster secret, which is in no log.
     pub sealed_ca_key: Vec<u8>,
     pub sealed_ssh_host_key: Vec<u8>,
+    /// Whether new nodes close private networks to their sandboxes by default.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub denies_private_networks: bool,
     pub created_at_ms: u64,
 }
 

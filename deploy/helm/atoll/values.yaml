@@ -37,3 +37,7 @@ ingress:
   annotations: {}       # uploads and long answers: lift your controller's limits of size and time
   host: atoll.example.org
   tlsSecret: ""         # for host and *.previewDomain
+
+# Networks that no sandbox can reach, such as [private], and exceptions from them. null keeps the cluster's default.
+deniedNetworks: null
+allowedNetworks: []

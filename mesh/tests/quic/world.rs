@@ -245,6 +245,7 @@ impl JoinHandler for Joins {
         let node_id = atoll_certs::ca::node_id_of_request(&request.csr_der).unwrap();
         Ok(JoinResponse {
             is_founder: false,
+            denies_private_networks: false,
             node_chain_pem: self.ca.sign_node(&request.csr_der, node_id, SystemTime::now()).unwrap(),
             ca_pem: self.ca.certificate().to_pem(),
             cluster_secret: ClusterSecret::from_bytes([7; 32]),

@@ -15,6 +15,7 @@ use crate::traces::Collector;
 
 mod bucket;
 mod certificate;
+mod denied;
 mod people;
 mod rate_limits;
 #[cfg(test)]
@@ -311,6 +312,7 @@ impl Config {
         self.trusted_proxies()?;
         self.webhooks.networks()?;
         self.runtime.bucket_networks()?;
+        self.denied()?;
         let timing = &self.timing;
         ensure!(
             timing.self_fence_after_ms < timing.node_down_after_ms,

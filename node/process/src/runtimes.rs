@@ -48,6 +48,7 @@ pub fn open_in(
             let config = DockerConfig {
                 images: vec![runtime.image.clone()],
                 pids_max: runtime.pids_max,
+                mesh_ports: config.denied()?.mesh_ports,
                 ..DockerConfig::for_node(node_id)
             };
             Ok(Arc::new(DockerRuntime::new(config).context("set up the docker runtime")?))
@@ -65,7 +66,7 @@ pub fn open_in(
                 daemon_binary: Bytes::from_static(daemon()?),
                 cgroup_parent,
                 uid_base: runtime.uid_base,
-                network: NetworkConfig { range, ..NetworkConfig::new(node_id) },
+                network: NetworkConfig { range, denied: config.denied()?, ..NetworkConfig::new(node_id) },
                 slots_max: config.slots_max(),
                 pids_max: runtime.pids_max,
                 attach_layers: false,

@@ -63,6 +63,8 @@ pub struct DockerConfig {
     pub bridge: String,
     /// Nameservers of sandboxes. If empty, they use the host's.
     pub nameservers: Vec<IpAddr>,
+    /// The UDP ports of the mesh, which sandboxes cannot reach on any host.
+    pub mesh_ports: Vec<u16>,
     /// Maximum processes and threads per sandbox. Beyond that, the kernel refuses to fork.
     pub pids_max: u32,
     /// [`Runtime::check`] warns when the engine's disk has less room than this.
@@ -85,6 +87,7 @@ impl DockerConfig {
             network: format!("atoll-{node}"),
             bridge: format!("{BRIDGE_PREFIX}{}", &node[..11]),
             nameservers: Vec::new(),
+            mesh_ports: Vec::new(),
             pids_max: 2048,
             disk_free_bytes_min: 2 << 30,
             images: Vec::new(),
@@ -133,7 +136,7 @@ impl DockerRuntime {
             .map_err(|error| RuntimeError::Host(format!("cannot spawn the dialling threads: {error}")))?;
         Ok(DockerRuntime {
             engine: Engine::new(config.socket.clone()),
-            firewall: Firewall::new(&config.network, &config.bridge),
+            firewall: Firewall::new(&config.network, &config.bridge, &config.mesh_ports),
             namespaces,
             live: Mutex::default(),
             names: Mutex::default(),

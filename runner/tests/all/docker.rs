@@ -470,7 +470,7 @@ async fn flushed_rules_come_back_and_are_never_doubled() {
     runtime.prepare().await.unwrap();
 
     assert_eq!(rules(), complete);
-    assert_eq!(complete, 4);
+    assert_eq!(complete, 6);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,7 +2,7 @@
 
 use atoll_api::ids::{RegionOrdinal, SandboxId};
 use atoll_api::sandbox::{Egress, Link};
-use atoll_runtime::embedded::network::{Network, NetworkConfig};
+use atoll_runtime::embedded::network::{Denied, Network, NetworkConfig};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 
@@ -30,7 +30,9 @@ async fn prepared() -> Network {
 
 fn fresh() -> Network {
     let nameservers = vec![NAMESERVER.parse().unwrap()];
-    Network::new(NetworkConfig { nameservers, ..config(1, "10.88.0.0/16") }).unwrap()
+    // Links and the resolver work although the sandboxes' range is in a denied network.
+    let denied = Denied { networks: vec!["10.0.0.0/8".parse().unwrap()], ..Denied::default() };
+    Network::new(NetworkConfig { nameservers, denied, ..config(1, "10.88.0.0/16") }).unwrap()
 }
 
 /// It echoes, and has the slot's number as its id.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use atoll_runtime::Finding;
-use atoll_runtime::embedded::network::{Network, NetworkConfig};
+use atoll_runtime::embedded::network::{Denied, Network, NetworkConfig};
 
 use crate::interception::{SITE_PORT, intercepted};
 use crate::world::*;
@@ -72,22 +72,22 @@ fn a_sandbox_reaches_no_address_of_the_host() {
 
 #[test]
 fn a_sandbox_reaches_no_metadata_service_nor_what_is_denied() {
-    with_world(|world| async move {
-        let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
+    with_world(|_world| async move {
+        let denied = Denied {
+            networks: vec!["203.0.113.0/24".parse().unwrap(), "10.0.0.0/8".parse().unwrap()],
+            exceptions: vec![format!("{OTHER_SITE}/32").parse().unwrap()],
+            mesh_ports: vec![ECHO],
+        };
+        let network = Network::new(NetworkConfig { denied, ..config(1, "10.88.0.0/16") }).unwrap();
         network.prepare().await.unwrap();
         let sandbox = Namespace::of_sandbox(&network, 0, &only(&["0.0.0.0/0"], &[])).await;
-        // It is there, and the host itself gets to it.
         let host = Namespace::of_this_thread();
-        assert!(host.reaches("169.254.169.254").await);
-        drop(world);
 
-        assert!(!sandbox.reaches("169.254.169.254").await);
-        assert!(sandbox.reaches(SITE).await);
-        network.set_denied(vec![format!("{SITE}/32").parse().unwrap()]).await.unwrap();
-        assert!(!sandbox.reaches(SITE).await);
+        for address in METADATA.into_iter().chain([SITE]) {
+            assert!(host.reaches(address).await && !sandbox.reaches(address).await, "{address}");
+        }
         assert!(sandbox.reaches(OTHER_SITE).await);
-        network.set_denied(Vec::new()).await.unwrap();
-        assert!(sandbox.reaches(SITE).await);
+        assert!(host.reaches_by_udp(OTHER_SITE).await && !sandbox.reaches_by_udp(OTHER_SITE).await);
     });
 }
 

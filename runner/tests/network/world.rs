@@ -27,6 +27,9 @@ pub const HOST: &str = "198.51.100.2";
 pub const SITE: &str = "203.0.113.10";
 pub const OTHER_SITE: &str = "203.0.113.11";
 
+/// These addresses exist only in the test's own network namespaces, which have no route out.
+pub const METADATA: [&str; 3] = ["169.254.169.254", "168.63.129.16", "100.100.100.200"];
+
 pub fn layout(node: u64, range: &str) -> Layout {
     Layout::new(node_id(node), range.parse().unwrap()).unwrap()
 }
@@ -71,11 +74,15 @@ impl World {
             for site in 10..=13 {
                 ip(&format!("address add 203.0.113.{site}/32 dev lo"));
             }
-            ip("address add 169.254.169.254/32 dev lo");
+            for address in METADATA {
+                ip(&format!("address add {address}/32 dev lo"));
+            }
         });
         ip("route add default via 198.51.100.1");
         // Each on its own, or UDP would answer from another address than it was asked at.
-        for address in [SITE, OTHER_SITE, "203.0.113.12", "203.0.113.13", "169.254.169.254", "198.51.100.1"] {
+        for address in
+            [SITE, OTHER_SITE, "203.0.113.12", "203.0.113.13", "198.51.100.1"].into_iter().chain(METADATA)
+        {
             internet.echo(address);
         }
         World { internet }

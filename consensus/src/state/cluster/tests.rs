@@ -24,6 +24,7 @@ const RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 3 };
 
 fn identity(n: u128) -> ClusterIdentity {
     ClusterIdentity {
+        denies_private_networks: false,
         cluster_id: uuid::Uuid::from_u128(n),
         ca_certificate_pem: "pem".into(),
         sealed_ca_key: vec![1],

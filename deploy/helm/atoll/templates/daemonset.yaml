@@ -32,6 +32,12 @@ spec:
             - { name: ATOLL_NAME, valueFrom: { fieldRef: { fieldPath: spec.nodeName } } }
             - { name: ATOLL_HOST, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
             - { name: ATOLL_REGION, value: {{ .Values.region | quote }} }
+            {{- if kindIs "slice" .Values.deniedNetworks }}
+            - { name: ATOLL_DENIED_NETWORKS, value: {{ join "," .Values.deniedNetworks | quote }} }
+            {{- end }}
+            {{- with .Values.allowedNetworks }}
+            - { name: ATOLL_ALLOWED_NETWORKS, value: {{ join "," . | quote }} }
+            {{- end }}
             - { name: ATOLL_PREVIEW_DOMAIN, value: {{ .Values.previewDomain | quote }} }
             - { name: ATOLL_SETTINGS, value: {{ .Values.settings | quote }} }
             - { name: ATOLL_BASE_PORT, value: {{ .Values.basePort | quote }} }

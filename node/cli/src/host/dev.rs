@@ -97,7 +97,8 @@ async fn serve(
     for node in nodes.iter_mut() {
         node.start_runner()?;
     }
-    let bootstrapped = bootstrap::init_cluster(&nodes[0].config).context("found the cluster")?;
+    let bootstrapped = bootstrap::init_cluster(&nodes[0].config, bootstrap::PrivateNetworks::Open)
+        .context("found the cluster")?;
     let api = |node: &Member| ApiArgs {
         api_url: Some(format!("http://{}/api", node.config.listen.http)),
         api_key: Some(bootstrapped.api_key.reveal().to_owned()),

@@ -31,6 +31,9 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
         None => here(&config, daemon).await,
     };
     findings.extend(base_image(&config.runtime));
+    if args.config.is_some() {
+        findings.extend(exposure(&config)?);
+    }
     let free_gib = config.free_disk_gib();
     if args.config.is_some() && free_gib < DATA_DISK_FREE_GIB_MIN {
         findings.push(Finding::Fault(format!(
@@ -70,6 +73,21 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
     }
     println!("ok      this machine can run sandboxes");
     Ok(ExitCode::SUCCESS)
+}
+
+/// Warns about settings that expose the operator's network or credentials.
+fn exposure(config: &Config) -> Result<Vec<Finding>> {
+    let mut warnings = Vec::new();
+    // A node gets its default when it creates or joins a cluster.
+    let is_open_by_default = config.layout().identity_dir().exists()
+        && config.runtime.denied_networks.is_none()
+        && config.denied()?.networks.is_empty();
+    if config.runtime.kind == RuntimeKind::Docker {
+        warnings.push("Docker sandboxes can reach private networks: add DROP rules to the DOCKER-USER chain");
+    } else if is_open_by_default {
+        warnings.push("sandboxes can reach private networks: set runtime.denied_networks = [\"private\"]");
+    }
+    Ok(warnings.into_iter().map(|warning| Finding::Limitation(warning.to_owned())).collect())
 }
 
 /// What it cannot do is among the runner's findings.

@@ -228,6 +228,9 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
     let Backup { secret, cluster, .. } = file.backup;
     let cluster_identity =
         cluster.identity.as_ref().context("the backup is of a cluster without identity")?;
+    if cluster_identity.denies_private_networks {
+        config.deny_private_networks_by_default()?;
+    }
     let ca = cluster_ca(cluster_identity, &secret)?;
     let chain = ca.sign_node(&key.csr(), node_id, now).context("sign the node's certificate")?;
     let identity = key.certify(&chain, now).context("become the first node")?;

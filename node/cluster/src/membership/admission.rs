@@ -132,6 +132,7 @@ impl JoinHandler for Admission {
         });
         info!(%node_id, name = %request.name, region = %request.region, "node admitted");
         Ok(JoinResponse {
+            denies_private_networks: identity.denies_private_networks,
             is_founder: self.cluster.read(|state| is_founder(state, &request, node_id)),
             node_chain_pem,
             ca_pem: identity.ca_certificate_pem,

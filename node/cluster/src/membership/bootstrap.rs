@@ -50,9 +50,20 @@ pub fn prepare_data_dir(config: &Config) -> Result<()> {
     std::fs::create_dir_all(identity_dir).context("make the identity folder")
 }
 
-pub fn init_cluster(config: &Config) -> Result<Bootstrapped> {
+/// Whether the sandboxes of a new cluster can reach private networks by default.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PrivateNetworks {
+    Denied,
+    Open,
+}
+
+pub fn init_cluster(config: &Config, private_networks: PrivateNetworks) -> Result<Bootstrapped> {
     let layout = config.layout();
     prepare_data_dir(config)?;
+    let denies_private_networks = private_networks == PrivateNetworks::Denied;
+    if denies_private_networks {
+        config.deny_private_networks_by_default()?;
+    }
     let cluster_id = uuid::Uuid::new_v4();
     let now_ms = now_ms();
     let now = SystemTime::now();
@@ -75,6 +86,7 @@ pub fn init_cluster(config: &Config) -> Result<Bootstrapped> {
                 ca_certificate_pem: ca.certificate().to_pem(),
                 sealed_ca_key: secret.seal(SEALED_CA_KEY, ca.private_key_pem().as_bytes()),
                 sealed_ssh_host_key: SshHostKeySeed::generate().seal(&secret),
+                denies_private_networks,
                 created_at_ms: now_ms,
             },
         },

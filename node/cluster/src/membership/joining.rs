@@ -63,6 +63,9 @@ pub fn request_admission<'a>(
             restores.is_none() || response.is_founder,
             "the region cannot be restored: another node has joined it first, or {peer} runs an older release"
         );
+        if response.denies_private_networks {
+            config.deny_private_networks_by_default()?;
+        }
         response.cluster_secret.save(&layout.cluster_secret()).context("save the cluster secret")?;
         std::fs::write(layout.ca_certificate(), &response.ca_pem).context("write the CA certificate")?;
         let peers: BTreeMap<NodeId, String> =

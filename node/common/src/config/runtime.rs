@@ -49,6 +49,12 @@ pub struct RuntimeConfig {
     pub node_user: Option<Account>,
     /// IPv4 network of the sandboxes. It must not be in use on this host, and every node on one host needs its own.
     pub network: String,
+    /// IPv4 networks that no sandbox can reach, whatever its own rules allow. `"private"` stands for 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16
+    /// and 100.64.0.0/10. Default: `["private"]`, but `[]` in `atoll dev` and in clusters that an earlier release created. Not enforced on Docker.
+    pub denied_networks: Option<Vec<String>>,
+    /// Exceptions from `denied_networks`, such as a package mirror.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub allowed_networks: Vec<String>,
     /// Budget of unpacked layers, in GiB. Above it, layers that no sandbox uses and that were idle for 15 minutes are deleted, least recently
     /// used first. Default: 20, or a fifth of the disk that holds `layers_dir` if that is less.
     pub layers_budget_gib: Option<u32>,
@@ -130,6 +136,8 @@ impl Default for RuntimeConfig {
             store_budget_gib: None,
             node_user: None,
             network: "10.88.0.0/16".into(),
+            denied_networks: None,
+            allowed_networks: Vec::new(),
             layers_budget_gib: None,
             builds_budget_gib: 20,
             runsc: None,

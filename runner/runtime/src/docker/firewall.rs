@@ -9,6 +9,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use atoll_api::public_address::METADATA_ADDRESSES;
 use tokio::process::Command;
 
 use crate::docker::BRIDGE_PREFIX;
@@ -33,7 +34,7 @@ struct Rule {
 
 impl Firewall {
     /// `network` becomes the comment that identifies the rules.
-    pub(crate) fn new(network: &str, bridge: &str) -> Firewall {
+    pub(crate) fn new(network: &str, bridge: &str, mesh_ports: &[u16]) -> Firewall {
         let rule = |table, chain, matches: &[&str]| {
             let (head, tail) = (["-i", bridge], ["-m", "comment", "--comment", network, "-j", "DROP"]);
             let words = head.iter().chain(matches).chain(&tail);
@@ -41,18 +42,24 @@ impl Firewall {
             Rule { table, chain, matching }
         };
         let any_bridge = format!("{BRIDGE_PREFIX}+");
-        Firewall {
-            rules: vec![
-                // Cloud metadata and everything else that is link-local.
-                rule("raw", "PREROUTING", &["-d", "169.254.0.0/16"]),
-                // Any address of the host, before translation: ports of the node, the mesh, published containers.
-                rule("raw", "PREROUTING", &["-m", "addrtype", "--dst-type", "LOCAL"]),
-                // What reaches the host in other ways: broadcast and multicast.
-                rule("mangle", "INPUT", &[]),
-                // Sandboxes of this node and of any other node on the host.
-                rule("mangle", "FORWARD", &["-o", &any_bridge]),
-            ],
+        let mut rules = vec![
+            // Cloud metadata and everything else that is link-local.
+            rule("raw", "PREROUTING", &["-d", "169.254.0.0/16"]),
+            // Any address of the host, before translation: ports of the node, the mesh, published containers.
+            rule("raw", "PREROUTING", &["-m", "addrtype", "--dst-type", "LOCAL"]),
+            // What reaches the host in other ways: broadcast and multicast.
+            rule("mangle", "INPUT", &[]),
+            // Sandboxes of this node and of any other node on the host.
+            rule("mangle", "FORWARD", &["-o", &any_bridge]),
+        ];
+        for address in METADATA_ADDRESSES.map(|address| address.to_string()) {
+            // Azure's address is also the host's name server, which containers query themselves.
+            rules.push(rule("raw", "PREROUTING", &["-d", &address, "-p", "tcp", "!", "--dport", "53"]));
         }
+        for port in mesh_ports {
+            rules.push(rule("raw", "PREROUTING", &["-p", "udp", "--dport", &port.to_string()]));
+        }
+        Firewall { rules }
     }
 
     /// Inserts each missing rule at the top of its chain.
@@ -132,7 +139,7 @@ mod tests {
 
     #[test]
     fn every_rule_is_bound_to_the_nodes_bridge_and_named_after_its_network() {
-        let firewall = Firewall::new("atoll-n", "atl-n");
+        let firewall = Firewall::new("atoll-n", "atl-n", &[9103]);
 
         for rule in &firewall.rules {
             let words = rule.arguments("-I").join(" ");

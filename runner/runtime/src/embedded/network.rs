@@ -15,6 +15,7 @@
 mod anchor;
 mod carrier;
 mod check;
+mod denied;
 mod elements;
 mod inside;
 mod interception;
@@ -48,6 +49,7 @@ use self::resolver::{Resolver, nameservers};
 use self::restrictions::Restrictions;
 use crate::runtime::{Finding, RuntimeError};
 
+pub use denied::Denied;
 pub use layout::{Layout, LayoutError};
 
 const ROUTE_DEBOUNCE: Duration = Duration::from_millis(300);
@@ -60,11 +62,12 @@ pub struct NetworkConfig {
     pub range: Ipv4Net,
     /// Upstream servers of the node's own resolver, which the sandboxes use. Empty: the nameservers of the host.
     pub nameservers: Vec<SocketAddr>,
+    pub denied: Denied,
 }
 
 impl NetworkConfig {
     pub fn new(node_id: NodeId) -> NetworkConfig {
-        NetworkConfig { node_id, range: default_range(), nameservers: Vec::new() }
+        NetworkConfig { node_id, range: default_range(), nameservers: Vec::new(), denied: Denied::default() }
     }
 }
 
@@ -92,7 +95,7 @@ impl Network {
             layout,
             nameservers: Arc::new(RwLock::new(config.nameservers.clone())),
             nameservers_given: config.nameservers,
-            restrictions: Arc::new(Restrictions::new(layout)),
+            restrictions: Arc::new(Restrictions::new(layout, config.denied)),
             resolver: tokio::sync::Mutex::default(),
             interception: Interception::new(&layout),
         })
@@ -227,11 +230,6 @@ impl Network {
                 self.restrictions.restrict(address, Arc::new(allowed)).await
             }
         }
-    }
-
-    /// Replaces the networks that no sandbox may reach, whatever its egress allows, such as the cluster's other nodes.
-    pub async fn set_denied(&self, networks: Vec<Ipv4Net>) -> Result<(), RuntimeError> {
-        self.restrictions.deny(networks).await
     }
 
     /// Returns one finding for each thing that an operator must do or know. Changes nothing.

@@ -33,7 +33,7 @@ pub(super) async fn check(layout: Layout, configured: &[SocketAddr]) -> Result<V
             "this host has no route beyond itself, so sandboxes reach nobody: give it a default route";
         findings.push(Finding::Limitation(words.into()));
     }
-    match nft::probe(&rules::script(&layout, &[], &uplinks)).await {
+    match nft::probe(&rules::script(&layout, &super::Denied::default(), &uplinks)).await {
         Ok(()) => findings.extend(others(nft::list(&["chains"]).await?.as_ref(), &layout)),
         Err(error) => findings.push(Finding::Fault(error.to_string())),
     }

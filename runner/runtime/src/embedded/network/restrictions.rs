@@ -13,6 +13,7 @@ use atoll_api::sandbox::Link;
 use ipnet::Ipv4Net;
 use serde_json::Value;
 
+use super::denied::Denied;
 use super::elements::{self, Change, Element, Set};
 use super::layout::Layout;
 use super::ledger::{Ledger, Listed};
@@ -25,6 +26,7 @@ const CHANGES_AT_ONCE_MAX: usize = 256;
 
 pub(super) struct Restrictions {
     layout: Layout,
+    denied: Denied,
     /// Desired state, of restricted sandboxes only. The rules follow it.
     wishes: RwLock<BTreeMap<Ipv4Addr, Restriction>>,
     links: RwLock<Links>,
@@ -47,7 +49,6 @@ type Port = (Ipv4Addr, u16);
 #[derive(Default)]
 struct Rules {
     ledger: Ledger,
-    denied: Vec<Ipv4Net>,
     linked: BTreeSet<Pair>,
     intercepted: BTreeSet<Port>,
     /// Whether `ledger` matches the kernel's sets. False before [`Restrictions::reload`] and while a change is
@@ -56,9 +57,10 @@ struct Rules {
 }
 
 impl Restrictions {
-    pub(super) fn new(layout: Layout) -> Restrictions {
+    pub(super) fn new(layout: Layout, denied: Denied) -> Restrictions {
         Restrictions {
             layout,
+            denied,
             wishes: RwLock::default(),
             links: RwLock::default(),
             intercepted: RwLock::default(),
@@ -71,21 +73,11 @@ impl Restrictions {
         let mut rules = self.rules.lock().await;
         rules.sound = false;
         let (reconciled, _) = self.reconcile(&mut rules).await?;
-        let script = rules::script(&self.layout, &rules.denied, uplinks)
-            + &elements::script(&self.layout, &reconciled);
+        let script =
+            rules::script(&self.layout, &self.denied, uplinks) + &elements::script(&self.layout, &reconciled);
         nft::apply(&script).await?;
         rules.sound = true;
         Ok(())
-    }
-
-    /// Replaces the networks that no sandbox may reach. Before the rules are loaded, only remembers them.
-    pub(super) async fn deny(&self, networks: Vec<Ipv4Net>) -> Result<(), RuntimeError> {
-        let mut rules = self.rules.lock().await;
-        rules.denied = networks;
-        match rules.sound {
-            true => nft::apply(&rules::deny(&self.layout, &rules.denied)).await,
-            false => Ok(()),
-        }
     }
 
     /// Removes all rules, and forgets links and desired state.

@@ -9,8 +9,10 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
+use atoll_api::public_address::METADATA_ADDRESSES;
 use ipnet::Ipv4Net;
 
+use super::denied::Denied;
 use super::elements::Set;
 use super::interception;
 use super::layout::{DEVICE_PREFIX, Layout};
@@ -27,7 +29,7 @@ pub(super) const FLOWS_MAX: u32 = 8192;
 const NOWHERE: &str = "0.0.0.0/8, 127.0.0.0/8, 169.254.0.0/16, 224.0.0.0/4, 240.0.0.0/4";
 /// Makes the table, or renews everything in it except the elements of the sandboxes' sets. `uplinks` are the devices
 /// that lead beyond this host.
-pub(super) fn script(layout: &Layout, denied: &[Ipv4Net], uplinks: &BTreeSet<String>) -> String {
+pub(super) fn script(layout: &Layout, denied: &Denied, uplinks: &BTreeSet<String>) -> String {
     let table = layout.table();
     let (ours, gateway, range) = (format!("\"{}*\"", layout.anchor()), layout.gateway(), layout.range());
     let [restricted, allowed, pinned, linked, intercepted] =
@@ -42,6 +44,9 @@ pub(super) fn script(layout: &Layout, denied: &[Ipv4Net], uplinks: &BTreeSet<Str
          add set inet {table} {} {{ type ipv4_addr . inet_service; }}\n\
          add set inet {table} flows {{ type ipv4_addr; size 65535; flags dynamic; }}\n\
          add set inet {table} denied {{ type ipv4_addr; flags interval; }}\n\
+         flush set inet {table} denied\n\
+         add set inet {table} mesh_ports {{ type inet_service; }}\n\
+         flush set inet {table} mesh_ports\n\
          add set inet {table} uplinks {{ type ifname; }}\n\
          flush set inet {table} uplinks\n",
         Set::Restricted.name(),
@@ -56,7 +61,9 @@ pub(super) fn script(layout: &Layout, denied: &[Ipv4Net], uplinks: &BTreeSet<Str
         }
     };
     elements("uplinks", quoted(uplinks));
-    script += &deny(layout, denied);
+    elements("denied", denied.effective(range).iter().map(Ipv4Net::to_string).collect());
+    elements("mesh_ports", denied.mesh_ports.iter().map(u16::to_string).collect());
+    let metadata = METADATA_ADDRESSES.map(|address| address.to_string()).join(", ");
 
     let mut chain = |name: &str, hook: &str, rules: &[String]| {
         let _ = writeln!(script, "add chain inet {table} {name} {hook}\nflush chain inet {table} {name}");
@@ -107,6 +114,7 @@ pub(super) fn script(layout: &Layout, denied: &[Ipv4Net], uplinks: &BTreeSet<Str
             format!("ip saddr . ip daddr {linked} goto to_linked"),
             // Sandboxes of this node, and of any other node on this host, whichever runtime runs them.
             format!("oifname \"{DEVICE_PREFIX}*\" goto refuse"),
+            "udp dport @mesh_ports goto refuse".into(),
             // Containers and virtual machines of others on this host.
             "oifname != @uplinks meta oifkind { \"bridge\", \"veth\", \"dummy\" } goto refuse".into(),
             "tcp flags syn tcp option maxseg size set rt mtu".into(),
@@ -135,7 +143,7 @@ pub(super) fn script(layout: &Layout, denied: &[Ipv4Net], uplinks: &BTreeSet<Str
             format!("ip daddr {gateway} udp dport 53 accept"),
             format!("ip daddr {gateway} tcp dport 53 accept"),
             "fib daddr type != unicast goto refuse".into(),
-            format!("ip daddr {{ {NOWHERE} }} goto refuse"),
+            format!("ip daddr {{ {NOWHERE}, {metadata} }} goto refuse"),
             "ip daddr @denied goto refuse".into(),
         ],
     );
@@ -187,17 +195,6 @@ pub(super) fn script(layout: &Layout, denied: &[Ipv4Net], uplinks: &BTreeSet<Str
     script
 }
 
-/// Replaces the networks that no sandbox may reach.
-pub(super) fn deny(layout: &Layout, denied: &[Ipv4Net]) -> String {
-    let (table, mut script) = (layout.table(), String::new());
-    let _ = writeln!(script, "flush set inet {table} denied");
-    let networks: Vec<String> = Ipv4Net::aggregate(&denied.to_vec()).iter().map(Ipv4Net::to_string).collect();
-    if !networks.is_empty() {
-        let _ = writeln!(script, "add element inet {table} denied {{ {} }}", networks.join(", "));
-    }
-    script
-}
-
 /// Succeeds if there is no such table.
 pub(super) fn removal(layout: &Layout) -> String {
     let table = layout.table();
@@ -212,6 +209,7 @@ pub(super) fn is_public(address: Ipv4Addr) -> bool {
     let protocol = (a, b, c) == (192, 0, 0);
     !(a == 0
         || a >= 224
+        || METADATA_ADDRESSES.contains(&address)
         || shared
         || benchmark
         || protocol
