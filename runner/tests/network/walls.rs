@@ -303,3 +303,22 @@ fn left() -> [String; 4] {
         words.lines().filter(|line| !line.contains("198.51.100.")).map(|line| format!("{line}\n")).collect()
     })
 }
+
+#[test]
+fn the_operators_blocked_destinations_stay_blocked_behind_a_catch_all_reject() {
+    with_world(|_world| async {
+        command("iptables", "-N DOCKER-USER");
+        command("iptables", &format!("-A FORWARD -d {SITE} -j DROP"));
+        command("iptables", "-A FORWARD -j DOCKER-USER");
+        command("iptables", "-A FORWARD -j REJECT");
+        let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
+        network.prepare().await.unwrap();
+        let sandbox = Namespace::of_sandbox(&network, 0, &everybody()).await;
+        assert!(!sandbox.reaches(SITE).await && sandbox.reaches(OTHER_SITE).await);
+
+        command("iptables", &format!("-A DOCKER-USER -d {OTHER_SITE} -j REJECT"));
+        network.prepare().await.unwrap();
+
+        assert!(!sandbox.reaches(OTHER_SITE).await && sandbox.reaches("203.0.113.12").await);
+    });
+}

@@ -2,6 +2,8 @@
 //! ufw drop what they do not know. So a few accept rules are added there, but only to chains that may drop something.
 //! What sandboxes may do is not decided here but in [`super::rules`], which no rule of another table can override.
 
+mod position;
+
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use crate::runtime::RuntimeError;
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
 const LOCK_WAIT_S: &str = "10";
 
-/// Puts our rules first in the chains that have other rules or drop by default, and changes nothing else. Does nothing
+/// Adds our rules to the chains that have other rules or drop by default, and changes nothing else. Does nothing
 /// on a host without iptables.
 pub(super) async fn ensure(layout: &Layout) -> Result<(), RuntimeError> {
     for chain in ["FORWARD", "INPUT"] {
@@ -29,8 +31,33 @@ pub(super) async fn ensure(layout: &Layout) -> Result<(), RuntimeError> {
                 return Err(refused(&words));
             }
         }
+        if chain == "FORWARD" {
+            ensure_outbound(layout).await?;
+        }
     }
     Ok(())
+}
+
+/// Adds the rule that accepts the sandboxes' outbound packets, or moves it if the operator's rules have changed.
+async fn ensure_outbound(layout: &Layout) -> Result<(), RuntimeError> {
+    let Some(Ok(listed)) = call(&["-w", LOCK_WAIT_S, "-S"].map(str::to_owned)).await? else { return Ok(()) };
+    let rule = accept(layout, "FORWARD", "-i OURS");
+    let is_outbound = |line: &str| line.starts_with("-A FORWARD -i ") && is_ours(line, layout);
+    let wanted = position::rules_before(listed.lines().filter(|line| !is_outbound(line)));
+    let forward: Vec<&str> = listed.lines().filter(|line| line.starts_with("-A FORWARD ")).collect();
+    if let Some(current) = forward.iter().position(|line| is_outbound(line)) {
+        // The rules of other nodes on this host may be in between.
+        if forward
+            .get(wanted..current)
+            .is_some_and(|between| between.iter().all(|line| line.ends_with("-j ACCEPT")))
+        {
+            return Ok(());
+        }
+        call(&rule.arguments("-D")).await?.transpose().map_err(|words| refused(&words))?;
+    }
+    let mut insert = rule.arguments("-I");
+    insert.insert(insert.len() - rule.matching.len(), (wanted + 1).to_string());
+    call(&insert).await?.transpose().map(drop).map_err(|words| refused(&words))
 }
 
 /// Also removes duplicates. Succeeds if there is none.
@@ -64,16 +91,18 @@ impl Rule {
     }
 }
 
-fn rules(layout: &Layout) -> Vec<Rule> {
+fn accept(layout: &Layout, chain: &'static str, words: &str) -> Rule {
     let (devices, comment) = (format!("{}+", layout.anchor()), layout.comment());
-    let rule = |chain, words: &str| {
-        let tail = ["-m", "comment", "--comment", &comment, "-j", "ACCEPT"].map(str::to_owned);
-        let matching = words.split_whitespace().map(|word| word.replace("OURS", &devices)).chain(tail);
-        Rule { chain, matching: matching.collect() }
-    };
+    let tail = ["-m", "comment", "--comment", &comment, "-j", "ACCEPT"].map(str::to_owned);
+    let matching = words.split_whitespace().map(|word| word.replace("OURS", &devices)).chain(tail);
+    Rule { chain, matching: matching.collect() }
+}
+
+/// The rules that come first in their chains.
+fn rules(layout: &Layout) -> Vec<Rule> {
+    let rule = |chain, words: &str| accept(layout, chain, words);
     vec![
         rule("FORWARD", "-o OURS -m conntrack --ctstate RELATED,ESTABLISHED"),
-        rule("FORWARD", "-i OURS"),
         rule("INPUT", "-i OURS -p udp -m udp --dport 53"),
         rule("INPUT", "-i OURS -p tcp -m tcp --dport 53"),
         rule("INPUT", &format!("-i OURS -p tcp -m tcp --dport {}", interception::PORT)),
