@@ -8,6 +8,8 @@ rule_files: [alerts.yml]
 scrape_configs:
   - job_name: atoll
     authorization: { type: Bearer, credentials_file: /etc/prometheus/atoll.key }
+    # For nodes that advertise HTTPS with the cluster's own CA, copy ca.pem from a node's data directory:
+    # tls_config: { ca_file: /etc/prometheus/atoll-ca.pem }
     http_sd_configs:
       - url: http://127.0.0.1:9100/metrics/targets
         authorization: { type: Bearer, credentials_file: /etc/prometheus/atoll.key }

@@ -102,7 +102,8 @@ pub struct Config {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Listen {
-    /// API, toolbox, registry and previews over HTTP.
+    /// API, toolbox, registry and previews over plain HTTP. Default: `127.0.0.1:9100`, so other machines must use `https`.
+    #[serde(default = "default_http")]
     pub http: SocketAddr,
     /// The same over TLS, with a certificate of the cluster's own CA or that of `[certificate]`. Unset: no TLS.
     #[serde(default)]
@@ -111,6 +112,10 @@ pub struct Listen {
     pub ssh: SocketAddr,
     /// QUIC between nodes: a UDP port that every other node must reach.
     pub mesh: SocketAddr,
+}
+
+fn default_http() -> SocketAddr {
+    SocketAddr::from(([127, 0, 0, 1], 9100))
 }
 
 /// Addresses given to clients and other nodes. Default: the ones in `[listen]`, which is wrong for `0.0.0.0` and behind NAT.
@@ -347,10 +352,15 @@ impl Config {
 
     pub fn addresses(&self) -> NodeAddresses {
         let Advertise { http, https, ssh, mesh } = self.advertise.clone();
+        let https = https.or_else(|| self.listen.https.map(|address| format!("https://{address}")));
+        // Other machines cannot use a loopback listener, so they are sent to HTTPS.
+        let is_https_only = self.listen.http.ip().is_loopback()
+            && self.listen.https.is_some_and(|address| !address.ip().is_loopback());
+        let http = http.or_else(|| https.clone().filter(|_| is_https_only));
         NodeAddresses {
             mesh: mesh.unwrap_or_else(|| self.listen.mesh.to_string()),
             http: http.unwrap_or_else(|| format!("http://{}", self.listen.http)),
-            https: https.or_else(|| self.listen.https.map(|address| format!("https://{address}"))),
+            https,
             ssh: ssh.unwrap_or_else(|| self.listen.ssh.to_string()),
         }
     }
@@ -536,6 +546,14 @@ mod tests {
         Ok(config)
     }
 
+    #[test]
+    fn the_example_serves_other_machines_over_https_only() {
+        let config: Config = toml::from_str(include_str!("../../../deploy/systemd/node.toml")).unwrap();
+
+        assert!(config.listen.http.ip().is_loopback());
+        assert_eq!(config.addresses().http, "https://n1.example.org:9101");
+    }
+
     /// Defaults that were valid beside a setting stay so: a released file has only what its operator changed.
     #[test]
     fn a_released_file_that_sets_one_timing_is_still_accepted() {
@@ -584,8 +602,8 @@ mod tests {
 
         assert!(examples.len() >= 4);
         for example in examples.into_iter().filter_map(|rest| rest.split("```").next()) {
-            let file = format!("{}{example}", include_str!("../../../deploy/systemd/node.toml"));
-            toml::from_str::<Config>(&file).expect(example).check().expect(example);
+            // `MINIMAL` ends inside its `[listen]` table.
+            parsed(&format!("https = '127.0.0.1:9101'{example}")).expect(example);
         }
     }
 

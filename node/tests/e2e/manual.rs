@@ -49,7 +49,7 @@ fn administer(world: &World) {
         assert!(script.len() > before);
     }
     for (placeholder, value) in [
-        ("http://NODE:9100", world.cluster.node(0).http.as_str()),
+        ("https://NODE:9101", world.cluster.node(0).https.as_str()),
         ("ORGANIZATION", organization),
         ("ID/", &format!("{organization}/")),
         ("SANDBOX", &sandbox.id),
@@ -62,6 +62,7 @@ fn administer(world: &World) {
     let user = User::new();
     let output = user
         .command("bash")
+        .envs(["SSL_CERT_FILE", "CURL_CA_BUNDLE"].map(|name| (name, &world.cluster.ready.ca_cert)))
         .args(["-euxo", "pipefail", "-c", &script])
         .stdin(Stdio::null())
         .output()
@@ -122,13 +123,19 @@ fn examples(world: &World) {
         let examples = of(page);
         assert!(!examples.is_empty(), "{name}");
         for Example { language, code, printed } in examples {
-            let here = code.replace("http://NODE:9100", &world.cluster.node(US).http);
+            let here = code.replace("https://NODE:9101", &world.cluster.node(US).https);
             let key = &world.cluster.ready.api_key;
             let here =
                 here.replace("\"KEY\"", &format!("\"{key}\"")).replace("-key KEY", &format!("-key {key}"));
             let mut command = user.command(if language == "bash" { "bash" } else { &python });
             let options: &[&str] = if language == "bash" { &["-euo", "pipefail", "-c"] } else { &["-c"] };
-            let output = command.args(options).arg(&here).stdin(Stdio::null()).output().unwrap();
+            let output = command
+                .envs(["SSL_CERT_FILE", "CURL_CA_BUNDLE"].map(|name| (name, &world.cluster.ready.ca_cert)))
+                .args(options)
+                .arg(&here)
+                .stdin(Stdio::null())
+                .output()
+                .unwrap();
             let (out, err) =
                 (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
             assert!(output.status.success(), "{name}: {code}\n{out}{err}");

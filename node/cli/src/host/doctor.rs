@@ -87,6 +87,11 @@ fn exposure(config: &Config) -> Result<Vec<Finding>> {
     } else if is_open_by_default {
         warnings.push("sandboxes can reach private networks: set runtime.denied_networks = [\"private\"]");
     }
+    if !config.listen.http.ip().is_loopback() {
+        warnings.push(
+            "listen.http accepts unencrypted API keys from other machines: remove it and use listen.https",
+        );
+    }
     Ok(warnings.into_iter().map(|warning| Finding::Limitation(warning.to_owned())).collect())
 }
 
