@@ -281,6 +281,11 @@ impl Ssh {
             .api(node, Method::POST, &format!("/sandbox/{}/ssh-access", sandbox.id), None)
             .expect(200)
             .json();
+        Ssh::with_access(world, &access, node)
+    }
+
+    /// `access` is the node's response to a request for SSH access.
+    pub fn with_access(world: &World, access: &serde_json::Value, node: usize) -> Ssh {
         let command = access["sshCommand"].as_str().unwrap();
         let (host, port) = world.cluster.node(node).ssh.rsplit_once(':').unwrap();
         assert_eq!(command, format!("ssh -p {port} {}@{host}", access["token"].as_str().unwrap()));
@@ -294,7 +299,7 @@ impl Ssh {
         }
     }
 
-    fn command(&self, arguments: &[&str]) -> Command {
+    pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("ssh");
         command.args(&self.options).args(["-p", &self.port]).args(&arguments[..arguments.len() - 1]);
         command.arg(format!("{}@{}", self.token, self.host)).arg(arguments[arguments.len() - 1]);

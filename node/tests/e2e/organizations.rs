@@ -1,6 +1,7 @@
 //! Two organizations on one cluster.
 
 mod apart;
+mod credentials;
 
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
@@ -14,6 +15,8 @@ use crate::world::{Answer, EU, US, World};
 
 pub const RULES: &[Rule] = &[
     ("an_organization_sees_and_reaches_nothing_of_another", apart::apart),
+    ("derived_credentials_and_connections_end_with_their_key_or_role", credentials::lifetime),
+    ("a_key_gives_no_access_beyond_its_permissions", credentials::permissions),
     ("a_key_ends_on_every_node_when_it_is_deleted_or_expires", ended_keys),
     ("an_administrator_makes_users_where_nobody_logs_in", made_user),
     ("only_administrators_reach_other_organizations", administrators_only),
