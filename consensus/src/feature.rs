@@ -105,6 +105,8 @@ pub enum Feature {
     Inventories,
     /// Moving volumes together with the sandboxes that mount them.
     GroupMoves,
+    /// Completing an archive whose node was lost before it had captured the disk.
+    InterruptedArchives,
     /// Restoring more than one region from a backup.
     RegionRestore,
     /// Tokens and invitations that end with the API key that issued them.
@@ -144,6 +146,7 @@ impl Feature {
             Self::CheckpointStatus
             | Self::Inventories
             | Self::GroupMoves
+            | Self::InterruptedArchives
             | Self::RegionRestore
             | Self::KeyBoundTokens => 19,
         }

@@ -30,6 +30,7 @@ impl RegionState {
             JudgeNode { node_id, health, now_ms } => self.judge_node(node_id, health, now_ms),
             GiveUpNode { node_id } => self.give_up_node(node_id),
             ArchiveLost { sandbox_id, now_ms } => self.archive_lost(sandbox_id, now_ms),
+            CompleteArchive { sandbox_id, now_ms } => self.complete_archive(sandbox_id, now_ms),
             WithdrawNode { node_id } => self.withdraw_node(node_id),
             CreateSandbox { sandbox_id, sandbox, now_ms } => {
                 self.create_sandbox(sandbox_id, None, *sandbox, Begins::OnNode, now_ms)

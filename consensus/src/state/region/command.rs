@@ -96,6 +96,11 @@ pub enum RegionCommand {
         sandbox_id: SandboxId,
         now_ms: u64,
     },
+    /// Completes an archive from the sandbox's final checkpoint, because the owner was lost before it captured the disk.
+    CompleteArchive {
+        sandbox_id: SandboxId,
+        now_ms: u64,
+    },
     /// The owner's report. Rejected with `StaleGeneration` unless node and generation are the record's own, and with
     /// `StaleReport` unless `desired_version` is the newest: the owner will see the newer desired state and report
     /// again.

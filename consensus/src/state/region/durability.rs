@@ -7,7 +7,7 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::apply::Judged;
-use super::{Checkpoint, Disk, NodeHealth, RegionRejection, RegionState, SandboxRecord};
+use super::{CapturePurpose, Checkpoint, Disk, NodeHealth, RegionRejection, RegionState, SandboxRecord};
 
 impl SandboxRecord {
     /// Its labels say so. Wrong ones were refused before they came here; one from an earlier release counts as absent.
@@ -58,7 +58,33 @@ impl RegionState {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let may = record.desired == Desired::Stopped && self.may_restart(record);
         let last = record.storage.checkpoint.as_ref().filter(|_| may).ok_or(RegionRejection::NotStopped)?;
-        let last = self.best_without(record.placement.node_id, last);
+        self.archive_from(sandbox_id, self.best_without(record.placement.node_id, last), now_ms);
+        Ok(())
+    }
+
+    /// Returns the sandboxes for which [`RegionCommand::CompleteArchive`](super::RegionCommand::CompleteArchive) is due.
+    pub fn interrupted_archives(&self) -> impl Iterator<Item = SandboxId> {
+        let down = self.nodes.keys().filter(|node_id| !self.is_up(node_id));
+        down.flat_map(|node_id| self.assignments(*node_id))
+            .filter_map(|(sandbox_id, record)| self.archive_source(record).map(|_| sandbox_id))
+    }
+
+    fn archive_source<'a>(&self, record: &'a SandboxRecord) -> Option<&'a Checkpoint> {
+        let owner = record.placement.node_id;
+        let is_given_up = self.nodes.get(&owner).is_some_and(|node| node.is_given_up);
+        let is_due = record.desired == Desired::Archived && self.may_restart(record);
+        // The bucket's copy may be older, so it is used only if the owner can never return.
+        record.restore_point().filter(|last| is_due && (is_given_up || self.is_held_beside(owner, last)))
+    }
+
+    pub(super) fn complete_archive(&mut self, sandbox_id: SandboxId, now_ms: u64) -> Judged {
+        let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
+        let last = self.archive_source(record).ok_or(RegionRejection::InTransition)?;
+        self.archive_from(sandbox_id, self.best_without(record.placement.node_id, last), now_ms);
+        Ok(())
+    }
+
+    fn archive_from(&mut self, sandbox_id: SandboxId, last: Checkpoint, now_ms: u64) {
         self.revise(sandbox_id, |record| {
             (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
             record.desired_version = record.desired_version.saturating_add(1);
@@ -66,9 +92,9 @@ impl RegionState {
             (record.storage.memory, record.resize.previous, record.storage.archive_failure) =
                 (None, None, None);
             record.storage.is_unsaved = false;
+            record.storage.captures.retain(|_, purpose| *purpose != CapturePurpose::Archive);
             record.touch(now_ms);
         });
-        Ok(())
     }
 
     /// Sandboxes of this node whose checkpoint no other node has any more.

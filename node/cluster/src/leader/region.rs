@@ -160,6 +160,7 @@ impl RegionController {
                 let mut decisions =
                     self.region.read(|state| plan(state, &silence, &cordoned, &barred, now_ms, &config));
                 decisions.extend(self.withdrawals());
+                decisions.extend(self.interrupted_archives(now_ms));
                 decisions.extend(self.left_behind(now_ms));
                 decisions.extend(self.suspended(now_ms));
                 decisions.extend(self.metering(now_ms));
@@ -208,6 +209,14 @@ impl RegionController {
             };
             removed.into_iter().filter_map(part_with).collect()
         })
+    }
+
+    fn interrupted_archives(&self, now_ms: u64) -> Vec<RegionCommand> {
+        if !self.cluster.supports(Feature::InterruptedArchives) {
+            return Vec::new();
+        }
+        let complete = |sandbox_id| RegionCommand::CompleteArchive { sandbox_id, now_ms };
+        self.region.read(|state| state.interrupted_archives().map(complete).collect())
     }
 
     fn metering(&self, now_ms: u64) -> Option<RegionCommand> {

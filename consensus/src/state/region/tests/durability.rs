@@ -408,3 +408,22 @@ fn a_failed_sandbox_of_a_lost_node_can_be_started_elsewhere() {
     assert!(world.state.may_restart(world.record(1)));
     world.accept(place(1, at(2, 2)));
 }
+
+#[test]
+fn an_interrupted_archive_completes_from_the_final_checkpoint_only() {
+    let complete = || RegionCommand::CompleteArchive { sandbox_id: sandbox_id(1), now_ms: NOW_MS };
+    let [mut saved, mut unsaved] = [true, false].map(|is_saved| {
+        let mut world = stopped_with_reports(&[is_saved]);
+        world.accept(world.wish(1, Desired::Archived));
+        world.refuse(complete(), RegionRejection::InTransition);
+        world.accept(judge(1, NodeHealth::Down));
+        assert_eq!(world.state.interrupted_archives().count(), usize::from(is_saved));
+        world
+    });
+
+    unsaved.refuse(complete(), RegionRejection::InTransition);
+    saved.accept(complete());
+
+    assert!(saved.record(1).is_archived() && !saved.record(1).is_archive_awaited());
+    assert_eq!(saved.state.interrupted_archives().count(), 0);
+}

@@ -130,6 +130,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
         1 => a_node().prop_map(|node_id| WithdrawNode { node_id }),
         1 => a_node().prop_map(|node_id| GiveUpNode { node_id }),
         2 => (a_sandbox(), a_time()).prop_map(|(sandbox_id, now_ms)| ArchiveLost { sandbox_id, now_ms }),
+        2 => (a_sandbox(), a_time()).prop_map(|(sandbox_id, now_ms)| CompleteArchive { sandbox_id, now_ms }),
         8 => (a_sandbox(), a_new_sandbox(), a_time())
             .prop_map(|(sandbox_id, sandbox, now_ms)| CreateSandbox { sandbox_id, sandbox, now_ms }),
         4 => (a_sandbox(), a_placement(), a_time())
