@@ -22,7 +22,7 @@ pub use user::{
 #[command(
     name = "atoll",
     version,
-    about = "Sandboxes for code that can't be trusted, on a mesh of equal nodes"
+    about = "Run sandboxes for untrusted code on a cluster of your own machines"
 )]
 pub struct Cli {
     #[command(subcommand)]
@@ -31,79 +31,83 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Create, list, use and delete sandboxes.
+    /// Create, use and delete sandboxes.
     #[command(subcommand)]
     Sandbox(SandboxCommand),
-    /// What sandboxes are made of.
+    /// Manage snapshots, the images that sandboxes start from.
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Folders that outlive sandboxes and that many can mount.
+    /// Manage volumes, which are directories that sandboxes share.
     #[command(subcommand)]
     Volume(VolumeCommand),
-    /// Values that sandboxes use without seeing them.
+    /// Manage secrets that sandboxes can use but cannot read.
     #[command(subcommand)]
     Secret(SecretCommand),
-    /// Bring images into the cluster from files, list and remove them.
+    /// Import, build, list and remove images.
     #[command(subcommand)]
     Image(ImageCommand),
-    /// Names of your own for ports of sandboxes.
+    /// Manage custom domains for sandbox ports.
     #[command(subcommand)]
     Domain(DomainCommand),
-    /// API keys of the organization.
+    /// Manage API keys.
     #[command(subcommand)]
     Key(KeyCommand),
-    /// Organizations: each has sandboxes, keys, images and everything else of its own, and sees nothing of another's.
+    /// Manage organizations.
     #[command(subcommand)]
     Organization(OrganizationCommand),
-    /// People, in a cluster without a provider of logins.
+    /// Create users without an identity provider.
     #[command(subcommand)]
     User(UserCommand),
-    /// What running sandboxes use of their CPUs, memory and disk: live on a terminal, else once.
+    /// Show the CPU, memory and disk usage of running sandboxes.
     Top(TopArgs),
-    /// Keep the address and key for commands that name none. With `--profile NAME`, beside those of other clusters.
+    /// Save an API URL and key for later commands.
     Login(ApiArgs),
-    /// Forget them.
+    /// Delete a saved login.
     Logout {
-        /// Those of this name.
+        /// The profile to delete.
         #[arg(long, env = "ATOLL_PROFILE", value_name = "NAME")]
         profile: Option<Profile>,
     },
-    /// List what `atoll login` has kept, without the keys.
+    /// List saved logins.
     Profiles {
+        /// The output format.
         #[arg(short, long, value_enum)]
         output: Option<Output>,
     },
-    /// Print the address of the manual, which every node serves, and open it where there is a browser.
+    /// Print the manual's URL and open it in a browser.
     Docs(ApiArgs),
-    /// Give an agent tools for sandboxes, by the Model Context Protocol: for the settings of programs such as Claude Code or Cursor, which start this.
+    /// Run an MCP server for AI agents on stdio.
     Mcp(ApiArgs),
-    /// Start a throwaway cluster on this machine and keep it running until it is told to stop.
+    /// Run a temporary cluster on this machine.
     Dev(DevArgs),
-    /// Check this machine: what is missing, and what to do about it.
+    /// Check this machine and suggest fixes.
     Doctor(DoctorArgs),
-    /// Found a cluster, invite nodes, look at it.
+    /// Create, inspect, back up and upgrade a cluster.
     #[command(subcommand)]
     Cluster(ClusterCommand),
-    /// Run this machine's node, or join it to a cluster.
+    /// Start, join, drain and remove nodes.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Own this machine's sandboxes, as root, on behalf of its node.
+    /// Run the privileged process that manages this machine's sandboxes.
     Runner(RunnerArgs),
-    /// Print what lets a shell complete these commands.
-    Completion { shell: clap_complete::Shell },
-    /// The runner starts this by itself: a process with one thread that makes sandboxes' first processes.
+    /// Print a shell completion script.
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Internal: the single-threaded process that spawns each sandbox's init.
     #[command(name = atoll_process::runtimes::ZYGOTE, hide = true)]
     Zygote { state_dir: PathBuf },
-    /// The runner starts this by itself: what mounts a bucket in sandboxes.
+    /// Internal: the process that mounts a bucket in sandboxes.
     #[command(name = atoll_process::runtimes::BUCKET_CLIENT, hide = true)]
     BucketClient {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         words: Vec<String>,
     },
-    /// `atoll-sandboxes.service` starts this: its control group becomes the place of this machine's sandboxes.
+    /// Internal: holds the cgroup of `atoll-sandboxes.service`.
     #[command(hide = true)]
     ControlGroup {
-        /// A group that sandboxes of earlier releases run below: they are moved.
+        /// The cgroup from which to move the sandboxes of version 0.1.0.
         #[arg(long, value_name = "GROUP", default_value = "/system.slice/atoll-runner.service")]
         earlier: PathBuf,
     },
@@ -111,21 +115,21 @@ pub enum Command {
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Run the node that `cluster init` or `node join` made.
+    /// Run a node that `cluster init` or `node join` has set up.
     Start(StartArgs),
     /// Join a cluster with a token, then run the node.
     Join(Box<JoinArgs>),
-    /// Let a node take no new sandboxes, before work on its machine. Those that it has stay.
+    /// Stop placing new sandboxes on a node.
     Cordon(NodeArgs),
-    /// Let a node take new sandboxes again.
+    /// Resume placing new sandboxes on a node.
     Uncordon(NodeArgs),
-    /// Cordon a node and move its running sandboxes to others, one after the other, with their files.
+    /// Cordon a node and move its running sandboxes to other nodes.
     Drain(NodeArgs),
-    /// Take a node out of the cluster for good: drain it, wait until others have copies of all its disks, and remove it.
+    /// Drain a node, replicate its data, and remove it permanently.
     Leave {
         #[command(flatten)]
         node: NodeArgs,
-        /// Also if some sandboxes have no copy elsewhere: those are lost.
+        /// Remove the node even if that loses data without another replica.
         #[arg(long)]
         force: bool,
     },
@@ -133,9 +137,9 @@ pub enum NodeCommand {
 
 #[derive(Debug, Args)]
 pub struct NodeArgs {
-    /// Its name or id, as `atoll cluster status` shows it.
+    /// The node's name or ID, as shown by `atoll cluster status`.
     pub node: String,
-    /// Only say what would happen.
+    /// Show what would happen without changing anything.
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
@@ -144,142 +148,150 @@ pub struct NodeArgs {
 
 #[derive(Debug, Args)]
 pub struct StartArgs {
+    /// The configuration file.
     #[arg(long, value_name = "FILE", default_value = "/etc/atoll/node.toml")]
     pub config: PathBuf,
     #[command(flatten)]
     pub life: LifeArgs,
 }
 
-// How a node's process is tied to others. (Not a doc comment: clap would show it as a subcommand's help.)
+// The lifetime of the node's process. (Not a doc comment: clap would show it as a subcommand's help.)
 #[derive(Debug, Args)]
 pub struct LifeArgs {
-    /// Start this node's `atoll runner` too, which ends with the node; for tries, as root.
+    /// Also run `atoll runner` as a child process. For testing; requires root.
     #[arg(long)]
     pub with_runner: bool,
-    /// End when this process, which must be the parent, has ended.
+    /// Exit when this parent process exits.
     #[arg(long, value_name = "PID", hide = true)]
     pub parent: Option<i32>,
 }
 
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// Mesh address of any node of the cluster.
+    /// The mesh address of any node in the cluster.
     #[arg(long, value_name = "HOST:PORT")]
     pub peer: String,
-    /// From `atoll cluster token create` on any node.
+    /// A token from `atoll cluster token create`.
     #[arg(long, env = "ATOLL_JOIN_TOKEN", hide_env_values = true)]
     pub token: String,
-    /// The region this node is to serve; created when it is new.
+    /// The node's region. A new name creates a region.
     #[arg(long)]
     pub region: RegionName,
-    /// Full configuration; without it, the options below make one.
+    /// The configuration file. Default: generate one from the other options.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     #[command(flatten)]
     pub make: MakeConfigArgs,
-    /// Join, write identity and configuration, and don't run.
+    /// Join the cluster and exit without running the node.
     #[arg(long)]
     pub no_start: bool,
     #[command(flatten)]
     pub life: LifeArgs,
 }
 
-// A configuration from a few options, for a first try. (Not a doc comment: clap would show it as a subcommand's help.)
+// The options from which a configuration is generated. (Not a doc comment: clap would show it as a subcommand's help.)
 #[derive(Debug, Args)]
 pub struct MakeConfigArgs {
-    /// Default: this machine's host name.
+    /// The node's name. Default: the host name.
     #[arg(long)]
     pub name: Option<String>,
+    /// The node's data directory.
     #[arg(long, value_name = "DIR", default_value = "/var/lib/atoll")]
     pub data_dir: PathBuf,
-    /// Address to listen on and to be reached at.
+    /// The address to listen on and to advertise.
     #[arg(long, default_value = "127.0.0.1")]
     pub address: std::net::IpAddr,
-    /// Ports are this (http), +1 (https), +2 (ssh), +3 (mesh, UDP).
+    /// The first of four consecutive ports: HTTP, HTTPS, SSH and mesh (UDP).
     #[arg(long, default_value_t = 9100)]
     pub base_port: u16,
+    /// The image of the default snapshot.
     #[arg(long, default_value_t = atoll_common::config::default_image())]
     pub image: String,
+    /// The domain of preview URLs.
     #[arg(long, default_value_t = atoll_common::config::default_preview_domain())]
     pub preview_domain: String,
-    /// Where `atoll image make` has left the base snapshot.
+    /// The directory that holds the built-in snapshots.
     #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = atoll_common::config::CACHE_DIR)]
     pub cache_dir: PathBuf,
-    /// What runs the sandboxes.
+    /// The sandbox runtime.
     #[arg(long, value_enum, default_value_t)]
     pub runtime: atoll_common::config::RuntimeKind,
-    /// The user that the node is to run as: a name, or a number that needs no entry anywhere.
+    /// The user name or numeric UID that the node runs as.
     #[arg(long, value_name = "USER")]
     pub node_user: Option<atoll_common::account::Account>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Make a new cluster: its CA, its first node's identity, its first API key. Prints the key once.
+    /// Create a cluster and print its first API key.
     Init {
+        /// The first node's region.
         #[arg(long)]
         region: RegionName,
+        /// The configuration file. Default: generate one from the other options.
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         #[command(flatten)]
         make: MakeConfigArgs,
     },
-    /// Invite nodes.
+    /// Manage join tokens.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Nodes, and each group's leader, term, voters and learners.
+    /// Show nodes, Raft groups and under-replicated objects.
     Status(ShowArgs),
-    /// Remove a node for good: its certificate is not accepted any more. For nodes that will not come back.
+    /// Permanently remove a failed node.
     RemoveNode {
         #[command(flatten)]
         node: NodeArgs,
-        /// Also if it is up, or has sandboxes: those without a copy on another node are lost.
+        /// Remove the node even if it is up or owns sandboxes. Data without another replica is lost.
         #[arg(long)]
         force: bool,
     },
-    /// Replace what the nodes know each other by, while they run. After a machine was stolen, remove its node first.
+    /// Rotate the cluster's keys. Remove any compromised node first.
     Rotate {
+        /// The key to rotate.
         #[arg(value_enum)]
         what: Rotate,
-        /// Only say what would stop working.
+        /// Show what would stop working without changing anything.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Show or set what organizations may use in each region where they have no quota of their own, such as those of people who log in for the first time.
+    /// Show or set the default quota per organization and region (0 is unlimited).
     Quota {
         #[command(flatten)]
         quota: QuotaArgs,
         #[command(flatten)]
         show: ShowArgs,
     },
-    /// Show which nodes have been upgraded, and whether the cluster can still go back.
+    /// Show which nodes are upgraded and whether a rollback is possible.
     UpgradeStatus(ShowArgs),
-    /// Before an upgrade: let nodes go back to the release that they have now, until `upgrade-finish`. New features wait.
+    /// Keep new features disabled during an upgrade, to allow a rollback.
     UpgradeHold(ApiArgs),
-    /// Use all that the nodes know. They cannot go back afterwards.
+    /// Enable new features. Nodes cannot be downgraded afterwards.
     UpgradeFinish(ApiArgs),
-    /// Save what the cluster knows into a file that is sealed with a passphrase.
+    /// Save the cluster's state to an encrypted file.
     Backup {
+        /// The file to write.
         file: PathBuf,
-        /// Holds the passphrase.
+        /// A file that contains the passphrase.
         #[arg(long, value_name = "FILE")]
         passphrase_file: PathBuf,
-        /// Also the disks of sandboxes, as of their last checkpoints, and the images of snapshots that were made here. Without them, a restore
-        /// has no sandboxes.
+        /// Include checkpoints and snapshot images. Without them, a restore has no sandboxes.
         #[arg(long)]
         disks: bool,
-        /// Only say what it would hold.
+        /// Show what the backup would contain without writing it.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Begin a cluster anew from a backup, on a machine that has no node.
+    /// Restore a cluster from a backup on a new machine.
     Restore {
+        /// The backup file.
         file: PathBuf,
-        /// Holds the passphrase.
+        /// A file that contains the passphrase.
         #[arg(long, value_name = "FILE")]
         passphrase_file: PathBuf,
         /// The region to restore on this machine.
@@ -291,22 +303,24 @@ pub enum ClusterCommand {
         /// A join token of the restored cluster, from `atoll cluster token create`.
         #[arg(long, requires = "peer")]
         token: Option<String>,
-        /// Only read the whole backup, and say what would come back.
+        /// Verify the backup and show its contents without restoring it.
         #[arg(long)]
         dry_run: bool,
+        /// The configuration file. Default: generate one from the other options.
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         #[command(flatten)]
         make: MakeConfigArgs,
     },
-    /// Go on when most nodes are lost for good, from what this machine's node has. The node must be stopped.
+    /// Recover from permanent quorum loss, using this machine's stopped node.
     Recover {
+        /// The configuration file.
         #[arg(long, value_name = "FILE", default_value = "/etc/atoll/node.toml")]
         config: PathBuf,
-        /// Name or id of a node that will never come back; repeatable.
+        /// The name or ID of a permanently lost node. Repeatable.
         #[arg(long = "lost", value_name = "NODE", required = true)]
         lost: Vec<String>,
-        /// Do it. Without this, the command only says what would be lost.
+        /// Apply the recovery. Without this option, only show what would be lost.
         #[arg(long)]
         yes: bool,
     },
@@ -314,24 +328,24 @@ pub enum ClusterCommand {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Rotate {
-    /// What everything that the cluster keeps secret is sealed with.
+    /// The secret that encrypts stored credentials.
     Secret,
-    /// The cluster's certificate authority, and with it the certificates of all nodes.
+    /// The cluster's CA and all node certificates.
     Ca,
-    /// The key by which SSH clients know the cluster.
+    /// The SSH host key.
     SshHostKey,
-    /// All of them.
+    /// All three.
     All,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Make a join token. It pins the cluster's CA and is shown once.
+    /// Create and print a join token.
     Create {
-        /// Seconds until it expires.
+        /// The token's lifetime in seconds.
         #[arg(long, default_value_t = 900)]
         ttl_s: u64,
-        /// How many nodes may join with it.
+        /// The number of nodes that can join with the token.
         #[arg(long, default_value_t = 1)]
         uses: u32,
         #[command(flatten)]
@@ -339,27 +353,27 @@ pub enum TokenCommand {
     },
 }
 
-// Which node to ask, and as whom. (Not a doc comment: clap would show it as each subcommand's help.)
+// The API connection. (Not a doc comment: clap would show it as each subcommand's help.)
 #[derive(Debug, Clone, Args)]
 pub struct ApiArgs {
-    /// Any node's API; also from DAYTONA_API_URL. Default: as `atoll login` was told, or this user's newest `atoll dev`, or http://127.0.0.1:9100/api.
+    /// The API URL of any node. Default: the saved login, your latest `atoll dev`, or http://127.0.0.1:9100/api.
     #[arg(long, env = "DAYTONA_API_URL")]
     pub api_url: Option<String>,
-    /// Also from DAYTONA_API_KEY.
+    /// The API key.
     #[arg(long, env = "DAYTONA_API_KEY", hide_env_values = true)]
     pub api_key: Option<String>,
-    /// A CA to trust for https, beside nothing else.
+    /// A CA certificate to trust instead of the system's CAs.
     #[arg(long, env = "ATOLL_CA_CERT", value_name = "FILE")]
     pub ca_cert: Option<PathBuf>,
-    /// A cluster that `atoll login --profile NAME` has kept. It comes before the other variables named here.
+    /// A profile saved by `atoll login`. It overrides the other environment variables.
     #[arg(long, env = "ATOLL_PROFILE", value_name = "NAME")]
     pub profile: Option<Profile>,
 }
 
-// For whatever lists or shows. (Not a doc comment: clap would show it as each subcommand's help.)
+// The options of commands that list or show resources. (Not a doc comment: clap would show it as each subcommand's help.)
 #[derive(Debug, Clone, Args)]
 pub struct ShowArgs {
-    /// `table` has headings; `json` and `yaml` have all that is known. Without it, what scripts are used to.
+    /// The output format. `table` adds headings, and `json` and `yaml` include all fields.
     #[arg(short, long, value_enum)]
     pub output: Option<Output>,
     #[command(flatten)]
@@ -375,95 +389,103 @@ pub enum Output {
 
 #[derive(Debug, Args)]
 pub struct DevArgs {
+    /// The number of nodes.
     #[arg(long, default_value_t = 1)]
     pub nodes: usize,
-    /// Nodes are dealt to these in turn.
+    /// Comma-separated regions, assigned to the nodes round-robin.
     #[arg(long, value_delimiter = ',', default_value = "local")]
     pub regions: Vec<RegionName>,
-    /// What runs the sandboxes.
+    /// The sandbox runtime.
     #[arg(long, value_enum, default_value_t)]
     pub runtime: atoll_common::config::RuntimeKind,
-    /// Node i takes base + 10 × i: http, +1 https, +2 ssh, +3 mesh.
+    /// The first node's HTTP port, followed by HTTPS, SSH and mesh. Each further node adds 10.
     #[arg(long, default_value_t = 9100)]
     pub base_port: u16,
-    /// Default: a temporary folder that goes with the cluster.
+    /// The data directory. Default: a temporary directory that is deleted on exit.
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Written when every node serves.
+    /// A JSON file to write when all nodes are ready.
     #[arg(long, value_name = "FILE")]
     pub ready_file: Option<PathBuf>,
+    /// The image of the default snapshot.
     #[arg(long, default_value_t = atoll_common::config::default_image())]
     pub image: String,
-    /// Where the base snapshot is. It is made there if it is missing.
+    /// The directory that holds the built-in snapshots. A missing default snapshot is built there.
     #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = atoll_common::config::CACHE_DIR)]
     pub cache_dir: PathBuf,
-    /// Address all nodes listen on.
+    /// The address that all nodes listen on.
     #[arg(long, default_value = "127.0.0.1")]
     pub address: std::net::IpAddr,
-    /// Each node promises what so many sandboxes of the default snapshot need, whatever this machine has: for many that
-    /// are idle. Default: as any node, by the machine's CPUs, memory and disk.
+    /// Give each node capacity for this many default sandboxes, regardless of the machine's size.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub sandboxes_max: Option<u32>,
 }
 
-/// 0 is no limit. What is left out stays as it is.
+/// Zero means unlimited. Omitted values stay unchanged.
 #[derive(Debug, Args)]
 pub struct QuotaArgs {
-    /// Of all sandboxes together.
+    /// The total CPUs of all sandboxes.
     #[arg(long, value_name = "COUNT")]
     pub cpu: Option<u32>,
+    /// The total memory of all sandboxes.
     #[arg(long, value_name = "GIB")]
     pub memory: Option<u32>,
+    /// The total disk space of all sandboxes and volumes.
     #[arg(long, value_name = "GIB")]
     pub disk: Option<u32>,
-    /// Of one sandbox.
+    /// The maximum CPUs of one sandbox.
     #[arg(long, value_name = "COUNT")]
     pub cpu_per_sandbox: Option<u32>,
+    /// The maximum memory of one sandbox.
     #[arg(long, value_name = "GIB")]
     pub memory_per_sandbox: Option<u32>,
+    /// The maximum disk space of one sandbox.
     #[arg(long, value_name = "GIB")]
     pub disk_per_sandbox: Option<u32>,
 }
 
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
+    /// The configuration file to check.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Without a configuration: which runtime to check for.
+    /// The runtime to check, if there is no configuration file.
     #[arg(long, value_enum, default_value_t)]
     pub runtime: atoll_common::config::RuntimeKind,
+    /// The image of the default snapshot.
     #[arg(long, default_value_t = atoll_common::config::default_image())]
     pub image: String,
-    /// Without a configuration: where `atoll image make` has left the base snapshot.
+    /// The directory that holds the built-in snapshots, if there is no configuration file.
     #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = atoll_common::config::CACHE_DIR)]
     pub cache_dir: PathBuf,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
-    /// Take in an image for every node: an OCI layout (a folder or a tar) or what `docker save` has written. A create then finds it
-    /// by its name, and asks no registry. Needs as much room in TMPDIR as the file has.
+    /// Import an image from a file, so that nodes do not need its registry.
     Import {
+        /// An OCI layout (directory or tar) or the output of `docker save`. TMPDIR needs room for a copy.
         file: PathBuf,
-        /// What it is to be called, e.g. docker.io/library/python:3.12. Default: what the file says.
+        /// The image's name, such as docker.io/library/python:3.12. Default: the name in the file.
         #[arg(long)]
         name: Option<String>,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Make the image of a snapshot that comes with Atoll, on this machine, from Debian's packages. Takes some minutes, as root, with
-    /// debootstrap and npm. A cluster that is founded afterwards has the snapshot.
+    /// Build a built-in snapshot for new clusters. Requires root, debootstrap and npm.
     Make {
+        /// The snapshot to build.
         #[arg(default_value = "base", value_parser = ["base", "desktop", "docker"])]
         which: String,
-        /// Where nodes look for it.
+        /// The output directory, from which nodes read the image.
         #[arg(long, value_name = "DIR", env = "ATOLL_CACHE_DIR", default_value = atoll_common::config::CACHE_DIR)]
         cache_dir: PathBuf,
     },
-    /// The organization's images that have a tag, with their digests.
+    /// List the organization's tagged images and their digests.
     List(ShowArgs),
-    /// Forget an image's name. What was made of it stays.
+    /// Remove an image's tag. Existing snapshots and sandboxes keep working.
     Remove {
+        /// The image's name.
         name: String,
         #[command(flatten)]
         api: ApiArgs,

@@ -33,17 +33,16 @@ const TEARDOWN_DEADLINE: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Args)]
 pub struct RunnerArgs {
-    /// The node's own configuration.
+    /// The node's configuration file.
     #[arg(long, value_name = "FILE", default_value = "/etc/atoll/node.toml")]
     pub config: PathBuf,
-    /// The control group (version 2) that sandboxes get theirs in, as in /proc/self/cgroup. Default: this process's own if it
-    /// was delegated (systemd's Delegate=yes), else the root.
+    /// The parent cgroup (v2) of sandboxes. Default: this process's cgroup if it is delegated, or the root.
     #[arg(long, value_name = "GROUP")]
     pub cgroup_parent: Option<PathBuf>,
-    /// End when this process, which must be the parent, has ended.
+    /// Exit when this parent process exits.
     #[arg(long, value_name = "PID", hide = true)]
     pub parent: Option<i32>,
-    /// Remove every sandbox then.
+    /// Remove all sandboxes when the parent exits.
     #[arg(long, hide = true, requires = "parent")]
     pub remove_with_parent: bool,
 }

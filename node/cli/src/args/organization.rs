@@ -1,4 +1,4 @@
-//! What can be said about organizations, their people, keys and domains.
+//! The arguments of the organization, user, key and domain commands.
 
 use std::path::PathBuf;
 
@@ -8,28 +8,30 @@ use super::{ApiArgs, ShowArgs};
 
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
-    /// Make an API key and print it, once.
+    /// Create an API key and print it once.
     Create {
+        /// The key's name.
         name: String,
-        /// What it may be used for, e.g. write:sandboxes; repeatable. Default: all that the calling key may do.
+        /// A permission, such as write:sandboxes. Repeatable. Default: those of your own key.
         #[arg(long = "permission", value_name = "PERMISSION")]
         permissions: Vec<String>,
-        /// Expires after so many days. Default: never.
+        /// The key's lifetime in days. Default: that of your own key.
         #[arg(long)]
         days: Option<u32>,
-        /// It may administer the cluster.
+        /// Allow the key to administer the cluster.
         #[arg(long)]
         administrator: bool,
-        /// For another organization, by its name or id: see `atoll organization create`.
+        /// Create the key for the organization with this name or ID.
         #[arg(long)]
         organization: Option<String>,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// The organization's keys, by their first and last characters.
+    /// List the organization's keys, with masked values.
     List(ShowArgs),
-    /// Delete a key. It stops working at once.
+    /// Delete a key. It stops working immediately.
     Delete {
+        /// The key's name.
         name: String,
         #[command(flatten)]
         api: ApiArgs,
@@ -38,20 +40,22 @@ pub enum KeyCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum DomainCommand {
-    /// Have a name lead to a port of a sandbox.
+    /// Route a custom domain to a sandbox port.
     Set {
-        /// Such as app.example.org. In the DNS it must lead to the nodes.
+        /// The domain, such as app.example.org. Its DNS record must point at the nodes.
         name: String,
-        /// Its name or id.
+        /// The sandbox's name or ID.
         sandbox: String,
+        /// The port in the sandbox.
         port: u16,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Where each name leads, and whether it has a certificate.
+    /// List custom domains with their targets and certificate status.
     List(ShowArgs),
-    /// Have a name lead nowhere.
+    /// Remove a custom domain.
     Delete {
+        /// The domain.
         name: String,
         #[command(flatten)]
         api: ApiArgs,
@@ -60,10 +64,11 @@ pub enum DomainCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum UserCommand {
-    /// Make a user with an organization of their own, and print their first API key, once. The calling key must be an administrator's.
+    /// Create a user with a personal organization, and print their key (administrators only).
     Create {
+        /// The user's email address.
         email: String,
-        /// Also that of their organization. Default: the address.
+        /// The name of the user and their organization. Default: the email address.
         #[arg(long)]
         name: Option<String>,
         #[command(flatten)]
@@ -73,60 +78,63 @@ pub enum UserCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum OrganizationCommand {
-    /// Make an organization and print its first API key, once. The calling key must be an administrator's.
+    /// Create an organization and print its first key (administrators only).
     Create {
+        /// The organization's name.
         name: String,
-        /// The region of its sandboxes that name none. Default: that of the node that is asked.
+        /// The organization's default region. Default: the region of the node that you call.
         #[arg(long)]
         region: Option<String>,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// The key's own organization, or for an administrator's key all.
+    /// List your organization, or all organizations for an administrator.
     List(ShowArgs),
-    /// Set the least isolation of an organization's new sandboxes and its builds. For administrators.
+    /// Set the minimum isolation of new sandboxes and builds (administrators only).
     Isolation {
-        /// Its name or id.
+        /// The organization's name or ID.
         organization: String,
+        /// The isolation level.
         #[arg(value_parser = ["shared-kernel", "gvisor"])]
         level: String,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Replace the authorities whose certificates open an organization's sandboxes by SSH. For its owners.
+    /// Replace the trusted SSH certificate authorities (owners only).
     SshAuthorities {
-        /// Its name or id.
+        /// The organization's name or ID.
         organization: String,
-        /// Their public keys. Without any, no certificate opens anything.
+        /// The CAs' public key files. Pass none to disable SSH certificates.
         files: Vec<PathBuf>,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Replace the domains within which an organization may use `atoll domain`. For administrators.
+    /// Replace the domains that an organization may use (administrators only).
     Domains {
-        /// Its name or id.
+        /// The organization's name or ID.
         organization: String,
-        /// Each with all names below it. Names outside of them lead nowhere any more.
+        /// The domains, including their subdomains. Custom domains outside them stop working.
         domains: Vec<String>,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// What an organization uses in each region, and its quotas.
+    /// Show an organization's usage and quotas in each region.
     Usage {
-        /// Its name or id. Default: the key's own.
+        /// The organization's name or ID. Default: your own.
         organization: Option<String>,
         #[command(flatten)]
         show: ShowArgs,
     },
-    /// Who belongs to an organization, with their roles.
+    /// List an organization's members and their roles.
     Members {
-        /// Its name or id. Default: the key's own.
+        /// The organization's name or ID. Default: your own.
         organization: Option<String>,
         #[command(flatten)]
         show: ShowArgs,
     },
-    /// Delete an organization, by its name or id, with its sandboxes, volumes, keys and everything else.
+    /// Delete an organization and all of its resources.
     Delete {
+        /// The organization's name or ID.
         organization: String,
         #[command(flatten)]
         api: ApiArgs,

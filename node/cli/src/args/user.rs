@@ -1,4 +1,4 @@
-//! What a user of sandboxes can say.
+//! The arguments of the sandbox, snapshot, volume and secret commands.
 
 use std::path::PathBuf;
 
@@ -8,9 +8,9 @@ use super::{ApiArgs, ShowArgs};
 
 #[derive(Debug, Subcommand)]
 pub enum SandboxCommand {
-    /// Make a sandbox and print its id.
+    /// Create a sandbox and print its ID.
     Create(Box<CreateArgs>),
-    /// Every sandbox of the key's organization, newest first.
+    /// List the organization's sandboxes, newest first.
     List {
         /// The same as `--output json`.
         #[arg(long)]
@@ -18,50 +18,56 @@ pub enum SandboxCommand {
         #[command(flatten)]
         show: ShowArgs,
     },
-    /// All that is known of a sandbox, as JSON.
+    /// Show a sandbox's details.
     Info {
-        /// Its name or id.
+        /// The sandbox's name or ID.
         sandbox: String,
         #[command(flatten)]
         show: ShowArgs,
     },
-    /// Run a command and exit with its code. One word is shell text, several are passed on as they are.
+    /// Run a command and exit with its status.
     Exec {
-        /// Pass on standard input, and output as it comes.
+        /// Forward stdin and stream the output.
         #[arg(short, long)]
         interactive: bool,
-        /// On a terminal, for programs that want one.
+        /// Allocate a terminal.
         #[arg(short, long)]
         tty: bool,
+        /// The sandbox's name or ID.
         sandbox: String,
+        /// The command. A single argument is run by the shell; several are passed literally.
         #[arg(trailing_var_arg = true, required = true)]
         command: Vec<String>,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Open a shell by the system's ssh.
+    /// Open a shell with ssh.
     Ssh(SandboxArgs),
-    /// Copy files or folders by the system's scp. The sandbox's side is written SANDBOX:PATH.
+    /// Copy files or directories with scp.
     Cp {
+        /// The source: a local path or SANDBOX:PATH.
         from: String,
+        /// The destination: a local path or SANDBOX:PATH.
         to: String,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// What the image's own program has printed.
+    /// Show the output of the entrypoint.
     Logs(SandboxArgs),
-    /// The ports that programs in a sandbox listen on, with their addresses. They open for those who may: see `url`.
+    /// List listening ports and their preview URLs.
     Ports {
-        /// Its name or id.
+        /// The sandbox's name or ID.
         sandbox: String,
         #[command(flatten)]
         show: ShowArgs,
     },
-    /// Print a link to a port that opens without any other credential.
+    /// Print a signed preview URL that needs no other credential.
     Url {
+        /// The sandbox's name or ID.
         sandbox: String,
+        /// The port in the sandbox.
         port: u16,
-        /// Seconds until it expires.
+        /// The URL's lifetime in seconds.
         #[arg(long, default_value_t = 3600)]
         ttl_s: u32,
         #[command(flatten)]
@@ -69,15 +75,17 @@ pub enum SandboxCommand {
     },
     /// Start a sandbox that is stopped, paused or archived.
     Start(SandboxArgs),
-    /// Stop a sandbox; its disk stays.
+    /// Stop a sandbox and keep its disk.
     Stop(SandboxArgs),
-    /// Freeze a sandbox; its programs go on when it starts.
+    /// Freeze a sandbox's processes until it is started again.
     Pause(SandboxArgs),
-    /// Keep only the disk of a stopped sandbox.
+    /// Store a stopped sandbox's disk as an image and release its capacity.
     Archive(SandboxArgs),
-    /// Make a sandbox with a copy of another one's files, and print its id.
+    /// Copy a sandbox's files into a new sandbox and print its ID.
     Fork {
+        /// The sandbox's name or ID.
         sandbox: String,
+        /// The new sandbox's name.
         #[arg(long)]
         name: Option<String>,
         #[command(flatten)]
@@ -89,7 +97,7 @@ pub enum SandboxCommand {
 
 #[derive(Debug, Args)]
 pub struct SandboxArgs {
-    /// Its name or id.
+    /// The sandbox's name or ID.
     pub sandbox: String,
     #[command(flatten)]
     pub api: ApiArgs,
@@ -97,36 +105,40 @@ pub struct SandboxArgs {
 
 #[derive(Debug, Args)]
 pub struct CreateArgs {
+    /// The sandbox's name.
     #[arg(long)]
     pub name: Option<String>,
+    /// The snapshot to start from. Default: the cluster's default snapshot.
     #[arg(long)]
     pub snapshot: Option<String>,
     /// The region.
     #[arg(long)]
     pub target: Option<String>,
-    /// KEY=VALUE, repeatable.
+    /// Set an environment variable. Repeatable.
     #[arg(long = "env", value_name = "KEY=VALUE")]
     pub env: Vec<String>,
+    /// Set a label. Repeatable.
     #[arg(long = "label", value_name = "KEY=VALUE")]
     pub labels: Vec<String>,
-    /// VOLUME:/PATH, or VOLUME:/PATH:ro to read only; repeatable.
+    /// Mount a volume. Append `:ro` for a read-only mount. Repeatable.
     #[arg(long = "volume", value_name = "VOLUME:PATH")]
     pub volumes: Vec<String>,
-    /// VARIABLE=SECRET, repeatable.
+    /// Put a secret's placeholder in an environment variable. Repeatable.
     #[arg(long = "secret", value_name = "VARIABLE=SECRET")]
     pub secrets: Vec<String>,
+    /// The number of CPUs.
     #[arg(long)]
     pub cpu: Option<u32>,
-    /// GiB.
+    /// Memory in GiB.
     #[arg(long)]
     pub memory: Option<u32>,
-    /// GiB.
+    /// Disk space in GiB.
     #[arg(long)]
     pub disk: Option<u32>,
-    /// Minutes without use until it stops; 0: never.
+    /// Stop the sandbox after this many idle minutes. 0 disables auto-stop.
     #[arg(long, value_name = "MINUTES")]
     pub auto_stop: Option<u32>,
-    /// Let anybody open its ports.
+    /// Allow access to preview URLs without a credential.
     #[arg(long)]
     pub public: bool,
     #[command(flatten)]
@@ -135,9 +147,9 @@ pub struct CreateArgs {
 
 #[derive(Debug, Args)]
 pub struct TopArgs {
-    /// Names or ids. Default: all that run.
+    /// Sandbox names or IDs. Default: all running sandboxes.
     pub sandboxes: Vec<String>,
-    /// The highest first, but names as in the alphabet.
+    /// The column to sort by. Usage is sorted in descending order.
     #[arg(long, value_enum, default_value = "cpu")]
     pub sort: TopSort,
     #[command(flatten)]
@@ -154,10 +166,11 @@ pub enum TopSort {
 
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Make a snapshot of an image or a Dockerfile, and wait until sandboxes can be made of it.
+    /// Create a snapshot from an image or a Dockerfile, and wait until it is ready.
     Create {
+        /// The snapshot's name.
         name: String,
-        /// For example python:3.12.
+        /// The source image, such as python:3.12.
         #[arg(long, required_unless_present = "dockerfile")]
         image: Option<String>,
         #[command(flatten)]
@@ -165,25 +178,28 @@ pub enum SnapshotCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// List snapshots.
     List(ShowArgs),
-    /// All that is known of a snapshot, as JSON.
+    /// Show a snapshot's details.
     Info {
-        /// Its name or id.
+        /// The snapshot's name or ID.
         name: String,
         #[command(flatten)]
         show: ShowArgs,
     },
-    /// What its build has printed.
+    /// Show a snapshot's build log.
     Logs {
-        /// Its name or id.
+        /// The snapshot's name or ID.
         name: String,
-        /// To the end of the build.
+        /// Stream the log until the build finishes.
         #[arg(short, long)]
         follow: bool,
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// Delete a snapshot.
     Delete {
+        /// The snapshot's name or ID.
         name: String,
         #[command(flatten)]
         api: ApiArgs,
@@ -193,18 +209,21 @@ pub enum SnapshotCommand {
 // (Not a doc comment: clap would show it as a subcommand's help.)
 #[derive(Debug, Args)]
 pub struct BuildArgs {
+    /// The Dockerfile to build.
     #[arg(long, value_name = "FILE", conflicts_with = "image")]
     pub dockerfile: Option<PathBuf>,
-    /// The folder that COPY and ADD take files from, without what its .dockerignore names. Default: the Dockerfile's own, if it needs one.
+    /// The build context, filtered by .dockerignore. Default: the Dockerfile's directory.
     #[arg(long, value_name = "DIR", requires = "dockerfile")]
     pub context: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
+    /// Create a volume, or register an S3 bucket as one.
     Create {
+        /// The volume's name.
         name: String,
-        /// GiB. Default: 10.
+        /// The size in GiB. Default: 10.
         #[arg(long)]
         size: Option<u32>,
         #[command(flatten)]
@@ -212,54 +231,64 @@ pub enum VolumeCommand {
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// List volumes.
     List(ShowArgs),
-    /// All that is known of a volume, as JSON.
+    /// Show a volume's details.
     Info {
+        /// The volume's name.
         name: String,
         #[command(flatten)]
         show: ShowArgs,
     },
-    /// Delete a volume and its files; a bucket keeps them.
+    /// Delete a volume and its files. A bucket's objects are kept.
     Delete {
+        /// The volume's name.
         name: String,
         #[command(flatten)]
         api: ApiArgs,
     },
 }
 
-/// A bucket of an S3-compatible service instead of a folder of a node. Its secret key is read from standard input.
+/// The options for a volume that is backed by an S3 bucket.
 #[derive(Debug, clap::Args)]
 pub struct BucketArgs {
-    /// Mount this bucket. Its secret key is read from standard input.
+    /// Use this S3 bucket. The secret access key is read from stdin.
     #[arg(long, requires = "access_key_id", conflicts_with = "size")]
     pub bucket: Option<String>,
+    /// The bucket's access key ID.
     #[arg(long, requires = "bucket")]
     pub access_key_id: Option<String>,
-    /// https://HOST[:PORT]. Default: Amazon's.
+    /// The service's URL. Default: Amazon S3.
     #[arg(long, requires = "bucket")]
     pub endpoint: Option<String>,
+    /// The bucket's region.
     #[arg(long, requires = "bucket")]
     pub region: Option<String>,
-    /// Only what is below it.
+    /// Expose only the keys under this prefix.
     #[arg(long, requires = "bucket")]
     pub prefix: Option<String>,
+    /// Make every mount of the bucket read-only.
     #[arg(long, requires = "bucket")]
     pub read_only: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum SecretCommand {
-    /// Make a secret, or replace its value, which is read from standard input.
+    /// Create or update a secret. The value is read from stdin.
     Set {
+        /// The secret's name.
         name: String,
-        /// Who may get the value, e.g. api.example.org; repeatable. Default: any host, or those that it has.
+        /// A host that may receive the value. Repeatable. Default: the current hosts, or any host for a new secret.
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// List secrets without their values.
     List(ShowArgs),
+    /// Delete a secret.
     Delete {
+        /// The secret's name.
         name: String,
         #[command(flatten)]
         api: ApiArgs,

@@ -105,9 +105,9 @@ pub enum RuntimeKind {
     /// Namespaces, overlayfs and cgroups, without a container engine. Needs Linux 5.19.
     #[default]
     Embedded,
-    /// The same, with a kernel of its own for each sandbox. Needs gVisor's `runsc`.
+    /// The embedded runtime with a user-space kernel for each sandbox. Needs `runsc`.
     Gvisor,
-    /// Containers of a Docker Engine on this host.
+    /// Containers in this host's Docker Engine.
     Docker,
 }
 
