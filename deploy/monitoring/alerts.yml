@@ -6,22 +6,22 @@ groups:
         expr: up{job="atoll"} == 0
         for: 1m
         labels: { severity: critical }
-        annotations: { summary: "Node {{ $labels.node }} does not answer" }
+        annotations: { summary: "Node {{ $labels.node }} is unreachable" }
       - alert: AtollNoNodes
         expr: absent(up{job="atoll"})
         for: 1m
         labels: { severity: critical }
-        annotations: { summary: "No node is known to Prometheus" }
+        annotations: { summary: "Prometheus has discovered no nodes" }
       - alert: AtollNoLeader
         expr: max by (group) (atoll_raft_leads) == 0
         for: 30s
         labels: { severity: critical }
-        annotations: { summary: "{{ $labels.group }} has no leader that a majority answers" }
+        annotations: { summary: "{{ $labels.group }} has no leader with a quorum" }
       - alert: AtollComponentDown
         expr: atoll_component_up == 0
         for: 2m
         labels: { severity: critical }
-        annotations: { summary: "{{ $labels.component }} of node {{ $labels.node }} does not work" }
+        annotations: { summary: "{{ $labels.component }} of node {{ $labels.node }} has failed" }
       - alert: AtollNodeFenced
         expr: atoll_fenced == 1
         for: 30s
@@ -35,7 +35,7 @@ groups:
         expr: atoll_sandboxes_without_copy > 0
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "{{ $value }} sandboxes of node {{ $labels.node }} would lose their disks with it" }
+        annotations: { summary: "{{ $value }} sandboxes of node {{ $labels.node }} have no replica on another node" }
       - alert: AtollCheckpointsFail
         expr: atoll_sandboxes_checkpoint_failing > 0
         for: 10m
@@ -50,7 +50,7 @@ groups:
         expr: atoll_bucket_up == 0
         for: 10m
         labels: { severity: warning }
-        annotations: { summary: "Node {{ $labels.node }} cannot bring copies of disks into the bucket" }
+        annotations: { summary: "Node {{ $labels.node }} cannot upload checkpoints to the bucket" }
       - alert: AtollOperationsFail
         expr: |
           sum by (node, operation) (rate(atoll_operation_duration_seconds_count{result="failed"}[10m]))
@@ -64,7 +64,7 @@ groups:
             / sum by (node) (rate(atoll_http_requests_total{door="api"}[10m])) > 0.05
         for: 5m
         labels: { severity: warning }
-        annotations: { summary: "Node {{ $labels.node }} answers {{ $value | humanizePercentage }} of API requests with an error of ours" }
+        annotations: { summary: "Node {{ $labels.node }} fails {{ $value | humanizePercentage }} of API requests with a server error" }
       - alert: AtollRegionFull
         expr: |
           sum by (region) (atoll_node_sandboxes{kind="given"}) / sum by (region) (atoll_node_sandboxes{kind="total"}) > 0.9
@@ -77,7 +77,7 @@ groups:
       - alert: AtollWebhooksDropped
         expr: max by (group) (delta(atoll_webhook_messages{state="dropped"}[1h])) > 0
         labels: { severity: warning }
-        annotations: { summary: "Events of {{ $labels.group }} were dropped, as too many wait for receivers of webhooks" }
+        annotations: { summary: "The webhook queue of {{ $labels.group }} is full and has dropped events" }
       - alert: AtollDataFolderFull
         expr: atoll_data_folder_bytes{kind="available"} / ignoring(kind) atoll_data_folder_bytes{kind="total"} < 0.1
         for: 10m
@@ -90,4 +90,4 @@ groups:
       - alert: AtollPublicCertificateExpires
         expr: atoll_public_certificate_expiry_timestamp_seconds - time() < 7 * 24 * 3600
         labels: { severity: critical }
-        annotations: { summary: "The certificate that node {{ $labels.node }} shows to browsers expires in {{ $value | humanizeDuration }}" }
+        annotations: { summary: "The public certificate of node {{ $labels.node }} expires in {{ $value | humanizeDuration }}" }
