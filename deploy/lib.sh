@@ -27,7 +27,7 @@ print_timings() {
 
 need_root() {
   [ "$(id -u)" = 0 ] || die "run this as root: it installs packages and runs sandboxes (sudo $0)"
-  [ -r /etc/debian_version ] || die "this script knows Debian and its relatives only; see README.md for what is needed"
+  [ -r /etc/debian_version ] || die "this script supports only Debian and its derivatives; see docs/get-started/install.md"
 }
 
 # install_packages NAME…: those that are missing, and nothing when none is.

@@ -55,9 +55,7 @@ lay_out() {
   install -D -m 644 "$root/deploy/package/needrestart.conf" "$tree/etc/needrestart/conf.d/atoll.conf"
   cp -r "$root"/deploy/{base,container,monitoring,cache.sh} "$share/"
   install -m 644 "$root/LICENSE" "$doc/copyright"
-  # All pages that README lists, so that its links work.
-  # shellcheck disable=SC2046  # one word a page
-  (cd "$root" && cp --parents README.md $(grep -o '[A-Za-z0-9/-]*\.md)' README.md | tr -d ')' | sort -u) "$doc/")
+  (cd "$root" && cp -r --parents ./*.md docs bench/RESULTS.md {node,daemon}/COVERAGE.md "$doc/")
   chmod -R u=rwX,go=rX "$tree"
 }
 

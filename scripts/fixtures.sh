@@ -2,7 +2,7 @@
 # Each `with_*` function installs one fixture unless it is cached, and exports the variables that the tests read.
 # shellcheck shell=bash
 
-# The unmodified clients. docs/COMPATIBILITY.md lists the same versions.
+# The unmodified clients. docs/reference/compatibility.md lists the same versions.
 PYTHON_SDK=daytona==0.226.1
 PYTHON_SDK_2='daytona[v0-sdk]==2.13.0'
 NODE_SDK=@daytonaio/sdk@0.218.0

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds an earlier release for the upgrade tests, and prints its directory, which has what README's Install section takes.
+# Builds an earlier release for the upgrade tests, and prints its directory, which has the files for an installation from source.
 #
 #   scripts/released.sh COMMIT
 #

@@ -1,4 +1,4 @@
-# docs/OPERATING.md says what to do about each.
+# docs/operate/monitoring.md explains how to respond to each alert.
 groups:
   - name: atoll
     rules:

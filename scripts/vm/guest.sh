@@ -37,7 +37,7 @@ shared_sandbox() {
   [ -s /root/sandbox ] || create >/root/sandbox
   cat /root/sandbox
 }
-# install_from FOLDER: README's Install section, with what is built already.
+# install_from FOLDER: docs/get-started/install.md, with what is built already.
 install_from() {
   cd "$1"
   install target/release/atoll /usr/local/bin/

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tries Atoll on an ordinary machine: Debian with systemd and control groups of version 2 only, which this one need not have. It is a
-# virtual machine in software emulation, so no KVM is needed. Installs as README.md says, then does what happens to machines.
+# virtual machine in software emulation, so no KVM is needed. Installs as docs/get-started/install.md says, then does what happens to machines.
 #
 #   scripts/vm/test.sh                        the short trials on Debian 12, some minutes
 #   scripts/vm/test.sh --all                  every trial, on Debian 12 and 13; builds the first release, too

@@ -24,9 +24,7 @@ fn main() {
     let workspace = manifest_dir.ancestors().nth(2).expect("node/assets is in the workspace");
     daemon::provide(workspace);
     embed("dashboard", dashboard::files(&workspace.join("dashboard")));
-    let docs = workspace.join("docs");
-    println!("cargo::rerun-if-changed={}", docs.display());
-    embed("manual", manual::pages(&docs));
+    embed("manual", manual::pages(&workspace.join("docs")));
 }
 
 /// Writes `NAME.rs`, which has a list of the files, and the files, compressed.

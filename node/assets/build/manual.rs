@@ -1,4 +1,4 @@
-//! The manual as pages for browsers: each Markdown file that `docs/SUMMARY.md` lists, as mdBook reads it, with a list of all of them beside it.
+//! Renders the Markdown files that `docs/SUMMARY.md` lists as HTML pages, with a sidebar and a search index.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,9 +13,9 @@ const SUMMARY: &str = "SUMMARY.md";
 const HTML: &str = "text/html; charset=utf-8";
 
 struct Chapter {
-    /// Of the Markdown file.
+    /// The path of the Markdown file, relative to `docs/`.
     name: String,
-    /// The part of the manual that begins with it.
+    /// The heading of the part that starts with this chapter.
     part: Option<String>,
     title: String,
 }
@@ -32,9 +32,10 @@ struct Page {
     body: String,
 }
 
-/// The first one is what the manual begins with.
+/// Returns the files to serve. The first file is the start page.
 pub fn pages(docs: &Path) -> Vec<File> {
     let read = |name: &str| {
+        println!("cargo::rerun-if-changed={}", docs.join(name).display());
         fs::read_to_string(docs.join(name)).unwrap_or_else(|error| panic!("docs/{name}: {error}"))
     };
     let chapters = chapters(&read(SUMMARY));
@@ -43,7 +44,7 @@ pub fn pages(docs: &Path) -> Vec<File> {
         .map(|index| File {
             path: address(&chapters[index].name),
             media_type: HTML,
-            content: whole(&chapters, index, &pages[index]).into_bytes(),
+            content: layout(&chapters, index, &pages[index]).into_bytes(),
         })
         .collect();
     let index = chapters.iter().zip(&pages).flat_map(|(chapter, page)| entries(chapter, page));
@@ -51,6 +52,7 @@ pub fn pages(docs: &Path) -> Vec<File> {
     for (path, media_type, content) in [
         ("search.json", "application/json", index.as_bytes()),
         ("search.js", "text/javascript; charset=utf-8", include_bytes!("manual/search.js")),
+        ("redirects.js", "text/javascript; charset=utf-8", include_bytes!("manual/redirects.js")),
         ("style.css", "text/css; charset=utf-8", include_bytes!("manual/style.css")),
         ("icon.svg", "image/svg+xml", include_bytes!("../../../dashboard/public/icon.svg")),
     ] {
@@ -59,16 +61,16 @@ pub fn pages(docs: &Path) -> Vec<File> {
     files
 }
 
-/// `FIRST-STEPS.md` is served as `first-steps`.
+/// Returns the URL of a page. It omits the directory, so a page can move to another part without breaking links.
 fn address(name: &str) -> String {
-    name.strip_suffix(".md").unwrap_or(name).to_lowercase()
+    Path::new(name).file_stem().expect("a page has a file name").to_string_lossy().to_lowercase()
 }
 
 fn events(markdown: &str) -> impl Iterator<Item = Event<'_>> {
     Parser::new_ext(markdown, Options::ENABLE_TABLES | Options::ENABLE_STRIKETHROUGH)
 }
 
-/// Links are chapters, and headings begin a part, but for the first.
+/// Parses the summary. Each link is a chapter, and each heading except the title starts a part.
 fn chapters(summary: &str) -> Vec<Chapter> {
     let (mut chapters, mut part, mut text) = (Vec::new(), None, String::new());
     let mut name = String::new();
@@ -99,7 +101,7 @@ fn page(markdown: &str) -> Page {
     let mut body = Vec::new();
     let mut heading: Option<(HeadingLevel, Vec<Event<'_>>, String)> = None;
     for event in events(markdown) {
-        // What search finds.
+        // Collect the text for the search index.
         if let Event::Text(words) | Event::Code(words) = &event {
             match (&mut heading, sections.last_mut()) {
                 (Some((_, _, title)), _) => title.push_str(words),
@@ -129,7 +131,7 @@ fn page(markdown: &str) -> Page {
                 let dest_url = link(&dest_url).map_or(dest_url, CowStr::from);
                 body.push(Event::Start(Tag::Link { link_type, dest_url, title, id }));
             }
-            // Wide ones are moved within, not the whole page.
+            // A wide table scrolls inside its wrapper.
             Event::Start(Tag::Table(alignments)) => {
                 body.push(Event::Html("<div class=\"table\">".into()));
                 body.push(Event::Start(Tag::Table(alignments)));
@@ -138,7 +140,7 @@ fn page(markdown: &str) -> Page {
                 body.push(Event::End(TagEnd::Table));
                 body.push(Event::Html("</div>".into()));
             }
-            // Notes for those who write the manual.
+            // Comments are for authors only.
             Event::Html(text) if text.starts_with("<!--") => {}
             event => body.push(event),
         }
@@ -148,10 +150,10 @@ fn page(markdown: &str) -> Page {
     Page { sections, body: text }
 }
 
-/// For a link to another page of the manual: where that is served.
+/// Converts a link to a Markdown page into the URL of that page.
 fn link(to: &str) -> Option<String> {
     let (name, anchor) = to.split_once('#').map_or((to, None), |(name, anchor)| (name, Some(anchor)));
-    let name = name.strip_suffix(".md").filter(|name| !name.contains(['/', ':']))?;
+    let name = name.strip_suffix(".md").filter(|name| !name.contains(':'))?;
     Some(address(name) + &anchor.map(|anchor| format!("#{anchor}")).unwrap_or_default())
 }
 
@@ -177,24 +179,24 @@ fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-fn whole(chapters: &[Chapter], index: usize, Page { sections, body }: &Page) -> String {
+fn layout(chapters: &[Chapter], index: usize, Page { sections, body }: &Page) -> String {
     let mut list = String::new();
     for (other, Chapter { name, part, title }) in chapters.iter().enumerate() {
         if let Some(part) = part {
             let end = if other > 0 { "</ul>" } else { "" };
-            write!(list, "{end}<h2>{}</h2><ul>", escaped(part)).expect("a string takes it");
+            write!(list, "{end}<h2>{}</h2><ul>", escaped(part)).expect("writing to a String cannot fail");
         } else if other == 0 {
             list.push_str("<ul>");
         }
         let here = if other == index { " aria-current=\"page\"" } else { "" };
         write!(list, "<li><a href=\"{}\"{here}>{}</a>", address(name), escaped(title))
-            .expect("a string takes it");
+            .expect("writing to a String cannot fail");
         let inner = sections.iter().filter(|section| other == index && section.level == HeadingLevel::H2);
         let inner: String = inner
             .map(|one| format!("<li><a href=\"#{}\">{}</a></li>", one.id, escaped(&one.title)))
             .collect();
         if !inner.is_empty() {
-            write!(list, "<ul>{inner}</ul>").expect("a string takes it");
+            write!(list, "<ul>{inner}</ul>").expect("writing to a String cannot fail");
         }
         list.push_str("</li>\n");
     }
@@ -213,14 +215,14 @@ fn whole(chapters: &[Chapter], index: usize, Page { sections, body }: &Page) -> 
         .replace("{body}", body)
 }
 
-/// What search looks through, as JSON.
+/// Returns the search index entries of a page, as JSON.
 fn entries(chapter: &Chapter, page: &Page) -> Vec<String> {
     let entry = |section: &Section| {
-        let title = match section.level {
-            HeadingLevel::H1 => section.title.clone(),
-            _ => format!("{}: {}", chapter.title, section.title),
+        let page = address(&chapter.name);
+        let (address, title) = match section.level {
+            HeadingLevel::H1 => (page, section.title.clone()),
+            _ => (format!("{page}#{}", section.id), format!("{}: {}", chapter.title, section.title)),
         };
-        let address = format!("{}#{}", address(&chapter.name), section.id);
         format!("[{},{},{}]", json(&address), json(&title), json(section.text.trim()))
     };
     page.sections.iter().map(entry).collect()

@@ -1,4 +1,4 @@
-//! `/docs`: the manual, as pages that `build.rs` has made of `docs/`.
+//! Serves the manual at `/docs`. The build script renders its pages.
 
 use axum::Router;
 use axum::extract::Path;
@@ -10,19 +10,19 @@ use crate::file::File;
 
 include!(concat!(env!("OUT_DIR"), "/manual.rs"));
 
-/// Everything is here, and nothing else is loaded.
+/// The pages load nothing from other origins.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
      frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
-/// Pages change with the program.
-const LASTS: &str = "no-cache";
+/// The pages change with every upgrade.
+const CACHE_CONTROL: &str = "no-cache";
 
 pub fn router() -> Router {
-    let first = |headers: HeaderMap| async move { shown(&FILES[0], &headers) };
+    let first = |headers: HeaderMap| async move { serve(&FILES[0], &headers) };
     let other = |Path(path): Path<String>, headers: HeaderMap| async move {
         match page(&path) {
-            Some(file) if file.path == path => shown(file, &headers),
+            Some(file) if file.path == path => serve(file, &headers),
             Some(file) => Redirect::permanent(&format!("/docs/{}", file.path)).into_response(),
-            None => not_here(),
+            None => not_found(),
         }
     };
     Router::new()
@@ -31,25 +31,34 @@ pub fn router() -> Router {
         .route("/docs/{*path}", get(other))
 }
 
-/// People know pages by the names of their files, too, such as `OPERATING.md`.
+/// Finds a page by its URL, its file name, or the name of a page that it replaces.
 fn page(path: &str) -> Option<&'static File> {
     let name = path.to_lowercase();
     let name = [".md", ".html"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
+    let name = match name {
+        "features" => "overview",
+        "operating" => "create-cluster",
+        "sdk" => "run-code",
+        name => name,
+    };
     FILES.iter().find(|file| file.path == name)
 }
 
-fn shown(file: &File, headers: &HeaderMap) -> Response {
-    file.answer(headers, LASTS, HeaderValue::from_static(POLICY))
+fn serve(file: &File, headers: &HeaderMap) -> Response {
+    file.answer(headers, CACHE_CONTROL, HeaderValue::from_static(POLICY))
 }
 
-fn not_here() -> Response {
-    let words = "There is no such page: see /docs/\n";
-    (StatusCode::NOT_FOUND, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], words).into_response()
+fn not_found() -> Response {
+    let message = "Page not found. See /docs/ for the table of contents.\n";
+    (StatusCode::NOT_FOUND, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], message).into_response()
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
+    use std::path::Path;
+
+    use atoll_testkit::manual::pages;
 
     use super::*;
 
@@ -57,19 +66,24 @@ mod tests {
         String::from_utf8(file.text().unwrap()).unwrap()
     }
 
-    /// What stands between `before` and the next quotation mark.
+    /// Returns the text between each `before` and the next quotation mark.
     fn values<'a>(text: &'a str, before: &str) -> Vec<&'a str> {
         text.split(before).skip(1).map(|rest| rest.split('"').next().unwrap()).collect()
     }
 
     #[test]
-    fn every_link_leads_somewhere() {
+    fn all_links_and_redirects_resolve() {
         let texts: BTreeMap<&str, String> = FILES.iter().map(|file| (file.path, text(file))).collect();
         let ids: BTreeMap<&str, BTreeSet<&str>> =
             texts.iter().map(|(path, text)| (*path, values(text, " id=\"").into_iter().collect())).collect();
         let mut followed = 0;
-        for file in FILES.iter().filter(|file| file.media_type.starts_with("text/html")) {
-            for link in [" href=\"", " src=\""].iter().flat_map(|before| values(&texts[file.path], before)) {
+        for file in FILES {
+            let prefixes: &[&str] = match file.path {
+                "redirects.js" => &[", \""],
+                _ if file.media_type.starts_with("text/html") => &[" href=\"", " src=\""],
+                _ => &[],
+            };
+            for link in prefixes.iter().flat_map(|before| values(&texts[file.path], before)) {
                 if ["https://", "http://", "/dashboard/", "./"].iter().any(|start| link.starts_with(start)) {
                     continue;
                 }
@@ -84,16 +98,36 @@ mod tests {
     }
 
     #[test]
-    fn the_list_of_pages_has_all() {
-        let docs = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs")).unwrap();
-        let names = docs.map(|file| file.unwrap().file_name().into_string().unwrap());
-        for name in names.filter(|name| name.ends_with(".md") && name != "SUMMARY.md") {
-            assert!(page(&name).is_some(), "docs/SUMMARY.md lacks {name}");
+    fn the_summary_lists_every_page_under_a_unique_url() {
+        let listed: BTreeSet<_> = pages().into_iter().map(|page| page.path).collect();
+        let docs = listed.iter().find(|path| path.ends_with("SECURITY.md")).unwrap().parent().unwrap();
+        let entries = |dir: &Path| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        for path in entries(docs).filter(|path| path.is_dir()).flat_map(|dir| entries(&dir)) {
+            assert!(listed.contains(&path), "docs/SUMMARY.md lacks {}", path.display());
+        }
+        assert_eq!(FILES.iter().map(|file| file.path).collect::<BTreeSet<_>>().len(), FILES.len());
+    }
+
+    #[test]
+    fn relative_links_also_resolve_in_the_source_tree() {
+        for page in pages() {
+            for link in page.links().filter(|link| !link.contains(':')) {
+                let target = page.path.with_file_name(link.split('#').next().unwrap());
+                assert!(target.exists(), "{}: {link}", page.path.display());
+            }
         }
     }
 
     #[test]
-    fn nothing_is_loaded_from_elsewhere() {
+    fn the_urls_of_version_0_2_still_resolve() {
+        let names = "first-steps sdk features commands images secrets compatibility from-daytona from-e2b operating configuration security faults";
+        for name in names.split(' ') {
+            assert!(page(name).is_some(), "{name}");
+        }
+    }
+
+    #[test]
+    fn pages_comply_with_the_content_security_policy() {
         for file in FILES.iter().filter(|file| file.media_type.starts_with("text/html")) {
             let text = text(file);
             assert!(
@@ -108,13 +142,9 @@ mod tests {
     }
 
     #[test]
-    fn what_search_reads_is_json() {
+    fn the_search_index_is_valid_json() {
         let index = FILES.iter().find(|file| file.path == "search.json").unwrap();
         let sections: Vec<[String; 3]> = serde_json::from_slice(&index.text().unwrap()).unwrap();
-        assert!(
-            sections
-                .iter()
-                .any(|[address, title, _]| address.starts_with("operating#") && title.contains("Upgrading"))
-        );
+        assert!(sections.iter().any(|[address, title, _]| address == "upgrade" && title == "Upgrade"));
     }
 }

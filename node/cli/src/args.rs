@@ -10,6 +10,8 @@ use clap::{Args, Parser, Subcommand};
 use crate::commands::login::Profile;
 
 mod organization;
+#[cfg(test)]
+mod reference;
 mod user;
 
 pub use organization::{DomainCommand, KeyCommand, OrganizationCommand, UserCommand};
@@ -495,33 +497,5 @@ pub enum ImageCommand {
 impl MakeConfigArgs {
     pub fn socket(&self, offset: u16) -> SocketAddr {
         SocketAddr::new(self.address, self.base_port.saturating_add(offset))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Also those that no test can run as they stand, because they need another machine or end the cluster.
-    #[test]
-    fn every_command_of_the_manual_is_understood() {
-        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let pages = std::fs::read_dir(root.join("docs")).unwrap().map(|file| file.unwrap().path());
-        let mut understood = 0;
-        for page in
-            pages.chain([root.join("README.md")]).filter(|page| page.extension() == Some("md".as_ref()))
-        {
-            let text = std::fs::read_to_string(&page).unwrap().replace("$(date +%F)", "DATE");
-            let code = text.split("```").skip(1).step_by(2);
-            for line in code.flat_map(str::lines).filter(|line| line.starts_with("atoll ")) {
-                let words = shlex::split(line).unwrap_or_else(|| panic!("{line}"));
-                let own = words.iter().take_while(|word| !word.starts_with(['|', '>', '<', '&']));
-                if let Err(error) = Cli::try_parse_from(own) {
-                    panic!("{}: {line}\n{error}", page.display());
-                }
-                understood += 1;
-            }
-        }
-        assert!(understood > 30, "{understood}");
     }
 }

@@ -43,7 +43,7 @@ pub struct Config {
     /// A failure domain within the region, such as a rack or a data centre. Raft voters are spread over zones.
     #[serde(default)]
     pub zone: Option<String>,
-    /// Absolute path of the node's folder: keys, Raft log, image blobs. Only one node may use it.
+    /// The absolute path of the directory for keys, the Raft log and image blobs. Only one node may use it.
     pub data_dir: PathBuf,
     pub listen: Listen,
     #[serde(default)]
@@ -51,28 +51,28 @@ pub struct Config {
     /// Previews are served at `{port}-{sandbox}.{preview_domain}`, so its wildcard must resolve to the nodes. `*.preview.localhost` needs no DNS.
     #[serde(default = "default_preview_domain")]
     pub preview_domain: String,
-    /// Proxies in front of this node, by address or network (`10.0.0.0/8`). Only their `X-Forwarded-For` and `-Proto` are believed: with one that ends TLS,
-    /// links are `https`.
+    /// Addresses or networks (`10.0.0.0/8`) of proxies whose `X-Forwarded-For` and `X-Forwarded-Proto` headers are
+    /// trusted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub trusted_proxies: Vec<String>,
-    /// Whether their `X-Forwarded-Host` is believed, too: programs, links and redirects then have that name. Only for proxies that always set it
-    /// themselves; many load balancers pass on what the client has sent.
+    /// Also trust those proxies' `X-Forwarded-Host`. Enable this only if they always overwrite it; many load balancers
+    /// pass on the client's value.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_forwarded_host: bool,
-    /// Whether people who open a preview in a browser first see a page that says whose words come next, once a day. Programs and their tools never do.
+    /// Show browsers a warning about untrusted content before a preview, once a day.
     #[serde(default)]
     pub preview_warning: bool,
-    /// Whether a signed link also opens its port to other protocols than HTTP, such as a database's, for clients that speak TLS.
+    /// Allow raw TCP over TLS through signed preview URLs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub preview_tcp: bool,
-    /// Whether a sandbox's name may be given once in each region. Creates then never wait for another region. The same on all nodes.
+    /// Make sandbox names unique per region, so that creates never wait for other regions. Must match on all nodes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub names_per_region: bool,
-    /// The snapshot used by a create request that names none.
+    /// The snapshot for create requests that do not specify one.
     #[serde(default = "default_snapshot")]
     pub default_snapshot: String,
-    /// File that gets a line of JSON for each HTTP request, without queries and tokens. The node's user must be able to write it. When it was
-    /// renamed, another one is begun. Default: none.
+    /// The path of the JSON [access log](../operate/audit.md#access-log), writable by the node's user. Default:
+    /// disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_log: Option<PathBuf>,
     #[serde(default)]
@@ -105,7 +105,7 @@ pub struct Listen {
     /// API, toolbox, registry and previews over plain HTTP. Default: `127.0.0.1:9100`, so other machines must use `https`.
     #[serde(default = "default_http")]
     pub http: SocketAddr,
-    /// The same over TLS, with a certificate of the cluster's own CA or that of `[certificate]`. Unset: no TLS.
+    /// The same services over TLS. Default: disabled.
     #[serde(default)]
     pub https: Option<SocketAddr>,
     /// SSH into sandboxes.
@@ -118,7 +118,8 @@ fn default_http() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 9100))
 }
 
-/// Addresses given to clients and other nodes. Default: the ones in `[listen]`, which is wrong for `0.0.0.0` and behind NAT.
+/// The addresses given to clients and other nodes. They default to `[listen]`, so set them if you listen on `0.0.0.0`
+/// or are behind NAT.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Advertise {
@@ -132,18 +133,19 @@ pub struct Advertise {
     pub mesh: Option<String>,
 }
 
-/// What this node offers to sandboxes in total. The defaults overcommit the machine, so that hundreds of idle sandboxes fit; set less
-/// where sandboxes work hard. A runner also refuses new sandboxes while the host's memory or disk is nearly used up.
+/// The total resources that this node offers to sandboxes. The defaults overcommit the machine for mostly idle
+/// sandboxes; lower them for busy ones. The runner also rejects new sandboxes when the host is low on memory or disk
+/// space.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Capacity {
-    /// Processors. Default: 256 × the machine's.
+    /// The number of CPUs. Default: 256 × the machine's.
     pub cpu: Option<u32>,
     /// Memory in GiB. Default: 32 × the machine's.
     pub memory_gib: Option<u32>,
-    /// Disk in GiB. Default: 16 × the free space where `data_dir` is, at least 100, as a disk takes only the space that is written.
+    /// Disk space in GiB. Disks are sparse, so the default is 16 × the free space in `data_dir`, and at least 100.
     pub disk_gib: Option<u32>,
-    /// Sandboxes that run at the same time. Default: 1000.
+    /// The maximum number of running sandboxes. Default: 1000.
     pub sandboxes_max: Option<u32>,
 }
 
@@ -160,35 +162,36 @@ impl Capacity {
     }
 }
 
-/// All in milliseconds. The same on every node of a cluster.
+/// Timeouts and intervals in milliseconds. They must match on all nodes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Timing {
     /// Interval of a Raft leader's heartbeats. At most half of `election_min_ms`.
     pub raft_heartbeat_ms: u64,
-    /// If nobody has won an election, there is another one after this time at the soonest. Raise it on slow links between voters.
+    /// The minimum election timeout. Raise it if links between voters are slow.
     pub election_min_ms: u64,
-    /// The same at the latest. Followers trust a silent leader for as long; a heartbeat later the first of them stands for election.
+    /// The maximum election timeout, and the leader lease. A follower starts an election one heartbeat after the lease
+    /// expires.
     pub election_max_ms: u64,
-    /// A request that waits for a leader for this long is answered with 503. At least `2 × election_max_ms`, the time of an ordinary
-    /// election, so that clients see the failure of a leader as a pause and not as an error.
+    /// How long a request waits for a leader before it fails with 503. At least `2 × election_max_ms`, so that requests
+    /// survive a normal election.
     pub no_leader_ms: u64,
-    /// The longest round trip between nodes of different regions; 0 suits a cluster of one. See [Regions far apart](OPERATING.md#regions-far-apart).
+    /// The longest round trip between regions, or 0 for a single region. See [Multi-region
+    /// clusters](../operate/join.md#multi-region-clusters).
     pub region_round_trip_ms: u64,
     /// Interval in which a node reports its load and health to its region's leader.
     pub node_heartbeat_ms: u64,
-    /// A node that has lost touch with its region for this long freezes its sandboxes, because others may start them soon.
+    /// How long a node can be out of contact with its region before it freezes its sandboxes.
     pub self_fence_after_ms: u64,
-    /// A node that was silent for this long is considered down. Must be above `self_fence_after_ms`.
+    /// How long the leader waits for a heartbeat before it marks a node as down. Must exceed `self_fence_after_ms`.
     pub node_down_after_ms: u64,
 }
 
-/// Where the webhooks of organizations may lead. The same on every node.
+/// The allowlist for webhooks and metrics collectors. It must match on all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct WebhooksConfig {
-    /// Networks such as `10.0.0.0/8` whose addresses endpoints may have besides public ones. Any owner of an organization can make nodes send
-    /// requests there.
+    /// Private networks in which endpoints are allowed. Any organization owner can make nodes send requests there.
     pub allow: Vec<String>,
 }
 
@@ -234,15 +237,15 @@ pub fn default_snapshot() -> String {
     "atoll-base".into()
 }
 
-/// Traces of requests, for an OpenTelemetry collector. Read by `atoll node`.
+/// The export of request traces to an OpenTelemetry collector.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TracesConfig {
-    /// Where the collector takes OTLP over HTTP, such as `http://127.0.0.1:4318`. Default: the environment variable `OTEL_EXPORTER_OTLP_ENDPOINT`.
-    /// With neither, nothing is traced.
+    /// The collector's OTLP/HTTP URL, such as `http://127.0.0.1:4318`. Default: `OTEL_EXPORTER_OTLP_ENDPOINT`, or
+    /// disabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<Collector>,
-    /// The share of requests that are traced, from 0 to 1. A client that sends a `traceparent` decides for itself.
+    /// The fraction of requests to trace, from 0 to 1. A client's `traceparent` overrides it.
     pub sample_ratio: f64,
 }
 
@@ -581,7 +584,7 @@ mod tests {
 
     #[test]
     fn the_example_of_mirrors_is_right_and_survives_saving() {
-        let page = include_str!("../../../docs/IMAGES.md");
+        let page = include_str!("../../../docs/operate/images.md");
         let example = page.split("```toml").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
         let config = parsed(example).unwrap();
 
@@ -597,8 +600,9 @@ mod tests {
 
     #[test]
     fn the_examples_for_operators_are_right() {
-        let examples: Vec<&str> =
-            include_str!("../../../docs/OPERATING.md").split("```toml").skip(1).collect();
+        let pages = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/operate")).unwrap();
+        let text: String = pages.map(|page| std::fs::read_to_string(page.unwrap().path()).unwrap()).collect();
+        let examples: Vec<&str> = text.split("```toml").skip(1).collect();
 
         assert!(examples.len() >= 4);
         for example in examples.into_iter().filter_map(|rest| rest.split("```").next()) {

@@ -1,56 +1,65 @@
-//! The manual: served by every node, and its examples do what it says.
+//! Every node serves the manual, and its `bash` and `python` examples work.
 
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use atoll_testkit::dev::{DevCluster, Runtime};
+use atoll_testkit::manual::{Example, Page, pages};
 use atoll_testkit::{Suite, fixture};
 use libtest_mimic::Trial;
 
 use crate::cli::User;
+use crate::sdk::{in_time, played};
 use crate::world::{US, World};
 use crate::{Rule, caught};
 
 pub const RULES: &[Rule] =
-    &[("every_node_serves_the_manual", served), ("the_manuals_examples_do_what_it_says", examples)];
-
-const PAGES: [(&str, &str); 5] = [
-    ("FIRST-STEPS.md", include_str!("../../../docs/FIRST-STEPS.md")),
-    ("SDK.md", include_str!("../../../docs/SDK.md")),
-    ("COMMANDS.md", include_str!("../../../docs/COMMANDS.md")),
-    ("FROM-DAYTONA.md", include_str!("../../../docs/FROM-DAYTONA.md")),
-    ("FROM-E2B.md", include_str!("../../../docs/FROM-E2B.md")),
-];
-
-/// Their commands change what holds for everybody. Their Python is in pieces, which SDK.md has whole.
-const FOR_ADMINISTRATORS: [&str; 2] =
-    [include_str!("../../../docs/OPERATING.md"), include_str!("../../../docs/FEATURES.md")];
+    &[("every_node_serves_the_manual", served), ("the_manuals_user_examples_work", user_examples)];
 
 pub fn trials() -> Vec<Trial> {
-    vec![Suite::Default.test("manual::an_administrators_examples_work", || {
-        caught(|| {
-            let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-            administer(&World::new(DevCluster::start(atoll, Runtime::Embedded, 1, "eu").expect("it starts")));
+    let test = |name: &str, body: fn(&World)| {
+        Suite::Default.test(name, move || {
+            caught(|| {
+                let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
+                body(&World::new(
+                    DevCluster::start(atoll, Runtime::Embedded, 1, "eu").expect("the cluster starts"),
+                ));
+            })
         })
-    })]
+    };
+    vec![
+        test("manual::operator_examples_work", operator_examples),
+        test("manual::search_and_old_links_work_in_a_browser", browser),
+    ]
 }
 
-/// In one shell, as they build on each other.
-fn administer(world: &World) {
+/// The examples on these pages change cluster-wide settings, so they need their own cluster.
+fn is_for_operators(page: &Page) -> bool {
+    page.path.parent().is_some_and(|dir| dir.ends_with("operate"))
+}
+
+/// Runs a command that trusts the cluster's CA, and returns its stdout.
+fn run(world: &World, command: &mut Command) -> String {
+    let trust = ["SSL_CERT_FILE", "CURL_CA_BUNDLE"].map(|name| (name, &world.cluster.ready.ca_cert));
+    let output = command.envs(trust).stdin(Stdio::null()).output().unwrap();
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(output.status.success(), "{:?}\n{stdout}{stderr}", command.get_args());
+    stdout.into_owned()
+}
+
+/// Runs the examples in one shell, because they share variables and functions.
+fn operator_examples(world: &World) {
     let sandbox = world.create(0);
-    let shown = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
-    let organization = shown["organizationId"].as_str().unwrap();
-    let mut script = "echo 'a long passphrase, for the trial' >passphrase\n".to_owned();
-    for page in FOR_ADMINISTRATORS {
-        let before = script.len();
-        script.extend(
-            of(page).into_iter().filter(|example| example.language == "bash").map(|example| example.code),
-        );
-        assert!(script.len() > before);
-    }
+    let organization = world.cluster.ready.organization_id.to_string();
+    let pages = pages();
+    let examples = pages.iter().filter(|page| is_for_operators(page)).flat_map(Page::examples);
+    let blocks: Vec<&str> =
+        examples.filter(|example| example.language == "bash").map(|example| example.code).collect();
+    assert!(blocks.len() > 10);
+    let mut script = format!("echo 'a long passphrase for the test' >passphrase\n{}", blocks.concat());
     for (placeholder, value) in [
         ("https://NODE:9101", world.cluster.node(0).https.as_str()),
-        ("ORGANIZATION", organization),
+        ("ORGANIZATION", &organization),
         ("ID/", &format!("{organization}/")),
         ("SANDBOX", &sandbox.id),
         ("/backups/", ""),
@@ -59,91 +68,56 @@ fn administer(world: &World) {
     ] {
         script = script.replace(placeholder, value);
     }
-    let user = User::new();
-    let output = user
-        .command("bash")
-        .envs(["SSL_CERT_FILE", "CURL_CA_BUNDLE"].map(|name| (name, &world.cluster.ready.ca_cert)))
-        .args(["-euxo", "pipefail", "-c", &script])
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    run(world, User::new().command("bash").args(["-euxo", "pipefail", "-c", &script]));
+}
+
+/// Runs the examples in reading order, in one home directory.
+fn user_examples(world: &World) {
+    let (user, python) = (User::new(), fixture("ATOLL_PYTHON"));
+    let (url, key) = (&world.cluster.node(US).https, &world.cluster.ready.api_key);
+    let pages = pages();
+    let mut compared = 0;
+    for Example { language, code, output } in
+        pages.iter().filter(|page| !is_for_operators(page)).flat_map(Page::examples)
+    {
+        let code = code
+            .replace("https://NODE:9101", url)
+            .replace("\"KEY\"", &format!("\"{key}\""))
+            .replace("-key KEY", &format!("-key {key}"));
+        let variables = [("DAYTONA_API_URL", &format!("{url}/api")), ("DAYTONA_API_KEY", key)];
+        let actual = match language {
+            "bash" => run(world, user.command("bash").args(["-euo", "pipefail", "-c", &code])),
+            "python" => run(world, user.command(&python).envs(variables).args(["-c", &code])),
+            _ => continue,
+        };
+        if let Some(expected) = output {
+            assert_eq!(nonempty_lines(&actual), nonempty_lines(expected), "{code}");
+            compared += 1;
+        }
+    }
+    assert!(compared > 10, "{compared}");
+}
+
+/// SDK versions differ in whether they keep a command's final newline.
+fn nonempty_lines(text: &str) -> Vec<&str> {
+    text.lines().filter(|line| !line.is_empty()).collect()
 }
 
 fn served(world: &World) {
     for node in [0, US] {
         let get = |path: &str| world.send(world.http.get(format!("{}{path}", world.cluster.node(node).http)));
         let first = get("/docs").expect(200);
-        assert!(first.body.contains("<h1 id=\"first-steps\">"), "{}", first.body);
+        assert!(first.body.contains("<h1 id=\"what-is-atoll\">"), "{}", first.body);
         let policy = first.headers["content-security-policy"].to_str().unwrap();
         assert!(policy.starts_with("default-src 'none'"), "{policy}");
-        assert!(get("/docs/OPERATING.md").expect(200).body.contains("id=\"upgrading\""));
-        assert!(
-            get("/docs/style.css").expect(200).headers["content-type"]
-                .to_str()
-                .unwrap()
-                .starts_with("text/css")
-        );
+        assert!(get("/docs/OPERATING.md").expect(200).body.contains("id=\"create-a-cluster\""));
+        assert_eq!(get("/docs/style.css").expect(200).headers["content-type"], "text/css; charset=utf-8");
         get("/docs/none").expect(404);
     }
 }
 
-/// Code of a page, and what it prints if the page says that.
-struct Example {
-    language: String,
-    code: String,
-    printed: Option<String>,
-}
-
-fn of(page: &str) -> Vec<Example> {
-    let mut examples: Vec<Example> = Vec::new();
-    // What is between fences, with the language first.
-    for block in page.split("```").skip(1).step_by(2) {
-        let (language, code) = block.split_once('\n').unwrap();
-        match language {
-            "bash" | "python" => {
-                examples.push(Example {
-                    language: language.to_owned(),
-                    code: code.to_owned(),
-                    printed: None,
-                });
-            }
-            "text" => examples.last_mut().unwrap().printed = Some(code.to_owned()),
-            _ => {}
-        }
-    }
-    examples
-}
-
-/// One after the other, by somebody who reads page after page.
-fn examples(world: &World) {
-    let python = fixture("ATOLL_PYTHON");
-    let user = User::new();
-    for (name, page) in PAGES {
-        let examples = of(page);
-        assert!(!examples.is_empty(), "{name}");
-        for Example { language, code, printed } in examples {
-            let here = code.replace("https://NODE:9101", &world.cluster.node(US).https);
-            let key = &world.cluster.ready.api_key;
-            let here =
-                here.replace("\"KEY\"", &format!("\"{key}\"")).replace("-key KEY", &format!("-key {key}"));
-            let mut command = user.command(if language == "bash" { "bash" } else { &python });
-            let options: &[&str] = if language == "bash" { &["-euo", "pipefail", "-c"] } else { &["-c"] };
-            let output = command
-                .envs(["SSL_CERT_FILE", "CURL_CA_BUNDLE"].map(|name| (name, &world.cluster.ready.ca_cert)))
-                .args(options)
-                .arg(&here)
-                .stdin(Stdio::null())
-                .output()
-                .unwrap();
-            let (out, err) =
-                (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-            assert!(output.status.success(), "{name}: {code}\n{out}{err}");
-            // Whether an answer ends with an empty line is for the SDK to say.
-            let lines = |text: &str| -> Vec<String> {
-                text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
-            };
-            assert!(printed.is_none_or(|printed| lines(&printed) == lines(&out)), "{name}: {code}\n{out}");
-        }
-    }
+fn browser(world: &World) {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/manual.mjs");
+    played(in_time("node").args([script, &world.cluster.node(0).http]))
+        .unwrap_or_else(|error| panic!("{error}"));
 }

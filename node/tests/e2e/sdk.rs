@@ -281,7 +281,7 @@ fn methods(world: &World, mut command: Command) -> Result<(), String> {
 
 /// What is true of a version is told to users in a table.
 fn counted(command: &mut Command) -> Result<(), String> {
-    const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/COMPATIBILITY.md");
+    const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/compatibility.md");
     let said = played(command)?;
     let counted = said.lines().rev().find_map(|line| line.strip_suffix(" methods called")?.split_once(": "));
     let (version, count) = counted.ok_or("it does not count its methods")?;

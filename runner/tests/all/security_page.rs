@@ -1,4 +1,4 @@
-//! docs/SECURITY.md says what is tried, so what it names must exist, and what is tried must be named.
+//! Checks that the manual's list of isolation tests matches the tests that exist.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ fn workspace() -> PathBuf {
 
 /// Whatever the last column of a table has in backticks.
 fn named() -> BTreeSet<String> {
-    let page = std::fs::read_to_string(workspace().join("docs/SECURITY.md")).unwrap();
+    let page = std::fs::read_to_string(workspace().join("docs/internals/isolation-tests.md")).unwrap();
     let cells = page.lines().filter_map(|line| line.strip_prefix('|')?.strip_suffix('|')?.rsplit('|').next());
     let quoted = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
     quoted.map(str::to_owned).collect()

@@ -1,4 +1,4 @@
-# The first release is replaced as docs/OPERATING.md says, beside a sandbox that runs. On a machine of its own.
+# The first release is replaced as docs/operate/upgrade.md says, beside a sandbox that runs. On a machine of its own.
 install_from /srv/atoll/released
 id=$(create)
 run "$id" 'echo kept >/home/daytona/note; setsid nohup sleep 7777 >/dev/null 2>&1 & echo' >/dev/null

@@ -1,4 +1,4 @@
-// Finds the sections that have every word. The index is fetched when somebody begins to search.
+// Finds the sections that contain every search term. The index is fetched when the search box gets focus.
 const MATCHES_MAX = 12
 const AROUND = 60
 
@@ -10,21 +10,25 @@ list.hidden = true
 box.append(input, list)
 
 let index
-const fetched = () => (index ??= fetch('search.json').then((answer) => answer.json()))
+const fetched = () => (index ??= fetch('search.json').then((response) => response.json()))
 input.addEventListener('focus', fetched)
 
-const found = (sections, words) => {
-  const matches = []
-  for (const [address, title, text] of sections) {
-    const [inTitle, all] = [title.toLowerCase(), `${title} ${text}`.toLowerCase()]
-    if (words.every((word) => all.includes(word))) {
-      matches.push({ address, title, text, weight: words.filter((word) => inTitle.includes(word)).length })
-    }
-  }
-  return matches.sort((a, b) => b.weight - a.weight).slice(0, MATCHES_MAX)
+// A page's title ranks above a section's heading, which ranks above any number of occurrences in the text.
+const score = ({ address, title, text }, word) => {
+  if (title.toLowerCase().includes(word)) return address.includes('#') ? 2 : 3
+  return 1 - 1 / text.toLowerCase().split(word).length
 }
 
-const shown = ({ address, title, text }, word) => {
+const search = (sections, words) => {
+  const total = (section) => words.reduce((sum, word) => sum + score(section, word), 0)
+  return sections
+    .map(([address, title, text]) => ({ address, title, text }))
+    .filter((section) => words.every((word) => score(section, word) > 0))
+    .sort((a, b) => total(b) - total(a))
+    .slice(0, MATCHES_MAX)
+}
+
+const render = ({ address, title, text }, word) => {
   const link = Object.assign(document.createElement('a'), { href: address, textContent: title })
   const at = Math.max(text.toLowerCase().indexOf(word), 0)
   const piece = text.slice(Math.max(at - AROUND, 0), at + 2 * AROUND)
@@ -35,16 +39,20 @@ const shown = ({ address, title, text }, word) => {
 }
 
 input.addEventListener('input', async () => {
-  const asked = input.value
-  const words = asked.toLowerCase().split(/\s+/).filter(Boolean)
+  const query = input.value
+  const words = query.toLowerCase().split(/\s+/).filter(Boolean)
   const sections = await fetched()
-  // Somebody may have typed on meanwhile.
-  if (asked !== input.value) return
-  const matches = words.length ? found(sections, words) : []
-  const nothing = Object.assign(document.createElement('li'), { textContent: 'Nothing has all of these words.' })
-  list.replaceChildren(...(matches.length ? matches.map((match) => shown(match, words[0])) : [nothing]))
+  // The query may have changed while the index was loading.
+  if (query !== input.value) return
+  const matches = words.length ? search(sections, words) : []
+  const nothing = Object.assign(document.createElement('li'), { textContent: 'No results.' })
+  list.replaceChildren(...(matches.length ? matches.map((match) => render(match, words[0])) : [nothing]))
   list.hidden = !words.length
 })
+
+// Keep the current page visible in the sidebar.
+const sidebar = document.querySelector('nav')
+sidebar.scrollTop = sidebar.querySelector('[aria-current]').offsetTop - sidebar.clientHeight / 2
 
 const close = () => (list.hidden = true)
 box.addEventListener('keydown', (event) => {

@@ -5,28 +5,28 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 
-/// An S3-compatible bucket that gets a copy of every sandbox's disk. Without this table there is none. The same on every node of a region;
-/// regions and clusters may share one. See [A bucket for copies](OPERATING.md#which-failure-loses-what).
+/// An optional S3 bucket for [checkpoint replicas](../operate/replica-bucket.md). It must match on all nodes of a
+/// region.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BucketConfig {
     /// The bucket's name. It must exist.
     pub name: String,
-    /// Base URL of the service, such as `http://minio.lan:9000`. Default: Amazon's for the region.
+    /// The service's URL, such as `http://minio.lan:9000`. Default: Amazon S3.
     #[serde(default)]
     pub endpoint: Option<String>,
-    /// As the service calls it.
+    /// The bucket's region.
     #[serde(default = "default_bucket_region")]
     pub region: String,
-    /// Folders within the bucket, such as `backups/atoll`. The copies are in a folder of the region's own below it.
+    /// A key prefix, such as `backups/atoll`. Each region uses its own directory under it.
     #[serde(default)]
     pub prefix: String,
-    /// Whether the bucket's name is in the path of URLs and not in their host name. Default: `true` with an `endpoint`, else `false`.
+    /// Use path-style URLs instead of virtual hosts. Default: `true` if `endpoint` is set.
     #[serde(default)]
     pub path_style: Option<bool>,
-    /// The key must allow to list, read, write and delete. Nothing is taken from the environment or from the machine's cloud.
+    /// The ID of a key that can list, read, write and delete. Environment and instance credentials are never used.
     pub access_key_id: String,
-    /// File with the secret of that key. The node's user must be able to read it; nobody else should.
+    /// A file with the secret access key, readable only by the node's user.
     pub secret_key_file: PathBuf,
 }
 

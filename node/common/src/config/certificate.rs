@@ -6,27 +6,26 @@ use anyhow::{Context, Result, bail, ensure};
 use atoll_certs::public_tls::PublicName;
 use serde::{Deserialize, Serialize};
 
-/// The certificate that browsers trust, for `listen.https`: from two files, or from a public authority by ACME. Other names are served with one
-/// of the cluster's own CA, and so is every name without this table. See [TLS](OPERATING.md#tls).
+/// A publicly trusted certificate for `listen.https`, from files or from ACME. Other names use the cluster's CA. See
+/// [TLS certificates](../operate/tls.md).
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CertificateConfig {
-    /// PEM file with the certificate, and after it those that lead to its authority. Read again within 10 seconds after it has changed.
+    /// A PEM file with the certificate and its intermediates. Changes are loaded within 10 seconds.
     pub chain_file: Option<PathBuf>,
-    /// PEM file with the certificate's key. The node's user must be able to read it; nobody else should.
+    /// A PEM file with the private key, readable only by the node's user.
     pub key_file: Option<PathBuf>,
-    /// Address of an ACME authority, such as `https://acme-v02.api.letsencrypt.org/directory`. By setting it you accept its terms. This and
-    /// what follows must be the same on every node.
+    /// An ACME directory URL. Setting it accepts the CA's terms of service. The ACME settings must match on all nodes.
     pub acme: Option<String>,
-    /// With `acme`: the names that the certificate is for, such as `["atoll.example.org", "*.preview.example.org"]`.
+    /// The names to request through ACME, such as `["atoll.example.org", "*.preview.example.org"]`.
     pub names: Vec<String>,
-    /// With `acme`: a program that puts TXT records into the DNS. Names with `*` need it. Default: names are proved over HTTP, on port 80.
+    /// A program that creates TXT records for DNS-01, which wildcards require. Default: use HTTP-01 on port 80.
     pub dns_hook: Option<PathBuf>,
-    /// With `acme`: names are proved by TLS on port 443 (TLS-ALPN-01) instead of over HTTP, for clusters without port 80.
+    /// Use TLS-ALPN-01 on port 443 instead of HTTP-01.
     pub tls_alpn: bool,
-    /// With `acme`: where the authority may write to, such as `admin@example.org`.
+    /// The contact address of the ACME account.
     pub email: Option<String>,
-    /// With `acme`: PEM file of the CA that the authority's own address is certified by, if that is none of the world's.
+    /// A PEM file with the CA of a private ACME server.
     pub acme_ca_file: Option<PathBuf>,
 }
 

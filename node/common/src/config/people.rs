@@ -4,22 +4,22 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// An OpenID Connect provider that people log in by. Without this table they use API keys only. The same on every node: see [People](OPERATING.md#people).
+/// An optional OpenID Connect provider for [SSO](../operate/users.md). It must match on all nodes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LoginConfig {
-    /// The provider's address, exactly as it names itself, such as `https://login.example.org/realms/team`.
+    /// The provider's exact issuer URL, such as `https://login.example.org/realms/team`.
     pub issuer: String,
-    /// What the provider calls the dashboard: a public client that may return to `https://NODE/dashboard/`.
+    /// The ID of a public client with the redirect URI `https://NODE/dashboard/`.
     pub client_id: String,
-    /// What the dashboard asks for. The ID token must have the address for `domains` and for invitations. With `offline_access`, where the provider knows it, the dashboard
-    /// need not be loaded anew when a login is renewed.
+    /// The scopes to request. `domains` and invitations need `email`. With `offline_access`, the dashboard renews a
+    /// login without reloading.
     #[serde(default = "default_scope")]
     pub scope: String,
-    /// Whom else tokens may be made out to, such as the name of an API.
+    /// Additional token audiences to accept.
     #[serde(default)]
     pub audiences: Vec<String>,
-    /// Domains of the e-mail addresses of those who may log in. Default: everybody whom the provider lets in.
+    /// The email domains that may log in. Default: all users of the provider.
     #[serde(default)]
     pub domains: Vec<String>,
 }
@@ -28,21 +28,22 @@ fn default_scope() -> String {
     "openid profile email".into()
 }
 
-/// The mail server that sends invitations. Without this table their links are only shown to whoever invites.
+/// An optional mail server for invitations. Without it, the inviter receives the link to pass on.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MailConfig {
-    /// `smtps://HOST` with TLS from the beginning, or `smtp://HOST?tls=required`; both take a port. `smtp://HOST` is for servers on this machine.
+    /// `smtps://HOST[:PORT]` for implicit TLS, `smtp://HOST[:PORT]?tls=required` for STARTTLS, or `smtp://HOST` for a
+    /// local server.
     pub server: String,
     /// The sender, such as `Atoll <atoll@example.org>`.
     pub from: String,
-    /// Where the links in mails lead, such as `https://atoll.example.org`. Default: to this node's own address.
+    /// The base URL of links in emails. Default: this node's address.
     #[serde(default)]
     pub link_base: Option<String>,
-    /// User name for the server, if it wants one.
+    /// The SMTP user name.
     #[serde(default)]
     pub username: Option<String>,
-    /// File with the password of that user. The node's user must be able to read it; nobody else should.
+    /// A file with the SMTP password, readable only by the node's user.
     #[serde(default)]
     pub password_file: Option<PathBuf>,
 }

@@ -4,22 +4,22 @@ use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
-/// How many API requests of each organization this node answers in a minute; further ones get 429. What goes into sandboxes does not count: toolbox,
-/// previews and SSH. Default: no limit.
+/// API requests per minute for each organization on this node. Excess requests receive 429. Toolbox, preview and SSH
+/// traffic is exempt. Default: unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RateLimits {
-    /// All of them.
+    /// All authenticated requests.
     pub authenticated: Option<NonZeroU32>,
-    /// Creates and forks of sandboxes.
+    /// Requests that create or fork a sandbox.
     pub sandbox_create: Option<NonZeroU32>,
-    /// Those that start, stop, pause, resize, archive or delete a sandbox.
+    /// Requests that start, stop, pause, resize, archive or delete a sandbox.
     pub sandbox_lifecycle: Option<NonZeroU32>,
-    /// Lists of sandboxes.
+    /// Requests that list sandboxes.
     pub sandbox_list: Option<NonZeroU32>,
-    /// Requests without a credential, or to a route that needs none, from one address, or one IPv6 network of 64 bits. Health checks don't count.
+    /// Requests without a credential or to public routes, per IPv4 address or IPv6 /64. Health checks are exempt.
     pub anonymous: Option<NonZeroU32>,
-    /// Requests from one address whose credential is refused. A valid one is never held up by that.
+    /// Requests with an invalid credential, per address. This limit never blocks a valid credential.
     pub failed_auth: Option<NonZeroU32>,
 }
 

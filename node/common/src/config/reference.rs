@@ -1,4 +1,4 @@
-//! Holds docs/CONFIGURATION.md to `config.rs`: every setting, its default, and what its documentation says.
+//! Generates the configuration reference from the settings, their defaults and their doc comments.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -66,12 +66,12 @@ fn page() -> String {
     let mut page = String::new();
     for (table, type_name, defaults) in sections() {
         let item = structs[type_name];
-        let heading = if table.is_empty() { "At the top".to_owned() } else { format!("`{table}`") };
+        let heading = if table.is_empty() { "Top-level settings".to_owned() } else { format!("`{table}`") };
         let _ = write!(page, "\n## {heading}\n\n");
         if !table.is_empty() && !documentation(&item.attrs).is_empty() {
             let _ = write!(page, "{}\n\n", documentation(&item.attrs));
         }
-        page += "| setting | default | what it is |\n|---|---|---|\n";
+        page += "| Setting | Default | Description |\n|---|---|---|\n";
         let all_optional = has_serde_default(&item.attrs);
         for field in &item.fields {
             let name = field.ident.as_ref().expect("fields have names").to_string();
@@ -87,7 +87,7 @@ fn page() -> String {
                 continue;
             }
             let what = documentation(&field.attrs);
-            assert!(!what.is_empty(), "{type_name}.{name} says nothing about itself");
+            assert!(!what.is_empty(), "{type_name}.{name} has no doc comment");
             let default = default(field, &kind, all_optional, &defaults[&name]);
             let _ = writeln!(page, "| `{name}` | {default} | {} |", what.replace('|', "\\|"));
         }
@@ -100,6 +100,8 @@ fn default(field: &Field, kind: &str, all_optional: bool, value: &Value) -> Stri
         _ if !all_optional && !has_serde_default(&field.attrs) && !kind.starts_with("Option") => {
             "**required**".to_owned()
         }
+        // Serialization skips flags that are off.
+        Value::Null if kind == "bool" => "`false`".to_owned(),
         Value::Null => "–".to_owned(),
         Value::Array(values) if values.is_empty() => "–".to_owned(),
         value => format!("`{value}`"),
@@ -129,7 +131,7 @@ fn documentation(attributes: &[Attribute]) -> String {
 
 #[test]
 fn the_configuration_page_lists_every_setting() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/CONFIGURATION.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md");
     let text = std::fs::read_to_string(&path).expect("the page is there");
     let (written, generated) = text.split_once(BEGIN).expect("the page has its mark");
     if std::env::var_os("ATOLL_UPDATE_DOCS").is_some() {

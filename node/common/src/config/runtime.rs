@@ -14,29 +14,28 @@ use serde::{Deserialize, Serialize};
 use super::networks;
 use crate::account::Account;
 
-/// How sandboxes are run. Read by `atoll node` and by `atoll runner`.
+/// Settings for running sandboxes. Both `atoll node` and `atoll runner` read them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RuntimeConfig {
-    /// `embedded`: namespaces, overlayfs and cgroups, without a container engine. `gvisor`: the same, and each sandbox has a kernel of its own.
-    /// `docker`: containers of this host's Docker Engine.
+    /// The [runtime](../get-started/concepts.md#runtimes): `embedded`, `gvisor` or `docker`.
     pub kind: RuntimeKind,
-    /// The image of the default snapshot, as `deploy/base/build.sh` made it. The embedded runtime finds it in the seeds, Docker
-    /// in its engine.
+    /// The image of the default snapshot, which `atoll image make` builds. It must be in `seeds`, or in Docker Engine
+    /// for the Docker runtime.
     pub image: String,
-    /// Unix socket on which the runner serves its node. Default: `runner.sock` in the state folder.
+    /// The runner's Unix socket. Default: `runner.sock` in `state_dir`.
     pub socket: Option<PathBuf>,
-    /// The runner's folder. It belongs to root and must not lie below `data_dir`. Default: `<data_dir>.runner`.
+    /// The runner's directory, owned by root and outside `data_dir`. Default: `<data_dir>.runner`.
     pub state_dir: Option<PathBuf>,
-    /// Unpacked image layers; the runners of one host may share them. Default: `layers` in the state folder.
+    /// The directory for unpacked layers, which runners on one host can share. Default: `layers` in `state_dir`.
     pub layers_dir: Option<PathBuf>,
-    /// Folders with OCI layouts from which images may be read beside the node's own store. The node's user must be able to read them.
+    /// OCI layout directories with additional images, readable by the node's user.
     pub seeds: Vec<PathBuf>,
-    /// Hosts, without ports, that may have private addresses: registries, and sources of `ADD` in a Dockerfile. `*` allows all. Any user who
-    /// can name an image can make this node send requests to them.
+    /// Host names of registries and Dockerfile `ADD` sources that may have private addresses, or `*` for all. Any user
+    /// who can name an image can make the node send requests to them.
     pub private_registries: BTreeSet<String>,
-    /// Networks such as `10.0.0.0/8` whose addresses the services may have whose buckets sandboxes mount, besides public ones. Any user who can
-    /// make a volume can have this node send requests there.
+    /// Private networks in which bucket volumes may have their endpoint. Any user who can create a volume can make the
+    /// node send requests there.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub private_buckets: Vec<String>,
     /// Mirrors and credentials, by registry host.
@@ -49,8 +48,9 @@ pub struct RuntimeConfig {
     pub node_user: Option<Account>,
     /// IPv4 network of the sandboxes. It must not be in use on this host, and every node on one host needs its own.
     pub network: String,
-    /// IPv4 networks that no sandbox can reach, whatever its own rules allow. `"private"` stands for 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16
-    /// and 100.64.0.0/10. Default: `["private"]`, but `[]` in `atoll dev` and in clusters that an earlier release created. Not enforced on Docker.
+    /// IPv4 networks that no sandbox can reach. `"private"` means 10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16 and
+    /// 100.64.0.0/10. Default: `["private"]`, but `[]` in `atoll dev` and in clusters created before 0.3.0. Not
+    /// enforced on Docker.
     pub denied_networks: Option<Vec<String>>,
     /// Exceptions from `denied_networks`, such as a package mirror.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -58,11 +58,10 @@ pub struct RuntimeConfig {
     /// Budget of unpacked layers, in GiB. Above it, layers that no sandbox uses and that were idle for 15 minutes are deleted, least recently
     /// used first. Default: 20, or a fifth of the disk that holds `layers_dir` if that is less.
     pub layers_budget_gib: Option<u32>,
-    /// Budget of the build cache, in GiB: results of steps, and folders of `RUN --mount=type=cache`. Above it, the least recently used entries
+    /// Budget of the build cache in GiB, including `RUN --mount=type=cache`. Above it, the least recently used entries
     /// are deleted.
     pub builds_budget_gib: u32,
-    /// gVisor's program. Nodes that have it also run the sandboxes that ask for a kernel of their own. Default: `runsc` in the PATH,
-    /// if it is there.
+    /// The path of gVisor's `runsc`. Default: search `PATH`.
     pub runsc: Option<PathBuf>,
     /// First host user id given to sandboxes, each of which gets 65536. Every node on one host needs its own range of
     /// `65536 × capacity.sandboxes_max` ids.
@@ -85,9 +84,9 @@ pub struct RegistryConfig {
     pub mirrors: Vec<String>,
     /// Use the mirrors only, never the registry itself.
     pub mirrors_only: bool,
-    /// User name for this registry or mirror, used for organizations that have stored no credentials of their own for it.
+    /// The user name for this registry or mirror, unless an organization has its own credentials.
     pub username: Option<String>,
-    /// File with the password. The node's user must be able to read it; nobody else should.
+    /// A file with the password, readable only by the node's user.
     pub password_file: Option<PathBuf>,
 }
 

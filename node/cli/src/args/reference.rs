@@ -1,0 +1,103 @@
+//! Generates the CLI reference, and checks the commands that the manual shows.
+
+use std::fmt::Write as _;
+
+use atoll_testkit::manual;
+use clap::{Arg, Args, Command, CommandFactory, Parser};
+
+use super::{ApiArgs, Cli};
+
+const INTRODUCTION: &str = "# CLI reference
+
+<!-- Generated from node/cli/src/args.rs: ATOLL_UPDATE_DOCS=1 ATOLL_TEST_FILTER=cli_reference deploy/test.sh -->
+
+[Use the command line](../guides/commands.md) has examples. Commands that call the API also accept these options:
+";
+
+fn page() -> String {
+    let mut shared = ApiArgs::augment_args(Command::new("atoll"));
+    shared.build();
+    let mut page = INTRODUCTION.to_owned();
+    write_arguments(&mut page, shared.get_arguments());
+    let mut cli = Cli::command().disable_help_subcommand(true);
+    cli.build();
+    write_subcommands(&mut page, &cli, &shared, "##");
+    page
+}
+
+fn write_subcommands(page: &mut String, parent: &Command, shared: &Command, heading: &str) {
+    for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let name = command.get_bin_name().unwrap();
+        let about = command.get_about().unwrap_or_else(|| panic!("{name} has no help"));
+        writeln!(page, "\n{heading} {name}\n\n{about}.").unwrap();
+        let is_specific =
+            |argument: &&Arg| shared.get_arguments().all(|other| other.get_help() != argument.get_help());
+        write_arguments(
+            page,
+            command
+                .get_positionals()
+                .chain(command.get_arguments().filter(|argument| !argument.is_positional()))
+                .filter(is_specific),
+        );
+        write_subcommands(page, command, shared, "###");
+    }
+}
+
+fn write_arguments<'a>(page: &mut String, arguments: impl Iterator<Item = &'a Arg>) {
+    let rows: String = arguments
+        .filter(|argument| !argument.is_hide_set() && argument.get_id() != "help")
+        .map(row)
+        .collect();
+    if !rows.is_empty() {
+        write!(page, "\n| Argument | Description |\n|---|---|\n{rows}").unwrap();
+    }
+}
+
+fn row(argument: &Arg) -> String {
+    let mut help = format!("{}.", argument.get_help().unwrap_or_else(|| panic!("{argument} has no help")));
+    if argument.is_required_set() && !argument.is_positional() {
+        help += " Required.";
+    }
+    let values: Vec<String> =
+        argument.get_possible_values().iter().map(|value| format!("`{}`", value.get_name())).collect();
+    if !values.is_empty() {
+        write!(help, " Values: {}.", values.join(", ")).unwrap();
+    }
+    if let Some(default) =
+        argument.get_default_values().first().filter(|_| argument.get_action().takes_values())
+    {
+        write!(help, " Default: `{}`.", default.display()).unwrap();
+    }
+    if let Some(variable) = argument.get_env() {
+        write!(help, " Environment: `{}`.", variable.display()).unwrap();
+    }
+    let short = argument.get_short().map(|short| format!("-{short}, ")).unwrap_or_default();
+    format!("| `{short}{argument}` | {help} |\n")
+}
+
+#[test]
+fn the_cli_reference_is_up_to_date() {
+    const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/cli.md");
+    if std::env::var_os("ATOLL_UPDATE_DOCS").is_some() {
+        std::fs::write(PATH, page()).unwrap();
+    }
+    assert!(std::fs::read_to_string(PATH).unwrap() == page(), "run this test with ATOLL_UPDATE_DOCS=1");
+}
+
+/// This also covers the examples that no test can run, because they need another machine or destroy the cluster.
+#[test]
+fn every_command_in_the_manual_parses() {
+    let mut parsed = 0;
+    for page in manual::pages() {
+        let lines = page.examples().into_iter().flat_map(|example| example.code.lines());
+        for line in lines.filter(|line| line.starts_with("atoll ")) {
+            let words = shlex::split(&line.replace("$(date +%F)", "DATE")).expect(line);
+            let arguments = words.iter().take_while(|word| !word.starts_with(['|', '>', '<', '&']));
+            if let Err(error) = Cli::try_parse_from(arguments) {
+                panic!("{}: {line}\n{error}", page.path.display());
+            }
+            parsed += 1;
+        }
+    }
+    assert!(parsed > 80, "{parsed}");
+}
