@@ -1,6 +1,8 @@
 //! Who somebody is, by the signed token of an OpenID Connect provider. Everything that a token claims is believed only after its signature
 //! was found right with one of the provider's own keys.
 
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
+
 mod keys;
 mod signature;
 
