@@ -97,4 +97,5 @@ for what in "$@"; do
   fi
   stop_nodes
 done
+python3 "$root/bench/summary.py"
 exit "$failed"

@@ -23,6 +23,9 @@ checked py | xargs ruff check --no-cache
 checked py | xargs ruff format --no-cache --check
 checked py | grep -v /tests/ | xargs mypy --strict --cache-dir "$CARGO_TARGET_DIR/mypy"
 
+say "the benchmark summary"
+python3 bench/summary.py --check
+
 say "cargo deny"
 # Advisories need a database from the internet: run `cargo deny check advisories` where it is reachable.
 cargo deny --locked check --hide-inclusion-graph bans licenses sources
