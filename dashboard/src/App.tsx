@@ -20,8 +20,8 @@ import { Snapshots } from './pages/Snapshots'
 import { Start } from './pages/Start'
 import { Volumes } from './pages/Volumes'
 import { Webhooks } from './pages/webhooks/Webhooks'
-import { Switcher } from './parts/Switcher'
-import { Waiting } from './parts/Waiting'
+import { Switcher } from './components/Switcher'
+import { PendingInvitations } from './components/PendingInvitations'
 import { apiKey, invitation, isLoggedIn, logOut, offeredKey } from './session'
 
 const PAGES: { path: string; name: string; page: ReactNode }[] = [
@@ -39,14 +39,14 @@ const PAGES: { path: string; name: string; page: ReactNode }[] = [
   { path: '/mesh', name: 'Mesh', page: <Mesh /> },
 ]
 
-/** `failure`: why a login elsewhere did not work. */
+/** `failure` is the error of a failed SSO login. */
 export function App({ failure }: { failure?: unknown }): ReactNode {
   const isInUse = offeredKey === '' || offeredKey === apiKey()
   if (invitation) return <Invited token={invitation} failure={failure} />
-  return isLoggedIn() && isInUse ? <Inside /> : <LogIn failure={failure} />
+  return isLoggedIn() && isInUse ? <Shell /> : <LogIn failure={failure} />
 }
 
-function Inside(): ReactNode {
+function Shell(): ReactNode {
   useEvents()
   const { pathname } = useLocation()
   const [menu, { toggle, close }] = useDisclosure(false)
@@ -73,7 +73,7 @@ function Inside(): ReactNode {
           </Group>
         </Group>
       </AppShell.Header>
-      {/* Closed, it is only moved aside: the keyboard would still go through it. */}
+      {/* A collapsed navbar is only moved off screen, so hide it to remove it from the tab order. */}
       <AppShell.Navbar p="xs" aria-label="Pages" display={{ base: menu ? 'flex' : 'none', sm: 'flex' }}>
         {PAGES.map(({ path, name }) => (
           <NavLink key={path} component={PageLink} to={path} label={name} onClick={close} />
@@ -81,7 +81,7 @@ function Inside(): ReactNode {
         <NavLink href="/docs/" target="_blank" label="Manual" />
       </AppShell.Navbar>
       <AppShell.Main ref={main} tabIndex={-1} style={{ outline: 'none' }}>
-        <Waiting />
+        <PendingInvitations />
         <Routes>
           {PAGES.map(({ path, page }) => (
             <Route key={path} path={path} element={page} />
@@ -96,7 +96,7 @@ function Inside(): ReactNode {
   )
 }
 
-/** Takes the keyboard past the list of pages. Seen only while it has the focus. */
+/** A link that moves keyboard focus past the navigation. It is visible only while focused. */
 function Skip({ onClick }: { onClick: () => void }): ReactNode {
   const [isSeen, setSeen] = useState(false)
   return (
@@ -106,7 +106,7 @@ function Skip({ onClick }: { onClick: () => void }): ReactNode {
   )
 }
 
-/** Nothing of one sandbox's page may stay when another one is shown. */
+/** Resets all page state when the sandbox changes. */
 function OneSandbox(): ReactNode {
   const { id = '' } = useParams()
   return <SandboxPage key={id} />

@@ -34,10 +34,10 @@ const variables: CSSVariablesResolver = () => ({
 const queries = new QueryClient({
   defaultOptions: {
     queries: {
-      // Events say most changes. This is for what they miss.
+      // Events report most changes, and polling catches the rest.
       refetchInterval: 15_000,
       staleTime: 1_000,
-      // A refusal stays one.
+      // Client errors are not retried.
       retry: (failures, error) => failures < 2 && !(error instanceof ApiError && error.status < 500),
     },
   },

@@ -1,51 +1,51 @@
-// Who is logged in, and for which organization: by an API key, kept by the browser until logging out, or by an account
-// elsewhere. No other file knows which of them it is.
+// The current user and organization. This module hides whether the user logged in with an API key, which the
+// browser stores until logout, or through SSO.
 
-import { forgetAccount, idToken, isBack } from './account'
+import { forgetAccount, idToken, completeRedirect } from './oidc'
 
-export { issuerHost, visitIssuer } from './account'
+export { issuerHost, visitIssuer } from './oidc'
 
 const KEY = 'atoll-key'
 const ORGANIZATION = 'atoll-organization'
 const INVITATION = 'atoll-invitation'
 
 let key = localStorage.getItem(KEY)
-let isInside = key !== null
+let hasSession = key !== null
 
 const offered = new URLSearchParams(window.location.hash.slice(1))
-/** From a link that ends in `#key=…`. It only fills the form: nobody is to be logged in by following a link. */
+/** The key from a `#key=…` link. It only fills in the form, so that a link cannot log a user in. */
 export const offeredKey = offered.get('key') ?? ''
-/** From a link that ends in `#invitation=…`. This window keeps it while somebody logs in to accept it. */
+/** The token from an `#invitation=…` link. The window keeps it during an SSO login. */
 export const invitation = offered.get('invitation') ?? sessionStorage.getItem(INVITATION)
 if (invitation) sessionStorage.setItem(INVITATION, invitation)
-// They must not stay in the history.
+// Remove the credentials from the browser history.
 if (offeredKey || invitation) window.history.replaceState(null, '', window.location.pathname + window.location.search)
-// Such a link loads nothing anew in a window that is here already.
+// Changing only the fragment does not reload the page.
 window.addEventListener('hashchange', restart)
 
-/** Finds out who is logged in. It fails when a login elsewhere did, which changes nothing. */
+/** Determines the current user. A failed SSO login throws and leaves the session unchanged. */
 export async function resume(): Promise<void> {
   try {
-    if (await isBack()) forgetKey()
+    if (await completeRedirect()) forgetKey()
   } finally {
-    isInside = key !== null || (await idToken()) !== undefined
+    hasSession = key !== null || (await idToken()) !== undefined
   }
 }
 
 export function isLoggedIn(): boolean {
-  return isInside
+  return hasSession
 }
 
-/** One that programs can use, if there is one. */
+/** Returns the API key, if the user logged in with one. */
 export function apiKey(): string | null {
   return key
 }
 
-/** What the API knows the person by. */
+/** Returns the user's API key or ID token. */
 export async function token(): Promise<string | undefined> {
   const found = key ?? (await idToken())
-  // It could not be renewed, or another window has logged out.
-  if (isInside && !found) restart()
+  // The renewal failed, or another window has logged out.
+  if (hasSession && !found) restart()
   return found
 }
 
@@ -57,12 +57,12 @@ export async function credentials(): Promise<Record<string, string>> {
   }
 }
 
-/** A key is for one organization. Whoever has come without one goes from one to another. */
+/** A key belongs to one organization, while SSO users can switch between theirs. */
 export function choosesOrganization(): boolean {
-  return isInside && key === null
+  return hasSession && key === null
 }
 
-/** Nothing: the person's own. */
+/** Without a selection, the user's personal organization applies. */
 export function chosenOrganization(): string | null {
   return choosesOrganization() ? localStorage.getItem(ORGANIZATION) : null
 }
@@ -72,7 +72,7 @@ export function chooseOrganization(id: string): void {
   window.location.assign(import.meta.env.BASE_URL)
 }
 
-/** When the person is no longer a member of it. */
+/** Called when the user is no longer a member of the selected organization. */
 export function leaveOrganization(): void {
   localStorage.removeItem(ORGANIZATION)
   forgetKey()
@@ -83,7 +83,7 @@ export function forgetInvitation(): void {
   sessionStorage.removeItem(INVITATION)
 }
 
-/** Starts anew, so that nothing of the last user is left in memory. */
+/** Reloads the page, so that none of the previous user's data stays in memory. */
 export function restart(): void {
   window.location.reload()
 }

@@ -1,4 +1,4 @@
-// The node's API, with types made from its own description: a route that changes breaks the build and not the page.
+// The API client. Its types are generated from OpenAPI, so a changed route fails the build.
 
 import createClient, { type Middleware } from 'openapi-fetch'
 
@@ -35,7 +35,7 @@ export class ApiError extends Error {
   }
 }
 
-/** What a node says went wrong, in its own words. */
+/** Converts an error response into an `ApiError` with the server's message. */
 async function failure(response: Response): Promise<ApiError> {
   const body: unknown = await response.json().catch(() => null)
   const said = body && typeof body === 'object' && 'message' in body ? body.message : null
@@ -57,33 +57,33 @@ const middleware: Middleware = {
 export const api = createClient<paths>({ baseUrl: '/api' })
 api.use(middleware)
 
-/** Every snapshot, however many pages they fill. */
+/** Fetches all pages of snapshots. */
 export async function allSnapshots(): Promise<Snapshot[]> {
   const items: Snapshot[] = []
   for (let page = 1, pages = 1; page <= pages; page++) {
-    const part = await got(api.GET('/snapshots', { params: { query: { page, limit: 200 } } }))
+    const part = await bodyOf(api.GET('/snapshots', { params: { query: { page, limit: 200 } } }))
     items.push(...part.items)
     pages = part.totalPages
   }
   return items
 }
 
-/** Opens a port for whoever has it, for so long. */
+/** Creates a signed preview URL for a port. */
 export async function signedLink(sandboxIdOrName: string, port: number, expiresInSeconds: number): Promise<string> {
   const params = { path: { sandboxIdOrName, port }, query: { expiresInSeconds } }
-  return (await got(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url', { params }))).url
+  return (await bodyOf(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url', { params }))).url
 }
 
-/** The answer's body. Failures were thrown before. */
-export async function got<T>(answer: Promise<{ data?: T }>): Promise<T> {
-  const { data } = await answer
+/** Returns the response body. The middleware has already thrown for error responses. */
+export async function bodyOf<T>(response: Promise<{ data?: T }>): Promise<T> {
+  const { data } = await response
   return data as T
 }
 
-/** Whoever only looks does not keep a sandbox from being stopped as idle. */
+/** Viewing a sandbox must not reset its idle timer. */
 const LOOKS = { 'x-daytona-skip-last-activity-update': 'true' }
 
-/** Asks a sandbox's toolbox, which has no description of its own. */
+/** Calls a sandbox's toolbox, which has no generated types. */
 export async function toolbox(sandboxId: string, path: string, init: RequestInit = {}): Promise<Response> {
   const headers = { ...(await credentials()), ...(init.method ? {} : LOOKS), ...init.headers }
   const response = await fetch(`/toolbox/${sandboxId}${path}`, { ...init, headers, redirect: 'error' })

@@ -1,4 +1,4 @@
-// Nodes say when a sandbox or snapshot changes. Whoever shows them asks again.
+// Invalidates queries when the node reports that a sandbox or snapshot has changed.
 
 import { useQueryClient } from '@tanstack/react-query'
 import { useEffect } from 'react'
@@ -9,9 +9,9 @@ import { chosenOrganization, token } from '../session'
 const SANDBOXES = ['sandbox.state.updated', 'sandbox.created']
 const SNAPSHOTS = ['snapshot.created', 'snapshot.state.updated', 'snapshot.removed']
 
-/** Many changes at once are one reason to ask. */
+/** Events within this interval cause a single refetch. */
 const GATHER_MS = 250
-/** Between an answer and the next question: in a large organization something changes all the time. */
+/** The minimum pause between refetches, because a large organization produces events constantly. */
 const REST_MS = 750
 
 const pause = (ms: number): Promise<void> => new Promise((over) => setTimeout(over, ms))
@@ -24,7 +24,7 @@ export function useEvents(): void {
       path: '/api/socket.io/',
       transports: ['websocket'],
       query: organizationId ? { organizationId } : {},
-      // Asked for at every connection: the one of the last may have ended.
+      // Get the credential for each connection, because the previous one may have expired.
       auth: (give) => {
         token().then(
           (token) => give({ token }),
@@ -40,7 +40,7 @@ export function useEvents(): void {
       while (stale.has(what) && !isOver) {
         await pause(GATHER_MS)
         stale.delete(what)
-        // What is under way is not given up, or a slow node would never be heard. Its answer may be older than the change, though.
+        // Cancelling a running fetch would starve a slow node. That fetch may predate the change, however.
         if (queries.isFetching({ queryKey: [what] })) stale.add(what)
         await queries.invalidateQueries({ queryKey: [what] }, { cancelRefetch: false })
         await pause(REST_MS)

@@ -1,13 +1,13 @@
-// The organization that all pages are about.
+// The current organization.
 
 import { choosesOrganization, chosenOrganization, leaveOrganization } from '../session'
-import { type Organization, api, got } from './client'
+import { type Organization, api, bodyOf } from './client'
 
-/** Those that the person can go to. */
+/** Lists the user's organizations. */
 export async function organizations(): Promise<Organization[]> {
-  const all = await got(api.GET('/organizations'))
+  const all = await bodyOf(api.GET('/organizations'))
   const chosen = chosenOrganization()
-  // Somebody else has ended the membership.
+  // The user was removed from the selected organization.
   if (chosen && !all.some(({ id }) => id === chosen)) leaveOrganization()
   return all
 }
@@ -17,7 +17,7 @@ export function current(all: Organization[]): Organization | undefined {
 }
 
 async function find(): Promise<string> {
-  if (!choosesOrganization()) return (await got(api.GET('/api-keys/current'))).organizationId
+  if (!choosesOrganization()) return (await bodyOf(api.GET('/api-keys/current'))).organizationId
   const found = current(await organizations())
   if (!found) throw new Error('You are not a member of any organization.')
   return found.id
@@ -25,7 +25,7 @@ async function find(): Promise<string> {
 
 let found: Promise<string> | undefined
 
-/** The page starts anew for another organization, so it stays the same. */
+/** The result is cached, because switching organizations reloads the page. */
 export function organizationId(): Promise<string> {
   found ??= find().catch((error: unknown) => {
     found = undefined

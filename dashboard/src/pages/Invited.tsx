@@ -2,11 +2,11 @@ import { Button, Loader, Stack, Text, TextInput } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import { type FormEvent, type ReactNode, useState } from 'react'
 
-import { api, got } from '../api/client'
-import { Door } from '../parts/Door'
-import { LogInElsewhere } from '../parts/LogInElsewhere'
-import { Failed } from '../parts/notes'
-import { Copied, ago } from '../parts/values'
+import { api, bodyOf } from '../api/client'
+import { LoginLayout } from '../components/LoginLayout'
+import { SsoButton } from '../components/SsoButton'
+import { Failed } from '../components/feedback'
+import { Copied, ago } from '../components/values'
 import { chooseOrganization, forgetInvitation, isLoggedIn, logIn, logOut, restart } from '../session'
 import { LogIn } from './LogIn'
 
@@ -18,17 +18,17 @@ interface Joined {
 
 interface InvitedProps {
   token: string
-  /** Why somebody is still outside who has tried to log in elsewhere. */
+  /** The error of a failed SSO login. */
   failure?: unknown
 }
 
-/** What the link of an invitation opens. Nobody becomes a member by that alone. */
+/** The page behind an invitation link. Opening it does not accept the invitation. */
 export function Invited({ token, failure }: InvitedProps): ReactNode {
   const [hasKey, setHasKey] = useState(false)
   const [joined, setJoined] = useState<Joined>()
   const { data: invitation, error } = useQuery({
     queryKey: ['invitation'],
-    queryFn: () => got(api.POST('/invitations/read', { body: { token } })),
+    queryFn: () => bodyOf(api.POST('/invitations/read', { body: { token } })),
     refetchInterval: false,
     refetchOnWindowFocus: false,
   })
@@ -39,7 +39,7 @@ export function Invited({ token, failure }: InvitedProps): ReactNode {
   if (joined?.key) return <FirstKey joined={joined} value={joined.key} />
   if (hasKey) return <LogIn />
   return (
-    <Door>
+    <LoginLayout>
       <Failed error={error ?? failure} />
       {invitation ? (
         <>
@@ -57,7 +57,7 @@ export function Invited({ token, failure }: InvitedProps): ReactNode {
             </Button>
           ) : (
             <>
-              <LogInElsewhere />
+              <SsoButton />
               <Button variant="default" onClick={() => setHasKey(true)}>
                 Log in with a key that you have
               </Button>
@@ -70,13 +70,13 @@ export function Invited({ token, failure }: InvitedProps): ReactNode {
       <Button variant="subtle" onClick={leave}>
         {error ? 'Go on without it' : 'Not now'}
       </Button>
-    </Door>
+    </LoginLayout>
   )
 }
 
 interface JoinProps {
   token: string
-  /** The organization's. */
+  /** The organization's name. */
   name: string
   onJoined: (joined: Joined) => void
 }
@@ -85,12 +85,12 @@ function Join({ token, name: organization, onJoined }: JoinProps): ReactNode {
   const [name, setName] = useState('')
   const [error, setError] = useState<unknown>()
   const [busy, setBusy] = useState(false)
-  const { data: me } = useQuery({ queryKey: ['me'], queryFn: () => got(api.GET('/users/me')), enabled: isLoggedIn() })
+  const { data: me } = useQuery({ queryKey: ['me'], queryFn: () => bodyOf(api.GET('/users/me')), enabled: isLoggedIn() })
   const submit = async (event: FormEvent): Promise<void> => {
     event.preventDefault()
     setBusy(true)
     try {
-      const joined = await got(api.POST('/invitations/redeem', { body: { token, name: name || undefined } }))
+      const joined = await bodyOf(api.POST('/invitations/redeem', { body: { token, name: name || undefined } }))
       forgetInvitation()
       if (joined.key) onJoined(joined)
       else chooseOrganization(joined.organizationId)
@@ -125,7 +125,7 @@ function Join({ token, name: organization, onJoined }: JoinProps): ReactNode {
 
 function FirstKey({ joined, value }: { joined: Joined; value: string }): ReactNode {
   return (
-    <Door>
+    <LoginLayout>
       <Text>
         You are a member of <b>{joined.organizationName}</b> now.
       </Text>
@@ -137,6 +137,6 @@ function FirstKey({ joined, value }: { joined: Joined; value: string }): ReactNo
           Stay logged in as before
         </Button>
       ) : null}
-    </Door>
+    </LoginLayout>
   )
 }

@@ -2,11 +2,11 @@ import { Alert, Code, MultiSelect, Stack, Text, TextInput } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
-import { type Key, api, got } from '../api/client'
-import { Dialog } from '../parts/Dialog'
-import { type Column, Listing } from '../parts/Listing'
-import { Confirm, useAction } from '../parts/notes'
-import { Copied, Moment } from '../parts/values'
+import { type Key, api, bodyOf } from '../api/client'
+import { Dialog } from '../components/Dialog'
+import { type Column, Listing } from '../components/Listing'
+import { Confirm, useAction } from '../components/feedback'
+import { Copied, RelativeTime } from '../components/values'
 import { PERMISSIONS } from './members/permissions'
 import { useOwnKey } from './ownKey'
 
@@ -14,11 +14,11 @@ export function Keys(): ReactNode {
   const [made, setMade] = useState<string>()
   const [permissions, setPermissions] = useState<string[]>([])
   const own = useOwnKey()
-  const list = useQuery({ queryKey: ['keys'], queryFn: () => got(api.GET('/api-keys')) })
+  const list = useQuery({ queryKey: ['keys'], queryFn: () => bodyOf(api.GET('/api-keys')) })
   const create = useAction(async ({ name = '', expires }: Record<string, string>) => {
     const expiresAt = expires ? new Date(expires).toISOString() : undefined
     const body = { name, permissions: permissions.length ? permissions : own.data?.permissions, expiresAt, administrator: false }
-    const key = await got(api.POST('/api-keys', { body }))
+    const key = await bodyOf(api.POST('/api-keys', { body }))
     setMade(key.value)
   }, 'keys')
   const remove = useAction(
@@ -29,9 +29,9 @@ export function Keys(): ReactNode {
     { name: 'Name', show: (row) => row.name },
     { name: 'Key', show: (row) => <Code style={{ whiteSpace: 'nowrap' }}>{row.value}</Code> },
     { name: 'May', show: (row) => <Text size="sm" lineClamp={2} title={row.permissions.join(', ')}>{row.permissions.join(', ')}</Text> },
-    { name: 'Made', show: (row) => <Moment at={row.createdAt} /> },
-    { name: 'Last used', show: (row) => (row.lastUsedAt ? <Moment at={row.lastUsedAt} /> : 'never') },
-    { name: 'Expires', show: (row) => (row.expiresAt ? <Moment at={row.expiresAt} /> : 'never') },
+    { name: 'Made', show: (row) => <RelativeTime at={row.createdAt} /> },
+    { name: 'Last used', show: (row) => (row.lastUsedAt ? <RelativeTime at={row.lastUsedAt} /> : 'never') },
+    { name: 'Expires', show: (row) => (row.expiresAt ? <RelativeTime at={row.expiresAt} /> : 'never') },
     {
       name: '',
       show: (row) => (

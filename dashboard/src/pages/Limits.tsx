@@ -3,14 +3,14 @@ import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 import { Link } from 'react-router'
 
-import { api, got } from '../api/client'
+import { api, bodyOf } from '../api/client'
 import { organizationId } from '../api/organization'
-import { Failed } from '../parts/notes'
+import { Failed } from '../components/feedback'
 
 interface Share {
   name: string
   used: number
-  /** 0: no limit. */
+  /** Zero means unlimited. */
   quota: number
   unit?: string
 }
@@ -22,7 +22,7 @@ const hours = (amount: number): string => amount.toLocaleString(undefined, { max
 export function Limits(): ReactNode {
   const { data: usage, error } = useQuery({
     queryKey: ['limits'],
-    queryFn: async () => got(api.GET('/organizations/{organizationId}/usage', { params: { path: { organizationId: await organizationId() } } })),
+    queryFn: async () => bodyOf(api.GET('/organizations/{organizationId}/usage', { params: { path: { organizationId: await organizationId() } } })),
   })
   return (
     <Stack>
@@ -62,7 +62,7 @@ export function Limits(): ReactNode {
 function Days(): ReactNode {
   const { data: days, error } = useQuery({
     queryKey: ['days of use'],
-    queryFn: async () => got(api.GET('/organizations/{organizationId}/usage/days', { params: { path: { organizationId: await organizationId() } } })),
+    queryFn: async () => bodyOf(api.GET('/organizations/{organizationId}/usage/days', { params: { path: { organizationId: await organizationId() } } })),
   })
   return (
     <Stack gap="sm">
@@ -104,16 +104,16 @@ function Heaviest(): ReactNode {
     queryKey: ['heaviest'],
     queryFn: async () => {
       const path = { organizationId: await organizationId() }
-      const all = await got(api.GET('/organization/{organizationId}/usage/sandbox', { params: { path } }))
-      // Volumes are among them, and have no processors.
+      const all = await bodyOf(api.GET('/organization/{organizationId}/usage/sandbox', { params: { path } }))
+      // The list includes volumes, which have no CPU usage.
       const most = all.filter((one) => one.totalCPUSeconds > 0).sort((a, b) => b.totalCPUSeconds - a.totalCPUSeconds)
       const named = async (one: (typeof all)[number]) => {
-        const { items } = await got(api.GET('/sandbox', { params: { query: { id: one.sandboxId } } }))
+        const { items } = await bodyOf(api.GET('/sandbox', { params: { query: { id: one.sandboxId } } }))
         return { ...one, name: items[0]?.name }
       }
       return Promise.all(most.slice(0, HEAVIEST).map(named))
     },
-    // The answer has up to 10,000 lines.
+    // The response has up to 10,000 entries.
     refetchInterval: false,
     staleTime: 60_000,
   })

@@ -1,12 +1,12 @@
 import { Button, Code, PasswordInput, Stack, Text } from '@mantine/core'
 import { type FormEvent, type ReactNode, useState } from 'react'
 
-import { Door } from '../parts/Door'
-import { LogInElsewhere } from '../parts/LogInElsewhere'
-import { Failed } from '../parts/notes'
+import { LoginLayout } from '../components/LoginLayout'
+import { SsoButton } from '../components/SsoButton'
+import { Failed } from '../components/feedback'
 import { isLoggedIn, logIn, offeredKey, restart } from '../session'
 
-/** `failure`: why somebody is here who has tried to log in elsewhere. */
+/** `failure` is the error of a failed SSO login. */
 export function LogIn({ failure }: { failure?: unknown }): ReactNode {
   const [key, setKey] = useState(offeredKey)
   const [error, setError] = useState(failure)
@@ -15,8 +15,8 @@ export function LogIn({ failure }: { failure?: unknown }): ReactNode {
     event.preventDefault()
     setBusy(true)
     try {
-      const answer = await fetch('/api/api-keys/current', { headers: { authorization: `Bearer ${key.trim()}` } })
-      if (!answer.ok) throw new Error(answer.status === 401 ? 'This cluster does not know the key.' : `The node answered ${answer.status}.`)
+      const response = await fetch('/api/api-keys/current', { headers: { authorization: `Bearer ${key.trim()}` } })
+      if (!response.ok) throw new Error(response.status === 401 ? 'This cluster does not know the key.' : `The node answered ${response.status}.`)
       logIn(key.trim())
     } catch (failure) {
       setError(failure)
@@ -24,7 +24,7 @@ export function LogIn({ failure }: { failure?: unknown }): ReactNode {
     }
   }
   return (
-    <Door>
+    <LoginLayout>
       <form onSubmit={(event) => void submit(event)}>
         <Stack>
           <PasswordInput
@@ -42,7 +42,7 @@ export function LogIn({ failure }: { failure?: unknown }): ReactNode {
           </Button>
         </Stack>
       </form>
-      <LogInElsewhere />
+      <SsoButton />
       {isLoggedIn() ? (
         <Button variant="subtle" onClick={restart}>
           Stay logged in as before
@@ -51,6 +51,6 @@ export function LogIn({ failure }: { failure?: unknown }): ReactNode {
       <Text size="sm" c="dimmed">
         <Code>atoll dev</Code> and <Code>atoll cluster init</Code> print the first key. Others are made on the page Keys.
       </Text>
-    </Door>
+    </LoginLayout>
   )
 }

@@ -3,32 +3,32 @@ import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useEffect } from 'react'
 import { useParams, useSearchParams } from 'react-router'
 
-import { api, got } from '../api/client'
-import { Failed } from '../parts/notes'
+import { api, bodyOf } from '../api/client'
+import { Failed } from '../components/feedback'
 
-/** As long as the cookie that it earns, which ends with it when its maker leaves the organization. */
+/** The token lasts as long as the cookie that it sets, so that revoking the token also revokes the cookie. */
 const TOKEN_SECONDS = 3600
 const LOOP_WITHIN_MS = 5_000
 
-/** Where the browser gets its cookie. Anybody can send people here, so `host` counts only if it is known to be this preview's. */
-async function wayBack(id: string, port: number, query: URLSearchParams): Promise<string> {
+/** Returns the URL that sets the preview's cookie. `host` is untrusted, so it must be a domain of this preview. */
+async function returnUrl(id: string, port: number, query: URLSearchParams): Promise<string> {
   const visit = `preview ${id} ${port} ${query.get('host')}`
   if (Date.now() - Number(sessionStorage.getItem(visit)) < LOOP_WITHIN_MS) throw new Error('This preview needs a cookie, which the browser has not kept.')
   const params = { path: { sandboxIdOrName: id, port }, query: { expiresInSeconds: TOKEN_SECONDS } }
-  const { url, token, sandboxId } = await got(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url', { params }))
+  const { url, token, sandboxId } = await bodyOf(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url', { params }))
   const back = new URL('/.atoll/login', url.replace(token, sandboxId))
-  const domain = (await got(api.GET('/domains'))).find(({ name }) => name === query.get('host'))
+  const domain = (await bodyOf(api.GET('/domains'))).find(({ name }) => name === query.get('host'))
   if (domain?.sandboxId === sandboxId && domain.port === port) back.hostname = domain.name
   back.search = `token=${token}&path=${encodeURIComponent(query.get('path') ?? '/')}`
   sessionStorage.setItem(visit, String(Date.now()))
   return back.href
 }
 
-/** Where nodes send people who open a private preview. */
+/** Nodes redirect browsers here when they open a private preview without a credential. */
 export function Preview(): ReactNode {
   const { id = '', port = '' } = useParams()
   const [query] = useSearchParams()
-  const { data: back, error } = useQuery({ queryKey: ['preview', id, port], queryFn: () => wayBack(id, Number(port), query), retry: false })
+  const { data: back, error } = useQuery({ queryKey: ['preview', id, port], queryFn: () => returnUrl(id, Number(port), query), retry: false })
   useEffect(() => {
     if (back) window.location.replace(back)
   }, [back])

@@ -2,14 +2,14 @@ import { PasswordInput, TextInput } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { type Registry, api, got } from '../api/client'
-import { Dialog } from '../parts/Dialog'
-import { type Column, Listing } from '../parts/Listing'
-import { Confirm, useAction } from '../parts/notes'
-import { Moment } from '../parts/values'
+import { type Registry, api, bodyOf } from '../api/client'
+import { Dialog } from '../components/Dialog'
+import { type Column, Listing } from '../components/Listing'
+import { Confirm, useAction } from '../components/feedback'
+import { RelativeTime } from '../components/values'
 
 export function Registries(): ReactNode {
-  const list = useQuery({ queryKey: ['registries'], queryFn: () => got(api.GET('/docker-registry')) })
+  const list = useQuery({ queryKey: ['registries'], queryFn: () => bodyOf(api.GET('/docker-registry')) })
   const create = useAction(
     ({ name = '', url = '', username = '', password = '', project }: Record<string, string>) =>
       api.POST('/docker-registry', { body: { name, url, username, password, project } }),
@@ -21,7 +21,7 @@ export function Registries(): ReactNode {
     { name: 'Address', show: (row) => row.url },
     { name: 'User', show: (row) => row.username },
     { name: 'Project', show: (row) => row.project || '–' },
-    { name: 'Changed', show: (row) => <Moment at={row.updatedAt} /> },
+    { name: 'Changed', show: (row) => <RelativeTime at={row.updatedAt} /> },
     {
       name: '',
       show: (row) => (

@@ -2,14 +2,14 @@ import { Checkbox, Code, PasswordInput, Text, TextInput } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { type Secret, api, got } from '../api/client'
-import { Dialog } from '../parts/Dialog'
-import { type Column, Listing } from '../parts/Listing'
-import { Confirm, useAction } from '../parts/notes'
-import { Moment } from '../parts/values'
+import { type Secret, api, bodyOf } from '../api/client'
+import { Dialog } from '../components/Dialog'
+import { type Column, Listing } from '../components/Listing'
+import { Confirm, useAction } from '../components/feedback'
+import { RelativeTime } from '../components/values'
 
 export function Secrets(): ReactNode {
-  const list = useQuery({ queryKey: ['secrets'], queryFn: () => got(api.GET('/secret')) })
+  const list = useQuery({ queryKey: ['secrets'], queryFn: () => bodyOf(api.GET('/secret')) })
   const create = useAction(
     ({ name = '', value = '', hosts, everywhere }: Record<string, string>) =>
       api.POST('/secret', { body: { name, value, hosts: hosts?.split(/[\s,]+/).filter(Boolean), everywhere: everywhere !== undefined } }),
@@ -24,7 +24,7 @@ export function Secrets(): ReactNode {
     { name: 'Name', show: (row) => row.name },
     { name: 'Only for', show: (row) => <Text size="sm">{row.hosts.join(', ') || 'any host, port 443'}</Text> },
     { name: 'Sandboxes see', show: (row) => <Code>{row.placeholder}</Code> },
-    { name: 'Changed', show: (row) => <Moment at={row.updatedAt} /> },
+    { name: 'Changed', show: (row) => <RelativeTime at={row.updatedAt} /> },
     {
       name: '',
       show: (row) => (

@@ -3,10 +3,10 @@ import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useEffect, useRef, useState } from 'react'
 
 import { type Snapshot, allSnapshots, api } from '../api/client'
-import { Dialog } from '../parts/Dialog'
-import { type Column, Listing } from '../parts/Listing'
-import { Confirm, useAction, words } from '../parts/notes'
-import { Moment, State } from '../parts/values'
+import { Dialog } from '../components/Dialog'
+import { type Column, Listing } from '../components/Listing'
+import { Confirm, useAction, errorMessage } from '../components/feedback'
+import { RelativeTime, State } from '../components/values'
 import { credentials } from '../session'
 
 export function Snapshots(): ReactNode {
@@ -18,7 +18,7 @@ export function Snapshots(): ReactNode {
     { name: 'State', show: (row) => <State state={row.state} reason={row.errorReason} /> },
     { name: 'From', show: (row) => <Text size="sm">{row.imageName ?? (row.buildInfo ? 'a Dockerfile' : row.sourceSandboxId ? 'a sandbox' : '–')}</Text> },
     { name: 'Sandboxes get', show: (row) => <Text size="sm">{`${row.cpu} CPU, ${row.mem} GiB, ${row.disk} GiB disk`}</Text> },
-    { name: 'Made', show: (row) => <Moment at={row.createdAt} /> },
+    { name: 'Made', show: (row) => <RelativeTime at={row.createdAt} /> },
     {
       name: '',
       show: (row) =>
@@ -108,18 +108,18 @@ function BuildLog({ id }: { id: string }): ReactNode {
   useEffect(() => {
     const stop = new AbortController()
     const follow = async (): Promise<void> => {
-      const answer = await fetch(`/api/snapshots/${id}/build-logs?follow=true`, {
+      const response = await fetch(`/api/snapshots/${id}/build-logs?follow=true`, {
         headers: await credentials(),
         signal: stop.signal,
       })
-      const reader = answer.body?.pipeThrough(new TextDecoderStream()).getReader()
+      const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader()
       for (let part = await reader?.read(); part && !part.done; part = await reader?.read()) {
         const more = part.value
         setText((before) => before + more)
       }
     }
     follow().catch((error: unknown) => {
-      if (!stop.signal.aborted) setText((before) => `${before}\n${words(error)}`)
+      if (!stop.signal.aborted) setText((before) => `${before}\n${errorMessage(error)}`)
     })
     return () => stop.abort()
   }, [id])

@@ -1,10 +1,10 @@
 import { Anchor, Button, Card, Group, Stack, Tabs, Text, Title } from '@mantine/core'
 import type { ReactNode } from 'react'
 
-import { type Sandbox, api, got } from '../api/client'
-import { useAction } from '../parts/notes'
-import { useGo } from '../parts/useGo'
-import { Copied } from '../parts/values'
+import { type Sandbox, api, bodyOf } from '../api/client'
+import { useAction } from '../components/feedback'
+import { useGo } from '../components/useGo'
+import { Copied } from '../components/values'
 import { apiKey } from '../session'
 import { useOwnKey } from './ownKey'
 
@@ -40,7 +40,7 @@ atoll sandbox exec first 'echo hello from $(hostname)'`,
 export function Start(): ReactNode {
   const go = useGo()
   const create = useAction(async () => {
-    const sandbox = await got<Sandbox>(api.POST('/sandbox', { body: {} }))
+    const sandbox = await bodyOf<Sandbox>(api.POST('/sandbox', { body: {} }))
     go(`/sandboxes/${sandbox.id}/terminal`)
   }, 'sandboxes')
   const { data: key } = useOwnKey()

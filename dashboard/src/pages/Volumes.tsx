@@ -2,17 +2,17 @@ import { Checkbox, NumberInput, PasswordInput, Text, TextInput } from '@mantine/
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { type Volume, api, got } from '../api/client'
-import { Dialog } from '../parts/Dialog'
-import { type Column, Listing } from '../parts/Listing'
-import { Confirm, useAction } from '../parts/notes'
-import { Moment, State, bytes } from '../parts/values'
+import { type Volume, api, bodyOf } from '../api/client'
+import { Dialog } from '../components/Dialog'
+import { type Column, Listing } from '../components/Listing'
+import { Confirm, useAction } from '../components/feedback'
+import { RelativeTime, State, bytes } from '../components/values'
 import { useNodeNames } from './nodes'
 
 const bucketOf = ({ endpoint, bucket, prefix }: NonNullable<Volume['bucket']>): string => [endpoint, bucket, prefix].filter(Boolean).join('/')
 
 export function Volumes(): ReactNode {
-  const list = useQuery({ queryKey: ['volumes'], queryFn: () => got(api.GET('/volumes')) })
+  const list = useQuery({ queryKey: ['volumes'], queryFn: () => bodyOf(api.GET('/volumes')) })
   const nodeName = useNodeNames()
   const create = useAction(
     ({ name = '', size }: Record<string, string>) => api.POST('/volumes', { body: { name, size: size ? Number(size) : undefined } }),
@@ -34,7 +34,7 @@ export function Volumes(): ReactNode {
       ),
     },
     { name: 'Where', show: (row) => <Text size="sm">{row.bucket ? bucketOf(row.bucket) : `${row.target} / ${nodeName(row.runnerId)}`}</Text> },
-    { name: 'Copied', show: (row) => <Moment at={row.backupCreatedAt} /> },
+    { name: 'Copied', show: (row) => <RelativeTime at={row.backupCreatedAt} /> },
     {
       name: '',
       show: (row) => (

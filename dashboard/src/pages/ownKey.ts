@@ -1,9 +1,9 @@
 import { type UseQueryResult, useQuery } from '@tanstack/react-query'
 
-import { type Key, api, got } from '../api/client'
+import { type Key, api, bodyOf } from '../api/client'
 import { apiKey } from '../session'
 
-/** The key that is in use, if there is one. */
+/** Fetches the current API key's details, if the user logged in with a key. */
 export function useOwnKey(): UseQueryResult<Key> {
-  return useQuery({ queryKey: ['keys', 'current'], queryFn: () => got(api.GET('/api-keys/current')), enabled: apiKey() !== null })
+  return useQuery({ queryKey: ['keys', 'current'], queryFn: () => bodyOf(api.GET('/api-keys/current')), enabled: apiKey() !== null })
 }

@@ -2,10 +2,10 @@ import { Button, Group, Stack, useMatches } from '@mantine/core'
 import { useInfiniteQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
-import { ApiError, api, got } from '../../api/client'
+import { ApiError, api, bodyOf } from '../../api/client'
 import { organizationId } from '../../api/organization'
-import { Listing } from '../../parts/Listing'
-import { Failed } from '../../parts/notes'
+import { Listing } from '../../components/Listing'
+import { Failed } from '../../components/feedback'
 import { COLUMNS, FEW_COLUMNS } from './columns'
 import { type Filter, Filters } from './Filters'
 
@@ -19,10 +19,10 @@ export function AuditLog(): ReactNode {
     initialPageParam: undefined as string | undefined,
     queryFn: async ({ pageParam }) => {
       const query = { limit: PAGE, nextToken: pageParam, targetType: filter.targetType || undefined, action: filter.action || undefined }
-      return got(api.GET('/audit/organizations/{organizationId}', { params: { path: { organizationId: await organizationId() }, query } }))
+      return bodyOf(api.GET('/audit/organizations/{organizationId}', { params: { path: { organizationId: await organizationId() }, query } }))
     },
     getNextPageParam: (page) => page.nextToken ?? undefined,
-    // Whoever reads older ones is not to lose the line, and all pages would be asked for again.
+    // Refetching would reload every page and move the reader's position.
     refetchInterval: ({ state }) => (state.data && state.data.pages.length > 1 ? false : 15_000),
   })
   const isRefused = pages.error instanceof ApiError && pages.error.status === 403
@@ -42,7 +42,7 @@ export function AuditLog(): ReactNode {
       <Failed error={pages.isFetchNextPageError ? pages.error : null} />
       {pages.hasNextPage ? (
         <Group>
-          {/* Not disabled while it loads: that takes the keyboard away from it. */}
+          {/* A disabled button would lose keyboard focus while loading. */}
           <Button variant="default" onClick={() => void pages.fetchNextPage()}>
             {pages.isFetchingNextPage ? 'Loading…' : 'Load older'}
           </Button>

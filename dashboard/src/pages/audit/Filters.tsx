@@ -2,8 +2,8 @@ import { Group, NativeSelect } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { api, got } from '../../api/client'
-import { actionWords, kindWords } from './words'
+import { api, bodyOf } from '../../api/client'
+import { actionLabel, kindLabel } from './labels'
 
 /** Empty: all. */
 export interface Filter {
@@ -16,11 +16,11 @@ interface FiltersProps {
   onChange: (filter: Filter) => void
 }
 
-/** The server says what there can be. */
+/** Fetches the available resource types and actions. */
 export function Filters({ filter: { targetType, action }, onChange }: FiltersProps): ReactNode {
   const { data: targets = [] } = useQuery({
     queryKey: ['audit-scenarios'],
-    queryFn: async () => (await got(api.GET('/audit/scenarios'))).targets,
+    queryFn: async () => (await bodyOf(api.GET('/audit/scenarios'))).targets,
     staleTime: Infinity,
     refetchInterval: false,
   })
@@ -35,13 +35,13 @@ export function Filters({ filter: { targetType, action }, onChange }: FiltersPro
         label="Kind of target"
         value={targetType}
         onChange={(event) => chooseKind(event.currentTarget.value)}
-        data={[{ value: '', label: 'all' }, ...targets.map((target) => ({ value: target.targetType, label: kindWords(target.targetType) }))]}
+        data={[{ value: '', label: 'all' }, ...targets.map((target) => ({ value: target.targetType, label: kindLabel(target.targetType) }))]}
       />
       <NativeSelect
         label="Action"
         value={action}
         onChange={(event) => onChange({ targetType, action: event.currentTarget.value })}
-        data={[{ value: '', label: 'all' }, ...actionsOf(targetType).map((one) => ({ value: one, label: actionWords(one) }))]}
+        data={[{ value: '', label: 'all' }, ...actionsOf(targetType).map((one) => ({ value: one, label: actionLabel(one) }))]}
       />
     </Group>
   )

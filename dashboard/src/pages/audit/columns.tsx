@@ -3,26 +3,26 @@ import type { ReactNode } from 'react'
 import { Link } from 'react-router'
 
 import type { AuditEntry } from '../../api/client'
-import type { Column } from '../../parts/Listing'
-import { Moment } from '../../parts/values'
-import { actionWords, clientWords, kindWords } from './words'
+import type { Column } from '../../components/Listing'
+import { RelativeTime } from '../../components/values'
+import { actionLabel, clientLabel, kindLabel } from './labels'
 
 export const COLUMNS: Column<AuditEntry>[] = [
-  { name: 'When', show: (row) => <Moment at={row.createdAt} /> },
+  { name: 'When', show: (row) => <RelativeTime at={row.createdAt} /> },
   { name: 'Who', show: (row) => <Who entry={row} /> },
   { name: 'What', show: (row) => <What entry={row} /> },
-  { name: 'Answer', show: (row) => <Answer status={row.statusCode} /> },
+  { name: 'Answer', show: (row) => <Status status={row.statusCode} /> },
   { name: 'From', show: (row) => <From entry={row} /> },
 ]
 
-/** The same for phones. */
+/** The columns for narrow screens. */
 export const FEW_COLUMNS: Column<AuditEntry>[] = [
   {
     name: 'When, answer',
     show: (row) => (
       <Stack gap={4} align="start">
-        <Moment at={row.createdAt} />
-        <Answer status={row.statusCode} />
+        <RelativeTime at={row.createdAt} />
+        <Status status={row.statusCode} />
       </Stack>
     ),
   },
@@ -58,12 +58,12 @@ function What({ entry: { action, targetType, targetId } }: { entry: AuditEntry }
   return (
     <>
       <Text size="sm" fw={600}>
-        {actionWords(action)}
+        {actionLabel(action)}
       </Text>
       {targetType ? (
         <Group gap={4} wrap="nowrap">
           <Text size="sm" miw="max-content">
-            {kindWords(targetType)}
+            {kindLabel(targetType)}
           </Text>
           {targetId ? <Target kind={targetType} id={targetId} /> : null}
         </Group>
@@ -72,7 +72,7 @@ function What({ entry: { action, targetType, targetId } }: { entry: AuditEntry }
   )
 }
 
-/** Long ids are cut. */
+/** Long IDs are truncated. */
 const WIDTH = { base: 120, md: 160 }
 
 function Target({ kind, id }: { kind: string; id: string }): ReactNode {
@@ -87,8 +87,8 @@ function Target({ kind, id }: { kind: string; id: string }): ReactNode {
   )
 }
 
-/** Calls into a sandbox have no status. */
-function Answer({ status }: { status?: number | null }): ReactNode {
+/** Toolbox calls have no status. */
+function Status({ status }: { status?: number | null }): ReactNode {
   if (!status) return <Text c="dimmed">–</Text>
   return (
     <Badge variant="light" color={status < 400 ? 'teal' : 'red'}>
@@ -98,7 +98,7 @@ function Answer({ status }: { status?: number | null }): ReactNode {
 }
 
 function From({ entry: { ipAddress, userAgent, source } }: { entry: AuditEntry }): ReactNode {
-  const client = source || (userAgent ? clientWords(userAgent) : '')
+  const client = source || (userAgent ? clientLabel(userAgent) : '')
   return (
     <>
       <Text size="sm">{ipAddress || '–'}</Text>

@@ -2,22 +2,22 @@ import { MultiSelect, NativeSelect, Text } from '@mantine/core'
 import { type UseQueryResult, useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
-import { type Member, type Role, api, got } from '../../api/client'
+import { type Member, type Role, api, bodyOf } from '../../api/client'
 import { organizationId } from '../../api/organization'
 
 type Access = Pick<Member, 'role' | 'assignedRoles'>
 
-/** The built-in one that the API gives when none is named. */
+/** The built-in role that the API assigns by default. */
 const USUAL_ROLE = '00000000-0000-0000-0000-000000000001'
 
 export function useRoles(): UseQueryResult<Role[]> {
   return useQuery({
     queryKey: ['roles'],
-    queryFn: async () => got(api.GET('/organizations/{organizationId}/roles', { params: { path: { organizationId: await organizationId() } } })),
+    queryFn: async () => bodyOf(api.GET('/organizations/{organizationId}/roles', { params: { path: { organizationId: await organizationId() } } })),
   })
 }
 
-/** Fields of a form. */
+/** The form fields for an access level and roles. */
 export function AccessFields({ before }: { before?: Access }): ReactNode {
   const { data: roles = [] } = useRoles()
   const [kind, setKind] = useState<string>(before?.role ?? 'member')
@@ -48,7 +48,7 @@ export function AccessFields({ before }: { before?: Access }): ReactNode {
   )
 }
 
-/** What was chosen in those fields. */
+/** Reads the access level and roles from the submitted form. */
 export function chosenAccess({ role, assigned }: Record<string, string>): { role: Member['role']; assignedRoleIds: string[] } {
   return { role: role === 'owner' ? 'owner' : 'member', assignedRoleIds: assigned?.split(',') ?? [] }
 }

@@ -2,12 +2,12 @@ import { Alert, Group, Stack, Text, TextInput } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
-import { type Invitation, api, got } from '../../api/client'
+import { type Invitation, api, bodyOf } from '../../api/client'
 import { organizationId } from '../../api/organization'
-import { Dialog } from '../../parts/Dialog'
-import { type Column, Listing } from '../../parts/Listing'
-import { Confirm, useAction } from '../../parts/notes'
-import { Copied, Moment } from '../../parts/values'
+import { Dialog } from '../../components/Dialog'
+import { type Column, Listing } from '../../components/Listing'
+import { Confirm, useAction } from '../../components/feedback'
+import { Copied, RelativeTime } from '../../components/values'
 import { AccessFields, AccessText, chosenAccess } from './Access'
 
 export function Invitations(): ReactNode {
@@ -16,13 +16,13 @@ export function Invitations(): ReactNode {
     queryKey: ['invitations'],
     queryFn: async () => {
       const params = { path: { organizationId: await organizationId() } }
-      const all = await got(api.GET('/organizations/{organizationId}/invitations', { params }))
+      const all = await bodyOf(api.GET('/organizations/{organizationId}/invitations', { params }))
       return all.filter(({ status }) => status === 'pending')
     },
   })
   const invite = useAction(async ({ email = '', ...access }: Record<string, string>) => {
     const params = { path: { organizationId: await organizationId() } }
-    setMade(await got(api.POST('/organizations/{organizationId}/invitations', { params, body: { email, ...chosenAccess(access) } })))
+    setMade(await bodyOf(api.POST('/organizations/{organizationId}/invitations', { params, body: { email, ...chosenAccess(access) } })))
   }, 'invitations')
   const cancel = useAction(
     ({ organizationId, id }: Invitation) =>
@@ -33,7 +33,7 @@ export function Invitations(): ReactNode {
     { name: 'E-mail', show: (row) => row.email },
     { name: 'May do', show: (row) => <AccessText access={row} /> },
     { name: 'Invited by', show: (row) => <Text size="sm">{row.invitedBy}</Text> },
-    { name: 'Ends', show: (row) => <Moment at={row.expiresAt} /> },
+    { name: 'Ends', show: (row) => <RelativeTime at={row.expiresAt} /> },
     {
       name: '',
       show: (row) => (

@@ -2,22 +2,22 @@ import { Badge, Group, Stack, Text } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { type Member, api, got } from '../../api/client'
+import { type Member, api, bodyOf } from '../../api/client'
 import { organizationId } from '../../api/organization'
-import { Dialog } from '../../parts/Dialog'
-import { type Column, Listing } from '../../parts/Listing'
-import { Confirm, useAction } from '../../parts/notes'
-import { Moment } from '../../parts/values'
+import { Dialog } from '../../components/Dialog'
+import { type Column, Listing } from '../../components/Listing'
+import { Confirm, useAction } from '../../components/feedback'
+import { RelativeTime } from '../../components/values'
 import { leaveOrganization } from '../../session'
 import { AccessFields, AccessText, chosenAccess } from './Access'
 import { Invitations } from './Invitations'
 import { Roles } from './Roles'
 
 export function Members(): ReactNode {
-  const { data: me } = useQuery({ queryKey: ['me'], queryFn: () => got(api.GET('/users/me')) })
+  const { data: me } = useQuery({ queryKey: ['me'], queryFn: () => bodyOf(api.GET('/users/me')) })
   const list = useQuery({
     queryKey: ['members'],
-    queryFn: async () => got(api.GET('/organizations/{organizationId}/users', { params: { path: { organizationId: await organizationId() } } })),
+    queryFn: async () => bodyOf(api.GET('/organizations/{organizationId}/users', { params: { path: { organizationId: await organizationId() } } })),
   })
   const change = useAction(
     ({ member: { organizationId, userId }, fields }: { member: Member; fields: Record<string, string> }) =>
@@ -48,7 +48,7 @@ export function Members(): ReactNode {
     },
     { name: 'E-mail', show: (row) => <Text size="sm">{row.email || '–'}</Text> },
     { name: 'May do', show: (row) => <AccessText access={row} /> },
-    { name: 'Since', show: (row) => <Moment at={row.createdAt} /> },
+    { name: 'Since', show: (row) => <RelativeTime at={row.createdAt} /> },
     {
       name: '',
       show: (row) => (

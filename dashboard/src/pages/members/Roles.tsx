@@ -3,15 +3,15 @@ import type { ReactNode } from 'react'
 
 import { type Role, api } from '../../api/client'
 import { organizationId } from '../../api/organization'
-import { Dialog } from '../../parts/Dialog'
-import { type Column, Listing } from '../../parts/Listing'
-import { Confirm, useAction } from '../../parts/notes'
+import { Dialog } from '../../components/Dialog'
+import { type Column, Listing } from '../../components/Listing'
+import { Confirm, useAction } from '../../components/feedback'
 import { useRoles } from './Access'
 import { PERMISSIONS } from './permissions'
 
 type Fields = Record<string, string>
 
-/** A box that is ticked is a field, with the permission for its name. */
+/** Each checked box is submitted as a field named after its permission. */
 function described({ name = '', description = '', ...ticked }: Fields): Pick<Role, 'name' | 'description' | 'permissions'> {
   return { name, description, permissions: Object.keys(ticked) }
 }

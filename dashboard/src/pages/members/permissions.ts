@@ -1,4 +1,4 @@
-/** Those that Atoll asks for. Clients may give others, which are kept. */
+/** The permissions that Atoll checks. Others that clients have set are preserved. */
 export const PERMISSIONS = [
   'write:sandboxes',
   'delete:sandboxes',

@@ -3,23 +3,23 @@ import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
 import type { Cluster, SandboxListItem } from '../../api/client'
-import { Failed } from '../../parts/notes'
-import { Moment, State } from '../../parts/values'
+import { Failed } from '../../components/feedback'
+import { RelativeTime, State } from '../../components/values'
 import { useCluster } from '../nodes'
 import { NO_FILTER, pageOf } from '../sandboxes/list'
 import { type Change, useChanges } from './changes'
 import { NodeCard } from './NodeCard'
 
-/** Of the organization's sandboxes, those that were used last. */
+/** The number of recently used sandboxes to track. */
 const FOLLOWED = 100
 
-/** Regions with their nodes, as they are now, and who decides for them. */
+/** Shows the regions, their nodes and their Raft groups. */
 export function Mesh(): ReactNode {
   const { data: cluster, error } = useCluster()
   const { data: page } = useQuery({
     queryKey: ['sandboxes', 'mesh'],
     queryFn: () => pageOf({ ...NO_FILTER, order: 'last used first' }, undefined, FOLLOWED),
-    // A planned move changes no state, so no event tells of it.
+    // Poll, because a planned move changes no state and so emits no event.
     refetchInterval: 2_000,
   })
   const changes = useChanges(cluster, page?.items)
@@ -75,7 +75,7 @@ function Changes({ changes }: { changes: Change[] }): ReactNode {
         {changes.map(({ number, at, text }) => (
           <Group key={number} justify="space-between" wrap="nowrap">
             <Text size="sm">{text}</Text>
-            <Moment at={at} />
+            <RelativeTime at={at} />
           </Group>
         ))}
       </Stack>

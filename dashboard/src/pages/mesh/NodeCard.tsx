@@ -1,11 +1,11 @@
-// One node: its part in the region, its load and what is wrong with it, and which of the organization's sandboxes it has.
+// A card with a node's Raft role, load, faults and sandboxes.
 
 import { Alert, Anchor, Badge, Card, Group, Progress, SimpleGrid, Stack, Text } from '@mantine/core'
 import type { ReactNode } from 'react'
 import { Link } from 'react-router'
 
 import type { ClusterNode, SandboxListItem } from '../../api/client'
-import { State } from '../../parts/values'
+import { State } from '../../components/values'
 
 const NAMED = 6
 const NEARLY_FULL = 90
@@ -59,11 +59,11 @@ function Load({ load: { busyPercent, cpu, memoryGib, diskGib } }: { load: NonNul
   ]
   return (
     <SimpleGrid cols={2} spacing="sm" verticalSpacing={6}>
-      {bars.map(([name, percent, words]) => (
+      {bars.map(([name, percent, label]) => (
         <div key={name}>
           <Group justify="space-between" gap={4}>
             <Text size="xs">{name}</Text>
-            <Text size="xs" c="dimmed">{words}</Text>
+            <Text size="xs" c="dimmed">{label}</Text>
           </Group>
           <Progress value={percent} color={percent >= NEARLY_FULL ? 'orange' : undefined} size="sm" aria-label={name} />
         </div>

@@ -1,4 +1,4 @@
-// What has happened in the mesh, found by comparing each answer with the one before.
+// Derives cluster events by comparing consecutive responses.
 
 import { useState } from 'react'
 
@@ -18,7 +18,7 @@ interface Seen {
   changes: Change[]
 }
 
-/** The newest first. */
+/** The events, newest first. */
 export function useChanges(cluster?: Cluster, sandboxes?: SandboxListItem[]): Change[] {
   const [seen, see] = useState<Seen>({ changes: [] })
   if (seen.cluster !== cluster || seen.sandboxes !== sandboxes) see((seen) => next(seen, cluster, sandboxes))
@@ -28,8 +28,8 @@ export function useChanges(cluster?: Cluster, sandboxes?: SandboxListItem[]): Ch
 function next(seen: Seen, cluster?: Cluster, sandboxes?: SandboxListItem[]): Seen {
   const texts = cluster && seen.cluster ? [...ofNodes(seen.cluster, cluster), ...moves(seen.sandboxes ?? [], sandboxes ?? [], cluster)] : []
   const [last, at] = [seen.changes[0]?.number ?? 0, new Date().toISOString()]
-  const news = texts.map((text, index) => ({ number: last + index + 1, at, text })).reverse()
-  return { cluster, sandboxes, changes: [...news, ...seen.changes].slice(0, KEPT) }
+  const added = texts.map((text, index) => ({ number: last + index + 1, at, text })).reverse()
+  return { cluster, sandboxes, changes: [...added, ...seen.changes].slice(0, KEPT) }
 }
 
 const nameOf = (id: string, cluster: Cluster): string => cluster.nodes.find((node) => node.id === id)?.name ?? 'a node that has left'

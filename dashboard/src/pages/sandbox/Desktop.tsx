@@ -2,12 +2,12 @@ import { Button, Group, Stack, Text } from '@mantine/core'
 import { type ReactNode, useState } from 'react'
 
 import { type Sandbox, signedLink, toolbox } from '../../api/client'
-import { useAction } from '../../parts/notes'
+import { useAction } from '../../components/feedback'
 
 const NOVNC_PORT = 6080
 const LINK_SECONDS = 3600
 
-/** The viewer comes from the sandbox, so it stays in a frame with an origin of its own. */
+/** The viewer is untrusted sandbox content, so it runs in a frame with a separate origin. */
 export function Desktop({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const [link, setLink] = useState<string>()
   const open = useAction(async () => {

@@ -2,10 +2,10 @@ import { Anchor, Breadcrumbs, Button, FileButton, Group, Modal, Table, Text, Tex
 import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useRef, useState } from 'react'
 
-import { type Sandbox, api, got, toolbox } from '../../api/client'
-import { Dialog } from '../../parts/Dialog'
-import { Confirm, Failed, useAction } from '../../parts/notes'
-import { Moment, bytes } from '../../parts/values'
+import { type Sandbox, api, bodyOf, toolbox } from '../../api/client'
+import { Dialog } from '../../components/Dialog'
+import { Confirm, Failed, useAction } from '../../components/feedback'
+import { RelativeTime, bytes } from '../../components/values'
 
 interface Entry {
   name: string
@@ -22,19 +22,19 @@ interface Edited {
   text: string
 }
 
-/** Larger ones are downloaded. */
+/** Larger files are downloaded instead of opened in the editor. */
 const EDITED_BYTES_MAX = 512 * 1024
 
 const at = (path: string): string => encodeURIComponent(path)
 const below = (folder: string, name: string): string => `${folder.replace(/\/$/, '')}/${name}`
 
-/** Text fields know one kind of line's end. A file keeps its own. */
+/** Text areas normalize line endings, so the file's style is restored on save. */
 const LINES_END = { windows: '\r\n', unix: '\n' }
 
-/** By the browser itself, which keeps no large file in memory. Such a request has no headers of ours. */
+/** Lets the browser stream the file to disk. Such a request cannot have custom headers. */
 async function download(sandbox: Sandbox, path: string, name: string): Promise<void> {
   const of = { path: { sandboxIdOrName: sandbox.id, port: 1 } }
-  const { token } = await got(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/preview-url', { params: of }))
+  const { token } = await bodyOf(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/preview-url', { params: of }))
   const link = document.createElement('a')
   link.href = `/toolbox/${sandbox.id}/files/download?path=${at(path)}&DAYTONA_SANDBOX_AUTH_KEY=${at(token)}`
   link.download = name
@@ -139,7 +139,7 @@ export function Files({ sandbox }: { sandbox: Sandbox }): ReactNode {
                   </Text>
                 </Table.Td>
                 <Table.Td>
-                  <Moment at={entry.modifiedAt} />
+                  <RelativeTime at={entry.modifiedAt} />
                 </Table.Td>
                 <Table.Td align="right">
                   <Confirm

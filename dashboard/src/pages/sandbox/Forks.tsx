@@ -1,21 +1,21 @@
-// A sandbox's family: from the one that all were forked from, down to its own copies. Other branches open when somebody asks.
+// The fork tree from the root ancestor to a sandbox's own forks. Other branches load on demand.
 
 import { Anchor, Box, Button, Group, Stack, Text, Title } from '@mantine/core'
 import { type UseQueryResult, useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 import { Link } from 'react-router'
 
-import { type Sandbox, api, got } from '../../api/client'
-import { Failed } from '../../parts/notes'
-import { State } from '../../parts/values'
+import { type Sandbox, api, bodyOf } from '../../api/client'
+import { Failed } from '../../components/feedback'
+import { State } from '../../components/values'
 
-/** Of the copies of one sandbox, until somebody asks for more. */
+/** The number of forks that a branch shows initially. */
 const SHOWN = 20
 
 export function Forks({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const { data: ancestors, error } = useQuery({
     queryKey: ['sandboxes', 'ancestors', sandbox.id],
-    queryFn: () => got(api.GET('/sandbox/{sandboxIdOrName}/ancestors', { params: { path: { sandboxIdOrName: sandbox.id } } })),
+    queryFn: () => bodyOf(api.GET('/sandbox/{sandboxIdOrName}/ancestors', { params: { path: { sandboxIdOrName: sandbox.id } } })),
   })
   const { data: forks } = useForks(sandbox.id, true)
   if (!ancestors || !(ancestors.length || forks?.length)) return <Failed error={error} />
@@ -32,12 +32,12 @@ export function Forks({ sandbox }: { sandbox: Sandbox }): ReactNode {
 function useForks(sandboxIdOrName: string, enabled: boolean): UseQueryResult<Sandbox[]> {
   return useQuery({
     queryKey: ['sandboxes', 'forks', sandboxIdOrName],
-    queryFn: () => got(api.GET('/sandbox/{sandboxIdOrName}/forks', { params: { path: { sandboxIdOrName } } })),
+    queryFn: () => bodyOf(api.GET('/sandbox/{sandboxIdOrName}/forks', { params: { path: { sandboxIdOrName } } })),
     enabled,
   })
 }
 
-/** `line`: the ids of the page's sandbox and of its ancestors. */
+/** `line` has the IDs of the current sandbox and its ancestors. */
 function Branch({ sandbox, line }: { sandbox: Sandbox; line: string[] }): ReactNode {
   const isInLine = line.includes(sandbox.id)
   const [isOpen, setOpen] = useState(isInLine)

@@ -3,7 +3,7 @@ import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
 import { type Sandbox, toolbox } from '../../api/client'
-import { Failed } from '../../parts/notes'
+import { Failed } from '../../components/feedback'
 
 interface Session {
   sessionId: string
@@ -14,7 +14,7 @@ const EVERY_MS = 3_000
 const SHOWN_CHARS = 100_000
 const ENTRYPOINT = { value: '/process/session/entrypoint/logs', label: "The image's own program" }
 
-/** What the image's own program and the commands of sessions have printed. */
+/** Shows the output of the entrypoint and of session commands. */
 export function Logs({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const [chosen, setChosen] = useState<string>()
   const sessions = useQuery({
@@ -32,11 +32,11 @@ export function Logs({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const log = useQuery({
     queryKey: ['log', sandbox.id, path],
     queryFn: async () => {
-      const answer = await toolbox(sandbox.id, path, { headers: { accept: 'application/json' } })
-      return ((await answer.json()) as { output: string }).output
+      const response = await toolbox(sandbox.id, path, { headers: { accept: 'application/json' } })
+      return ((await response.json()) as { output: string }).output
     },
     enabled: sessions.isSuccess,
-    // A long one is not fetched again and again.
+    // Stop polling when the log is large.
     refetchInterval: ({ state }) => (state.data?.length ?? 0) < SHOWN_CHARS && EVERY_MS,
   })
   return (

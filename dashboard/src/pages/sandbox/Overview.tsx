@@ -3,14 +3,14 @@ import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 import { Link } from 'react-router'
 
-import { type Sandbox, api, got, signedLink, toolbox } from '../../api/client'
-import { Failed, useAction } from '../../parts/notes'
-import { Copied, Moment } from '../../parts/values'
+import { type Sandbox, api, bodyOf, signedLink, toolbox } from '../../api/client'
+import { Failed, useAction } from '../../components/feedback'
+import { Copied, RelativeTime } from '../../components/values'
 import { useNodeNames } from '../nodes'
 import { Forks } from './Forks'
 import { Snapshots } from './Snapshots'
 
-/** For people who open a port or copy a command now. */
+/** The lifetime of the preview URLs and SSH commands that this page creates. */
 const LINK_SECONDS = 3600
 const SSH_MINUTES = 60
 
@@ -22,14 +22,14 @@ export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
     ['Snapshot', sandbox.snapshot ?? '–'],
     ['Size', `${sandbox.cpu} CPU, ${sandbox.memory} GiB memory, ${sandbox.disk} GiB disk`],
     ['User', sandbox.user],
-    ['Made', <Moment key="made" at={sandbox.createdAt} />],
-    ['Last used', <Moment key="used" at={sandbox.lastActivityAt} />],
+    ['Made', <RelativeTime key="made" at={sandbox.createdAt} />],
+    ['Last used', <RelativeTime key="used" at={sandbox.lastActivityAt} />],
     ['Used in all', <Use key="use" sandbox={sandbox} />],
-    ['Files copied to another node', <Moment key="copied" at={sandbox.backupCreatedAt} />],
+    ['Files copied to another node', <RelativeTime key="copied" at={sandbox.backupCreatedAt} />],
     ...(sandbox.lastFailover
       ? ([
-          ['Last failover', <Moment key="failover" at={sandbox.lastFailover.at} />],
-          ['Checkpoint restored', <Moment key="restored" at={sandbox.lastFailover.checkpointCreatedAt} />],
+          ['Last failover', <RelativeTime key="failover" at={sandbox.lastFailover.at} />],
+          ['Checkpoint restored', <RelativeTime key="restored" at={sandbox.lastFailover.checkpointCreatedAt} />],
         ] as [string, ReactNode][])
       : []),
     ['Stops when idle for', sandbox.autoStopInterval ? `${sandbox.autoStopInterval} min` : 'never stops by itself'],
@@ -65,12 +65,12 @@ export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
   )
 }
 
-/** Since it was made. */
+/** Shows the total usage since creation. */
 function Use({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const path = { organizationId: sandbox.organizationId, sandboxId: sandbox.id }
   const { data: periods = [] } = useQuery({
     queryKey: ['use', sandbox.id, sandbox.state],
-    queryFn: () => got(api.GET('/organization/{organizationId}/sandbox/{sandboxId}/usage', { params: { path } })),
+    queryFn: () => bodyOf(api.GET('/organization/{organizationId}/sandbox/{sandboxId}/usage', { params: { path } })),
   })
   if (!periods.length) return '–'
   const hours = (amount: (period: (typeof periods)[number]) => number): string => {
@@ -85,7 +85,7 @@ function pairs(of: Record<string, string>): ReactNode {
   return lines.length ? <Text size="sm" style={{ whiteSpace: 'pre-line' }}>{lines.join('\n')}</Text> : '–'
 }
 
-/** Where programs listen, each with a link that opens it. */
+/** Lists the listening ports, each with a preview link. */
 function Ports({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const { data, error } = useQuery({
     queryKey: ['ports', sandbox.id],
@@ -125,7 +125,7 @@ function Ssh({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const [command, setCommand] = useState<string>()
   const ask = useAction(async () => {
     const params = { path: { sandboxIdOrName: sandbox.id }, query: { expiresInMinutes: SSH_MINUTES } }
-    setCommand((await got(api.POST('/sandbox/{sandboxIdOrName}/ssh-access', { params }))).sshCommand)
+    setCommand((await bodyOf(api.POST('/sandbox/{sandboxIdOrName}/ssh-access', { params }))).sshCommand)
   })
   return (
     <Stack gap="xs">

@@ -3,18 +3,18 @@ import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, Suspense, lazy } from 'react'
 import { Link, useNavigate, useParams } from 'react-router'
 
-import { type Sandbox, api, got } from '../../api/client'
-import { Dialog } from '../../parts/Dialog'
-import { Confirm, Failed, useAction } from '../../parts/notes'
-import { useGo } from '../../parts/useGo'
-import { State } from '../../parts/values'
+import { type Sandbox, api, bodyOf } from '../../api/client'
+import { Dialog } from '../../components/Dialog'
+import { Confirm, Failed, useAction } from '../../components/feedback'
+import { useGo } from '../../components/useGo'
+import { State } from '../../components/values'
 import { Desktop } from './Desktop'
 import { Files } from './Files'
 import { Logs } from './Logs'
 import { Overview } from './Overview'
 import { Usage } from './Usage'
 
-// It is as large as all else together.
+// The terminal is loaded lazily, because it is as large as the rest of the bundle.
 const Terminal = lazy(() => import('./Terminal'))
 
 const VIEWS: Record<string, { name: string; show: (sandbox: Sandbox) => ReactNode }> = {
@@ -31,9 +31,9 @@ export function SandboxPage(): ReactNode {
   const navigate = useNavigate()
   const { data: sandbox, error } = useQuery({
     queryKey: ['sandboxes', 'one', id],
-    queryFn: () => got(api.GET('/sandbox/{sandboxIdOrName}', { params: { path: { sandboxIdOrName: id } } })),
+    queryFn: () => bodyOf(api.GET('/sandbox/{sandboxIdOrName}', { params: { path: { sandboxIdOrName: id } } })),
   })
-  // Its programs go on while its disk is read.
+  // A sandbox keeps running while its disk is captured.
   const runs = sandbox?.desiredState === 'started' && ['started', 'snapshotting', 'forking', 'resizing'].includes(sandbox.state)
   return (
     <Stack>
@@ -74,7 +74,7 @@ export function SandboxPage(): ReactNode {
                 ) : (
                   <Text c="dimmed">
                     The sandbox is {sandbox.state.replaceAll('_', ' ')}.{' '}
-                    {RESTS.includes(sandbox.state) ? 'Start it to see this.' : 'This is seen while it runs.'}
+                    {STARTABLE_STATES.includes(sandbox.state) ? 'Start it to see this.' : 'This is seen while it runs.'}
                   </Text>
                 )}
               </Tabs.Panel>
@@ -88,7 +88,7 @@ export function SandboxPage(): ReactNode {
   )
 }
 
-const RESTS = ['stopped', 'paused', 'archived']
+const STARTABLE_STATES = ['stopped', 'paused', 'archived']
 
 function Actions({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const go = useGo()
@@ -103,26 +103,26 @@ function Actions({ sandbox }: { sandbox: Sandbox }): ReactNode {
     go('/sandboxes')
   }, 'sandboxes')
   const fork = async ({ name }: Record<string, string>): Promise<void> => {
-    const made = await got(api.POST('/sandbox/{sandboxIdOrName}/fork', { ...params, body: { name } }))
+    const made = await bodyOf(api.POST('/sandbox/{sandboxIdOrName}/fork', { ...params, body: { name } }))
     go(`/sandboxes/${made.id}`)
   }
   const snapshot = async ({ name = '' }: Record<string, string>): Promise<void> => {
     await api.POST('/sandbox/{sandboxIdOrName}/snapshot', { ...params, body: { name } })
     go('/snapshots')
   }
-  const orders = [
-    { name: 'Start', order: start, fits: RESTS.includes(sandbox.state) },
-    { name: 'Stop', order: stop, fits: ['started', 'paused'].includes(sandbox.state) },
-    { name: 'Pause', order: pause, fits: sandbox.state === 'started' },
-    { name: 'Archive', order: archive, fits: sandbox.state === 'stopped' },
-    { name: 'Recover', order: recover, fits: sandbox.recoverable === true },
+  const actions = [
+    { name: 'Start', action: start, fits: STARTABLE_STATES.includes(sandbox.state) },
+    { name: 'Stop', action: stop, fits: ['started', 'paused'].includes(sandbox.state) },
+    { name: 'Pause', action: pause, fits: sandbox.state === 'started' },
+    { name: 'Archive', action: archive, fits: sandbox.state === 'stopped' },
+    { name: 'Recover', action: recover, fits: sandbox.recoverable === true },
   ]
   return (
     <Group gap="xs">
-      {orders
+      {actions
         .filter(({ fits }) => fits)
-        .map(({ name, order }) => (
-          <Button key={name} size="compact-sm" variant="light" loading={order.isPending} onClick={() => order.mutate()}>
+        .map(({ name, action }) => (
+          <Button key={name} size="compact-sm" variant="light" loading={action.isPending} onClick={() => action.mutate()}>
             {name}
           </Button>
         ))}

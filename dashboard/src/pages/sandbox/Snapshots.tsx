@@ -3,18 +3,18 @@ import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 import { Link } from 'react-router'
 
-import { type Sandbox, api, got } from '../../api/client'
-import { Failed } from '../../parts/notes'
-import { Moment, State } from '../../parts/values'
+import { type Sandbox, api, bodyOf } from '../../api/client'
+import { Failed } from '../../components/feedback'
+import { RelativeTime, State } from '../../components/values'
 
 const SHOWN = 20
 
-/** The newest of those that were made of it. */
+/** Lists the newest snapshots of a sandbox. */
 export function Snapshots({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const query = { sourceSandboxId: sandbox.id, limit: SHOWN, sort: 'createdAt', order: 'desc' }
   const { data, error } = useQuery({
     queryKey: ['snapshots', query],
-    queryFn: () => got(api.GET('/snapshots', { params: { query } })),
+    queryFn: () => bodyOf(api.GET('/snapshots', { params: { query } })),
   })
   if (!data?.items.length) return <Failed error={error} />
   return (
@@ -24,7 +24,7 @@ export function Snapshots({ sandbox }: { sandbox: Sandbox }): ReactNode {
         <Group key={snapshot.id} gap="xs">
           <Text size="sm">{snapshot.name}</Text>
           <State state={snapshot.state} reason={snapshot.errorReason} />
-          <Moment at={snapshot.createdAt} />
+          <RelativeTime at={snapshot.createdAt} />
         </Group>
       ))}
       {data.total > SHOWN ? (

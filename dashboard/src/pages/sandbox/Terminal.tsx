@@ -5,10 +5,10 @@ import { FitAddon } from '@xterm/addon-fit'
 import { Terminal as Screen } from '@xterm/xterm'
 import { type ReactNode, useEffect, useRef, useState } from 'react'
 
-import { ApiError, type Sandbox, api, got, toolbox } from '../../api/client'
-import { words } from '../../parts/notes'
+import { ApiError, type Sandbox, api, bodyOf, toolbox } from '../../api/client'
+import { errorMessage } from '../../components/feedback'
 
-/** One for each window and sandbox. What runs in it goes on while another page is shown. */
+/** Each window has one session per sandbox, which keeps running while other pages are shown. */
 function idOfThisWindow(): string {
   const id = sessionStorage.getItem('atoll-terminal') ?? crypto.getRandomValues(new Uint32Array(2)).join('')
   sessionStorage.setItem('atoll-terminal', id)
@@ -20,15 +20,15 @@ function post(sandbox: Sandbox, path: string, body: object): Promise<Response> {
   return toolbox(sandbox.id, path, { method: 'POST', headers, body: JSON.stringify(body) })
 }
 
-/** A browser's WebSocket sends no headers, so the sandbox's own token goes into the address. */
+/** Browsers cannot set WebSocket headers, so the sandbox's token goes in the URL. */
 async function connect(sandbox: Sandbox, id: string, cols: number, rows: number): Promise<WebSocket> {
   const path = { sandboxIdOrName: sandbox.id, port: 1 }
-  const { token } = await got(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/preview-url', { params: { path } }))
+  const { token } = await bodyOf(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/preview-url', { params: { path } }))
   try {
     await post(sandbox, '/process/pty', { id, cols, rows })
   } catch (error) {
     if (!(error instanceof ApiError && error.status === 409)) throw error
-    // It is there already. Programs draw anew when its size changes.
+    // The session already exists. A resize makes its programs redraw.
     await post(sandbox, `/process/pty/${id}/resize`, { cols: cols - 1, rows })
   }
   const address = new URL(`/toolbox/${sandbox.id}/process/pty/${id}/connect`, window.location.href)
@@ -63,7 +63,7 @@ export default function Terminal({ sandbox }: { sandbox: Sandbox }): ReactNode {
       close = () => socket.close()
       if (left) return close()
       socket.onopen = () => resize(screen)
-      // Text is about the terminal; what it shows is binary.
+      // Text frames are control messages, and binary frames are output.
       socket.onmessage = ({ data }: MessageEvent<ArrayBuffer | string>) => {
         if (typeof data !== 'string') screen.write(new Uint8Array(data))
       }
@@ -71,7 +71,7 @@ export default function Terminal({ sandbox }: { sandbox: Sandbox }): ReactNode {
       screen.onData((typed) => socket.readyState === WebSocket.OPEN && socket.send(new TextEncoder().encode(typed)))
       screen.onResize(resize)
     }
-    run().catch((error: unknown) => left || setEnded(words(error)))
+    run().catch((error: unknown) => left || setEnded(errorMessage(error)))
     const resized = new ResizeObserver(() => fit.fit())
     resized.observe(place.current)
     return () => {

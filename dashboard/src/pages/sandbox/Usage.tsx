@@ -3,8 +3,8 @@ import { useQuery, useQueryClient } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
 import { type Sandbox, toolbox } from '../../api/client'
-import { Failed } from '../../parts/notes'
-import { bytes } from '../../parts/values'
+import { Failed } from '../../components/feedback'
+import { bytes } from '../../components/values'
 
 interface Metrics {
   cpuCount: number
@@ -19,7 +19,7 @@ interface Metrics {
 const EVERY_MS = 2_000
 const KEPT = 600
 
-/** The sandbox's own history, and more often while somebody looks. */
+/** Loads the sandbox's metrics history, then polls for new samples. */
 export function Usage({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const queries = useQueryClient()
   const queryKey = ['usage', sandbox.id]
@@ -27,28 +27,28 @@ export function Usage({ sandbox }: { sandbox: Sandbox }): ReactNode {
     queryKey,
     queryFn: async () => {
       const before = queries.getQueryData<Metrics[]>(queryKey)
-      const answer = await toolbox(sandbox.id, before ? '/system/metrics' : '/system/metrics?history')
-      const { history = [], ...now } = (await answer.json()) as Metrics & { history?: Metrics[] }
+      const response = await toolbox(sandbox.id, before ? '/system/metrics' : '/system/metrics?history')
+      const { history = [], ...now } = (await response.json()) as Metrics & { history?: Metrics[] }
       return [...(before ?? history).slice(1 - KEPT), now]
     },
     refetchInterval: EVERY_MS,
   })
   const last = seen.at(-1)
   const kinds = [
-    { name: 'Processor', of: (one: Metrics) => one.cpuUsedPct / 100, words: (one: Metrics) => `${one.cpuUsedPct.toFixed(0)} % of ${one.cpuCount} CPU` },
-    { name: 'Memory', of: (one: Metrics) => one.memUsed / one.memTotal, words: (one: Metrics) => `${bytes(one.memUsed)} of ${bytes(one.memTotal)}` },
-    { name: 'Disk', of: (one: Metrics) => one.diskUsed / one.diskTotal, words: (one: Metrics) => `${bytes(one.diskUsed)} of ${bytes(one.diskTotal)}` },
+    { name: 'Processor', of: (one: Metrics) => one.cpuUsedPct / 100, label: (one: Metrics) => `${one.cpuUsedPct.toFixed(0)} % of ${one.cpuCount} CPU` },
+    { name: 'Memory', of: (one: Metrics) => one.memUsed / one.memTotal, label: (one: Metrics) => `${bytes(one.memUsed)} of ${bytes(one.memTotal)}` },
+    { name: 'Disk', of: (one: Metrics) => one.diskUsed / one.diskTotal, label: (one: Metrics) => `${bytes(one.diskUsed)} of ${bytes(one.diskTotal)}` },
   ]
   return (
     <>
       <Failed error={error} />
       {last ? (
         <SimpleGrid cols={{ base: 1, md: 3 }}>
-          {kinds.map(({ name, of, words }) => (
+          {kinds.map(({ name, of, label }) => (
             <Card key={name} withBorder>
               <Text fw={600}>{name}</Text>
               <Text size="sm" c="dimmed">
-                {words(last)}
+                {label(last)}
               </Text>
               <Curve name={name} seen={seen} of={of} />
             </Card>

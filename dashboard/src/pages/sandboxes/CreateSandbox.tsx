@@ -3,8 +3,8 @@ import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
 import { allSnapshots, api } from '../../api/client'
-import { Dialog } from '../../parts/Dialog'
-import { useAction } from '../../parts/notes'
+import { Dialog } from '../../components/Dialog'
+import { useAction } from '../../components/feedback'
 import { useRegions } from '../nodes'
 
 export function CreateSandbox(): ReactNode {

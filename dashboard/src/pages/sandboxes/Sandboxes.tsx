@@ -1,4 +1,4 @@
-// The sandboxes, a page at a time, so that ten thousand cost as much as fifty.
+// The paginated list of sandboxes.
 
 import { Alert, Anchor, Button, Checkbox, Group, MultiSelect, NativeSelect, SimpleGrid, Text, TextInput, useMatches } from '@mantine/core'
 import { useDebouncedValue } from '@mantine/hooks'
@@ -7,13 +7,13 @@ import { type ReactNode, createContext, use, useCallback, useMemo, useState } fr
 import { Link } from 'react-router'
 
 import type { SandboxListItem, SandboxState } from '../../api/client'
-import { type Column, Listing } from '../../parts/Listing'
-import { useAction } from '../../parts/notes'
-import { Moment, State } from '../../parts/values'
+import { type Column, Listing } from '../../components/Listing'
+import { useAction } from '../../components/feedback'
+import { RelativeTime, State } from '../../components/values'
 import { useNodeNames, useRegions } from '../nodes'
 import { CreateSandbox } from './CreateSandbox'
 import { type Filter, NO_FILTER, ORDERS, type Page, allOf, pageOf } from './list'
-import { Orders } from './Orders'
+import { BulkActions } from './BulkActions'
 
 const PAGE = 50
 const STATES: SandboxState[] = ['started', 'stopped', 'paused', 'archived', 'error', 'build_failed']
@@ -23,23 +23,23 @@ type Chosen = ReadonlyMap<string, SandboxListItem>
 const Choice = createContext<{ chosen: Chosen; choose: (rows: SandboxListItem[], is: boolean) => void } | null>(null)
 
 export function Sandboxes(): ReactNode {
-  // Another filter begins with none chosen, so that nothing is deleted that it hides.
-  const [{ typed, chosen }, setWish] = useState<{ typed: Filter; chosen: Chosen }>({ typed: NO_FILTER, chosen: new Map() })
+  // Changing the filter clears the selection, so that hidden rows cannot be deleted.
+  const [{ typed, chosen }, setSelection] = useState<{ typed: Filter; chosen: Chosen }>({ typed: NO_FILTER, chosen: new Map() })
   const [filter] = useDebouncedValue(typed, 200)
-  // The cursors are those of the pages after the first, up to the one that is shown.
+  // There is one cursor for each page after the first, up to the current page.
   const [turned, setTurned] = useState<{ filter: Filter; cursors: string[] }>()
   const cursors = turned?.filter === filter ? turned.cursors : []
   const { data: page, error, isPlaceholderData } = useQuery({
     queryKey: ['sandboxes', 'page', filter, cursors.at(-1)],
     queryFn: () => pageOf(filter, cursors.at(-1), PAGE),
-    // Rows that still fit stay where they are while somebody types, also under a click.
+    // Keep the previous rows while the user types, so that they do not move under the pointer.
     placeholderData: keepPreviousData,
     structuralSharing: (before, now) => withSameRows(before as Page | undefined, now as Page),
   })
   const rows = page?.items ?? []
   const choose = useCallback(
     (rows: SandboxListItem[], is: boolean): void =>
-      setWish((now) => {
+      setSelection((now) => {
         if (now.typed !== typed) return now
         const next = new Map(now.chosen)
         for (const row of rows) {
@@ -80,7 +80,7 @@ export function Sandboxes(): ReactNode {
             These regions do not answer now: {page.silent}
           </Alert>
         ) : null}
-        <Filters filter={typed} onChange={(typed) => setWish({ typed, chosen: new Map() })} />
+        <Filters filter={typed} onChange={(typed) => setSelection({ typed, chosen: new Map() })} />
         <Group justify="space-between" mih={26}>
           <Group gap="xs">
             {rows.length ? (
@@ -101,13 +101,13 @@ export function Sandboxes(): ReactNode {
                 Choose none
               </Button>
             ) : null}
-            <Orders chosen={[...chosen.values()]} onDone={(done) => choose(done, false)} />
+            <BulkActions chosen={[...chosen.values()]} onDone={(done) => choose(done, false)} />
           </Group>
           {hasPages ? (
             <Group gap="xs">
-              <Turn label="Previous" onClick={cursors.length ? () => turn(cursors.slice(0, -1)) : undefined} />
+              <PageButton label="Previous" onClick={cursors.length ? () => turn(cursors.slice(0, -1)) : undefined} />
               <Text size="sm" role="status">{`Page ${cursors.length + 1}`}</Text>
-              <Turn label="Next" onClick={next ? () => turn([...cursors, next]) : undefined} />
+              <PageButton label="Next" onClick={next ? () => turn([...cursors, next]) : undefined} />
             </Group>
           ) : null}
         </Group>
@@ -116,16 +116,16 @@ export function Sandboxes(): ReactNode {
   )
 }
 
-/** A sandbox that has not changed stays the same object, also where a new one has moved it down: its row is not drawn again. */
+/** Reuses the objects of unchanged sandboxes, even at a new position, so that their rows do not re-render. */
 function withSameRows(before: Page | undefined, now: Page): Page {
   const known = new Map(before?.items.map((row) => [row.id, row]))
   const items = now.items.map((row) => replaceEqualDeep(known.get(row.id), row))
-  // This is also asked about the page that stands in for one that loads. Another object each time would have it drawn without end.
+  // This also runs for placeholder data, where returning a new object would cause a render loop.
   return before && replaceEqualDeep(before, now) === before ? before : { ...now, items }
 }
 
-/** Never really disabled: that takes the keyboard away from it. */
-function Turn({ label, onClick }: { label: string; onClick?: () => void }): ReactNode {
+/** Uses `aria-disabled`, because a disabled button loses keyboard focus. */
+function PageButton({ label, onClick }: { label: string; onClick?: () => void }): ReactNode {
   return (
     <Button size="compact-sm" variant="default" aria-disabled={!onClick} data-disabled={onClick ? undefined : true} onClick={onClick}>
       {label}
@@ -184,7 +184,7 @@ function useColumns(): Column<SandboxListItem>[] {
     const more: Column<SandboxListItem>[] = [
       { name: 'Size', show: (row) => `${row.cpu} CPU, ${row.memory} GiB, ${row.disk} GiB disk` },
       { name: 'Snapshot', show: (row) => row.snapshot ?? '–' },
-      { name: 'Last used', show: (row) => <Moment at={row.lastActivityAt} /> },
+      { name: 'Last used', show: (row) => <RelativeTime at={row.lastActivityAt} /> },
     ]
     return isNarrow ? few : [...few, ...more]
   }, [nodeName, isNarrow])

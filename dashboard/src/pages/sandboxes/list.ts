@@ -1,10 +1,10 @@
-// Asks for the sandboxes that fit a filter. The nodes filter and sort: a page never holds more than it shows.
+// Fetches the sandboxes that match a filter. The server does the filtering and sorting.
 
 import { type SandboxListItem, api } from '../../api/client'
 
 export interface Filter {
   name: string
-  /** `name=value`, or a name whose value is still to be typed. */
+  /** `name=value`, or only a name while the user is still typing. */
   label: string
   states: string[]
   region: string
@@ -20,13 +20,13 @@ export const ORDERS = {
 
 export const NO_FILTER: Filter = { name: '', label: '', states: [], region: '', order: 'newest first' }
 
-/** The most that a node gives at once. */
+/** The server's maximum page size. */
 const LIMIT_MAX = 200
 
 export interface Page {
   items: SandboxListItem[]
   nextCursor?: string
-  /** Regions that do not answer. */
+  /** The unreachable regions. */
   silent?: string
 }
 
@@ -46,7 +46,7 @@ export async function pageOf(filter: Filter, cursor: string | undefined, limit: 
   return { items: data?.items ?? [], nextCursor: data?.nextCursor ?? undefined, silent }
 }
 
-/** Newest first, whatever the filter's order: that one does not change meanwhile, and what is made meanwhile is not among them. */
+/** Fetches all matches, newest first. That order is stable during paging and excludes sandboxes created meanwhile. */
 export async function allOf(filter: Filter): Promise<SandboxListItem[]> {
   const all: SandboxListItem[] = []
   let cursor: string | undefined

@@ -2,12 +2,12 @@ import { Button, Checkbox, Group, MultiSelect, Text, TextInput } from '@mantine/
 import { notifications } from '@mantine/notifications'
 import { type ReactNode, useState } from 'react'
 
-import { type WebhookEndpoint, type WebhookEvent, api, got } from '../../api/client'
+import { type WebhookEndpoint, type WebhookEvent, api, bodyOf } from '../../api/client'
 import { organizationId } from '../../api/organization'
-import { Dialog } from '../../parts/Dialog'
-import { type Column, Listing } from '../../parts/Listing'
-import { Confirm, useAction } from '../../parts/notes'
-import { State } from '../../parts/values'
+import { Dialog } from '../../components/Dialog'
+import { type Column, Listing } from '../../components/Listing'
+import { Confirm, useAction } from '../../components/feedback'
+import { State } from '../../components/values'
 import { useEndpoints } from './endpoints'
 import { Secret } from './Secret'
 
@@ -23,7 +23,7 @@ const EVENTS: WebhookEvent[] = [
   'volume.state.updated',
 ]
 
-/** A box that is not ticked is no field. */
+/** An unchecked box submits no field. */
 function described({ url = '', description = '', events, enabled }: Fields): Pick<WebhookEndpoint, 'url' | 'description' | 'events' | 'enabled'> {
   const chosen = events?.split(',') ?? []
   return { url, description, events: EVENTS.filter((event) => chosen.includes(event)), enabled: enabled !== undefined }
@@ -38,7 +38,7 @@ export function Endpoints(): ReactNode {
   const list = useEndpoints()
   const create = useAction(async (fields: Fields) => {
     const params = { path: { organizationId: await organizationId() } }
-    setShown(await got(api.POST('/webhooks/organizations/{organizationId}/endpoints', { params, body: described(fields) })))
+    setShown(await bodyOf(api.POST('/webhooks/organizations/{organizationId}/endpoints', { params, body: described(fields) })))
   }, 'webhooks')
   const change = useAction(
     ({ endpoint, fields }: { endpoint: WebhookEndpoint; fields: Fields }) =>

@@ -2,17 +2,17 @@ import { Button, Code, Group, SegmentedControl, Stack, Text } from '@mantine/cor
 import { useQuery } from '@tanstack/react-query'
 import { type ReactNode, useState } from 'react'
 
-import { type WebhookMessage, api, got } from '../../api/client'
+import { type WebhookMessage, api, bodyOf } from '../../api/client'
 import { organizationId } from '../../api/organization'
-import { type Column, Listing } from '../../parts/Listing'
-import { useAction } from '../../parts/notes'
-import { Moment, State } from '../../parts/values'
+import { type Column, Listing } from '../../components/Listing'
+import { useAction } from '../../components/feedback'
+import { RelativeTime, State } from '../../components/values'
 import { useEndpoints } from './endpoints'
 
 type Which = 'messages' | 'dead-letters'
 type Delivery = WebhookMessage['deliveries'][number]
 
-/** Messages are on their way for seconds mostly. */
+/** Most messages are delivered within seconds. */
 const LOOK_EVERY_MS = 5_000
 
 export function Messages(): ReactNode {
@@ -21,7 +21,7 @@ export function Messages(): ReactNode {
     queryKey: ['webhook messages', which],
     queryFn: async () => {
       const params = { path: { organizationId: await organizationId() } }
-      return got(
+      return bodyOf(
         which === 'messages'
           ? api.GET('/webhooks/organizations/{organizationId}/messages', { params })
           : api.GET('/webhooks/organizations/{organizationId}/dead-letters', { params }),
@@ -38,7 +38,7 @@ export function Messages(): ReactNode {
     'webhook messages',
   )
   const columns: Column<WebhookMessage>[] = [
-    { name: 'When', show: (row) => <Moment at={row.createdAt} /> },
+    { name: 'When', show: (row) => <RelativeTime at={row.createdAt} /> },
     {
       name: 'What',
       show: (row) => (

@@ -2,9 +2,9 @@ import { Button, Group, Modal, Stack, Text } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { type WebhookEndpoint, api, got } from '../../api/client'
-import { Confirm, Failed, useAction } from '../../parts/notes'
-import { Copied } from '../../parts/values'
+import { type WebhookEndpoint, api, bodyOf } from '../../api/client'
+import { Confirm, Failed, useAction } from '../../components/feedback'
+import { Copied } from '../../components/values'
 
 interface SecretProps {
   endpoint: WebhookEndpoint
@@ -13,12 +13,12 @@ interface SecretProps {
   onClose: () => void
 }
 
-/** What the endpoint's messages are signed with. It is asked for only when somebody wants to see it. */
+/** Shows an endpoint's signing secret, which is fetched only when the dialog opens. */
 export function Secret({ endpoint, opened, onOpen, onClose }: SecretProps): ReactNode {
   const params = { path: { organizationId: endpoint.organizationId, endpointId: endpoint.id } }
   const secret = useQuery({
     queryKey: ['webhook secret', endpoint.id],
-    queryFn: () => got(api.GET('/webhooks/organizations/{organizationId}/endpoints/{endpointId}/secret', { params })),
+    queryFn: () => bodyOf(api.GET('/webhooks/organizations/{organizationId}/endpoints/{endpointId}/secret', { params })),
     enabled: opened,
     gcTime: 0,
   })

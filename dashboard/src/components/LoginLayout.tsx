@@ -1,8 +1,8 @@
 import { Center, Paper, Stack, Title } from '@mantine/core'
 import type { ReactNode } from 'react'
 
-/** A page for those who are not inside yet. */
-export function Door({ children }: { children: ReactNode }): ReactNode {
+/** The layout of the login and invitation pages. */
+export function LoginLayout({ children }: { children: ReactNode }): ReactNode {
   return (
     <Center mih="100dvh" p="md">
       <Paper withBorder p="xl" w="100%" maw={420} component="main">

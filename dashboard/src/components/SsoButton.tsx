@@ -3,10 +3,10 @@ import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
 import { issuerHost, visitIssuer } from '../session'
-import { useAction } from './notes'
+import { useAction } from './feedback'
 
-/** Only where the cluster knows people by accounts that somebody else keeps. */
-export function LogInElsewhere(): ReactNode {
+/** The SSO button, shown only if the cluster has an identity provider. */
+export function SsoButton(): ReactNode {
   const { data: host } = useQuery({ queryKey: ['issuer'], queryFn: async () => (await issuerHost()) ?? null })
   const visit = useAction(visitIssuer)
   return host ? (

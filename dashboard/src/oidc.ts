@@ -1,4 +1,4 @@
-// Login by an account that somebody else keeps, over OpenID Connect. Only session.ts asks for it.
+// Login through an OpenID Connect provider.
 
 import type { User, UserManager } from 'oidc-client-ts'
 
@@ -6,17 +6,17 @@ import type { components } from './api/schema'
 
 type Provider = components['schemas']['OidcConfig']
 
-/** Goes with the person to the issuer and back. */
-interface Trip {
+/** The state that is preserved across the redirect to the provider. */
+interface RedirectState {
   page: string
-  /** Nobody has asked for it: the login before it has ended. */
+  /** Whether this is a silent renewal of an expired login. */
   isRenewal: boolean
 }
 
-/** Of all that the library stores. */
+/** The prefix of the OIDC library's storage keys. */
 const PREFIX = 'oidc.'
 
-/** What ends sooner is renewed before it is used. */
+/** A token that expires within this time is renewed before use. */
 const SPARE_MS = 30_000
 
 function once<T>(make: () => Promise<T>): () => Promise<T> {
@@ -25,8 +25,8 @@ function once<T>(make: () => Promise<T>): () => Promise<T> {
 }
 
 const provider = once(async () => {
-  const answer = await fetch('/api/config').catch(() => undefined)
-  const { oidc } = (answer?.ok ? await answer.json() : {}) as { oidc?: Provider }
+  const response = await fetch('/api/config').catch(() => undefined)
+  const { oidc } = (response?.ok ? await response.json() : {}) as { oidc?: Provider }
   return oidc?.issuer ? oidc : undefined
 })
 
@@ -40,27 +40,27 @@ const manager = once(async () => {
     redirect_uri: window.location.origin + import.meta.env.BASE_URL,
     scope: found.scope,
     userStore: new WebStorageStateStore({ store: localStorage, prefix: PREFIX }),
-    // It would look at when the access token ends. The API takes the ID token.
+    // The library would track the access token's expiry, but the API uses the ID token.
     automaticSilentRenew: false,
   })
 })
 
-/** Who keeps the accounts, or nothing where there are only API keys. */
+/** Returns the provider's host, or undefined if the cluster has no provider. */
 export async function issuerHost(): Promise<string | undefined> {
   const found = await provider()
   return found && new URL(found.issuer).host
 }
 
-function trip(isRenewal: boolean): Trip {
+function redirectState(isRenewal: boolean): RedirectState {
   return { page: window.location.pathname + window.location.search, isRenewal }
 }
 
 export async function visitIssuer(): Promise<void> {
-  await (await manager())?.signinRedirect({ state: trip(false) })
+  await (await manager())?.signinRedirect({ state: redirectState(false) })
 }
 
-/** Whether somebody has come from the issuer just now, and is logged in. */
-export async function isBack(): Promise<boolean> {
+/** Completes a redirect from the provider, and returns whether it logged the user in. */
+export async function completeRedirect(): Promise<boolean> {
   const query = new URLSearchParams(window.location.search)
   if (!query.has('state') || !(query.has('code') || query.has('error'))) return false
   const address = window.location.href
@@ -68,16 +68,16 @@ export async function isBack(): Promise<boolean> {
   const users = await manager()
   if (!users) return false
   const { ErrorResponse } = await import('oidc-client-ts')
-  const goOn = (state: unknown): void => window.history.replaceState(null, '', (state as Trip).page)
+  const restoreUrl = (state: unknown): void => window.history.replaceState(null, '', (state as RedirectState).page)
   try {
     const user = await users.signinCallback(address)
     if (!user) return false
-    goOn(user.state)
-    if (!endsSoon(user)) return true
+    restoreUrl(user.state)
+    if (!expiresSoon(user)) return true
   } catch (error) {
     if (!(error instanceof ErrorResponse && error.state)) throw error
-    goOn(error.state)
-    if (!(error.state as Trip).isRenewal) throw error
+    restoreUrl(error.state)
+    if (!(error.state as RedirectState).isRenewal) throw error
     forgetAccount()
     return false
   }
@@ -85,36 +85,36 @@ export async function isBack(): Promise<boolean> {
   throw new Error('This login has ended already. Is the clock of this device right?')
 }
 
-function endsSoon(user: User): boolean {
+function expiresSoon(user: User): boolean {
   return user.profile.exp * 1000 - Date.now() < SPARE_MS
 }
 
 async function renewed(users: UserManager): Promise<User | null> {
   const { ErrorResponse } = await import('oidc-client-ts')
   const user = await users.getUser()
-  // Another window may have done it.
-  if (!user || !endsSoon(user)) return user
+  // Another window may have renewed the token already.
+  if (!user || !expiresSoon(user)) return user
   if (user.refresh_token) {
     try {
       const next = await users.signinSilent()
-      if (next && !endsSoon(next)) return next
+      if (next && !expiresSoon(next)) return next
     } catch (error) {
       if (!(error instanceof ErrorResponse)) throw error
     }
   }
-  // One that does not answer would leave the person with nothing but the browser's words for it.
+  // Check that the provider is reachable, or the redirect would end on the browser's error page.
   await fetch(users.settings.metadataUrl)
-  // It may still know the browser, and sends it back at once.
-  await users.signinRedirect({ prompt: 'none', state: trip(true) })
+  // If the provider still has a session, it redirects back immediately.
+  await users.signinRedirect({ prompt: 'none', state: redirectState(true) })
   return null
 }
 
-/** What the API takes instead of a key. Windows renew it one after the other: issuers take two at once for theft. */
+/** Returns a valid ID token. Renewals take a lock, because providers treat concurrent refreshes as token theft. */
 export async function idToken(): Promise<string | undefined> {
   const users = await manager()
   const user = await users?.getUser()
   if (!users || !user) return undefined
-  const fresh = endsSoon(user) ? await navigator.locks.request('atoll-account', () => renewed(users)) : user
+  const fresh = expiresSoon(user) ? await navigator.locks.request('atoll-account', () => renewed(users)) : user
   return fresh?.id_token
 }
 

@@ -1,4 +1,4 @@
-// Single values, shown the same everywhere.
+// Components that format states, times and sizes.
 
 import { Badge, Button, Code, Group, Text, Tooltip } from '@mantine/core'
 import { type ReactNode, useRef, useState, useSyncExternalStore } from 'react'
@@ -21,7 +21,7 @@ const COLOURS: Record<string, string> = {
   down: 'red',
 }
 
-/** What is neither good nor bad is on its way. */
+/** States without an entry are transitional. */
 export function State({ state, reason }: { state: string; reason?: string | null }): ReactNode {
   const badge = (
     <Badge color={COLOURS[state] ?? 'blue'} variant="light" tt="none" miw="max-content">
@@ -66,8 +66,8 @@ function onTick(look: () => void): () => void {
   return () => clock.removeEventListener('tick', look)
 }
 
-/** Goes on by itself, also in a row that is not drawn again. */
-export function Moment({ at }: { at?: string | null }): ReactNode {
+/** A relative time that updates itself, even in a memoized row. */
+export function RelativeTime({ at }: { at?: string | null }): ReactNode {
   useSyncExternalStore(onTick, () => ticks)
   if (!at) return <Text c="dimmed">–</Text>
   return (
@@ -84,14 +84,14 @@ export function bytes(count: number): string {
   return `${(count / 1024 ** power).toFixed(power ? 1 : 0)} ${UNITS[power]}`
 }
 
-/** Browsers let pages use the clipboard only over HTTPS. Everywhere else an old way works, with what is selected. */
+/** The Clipboard API needs HTTPS. Otherwise, fall back to copying the selection. */
 async function copy(shown: HTMLElement): Promise<void> {
   if (window.isSecureContext) return navigator.clipboard.writeText(shown.innerText)
   window.getSelection()?.selectAllChildren(shown)
   if (!document.execCommand('copy')) throw new Error('the browser does not copy it')
 }
 
-/** Text to take elsewhere. */
+/** Shows text with a copy button. */
 export function Copied({ text }: { text: string }): ReactNode {
   const shown = useRef<HTMLPreElement>(null)
   const [said, say] = useState('Copy')

@@ -1,4 +1,4 @@
-// What the API's names mean to people. Most say it themselves.
+// Display labels for the identifiers in audit entries.
 
 const KINDS: Record<string, string> = {
   docker_registry: 'registry',
@@ -11,21 +11,21 @@ function plain(name: string): string {
   return name.replaceAll('_', ' ').replace(/\b(api|pty|ssh|sso|ttl|url)\b/g, (short) => short.toUpperCase())
 }
 
-export function kindWords(targetType: string): string {
+export function kindLabel(targetType: string): string {
   return KINDS[targetType] ?? plain(targetType)
 }
 
-/** Calls into a sandbox begin with this. */
-const INSIDE = 'toolbox_'
+/** The prefix of toolbox actions. */
+const TOOLBOX_PREFIX = 'toolbox_'
 
-export function actionWords(action: string): string {
-  return action.startsWith(INSIDE) ? `${plain(action.slice(INSIDE.length))} inside` : plain(action)
+export function actionLabel(action: string): string {
+  return action.startsWith(TOOLBOX_PREFIX) ? `${plain(action.slice(TOOLBOX_PREFIX.length))} inside` : plain(action)
 }
 
 const BROWSERS = { 'Edg/': 'Edge', 'Firefox/': 'Firefox', 'Chrome/': 'Chrome', 'Safari/': 'Safari' }
 
-/** Browsers also name those that they are like, the nearest last. Programs begin with their own name. */
-export function clientWords(userAgent: string): string {
+/** Returns a client's name. Browsers list several products in their user agent, while other clients start with their own. */
+export function clientLabel(userAgent: string): string {
   const browser = Object.entries(BROWSERS).find(([mark]) => userAgent.includes(mark))
   return browser?.[1] ?? userAgent.split(' ', 1)[0] ?? userAgent
 }

@@ -1,7 +1,7 @@
 import { useEffect, useRef } from 'react'
 import { useNavigate } from 'react-router'
 
-/** Leads to another page when something is done, unless the person has gone elsewhere meanwhile. */
+/** Returns a function that navigates only if this component is still mounted. */
 export function useGo(): (path: string) => void {
   const navigate = useNavigate()
   const isHere = useRef(false)

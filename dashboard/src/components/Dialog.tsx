@@ -4,15 +4,15 @@ import { Button, Group, Modal, Stack } from '@mantine/core'
 import { useDisclosure } from '@mantine/hooks'
 import { type FormEvent, type ReactNode, useState } from 'react'
 
-import { Failed } from './notes'
+import { Failed } from './feedback'
 
 interface DialogProps {
   label: string
-  /** Over the form, where the button's label does not say enough. */
+  /** The dialog's title, if it differs from the button's label. */
   title?: string
-  /** On the button that sends the form. */
+  /** The label of the submit button. */
   action?: string
-  /** The form's fields by their names. Those that are empty are left out. */
+  /** Receives the non-empty form fields by name. */
   onSubmit: (fields: Record<string, string>) => Promise<unknown>
   children: ReactNode
   variant?: string

@@ -5,7 +5,7 @@ import type { ReactNode } from 'react'
 import { current, organizations } from '../api/organization'
 import { chooseOrganization, choosesOrganization } from '../session'
 
-/** For those who are members of more than one organization. */
+/** A menu for users who belong to several organizations. */
 export function Switcher(): ReactNode {
   const { data: all = [] } = useQuery({ queryKey: ['organizations'], queryFn: organizations, enabled: choosesOrganization() })
   const here = current(all)

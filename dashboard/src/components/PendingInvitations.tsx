@@ -2,15 +2,15 @@ import { Alert, Button, Group, Stack } from '@mantine/core'
 import { useQuery } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-import { type Invitation, api, got } from '../api/client'
+import { type Invitation, api, bodyOf } from '../api/client'
 import { chooseOrganization, choosesOrganization } from '../session'
-import { useAction } from './notes'
+import { useAction } from './feedback'
 
-/** Invitations that the person has not answered. */
-export function Waiting(): ReactNode {
+/** Shows the user's pending invitations. */
+export function PendingInvitations(): ReactNode {
   const { data: waiting = [] } = useQuery({
     queryKey: ['waiting'],
-    queryFn: () => got(api.GET('/organizations/invitations')),
+    queryFn: () => bodyOf(api.GET('/organizations/invitations')),
     refetchInterval: 60_000,
   })
   return waiting.length ? (

@@ -1,4 +1,4 @@
-// What went wrong or well, and questions before something is lost.
+// Error messages, notifications and confirmation dialogs.
 
 import { Alert, Button, Group, Modal, Stack, Text } from '@mantine/core'
 import { useDisclosure } from '@mantine/hooks'
@@ -6,34 +6,34 @@ import { notifications } from '@mantine/notifications'
 import { type UseMutationResult, useMutation, useQueryClient } from '@tanstack/react-query'
 import type { ReactNode } from 'react'
 
-export function words(error: unknown): string {
+export function errorMessage(error: unknown): string {
   return error instanceof Error ? error.message : String(error)
 }
 
 export function Failed({ error }: { error: unknown }): ReactNode {
   return error ? (
     <Alert color="red" title="That did not work" role="alert">
-      {words(error)}
+      {errorMessage(error)}
     </Alert>
   ) : null
 }
 
 export type Action<T> = UseMutationResult<unknown, Error, T>
 
-/** Does something, tells of a failure, and has what it changes shown anew. */
+/** Runs a mutation, shows its error, and refetches the affected queries. */
 export function useAction<T = void>(act: (input: T) => Promise<unknown>, ...changes: string[]): Action<T> {
   const queries = useQueryClient()
   return useMutation({
     mutationFn: act,
     onError: (error) => {
-      notifications.show({ color: 'red', title: 'That did not work', message: words(error), autoClose: 10_000 })
+      notifications.show({ color: 'red', title: 'That did not work', message: errorMessage(error), autoClose: 10_000 })
     },
     onSettled: () => Promise.all(changes.map((change) => queries.invalidateQueries({ queryKey: [change] }))),
   })
 }
 
 interface ConfirmProps {
-  /** On the button, and on the one that really does it. */
+  /** The label of both the button and its confirmation. */
   label: string
   question: string
   onConfirm: () => void
@@ -41,7 +41,7 @@ interface ConfirmProps {
   loading?: boolean
 }
 
-/** A button for what cannot be undone. */
+/** A button that asks for confirmation before an irreversible action. */
 export function Confirm({ label, question, onConfirm, disabled, loading }: ConfirmProps): ReactNode {
   const [opened, { open, close }] = useDisclosure(false)
   return (

@@ -1,30 +1,30 @@
-// A page that lists things of one kind, and makes new ones.
+// A page with a title, actions and a table of resources.
 
 import { Group, Loader, Stack, Table, Text, Title, VisuallyHidden } from '@mantine/core'
 import { type ReactNode, memo } from 'react'
 
-import { Failed } from './notes'
+import { Failed } from './feedback'
 
 export interface Column<T> {
   name: string
-  /** For a screen reader, if the name is empty. */
+  /** The heading for screen readers, if `name` is empty. */
   hiddenName?: string
   show: (row: T) => ReactNode
 }
 
 interface ListingProps<T> {
   title: string
-  /** For those who see none yet. */
+  /** The text to show when the list is empty. */
   about: string
   rows: T[] | undefined
   error: unknown
   columns: Column<T>[]
   idOf: (row: T) => string
-  /** Narrower, the table scrolls. */
+  /** Below this width, the table scrolls horizontally. */
   minWidth?: number
-  /** Beside the title. */
+  /** Controls next to the title. */
   actions?: ReactNode
-  /** Between the title and the table. */
+  /** Content between the title and the table. */
   children?: ReactNode
 }
 
@@ -75,5 +75,5 @@ function Cells<T>({ row, columns }: { row: T; columns: Column<T>[] }): ReactNode
   )
 }
 
-/** Not drawn again while its row and the columns are the same objects. */
+/** A row re-renders only when its data or the columns change. */
 const Row = memo(Cells) as typeof Cells
