@@ -25,18 +25,18 @@ import { PendingInvitations } from './components/PendingInvitations'
 import { apiKey, invitation, isLoggedIn, logOut, offeredKey } from './session'
 
 const PAGES: { path: string; name: string; page: ReactNode }[] = [
-  { path: '/start', name: 'First steps', page: <Start /> },
+  { path: '/start', name: 'Get started', page: <Start /> },
   { path: '/sandboxes', name: 'Sandboxes', page: <Sandboxes /> },
   { path: '/snapshots', name: 'Snapshots', page: <Snapshots /> },
   { path: '/volumes', name: 'Volumes', page: <Volumes /> },
   { path: '/secrets', name: 'Secrets', page: <Secrets /> },
   { path: '/registries', name: 'Registries', page: <Registries /> },
-  { path: '/keys', name: 'Keys', page: <Keys /> },
+  { path: '/keys', name: 'API keys', page: <Keys /> },
   { path: '/members', name: 'Members', page: <Members /> },
   { path: '/webhooks', name: 'Webhooks', page: <Webhooks /> },
   { path: '/audit', name: 'Audit log', page: <AuditLog /> },
   { path: '/limits', name: 'Limits', page: <Limits /> },
-  { path: '/mesh', name: 'Mesh', page: <Mesh /> },
+  { path: '/mesh', name: 'Cluster', page: <Mesh /> },
 ]
 
 /** `failure` is the error of a failed SSO login. */
@@ -89,7 +89,7 @@ function Shell(): ReactNode {
           <Route path="/sandboxes/:id/:view?" element={<OneSandbox />} />
           <Route path="/preview/:id/:port" element={<Preview />} />
           <Route path="/" element={<Navigate to="/sandboxes" replace />} />
-          <Route path="*" element={<Text>There is no such page.</Text>} />
+          <Route path="*" element={<Text>Page not found.</Text>} />
         </Routes>
       </AppShell.Main>
     </AppShell>
@@ -101,7 +101,7 @@ function Skip({ onClick }: { onClick: () => void }): ReactNode {
   const [isSeen, setSeen] = useState(false)
   return (
     <Button size="compact-sm" pos="absolute" top={isSeen ? 12 : -100} onFocus={() => setSeen(true)} onBlur={() => setSeen(false)} onClick={onClick}>
-      Skip to the page
+      Skip to content
     </Button>
   )
 }
@@ -116,7 +116,7 @@ function ColourScheme(): ReactNode {
   const { setColorScheme } = useMantineColorScheme()
   const other = useComputedColorScheme('light') === 'light' ? 'dark' : 'light'
   return (
-    <ActionIcon variant="subtle" aria-label={`Use the ${other} colours`} onClick={() => setColorScheme(other)}>
+    <ActionIcon variant="subtle" aria-label={`Switch to ${other} mode`} onClick={() => setColorScheme(other)}>
       ◐
     </ActionIcon>
   )

@@ -44,7 +44,7 @@ const queries = new QueryClient({
 })
 
 const root = document.getElementById('root')
-if (!root) throw new Error('the page has no place for the dashboard')
+if (!root) throw new Error('the root element is missing')
 const render = (failure?: unknown): void =>
   createRoot(root).render(
     <StrictMode>

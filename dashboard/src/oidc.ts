@@ -82,7 +82,7 @@ export async function completeRedirect(): Promise<boolean> {
     return false
   }
   forgetAccount()
-  throw new Error('This login has ended already. Is the clock of this device right?')
+  throw new Error('This login has already expired. Check this device’s clock.')
 }
 
 function expiresSoon(user: User): boolean {

@@ -40,7 +40,7 @@ async function failure(response: Response): Promise<ApiError> {
   const body: unknown = await response.json().catch(() => null)
   const said = body && typeof body === 'object' && 'message' in body ? body.message : null
   const message = Array.isArray(said) ? said.join(', ') : said
-  return new ApiError(typeof message === 'string' ? message : `The node answered ${response.status}.`, response.status)
+  return new ApiError(typeof message === 'string' ? message : `The request failed with status ${response.status}.`, response.status)
 }
 
 const middleware: Middleware = {

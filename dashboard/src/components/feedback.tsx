@@ -12,7 +12,7 @@ export function errorMessage(error: unknown): string {
 
 export function Failed({ error }: { error: unknown }): ReactNode {
   return error ? (
-    <Alert color="red" title="That did not work" role="alert">
+    <Alert color="red" title="Request failed" role="alert">
       {errorMessage(error)}
     </Alert>
   ) : null
@@ -26,7 +26,7 @@ export function useAction<T = void>(act: (input: T) => Promise<unknown>, ...chan
   return useMutation({
     mutationFn: act,
     onError: (error) => {
-      notifications.show({ color: 'red', title: 'That did not work', message: errorMessage(error), autoClose: 10_000 })
+      notifications.show({ color: 'red', title: 'Request failed', message: errorMessage(error), autoClose: 10_000 })
     },
     onSettled: () => Promise.all(changes.map((change) => queries.invalidateQueries({ queryKey: [change] }))),
   })

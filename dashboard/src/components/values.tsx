@@ -88,7 +88,7 @@ export function bytes(count: number): string {
 async function copy(shown: HTMLElement): Promise<void> {
   if (window.isSecureContext) return navigator.clipboard.writeText(shown.innerText)
   window.getSelection()?.selectAllChildren(shown)
-  if (!document.execCommand('copy')) throw new Error('the browser does not copy it')
+  if (!document.execCommand('copy')) throw new Error('the browser refused to copy the text')
 }
 
 /** Shows text with a copy button. */

@@ -48,18 +48,18 @@ export function Invited({ token, failure }: InvitedProps): ReactNode {
             {invitation.role === 'owner' ? 'an owner' : 'a member'}.
           </Text>
           <Text size="sm" c="dimmed">
-            The invitation ends {ago(invitation.expiresAt)}.
+            The invitation expires {ago(invitation.expiresAt)}.
           </Text>
           <Join token={token} name={invitation.organizationName} onJoined={setJoined} />
           {isLoggedIn() ? (
             <Button variant="default" onClick={logOut}>
-              Join as somebody else
+              Use a different account
             </Button>
           ) : (
             <>
               <SsoButton />
               <Button variant="default" onClick={() => setHasKey(true)}>
-                Log in with a key that you have
+                Log in with an existing key
               </Button>
             </>
           )}
@@ -68,7 +68,7 @@ export function Invited({ token, failure }: InvitedProps): ReactNode {
         <Loader aria-label="Loading" />
       )}
       <Button variant="subtle" onClick={leave}>
-        {error ? 'Go on without it' : 'Not now'}
+        {error ? 'Continue' : 'Not now'}
       </Button>
     </LoginLayout>
   )
@@ -127,14 +127,14 @@ function FirstKey({ joined, value }: { joined: Joined; value: string }): ReactNo
   return (
     <LoginLayout>
       <Text>
-        You are a member of <b>{joined.organizationName}</b> now.
+        You are now a member of <b>{joined.organizationName}</b>.
       </Text>
-      <Text size="sm">This is your API key there. Keep it: it is not shown again.</Text>
+      <Text size="sm">Save this API key now. It will not be shown again.</Text>
       <Copied text={value} />
-      <Button onClick={() => logIn(value)}>Log in with it</Button>
+      <Button onClick={() => logIn(value)}>Log in with this key</Button>
       {isLoggedIn() ? (
         <Button variant="subtle" onClick={restart}>
-          Stay logged in as before
+          Keep my current login
         </Button>
       ) : null}
     </LoginLayout>

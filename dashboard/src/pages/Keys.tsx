@@ -28,8 +28,8 @@ export function Keys(): ReactNode {
   const columns: Column<Key>[] = [
     { name: 'Name', show: (row) => row.name },
     { name: 'Key', show: (row) => <Code style={{ whiteSpace: 'nowrap' }}>{row.value}</Code> },
-    { name: 'May', show: (row) => <Text size="sm" lineClamp={2} title={row.permissions.join(', ')}>{row.permissions.join(', ')}</Text> },
-    { name: 'Made', show: (row) => <RelativeTime at={row.createdAt} /> },
+    { name: 'Permissions', show: (row) => <Text size="sm" lineClamp={2} title={row.permissions.join(', ')}>{row.permissions.join(', ')}</Text> },
+    { name: 'Created', show: (row) => <RelativeTime at={row.createdAt} /> },
     { name: 'Last used', show: (row) => (row.lastUsedAt ? <RelativeTime at={row.lastUsedAt} /> : 'never') },
     { name: 'Expires', show: (row) => (row.expiresAt ? <RelativeTime at={row.expiresAt} /> : 'never') },
     {
@@ -37,7 +37,7 @@ export function Keys(): ReactNode {
       show: (row) => (
         <Confirm
           label="Delete"
-          question={`Whoever uses ${row.name} is refused from then on.`}
+          question={`${row.name} and the tokens that it issued will stop working immediately.`}
           disabled={row.name === own.data?.name && row.userId === own.data.userId}
           onConfirm={() => remove.mutate(row)}
         />
@@ -47,16 +47,16 @@ export function Keys(): ReactNode {
   return (
     <Stack>
       {made ? (
-        <Alert title="The new key" onClose={() => setMade(undefined)} withCloseButton closeButtonLabel="Hide the key">
+        <Alert title="Your new API key" onClose={() => setMade(undefined)} withCloseButton closeButtonLabel="Hide the key">
           <Stack gap="xs">
-            <Text size="sm">It is not shown again.</Text>
+            <Text size="sm">It will not be shown again.</Text>
             <Copied text={made} />
           </Stack>
         </Alert>
       ) : null}
       <Listing
-        title="Keys"
-        about="Programs and people are known by their keys."
+        title="API keys"
+        about="API keys authenticate SDKs, the CLI and other clients."
         rows={list.data}
         error={list.error}
         columns={columns}
@@ -65,14 +65,14 @@ export function Keys(): ReactNode {
           <Dialog label="New key" onSubmit={create.mutateAsync}>
             <TextInput name="name" label="Name" required data-autofocus />
             <MultiSelect
-              label="May do"
-              placeholder={permissions.length ? '' : 'all that you may'}
+              label="Permissions"
+              placeholder={permissions.length ? '' : 'All of your permissions'}
               data={own.data?.permissions ?? PERMISSIONS}
               value={permissions}
               onChange={setPermissions}
               clearable
             />
-            <TextInput name="expires" type="datetime-local" label="Expires" description="Never, when left empty." />
+            <TextInput name="expires" type="datetime-local" label="Expires" description="Optional. The new key cannot outlive the key that you are using." />
           </Dialog>
         }
       />

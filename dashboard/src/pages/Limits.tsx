@@ -30,14 +30,14 @@ export function Limits(): ReactNode {
       <Failed error={error} />
       {usage ? (
         <>
-          <Text c="dimmed">What the organization uses now, of what it may use at once.</Text>
+          <Text c="dimmed">Your organization’s current usage and quotas.</Text>
           <SimpleGrid cols={{ base: 1, sm: 2, lg: 3 }}>
             {usage.regionUsage.map((region) => (
               <Shares
                 key={`${region.regionId} ${region.sandboxClass}`}
                 title={region.regionId}
                 shares={[
-                  { name: 'Processors', used: region.currentCpuUsage, quota: region.totalCpuQuota },
+                  { name: 'CPUs', used: region.currentCpuUsage, quota: region.totalCpuQuota },
                   { name: 'Memory', used: region.currentMemoryUsage, quota: region.totalMemoryQuota, unit: 'GiB' },
                   { name: 'Disk', used: region.currentDiskUsage, quota: region.totalDiskQuota, unit: 'GiB' },
                 ]}
@@ -66,9 +66,9 @@ function Days(): ReactNode {
   })
   return (
     <Stack gap="sm">
-      <Title order={3}>By day</Title>
+      <Title order={3}>Daily usage</Title>
       <Failed error={error} />
-      {days?.length === 0 ? <Text c="dimmed">Nothing was used yet.</Text> : null}
+      {days?.length === 0 ? <Text c="dimmed">No usage yet.</Text> : null}
       {days?.length ? (
         <Table.ScrollContainer minWidth={420}>
           <Table>
@@ -77,8 +77,8 @@ function Days(): ReactNode {
                 <Table.Th>Day (UTC)</Table.Th>
                 <Table.Th>Region</Table.Th>
                 <Table.Th ta="right">CPU-hours</Table.Th>
-                <Table.Th ta="right">Memory, GiB-hours</Table.Th>
-                <Table.Th ta="right">Disk, GiB-hours</Table.Th>
+                <Table.Th ta="right">Memory (GiB-hours)</Table.Th>
+                <Table.Th ta="right">Disk (GiB-hours)</Table.Th>
               </Table.Tr>
             </Table.Thead>
             <Table.Tbody>
@@ -120,15 +120,15 @@ function Heaviest(): ReactNode {
   if (!heaviest?.length) return <Failed error={error} />
   return (
     <Stack gap="sm">
-      <Title order={3}>Sandboxes that have used most</Title>
+      <Title order={3}>Top sandboxes by usage</Title>
       <Table.ScrollContainer minWidth={420}>
         <Table>
           <Table.Thead>
             <Table.Tr>
               <Table.Th>Sandbox</Table.Th>
               <Table.Th ta="right">CPU-hours</Table.Th>
-              <Table.Th ta="right">Memory, GiB-hours</Table.Th>
-              <Table.Th ta="right">Disk, GiB-hours</Table.Th>
+              <Table.Th ta="right">Memory (GiB-hours)</Table.Th>
+              <Table.Th ta="right">Disk (GiB-hours)</Table.Th>
             </Table.Tr>
           </Table.Thead>
           <Table.Tbody>

@@ -16,7 +16,7 @@ export function LogIn({ failure }: { failure?: unknown }): ReactNode {
     setBusy(true)
     try {
       const response = await fetch('/api/api-keys/current', { headers: { authorization: `Bearer ${key.trim()}` } })
-      if (!response.ok) throw new Error(response.status === 401 ? 'This cluster does not know the key.' : `The node answered ${response.status}.`)
+      if (!response.ok) throw new Error(response.status === 401 ? 'Invalid API key.' : `The request failed with status ${response.status}.`)
       logIn(key.trim())
     } catch (failure) {
       setError(failure)
@@ -45,11 +45,11 @@ export function LogIn({ failure }: { failure?: unknown }): ReactNode {
       <SsoButton />
       {isLoggedIn() ? (
         <Button variant="subtle" onClick={restart}>
-          Stay logged in as before
+          Keep my current login
         </Button>
       ) : null}
       <Text size="sm" c="dimmed">
-        <Code>atoll dev</Code> and <Code>atoll cluster init</Code> print the first key. Others are made on the page Keys.
+        <Code>atoll dev</Code> and <Code>atoll cluster init</Code> print the first key. Create more on the API keys page.
       </Text>
     </LoginLayout>
   )

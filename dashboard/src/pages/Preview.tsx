@@ -13,7 +13,7 @@ const LOOP_WITHIN_MS = 5_000
 /** Returns the URL that sets the preview's cookie. `host` is untrusted, so it must be a domain of this preview. */
 async function returnUrl(id: string, port: number, query: URLSearchParams): Promise<string> {
   const visit = `preview ${id} ${port} ${query.get('host')}`
-  if (Date.now() - Number(sessionStorage.getItem(visit)) < LOOP_WITHIN_MS) throw new Error('This preview needs a cookie, which the browser has not kept.')
+  if (Date.now() - Number(sessionStorage.getItem(visit)) < LOOP_WITHIN_MS) throw new Error('Allow cookies to open this preview.')
   const params = { path: { sandboxIdOrName: id, port }, query: { expiresInSeconds: TOKEN_SECONDS } }
   const { url, token, sandboxId } = await bodyOf(api.GET('/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url', { params }))
   const back = new URL('/.atoll/login', url.replace(token, sandboxId))
@@ -35,7 +35,7 @@ export function Preview(): ReactNode {
   return error ? (
     <Stack>
       <Failed error={error} />
-      <Text>If the sandbox is of another of your organizations, choose that one above, and open the preview again.</Text>
+      <Text>If the sandbox belongs to another organization, switch to it above and open the preview again.</Text>
     </Stack>
   ) : (
     <Loader aria-label="Opening the preview" />

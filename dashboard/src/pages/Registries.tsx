@@ -18,21 +18,21 @@ export function Registries(): ReactNode {
   const remove = useAction((id: string) => api.DELETE('/docker-registry/{id}', { params: { path: { id } } }), 'registries')
   const columns: Column<Registry>[] = [
     { name: 'Name', show: (row) => row.name },
-    { name: 'Address', show: (row) => row.url },
-    { name: 'User', show: (row) => row.username },
+    { name: 'URL', show: (row) => row.url },
+    { name: 'Username', show: (row) => row.username },
     { name: 'Project', show: (row) => row.project || '–' },
-    { name: 'Changed', show: (row) => <RelativeTime at={row.updatedAt} /> },
+    { name: 'Updated', show: (row) => <RelativeTime at={row.updatedAt} /> },
     {
       name: '',
       show: (row) => (
-        <Confirm label="Delete" question={`Images of ${row.url} are asked for without a password from then on.`} onConfirm={() => remove.mutate(row.id)} />
+        <Confirm label="Delete" question={`Images from ${row.url} will be pulled without these credentials.`} onConfirm={() => remove.mutate(row.id)} />
       ),
     },
   ]
   return (
     <Listing
       title="Registries"
-      about="Registries whose images need a password. Open ones need no entry here."
+      about="Add credentials to pull images from private registries."
       rows={list.data}
       error={list.error}
       columns={columns}
@@ -40,8 +40,8 @@ export function Registries(): ReactNode {
       actions={
         <Dialog label="New registry" onSubmit={create.mutateAsync}>
           <TextInput name="name" label="Name" required data-autofocus />
-          <TextInput name="url" label="Address" placeholder="registry.example.org" required />
-          <TextInput name="username" label="User" required autoComplete="off" />
+          <TextInput name="url" label="URL" placeholder="registry.example.org" required />
+          <TextInput name="username" label="Username" required autoComplete="off" />
           <PasswordInput name="password" label="Password" required autoComplete="off" />
           <TextInput name="project" label="Project" />
         </Dialog>

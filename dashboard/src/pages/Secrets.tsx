@@ -22,9 +22,9 @@ export function Secrets(): ReactNode {
   const remove = useAction((id: string) => api.DELETE('/secret/{secretId}', { params: { path: { secretId: id } } }), 'secrets')
   const columns: Column<Secret>[] = [
     { name: 'Name', show: (row) => row.name },
-    { name: 'Only for', show: (row) => <Text size="sm">{row.hosts.join(', ') || 'any host, port 443'}</Text> },
-    { name: 'Sandboxes see', show: (row) => <Code>{row.placeholder}</Code> },
-    { name: 'Changed', show: (row) => <RelativeTime at={row.updatedAt} /> },
+    { name: 'Allowed hosts', show: (row) => <Text size="sm">{row.hosts.join(', ') || 'any host, port 443'}</Text> },
+    { name: 'Placeholder', show: (row) => <Code>{row.placeholder}</Code> },
+    { name: 'Updated', show: (row) => <RelativeTime at={row.updatedAt} /> },
     {
       name: '',
       show: (row) => (
@@ -32,7 +32,7 @@ export function Secrets(): ReactNode {
           <Dialog label="Replace" action="Replace" variant="light" onSubmit={({ value = '' }) => replace.mutateAsync({ id: row.id, value })}>
             <PasswordInput name="value" label={`New value of ${row.name}`} required data-autofocus autoComplete="off" />
           </Dialog>{' '}
-          <Confirm label="Delete" question={`Sandboxes that use ${row.name} go on without it.`} onConfirm={() => remove.mutate(row.id)} />
+          <Confirm label="Delete" question={`Sandboxes will no longer be able to use ${row.name}.`} onConfirm={() => remove.mutate(row.id)} />
         </>
       ),
     },
@@ -40,7 +40,7 @@ export function Secrets(): ReactNode {
   return (
     <Listing
       title="Secrets"
-      about="Programs in sandboxes use a secret without seeing it: the value is put into their requests on the way out, and only to its hosts."
+      about="A sandbox can use a secret without seeing it. Atoll inserts the value into outbound requests to the allowed hosts."
       rows={list.data}
       error={list.error}
       columns={columns}
@@ -48,9 +48,9 @@ export function Secrets(): ReactNode {
       actions={
         <Dialog label="New secret" onSubmit={create.mutateAsync}>
           <TextInput name="name" label="Name" required data-autofocus />
-          <PasswordInput name="value" label="Value" description="It is never shown again." required autoComplete="off" />
-          <TextInput name="hosts" label="Only for these hosts" placeholder="api.example.org, *.example.org" />
-          <Checkbox name="everywhere" label="Put it also into paths, queries and bodies, and not only into headers" />
+          <PasswordInput name="value" label="Value" description="You cannot view the value later." required autoComplete="off" />
+          <TextInput name="hosts" label="Allowed hosts" placeholder="api.example.org, *.example.org" />
+          <Checkbox name="everywhere" label="Substitute in paths, queries and bodies as well as headers" />
         </Dialog>
       }
     />

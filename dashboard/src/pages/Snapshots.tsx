@@ -16,15 +16,15 @@ export function Snapshots(): ReactNode {
   const columns: Column<Snapshot>[] = [
     { name: 'Name', show: (row) => row.name },
     { name: 'State', show: (row) => <State state={row.state} reason={row.errorReason} /> },
-    { name: 'From', show: (row) => <Text size="sm">{row.imageName ?? (row.buildInfo ? 'a Dockerfile' : row.sourceSandboxId ? 'a sandbox' : '–')}</Text> },
-    { name: 'Sandboxes get', show: (row) => <Text size="sm">{`${row.cpu} CPU, ${row.mem} GiB, ${row.disk} GiB disk`}</Text> },
-    { name: 'Made', show: (row) => <RelativeTime at={row.createdAt} /> },
+    { name: 'Source', show: (row) => <Text size="sm">{row.imageName ?? (row.buildInfo ? 'a Dockerfile' : row.sourceSandboxId ? 'a sandbox' : '–')}</Text> },
+    { name: 'Default resources', show: (row) => <Text size="sm">{`${row.cpu} CPU, ${row.mem} GiB, ${row.disk} GiB disk`}</Text> },
+    { name: 'Created', show: (row) => <RelativeTime at={row.createdAt} /> },
     {
       name: '',
       show: (row) =>
         row.general ? (
           <Text size="sm" c="dimmed">
-            everybody’s
+            built in
           </Text>
         ) : (
           <Button.Group>
@@ -35,7 +35,7 @@ export function Snapshots(): ReactNode {
             ) : null}
             <Confirm
               label="Delete"
-              question={`No new sandbox can be made of ${row.name}. Those that were made stay.`}
+              question={`You will no longer be able to create sandboxes from ${row.name}. Existing sandboxes are not affected.`}
               onConfirm={() => remove.mutate(row.id)}
             />
           </Button.Group>
@@ -46,7 +46,7 @@ export function Snapshots(): ReactNode {
     <>
       <Listing
         title="Snapshots"
-        about="Sandboxes are made of snapshots: images, built ones, or what was on a sandbox’s disk."
+        about="Sandboxes start from snapshots. Create one from an image, a Dockerfile or a sandbox."
         rows={list.data}
         error={list.error}
         columns={columns}
@@ -80,23 +80,23 @@ function CreateSnapshot(): ReactNode {
     <Dialog label="New snapshot" onSubmit={create.mutateAsync}>
       <TextInput name="name" label="Name" required data-autofocus />
       <SegmentedControl
-        aria-label="What it is made of"
+        aria-label="Source"
         value={from}
         onChange={setFrom}
         data={[
-          { value: 'imageName', label: 'An image' },
-          { value: 'dockerfile', label: 'A Dockerfile' },
+          { value: 'imageName', label: 'Image' },
+          { value: 'dockerfile', label: 'Dockerfile' },
         ]}
       />
       {from === 'imageName' ? (
-        <TextInput name="imageName" label="Image" placeholder="debian:12.9" description="With a tag that stays: not latest." required />
+        <TextInput name="imageName" label="Image" placeholder="debian:12.9" description="Use a fixed tag instead of “latest”." required />
       ) : (
         <Textarea name="dockerfile" label="Dockerfile" placeholder={'FROM debian:12.9\nRUN apt-get update'} autosize minRows={6} required ff="monospace" />
       )}
       <SimpleGrid cols={3}>
         <NumberInput name="cpu" label="CPUs" placeholder="1" min={1} allowDecimal={false} />
-        <NumberInput name="memory" label="Memory, GiB" placeholder="1" min={1} allowDecimal={false} />
-        <NumberInput name="disk" label="Disk, GiB" placeholder="3" min={1} allowDecimal={false} />
+        <NumberInput name="memory" label="Memory (GiB)" placeholder="1" min={1} allowDecimal={false} />
+        <NumberInput name="disk" label="Disk (GiB)" placeholder="3" min={1} allowDecimal={false} />
       </SimpleGrid>
     </Dialog>
   )
@@ -128,7 +128,7 @@ function BuildLog({ id }: { id: string }): ReactNode {
   }, [text])
   return (
     <>
-      <Code block>{text || 'Nothing was said yet.'}</Code>
+      <Code block>{text || 'No output yet.'}</Code>
       <div ref={end} />
     </>
   )

@@ -12,7 +12,7 @@ const url = `${window.location.origin}/api`
 
 function snippets(key: string): Record<string, string> {
   return {
-    Python: `# pip install daytona
+    Python: `# pip install "daytona<1"
 from daytona import Daytona, DaytonaConfig
 
 daytona = Daytona(DaytonaConfig(
@@ -46,19 +46,19 @@ export function Start(): ReactNode {
   const { data: key } = useOwnKey()
   return (
     <Stack maw={820}>
-      <Title order={2}>First steps</Title>
+      <Title order={2}>Get started</Title>
       <Card withBorder>
         <Group justify="space-between">
-          <Text>A sandbox is a small machine of its own for code that you don’t want on yours.</Text>
+          <Text>A sandbox is an isolated Linux environment for running untrusted code.</Text>
           <Button onClick={() => create.mutate()} loading={create.isPending}>
-            Make a sandbox and open its terminal
+            Create a sandbox and open its terminal
           </Button>
         </Group>
       </Card>
       <Title order={3}>From your own code</Title>
       <Text>
-        The public SDKs work as they are. These lines have this cluster’s address and{' '}
-        {apiKey() ? `your key${key ? ` (${key.name})` : ''}` : 'a place for a key, which you can make on the page Keys'}.
+        The Daytona SDKs work unmodified. These examples use this cluster’s URL and{' '}
+        {apiKey() ? `your key${key ? ` (${key.name})` : ''}` : 'a placeholder for a key, which you can create on the API keys page'}.
       </Text>
       <Tabs defaultValue="Python" keepMounted={false}>
         <Tabs.List>
@@ -75,7 +75,7 @@ export function Start(): ReactNode {
         ))}
       </Tabs>
       <Text c="dimmed">
-        The API describes itself: <Anchor href="/api/openapi.json">openapi.json</Anchor>
+        OpenAPI description: <Anchor href="/api/openapi.json">openapi.json</Anchor>
       </Text>
     </Stack>
   )

@@ -33,14 +33,14 @@ export function Volumes(): ReactNode {
         <Text size="sm">{row.bucket ? '' : `${row.usedBytes === undefined ? '?' : bytes(row.usedBytes ?? 0)} of ${row.size} GiB`}</Text>
       ),
     },
-    { name: 'Where', show: (row) => <Text size="sm">{row.bucket ? bucketOf(row.bucket) : `${row.target} / ${nodeName(row.runnerId)}`}</Text> },
-    { name: 'Copied', show: (row) => <RelativeTime at={row.backupCreatedAt} /> },
+    { name: 'Location', show: (row) => <Text size="sm">{row.bucket ? bucketOf(row.bucket) : `${row.target} / ${nodeName(row.runnerId)}`}</Text> },
+    { name: 'Last checkpoint', show: (row) => <RelativeTime at={row.backupCreatedAt} /> },
     {
       name: '',
       show: (row) => (
         <Confirm
           label="Delete"
-          question={row.bucket ? `The bucket keeps its files, and ${row.name} cannot be mounted any more.` : `All files in ${row.name} are lost.`}
+          question={row.bucket ? `Sandboxes will no longer be able to mount ${row.name}. The bucket’s objects are kept.` : `This permanently deletes all files in ${row.name}.`}
           onConfirm={() => remove.mutate(row.id)}
         />
       ),
@@ -59,16 +59,16 @@ export function Volumes(): ReactNode {
           <Dialog label="Mount a bucket" variant="default" onSubmit={mount.mutateAsync}>
             <TextInput name="name" label="Name" required data-autofocus />
             <TextInput name="bucket" label="Bucket" required />
-            <TextInput name="prefix" label="Only below" placeholder="folder/in/it" />
-            <TextInput name="endpoint" label="Endpoint" placeholder="https://s3.example.org; Amazon’s if empty" />
+            <TextInput name="prefix" label="Prefix" placeholder="path/in/bucket" />
+            <TextInput name="endpoint" label="Endpoint" placeholder="Leave empty for Amazon S3" />
             <TextInput name="region" label="Region" placeholder="us-east-1" />
-            <TextInput name="accessKeyId" label="Access key id" required autoComplete="off" />
+            <TextInput name="accessKeyId" label="Access key ID" required autoComplete="off" />
             <PasswordInput name="secretAccessKey" label="Secret access key" required autoComplete="off" />
-            <Checkbox name="readOnly" label="Only to read" />
+            <Checkbox name="readOnly" label="Read-only" />
           </Dialog>
           <Dialog label="New volume" onSubmit={create.mutateAsync}>
             <TextInput name="name" label="Name" required data-autofocus />
-            <NumberInput name="size" label="Size, GiB" min={1} allowDecimal={false} />
+            <NumberInput name="size" label="Size (GiB)" min={1} allowDecimal={false} />
           </Dialog>
         </>
       }

@@ -73,7 +73,7 @@ async function inDashboard(desktop) {
   await press('Log in', 'button')
   await page.waitForFunction(() => document.body.innerText.includes('<b>42</b>'), PATIENCE)
   await press('Desktop', 'tab')
-  await press('Show the screen', 'button')
+  await press('Open desktop', 'button')
   const frame = await page.waitForFrame((frame) => frame.url().includes('/vnc.html'), PATIENCE)
   await frame.waitForFunction(() => document.documentElement.classList.contains('noVNC_connected'), PATIENCE)
   await page.close()

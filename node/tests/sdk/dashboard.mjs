@@ -31,7 +31,7 @@ async function logIn() {
   await shows('API key')
   await write('API key', 'dtn_wrong')
   await press('Log in')
-  await shows('This cluster does not know the key.')
+  await shows('Invalid API key.')
   await page.goto(`${base}/dashboard/#key=${key}`, PATIENCE)
   await page.reload()
   assert.equal(await page.evaluate(() => localStorage.length), 0, 'nobody is logged in by a link alone')
@@ -56,7 +56,7 @@ async function create() {
   await write('Name', 'by-hand')
   await page.waitForSelector(`select[name="target"] option[value="${region}"]`, PATIENCE)
   await page.select('select[name="target"]', region)
-  await write('Variables', 'GREETING=hello\nEMPTY=')
+  await write('Environment variables', 'GREETING=hello\nEMPTY=')
   await press('Create')
   await follow('by-hand')
   await shows('GREETING=hello')
@@ -92,19 +92,19 @@ async function preview() {
 
 async function copies() {
   await press('Fork')
-  await write('Name of the copy', 'by-hand-copy')
+  await write('Fork name', 'by-hand-copy')
   await page.locator('::-p-aria([role="dialog"]) >>> ::-p-aria(Fork[role="button"])').click()
-  await shows('Copy of')
+  await shows('Forked from')
   await page.waitForFunction(() => {
     const tree = document.querySelector('[aria-label="Fork tree"]')
     return tree?.querySelector('a')?.innerText === 'by-hand' && tree.querySelector('ul [aria-current]')?.innerText === 'by-hand-copy'
   }, PATIENCE)
   await press('Snapshot')
   await write('Name', 'by-hand-snapshot')
-  await press('Make')
+  await press('Create')
   await shows('New snapshot')
   await page.goBack()
-  await shows('Snapshots of it')
+  await shows('Snapshots of this sandbox')
   await shows('by-hand-snapshot')
   await see('Files')
   await shows('page.html')
@@ -113,11 +113,11 @@ async function copies() {
 }
 
 async function keys() {
-  await follow('Keys')
+  await follow('API keys')
   await press('New key')
   await write('Name', 'by-hand')
   await press('Create')
-  await shows('It is not shown again.')
+  await shows('It will not be shown again.')
   const made = await page.evaluate(() => document.body.innerText.match(/dtn_[0-9a-f]{64}/)?.[0])
   const asked = () => fetch(`${base}/api/api-keys/current`, { headers: { authorization: `Bearer ${made}` } })
   assert.equal((await asked()).status, 200)
@@ -131,8 +131,8 @@ async function lists() {
     ['Snapshots', 'New snapshot'],
     ['Volumes', 'outlive every sandbox'],
     ['Secrets', 'without seeing it'],
-    ['Registries', 'need a password'],
-    ['Webhooks', 'Nothing was sent lately.'],
+    ['Registries', 'private registries'],
+    ['Webhooks', 'No recent messages.'],
   ]) {
     await follow(name)
     await page.waitForFunction(
@@ -148,9 +148,9 @@ async function lists() {
 
 async function theRest() {
   for (const [name, words] of [
-    ['Limits', 'Sandboxes that have used most'],
-    ['Mesh', 'leads'],
-    ['First steps', 'pip install daytona'],
+    ['Limits', 'Top sandboxes by usage'],
+    ['Cluster', 'Raft groups'],
+    ['Get started', 'pip install "daytona<1"'],
   ]) {
     await follow(name)
     await shows(words)
@@ -158,7 +158,7 @@ async function theRest() {
 }
 
 async function mesh() {
-  await follow('Mesh')
+  await follow('Cluster')
   await shows('GiB')
   const nodes = (await api('GET', '/cluster')).nodes
   const home = nodes.find((node) => nodes.some((other) => other !== node && other.region === node.region)).region
@@ -183,7 +183,7 @@ async function byKeyboard() {
   await shows('New sandbox')
   assert.equal(await page.title(), 'Sandboxes · Atoll')
   await page.keyboard.press('Tab')
-  assert.equal(await focused(), 'Skip to the page')
+  assert.equal(await focused(), 'Skip to content')
   await page.keyboard.press('Enter')
   await page.keyboard.press('Tab')
   assert.equal(await focused(), 'New sandbox')
@@ -205,7 +205,7 @@ async function many() {
       first,
     )
   await write('Label', 'dashboard=many')
-  await (await page.waitForSelector('::-p-aria(Order)', PATIENCE)).select('by name')
+  await (await page.waitForSelector('::-p-aria(Sort)', PATIENCE)).select('by name')
   await has(50, 'many-00')
   await press('Next')
   await has(2, 'many-50')
@@ -213,10 +213,10 @@ async function many() {
   await has(1, 'many-51')
   await press('Previous')
   await has(50, 'many-00')
-  await press('Choose all that fit')
+  await press('Select all matches')
   await press('Delete 51')
   await page.locator('::-p-aria([role="dialog"]) >>> ::-p-aria(Delete 51[role="button"])').click()
-  await shows('No sandbox fits.')
+  await shows('No matching sandboxes.')
   await page.reload()
   await shows('by-hand-copy')
 }
@@ -224,16 +224,16 @@ async function many() {
 async function cleanUp() {
   await api('DELETE', '/snapshots/by-hand-snapshot')
   await follow('Sandboxes')
-  await write('Name begins with', 'by-hand')
+  await write('Name prefix', 'by-hand')
   // Until the filter has been at work, rows move away under the mouse.
   await page.waitForFunction(() => {
     const names = [...document.querySelectorAll('tbody a')].map((link) => link.innerText)
     return names.length === 2 && names.every((name) => name.startsWith('by-hand'))
   }, PATIENCE)
-  for (const name of ['by-hand', 'by-hand-copy']) await page.locator(`::-p-aria(Choose ${name}[role="checkbox"])`).click()
+  for (const name of ['by-hand', 'by-hand-copy']) await page.locator(`::-p-aria(Select ${name}[role="checkbox"])`).click()
   await press('Delete 2')
   await page.locator('::-p-aria([role="dialog"]) >>> ::-p-aria(Delete 2[role="button"])').click()
-  await shows('No sandbox fits.')
+  await shows('No matching sandboxes.')
   await press('Log out')
   await shows('API key')
 }

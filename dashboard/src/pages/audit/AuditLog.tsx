@@ -30,7 +30,7 @@ export function AuditLog(): ReactNode {
     <Stack>
       <Listing
         title="Audit log"
-        about={filter.targetType || filter.action ? 'Nothing fits.' : 'Nothing was changed yet. What people and programs change is written down here.'}
+        about={filter.targetType || filter.action ? 'No matching entries.' : 'No entries yet. Changes made through the API appear here.'}
         rows={pages.data?.pages.flatMap((page) => page.items)}
         error={pages.isFetchNextPageError ? null : pages.error}
         columns={isNarrow ? FEW_COLUMNS : COLUMNS}

@@ -32,7 +32,7 @@ export function Filters({ filter: { targetType, action }, onChange }: FiltersPro
   return (
     <Group>
       <NativeSelect
-        label="Kind of target"
+        label="Resource type"
         value={targetType}
         onChange={(event) => chooseKind(event.currentTarget.value)}
         data={[{ value: '', label: 'all' }, ...targets.map((target) => ({ value: target.targetType, label: kindLabel(target.targetType) }))]}

@@ -8,17 +8,17 @@ import { RelativeTime } from '../../components/values'
 import { actionLabel, clientLabel, kindLabel } from './labels'
 
 export const COLUMNS: Column<AuditEntry>[] = [
-  { name: 'When', show: (row) => <RelativeTime at={row.createdAt} /> },
-  { name: 'Who', show: (row) => <Who entry={row} /> },
-  { name: 'What', show: (row) => <What entry={row} /> },
-  { name: 'Answer', show: (row) => <Status status={row.statusCode} /> },
-  { name: 'From', show: (row) => <From entry={row} /> },
+  { name: 'Time', show: (row) => <RelativeTime at={row.createdAt} /> },
+  { name: 'Actor', show: (row) => <Who entry={row} /> },
+  { name: 'Action', show: (row) => <What entry={row} /> },
+  { name: 'Status', show: (row) => <Status status={row.statusCode} /> },
+  { name: 'Source', show: (row) => <From entry={row} /> },
 ]
 
 /** The columns for narrow screens. */
 export const FEW_COLUMNS: Column<AuditEntry>[] = [
   {
-    name: 'When, answer',
+    name: 'Time and status',
     show: (row) => (
       <Stack gap={4} align="start">
         <RelativeTime at={row.createdAt} />
@@ -27,7 +27,7 @@ export const FEW_COLUMNS: Column<AuditEntry>[] = [
     ),
   },
   {
-    name: 'Who, what, from',
+    name: 'Details',
     show: (row) => (
       <div style={{ overflowWrap: 'anywhere' }}>
         <Who entry={row} />

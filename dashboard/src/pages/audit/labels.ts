@@ -19,7 +19,7 @@ export function kindLabel(targetType: string): string {
 const TOOLBOX_PREFIX = 'toolbox_'
 
 export function actionLabel(action: string): string {
-  return action.startsWith(TOOLBOX_PREFIX) ? `${plain(action.slice(TOOLBOX_PREFIX.length))} inside` : plain(action)
+  return action.startsWith(TOOLBOX_PREFIX) ? `${plain(action.slice(TOOLBOX_PREFIX.length))} (toolbox)` : plain(action)
 }
 
 const BROWSERS = { 'Edg/': 'Edge', 'Firefox/': 'Firefox', 'Chrome/': 'Chrome', 'Safari/': 'Safari' }

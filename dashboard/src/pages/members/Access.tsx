@@ -26,12 +26,12 @@ export function AccessFields({ before }: { before?: Access }): ReactNode {
     <>
       <NativeSelect
         name="role"
-        label="As"
+        label="Access level"
         value={kind}
         onChange={(event) => setKind(event.currentTarget.value)}
         data={[
-          { value: 'member', label: 'a member, who may do what the roles allow' },
-          { value: 'owner', label: 'an owner, who may do everything' },
+          { value: 'member', label: 'Member: limited by roles' },
+          { value: 'owner', label: 'Owner: full access' },
         ]}
       />
       {kind === 'member' ? (
@@ -55,5 +55,5 @@ export function chosenAccess({ role, assigned }: Record<string, string>): { role
 
 export function AccessText({ access }: { access: Access }): ReactNode {
   const roles = access.assignedRoles.map(({ name }) => name).join(', ')
-  return <Text size="sm">{access.role === 'owner' ? 'owner: everything' : roles || 'nothing yet'}</Text>
+  return <Text size="sm">{access.role === 'owner' ? 'Owner' : roles || 'No roles'}</Text>
 }

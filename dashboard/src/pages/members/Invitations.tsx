@@ -30,15 +30,15 @@ export function Invitations(): ReactNode {
     'invitations',
   )
   const columns: Column<Invitation>[] = [
-    { name: 'E-mail', show: (row) => row.email },
-    { name: 'May do', show: (row) => <AccessText access={row} /> },
+    { name: 'Email', show: (row) => row.email },
+    { name: 'Roles', show: (row) => <AccessText access={row} /> },
     { name: 'Invited by', show: (row) => <Text size="sm">{row.invitedBy}</Text> },
-    { name: 'Ends', show: (row) => <RelativeTime at={row.expiresAt} /> },
+    { name: 'Expires', show: (row) => <RelativeTime at={row.expiresAt} /> },
     {
       name: '',
       show: (row) => (
         <Group justify="flex-end">
-          <Confirm label="Withdraw" question={`The link that ${row.email} has got opens nothing from then on.`} onConfirm={() => cancel.mutate(row)} />
+          <Confirm label="Revoke" question={`The invitation link for ${row.email} will stop working.`} onConfirm={() => cancel.mutate(row)} />
         </Group>
       ),
     },
@@ -46,23 +46,23 @@ export function Invitations(): ReactNode {
   return (
     <Listing
       title="Invitations"
-      about="Nobody is invited who has not answered."
+      about="No pending invitations."
       rows={list.data}
       error={list.error}
       columns={columns}
       idOf={(row) => row.id}
       actions={
         <Dialog label="Invite" action="Invite" onSubmit={invite.mutateAsync}>
-          <TextInput name="email" type="email" label="E-mail" required data-autofocus autoComplete="off" />
+          <TextInput name="email" type="email" label="Email" required data-autofocus autoComplete="off" />
           <AccessFields />
         </Dialog>
       }
     >
       {made ? (
-        <Alert title={`The link for ${made.email}`} onClose={() => setMade(undefined)} withCloseButton closeButtonLabel="Hide the link">
+        <Alert title={`Invitation link for ${made.email}`} onClose={() => setMade(undefined)} withCloseButton closeButtonLabel="Hide the link">
           <Stack gap="xs">
             <Text size="sm">
-              {made.mailed ? 'It was sent by e-mail, too.' : 'No e-mail was sent: give it to them yourself.'} It is not shown again.
+              {made.mailed ? 'This link was also sent by email.' : 'No email was sent, so share this link yourself.'} It will not be shown again.
             </Text>
             <Copied text={made.link} />
           </Stack>

@@ -46,26 +46,26 @@ export function Members(): ReactNode {
         </Group>
       ),
     },
-    { name: 'E-mail', show: (row) => <Text size="sm">{row.email || '–'}</Text> },
-    { name: 'May do', show: (row) => <AccessText access={row} /> },
-    { name: 'Since', show: (row) => <RelativeTime at={row.createdAt} /> },
+    { name: 'Email', show: (row) => <Text size="sm">{row.email || '–'}</Text> },
+    { name: 'Roles', show: (row) => <AccessText access={row} /> },
+    { name: 'Joined', show: (row) => <RelativeTime at={row.createdAt} /> },
     {
       name: '',
       show: (row) => (
         <Group gap="xs" wrap="nowrap" justify="flex-end">
           <Dialog
-            label="Change"
-            title={`What ${row.name} may do`}
-            action="Change"
+            label="Edit"
+            title={`Edit access for ${row.name}`}
+            action="Save"
             variant="light"
             onSubmit={(fields) => change.mutateAsync({ member: row, fields })}
           >
             <AccessFields before={row} />
           </Dialog>
           {row.userId === me?.id ? (
-            <Confirm label="Leave" question="You can come back only when somebody invites you again." onConfirm={() => leave.mutate(row)} />
+            <Confirm label="Leave" question="You will need a new invitation to rejoin." onConfirm={() => leave.mutate(row)} />
           ) : (
-            <Confirm label="Remove" question={`${row.name} can use nothing here from then on, nor can programs with their keys.`} onConfirm={() => remove.mutate(row)} />
+            <Confirm label="Remove" question={`${row.name} will lose access, and their API keys will stop working.`} onConfirm={() => remove.mutate(row)} />
           )}
         </Group>
       ),
@@ -75,7 +75,7 @@ export function Members(): ReactNode {
     <Stack gap="xl">
       <Listing
         title="Members"
-        about="Nobody is a member."
+        about="No members."
         rows={list.data}
         error={list.error}
         columns={columns}

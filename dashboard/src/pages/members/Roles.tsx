@@ -53,7 +53,7 @@ export function Roles(): ReactNode {
         </>
       ),
     },
-    { name: 'Allows', show: (row) => <Text size="sm">{row.permissions.join(', ') || 'to look'}</Text> },
+    { name: 'Permissions', show: (row) => <Text size="sm">{row.permissions.join(', ') || 'Read-only'}</Text> },
     {
       name: '',
       show: (row) =>
@@ -64,15 +64,15 @@ export function Roles(): ReactNode {
         ) : (
           <Group gap="xs" wrap="nowrap" justify="flex-end">
             <Dialog
-              label="Change"
-              title={`The role ${row.name}`}
-              action="Change"
+              label="Edit"
+              title={`Edit role ${row.name}`}
+              action="Save"
               variant="light"
               onSubmit={(fields) => change.mutateAsync({ roleId: row.id, fields })}
             >
               <RoleFields before={row} />
             </Dialog>
-            <Confirm label="Delete" question={`Whoever has the role ${row.name} loses what it allows.`} onConfirm={() => remove.mutate(row.id)} />
+            <Confirm label="Delete" question={`Members will lose the permissions of the role ${row.name}.`} onConfirm={() => remove.mutate(row.id)} />
           </Group>
         ),
     },
@@ -80,7 +80,7 @@ export function Roles(): ReactNode {
   return (
     <Listing
       title="Roles"
-      about="A role says what members may do who have it."
+      about="A role is a set of permissions that you can assign to members."
       rows={list.data}
       error={list.error}
       columns={columns}
@@ -99,8 +99,8 @@ function RoleFields({ before }: { before?: Role }): ReactNode {
   return (
     <>
       <TextInput name="name" label="Name" defaultValue={before?.name} required data-autofocus />
-      <TextInput name="description" label="What it is for" defaultValue={before?.description} />
-      <Input.Wrapper label="Allows" role="group" aria-label="Allows">
+      <TextInput name="description" label="Description" defaultValue={before?.description} />
+      <Input.Wrapper label="Permissions" role="group" aria-label="Permissions">
         <SimpleGrid cols={{ base: 1, xs: 2 }} spacing="xs" mt={4}>
           {[...all].map((one) => (
             <Checkbox key={one} name={one} label={one} defaultChecked={before?.permissions.includes(one)} />

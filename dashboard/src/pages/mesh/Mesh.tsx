@@ -26,13 +26,13 @@ export function Mesh(): ReactNode {
   const regions = [...new Set(cluster?.nodes.map((node) => node.region))].sort()
   return (
     <Stack>
-      <Title order={2}>Mesh</Title>
+      <Title order={2}>Cluster</Title>
       <Failed error={error} />
       {cluster ? (
         <>
           <Text c="dimmed">
-            Any node answers for all of them. Each region decides for itself, by a group of nodes that agree; one more group decides what concerns
-            all regions. Each node shows those of your last {FOLLOWED} sandboxes that it has.
+            Every node accepts traffic for every sandbox. Each region has its own Raft group, and the cluster group holds the state shared by
+            all regions. The cards show where your {FOLLOWED} most recently used sandboxes run.
           </Text>
           {regions.map((region) => (
             <Region key={region} region={region} cluster={cluster} sandboxes={page?.items ?? []} />
@@ -69,8 +69,8 @@ function Region({ region, cluster, sandboxes }: { region: string; cluster: Clust
 function Changes({ changes }: { changes: Change[] }): ReactNode {
   return (
     <Stack gap="xs">
-      <Title order={3}>Since you opened this page</Title>
-      {changes.length ? null : <Text c="dimmed">No node has come or gone, no leader has changed, and none of these sandboxes has moved.</Text>}
+      <Title order={3}>Events</Title>
+      {changes.length ? null : <Text c="dimmed">No node, leader or placement changes since you opened this page.</Text>}
       <Stack gap={4} role="log">
         {changes.map(({ number, at, text }) => (
           <Group key={number} justify="space-between" wrap="nowrap">
@@ -87,12 +87,12 @@ function Groups({ cluster }: { cluster: Cluster }): ReactNode {
   const names = (ids: string[]): string => ids.map((id) => cluster.nodes.find((node) => node.id === id)?.name ?? id).sort().join(', ')
   return (
     <Stack gap="xs">
-      <Title order={3}>Groups</Title>
+      <Title order={3}>Raft groups</Title>
       <Table.ScrollContainer minWidth={600}>
         <Table>
           <Table.Thead>
             <Table.Tr>
-              {['Group', 'Leader', 'Voters', 'Learners', 'Term', 'Decisions'].map((name) => (
+              {['Group', 'Leader', 'Voters', 'Learners', 'Term', 'Log index'].map((name) => (
                 <Table.Th key={name}>{name}</Table.Th>
               ))}
             </Table.Tr>

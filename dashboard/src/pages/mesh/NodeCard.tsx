@@ -24,14 +24,14 @@ export function NodeCard({ node, leads, votes, sandboxes }: Props): ReactNode {
         <Group justify="space-between">
           <Text fw={600}>{node.name}</Text>
           <Group gap={6}>
-            {leads ? <Badge tt="none">leads</Badge> : votes ? <Badge variant="light" tt="none">votes</Badge> : null}
+            {leads ? <Badge tt="none">leader</Badge> : votes ? <Badge variant="light" tt="none">voter</Badge> : null}
             <State state={node.health} />
           </Group>
         </Group>
         <Text size="xl">
           {node.sandboxes} <Text component="span" size="sm">{node.sandboxes === 1 ? 'sandbox' : 'sandboxes'}</Text>
         </Text>
-        {node.load?.fault ? <Alert color="orange" p="xs">Gets no new sandboxes: {node.load.fault}</Alert> : null}
+        {node.load?.fault ? <Alert color="orange" p="xs">Not accepting new sandboxes: {node.load.fault}</Alert> : null}
         {node.load && node.health !== 'down' ? <Load load={node.load} /> : null}
         <Group gap="4 12">
           {sandboxes.slice(0, NAMED).map(({ id, name }) => (
@@ -42,7 +42,7 @@ export function NodeCard({ node, leads, votes, sandboxes }: Props): ReactNode {
           {sandboxes.length > NAMED ? <Text size="sm">and {sandboxes.length - NAMED} more</Text> : null}
         </Group>
         <Text size="sm" c="dimmed">
-          {[node.zone, node.http, `ssh ${node.ssh}`, node.self ? 'answers you now' : null].filter(Boolean).join(' · ')}
+          {[node.zone, node.http, `ssh ${node.ssh}`, node.self ? 'serving this page' : null].filter(Boolean).join(' · ')}
         </Text>
       </Stack>
     </Card>

@@ -32,13 +32,13 @@ function next(seen: Seen, cluster?: Cluster, sandboxes?: SandboxListItem[]): See
   return { cluster, sandboxes, changes: [...added, ...seen.changes].slice(0, KEPT) }
 }
 
-const nameOf = (id: string, cluster: Cluster): string => cluster.nodes.find((node) => node.id === id)?.name ?? 'a node that has left'
+const nameOf = (id: string, cluster: Cluster): string => cluster.nodes.find((node) => node.id === id)?.name ?? 'a removed node'
 
 function* ofNodes(before: Cluster, now: Cluster): Generator<string> {
   for (const node of now.nodes) {
     const was = before.nodes.find(({ id }) => id === node.id)
     if (!was) yield `${node.name} has joined ${node.region}`
-    else if (was.health !== node.health) yield node.health === 'unknown' ? `The region of ${node.name} does not answer` : `${node.name} is ${node.health}`
+    else if (was.health !== node.health) yield node.health === 'unknown' ? `The region of ${node.name} is unreachable` : `${node.name} is ${node.health}`
     else if (node.load?.fault && !was.load?.fault) yield `${node.name}: ${node.load.fault}`
   }
   for (const node of before.nodes) if (!now.nodes.some(({ id }) => id === node.id)) yield `${node.name} has left`

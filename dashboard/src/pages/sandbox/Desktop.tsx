@@ -16,7 +16,7 @@ export function Desktop({ sandbox }: { sandbox: Sandbox }): ReactNode {
   })
   return link ? (
     <iframe
-      title={`The screen of ${sandbox.name}`}
+      title={`Desktop of ${sandbox.name}`}
       src={new URL('/vnc.html?autoconnect=true&reconnect=true&resize=scale', link).href}
       sandbox="allow-scripts allow-same-origin"
       allow="fullscreen"
@@ -25,10 +25,10 @@ export function Desktop({ sandbox }: { sandbox: Sandbox }): ReactNode {
     />
   ) : (
     <Stack>
-      <Text c="dimmed">Sandboxes of the snapshot atoll-desktop have a screen, which you and agents can use at the same time.</Text>
+      <Text c="dimmed">Sandboxes created from the atoll-desktop snapshot have a desktop that you can share with an agent.</Text>
       <Group>
         <Button loading={open.isPending} onClick={() => open.mutate()}>
-          Show the screen
+          Open desktop
         </Button>
       </Group>
     </Stack>

@@ -94,7 +94,7 @@ export function Files({ sandbox }: { sandbox: Sandbox }): ReactNode {
     'files',
   )
   const leave = (): void => {
-    if (edited?.text === edited?.before || window.confirm('Lose the changes?')) setEdited(undefined)
+    if (edited?.text === edited?.before || window.confirm('Discard your changes?')) setEdited(undefined)
   }
   const parts = (folder ?? '').split('/').filter(Boolean)
   return (
@@ -144,7 +144,7 @@ export function Files({ sandbox }: { sandbox: Sandbox }): ReactNode {
                 <Table.Td align="right">
                   <Confirm
                     label="Delete"
-                    question={`${below(folder ?? '', entry.name)} is lost${entry.isDir ? ' with all that is in it' : ''}.`}
+                    question={`This permanently deletes ${below(folder ?? '', entry.name)}${entry.isDir ? ' and its contents' : ''}.`}
                     onConfirm={() => remove.mutate(entry)}
                   />
                 </Table.Td>

@@ -59,8 +59,8 @@ function Branch({ sandbox, line }: { sandbox: Sandbox; line: string[] }): ReactN
         )}
         <State state={sandbox.state} reason={sandbox.errorReason} />
         {isInLine ? null : (
-          <Button size="compact-xs" variant="subtle" aria-label={`Copies of ${sandbox.name}`} aria-expanded={isOpen} onClick={() => setOpen(!isOpen)}>
-            {isOpen && forks?.length === 0 ? 'No copies' : 'Copies'}
+          <Button size="compact-xs" variant="subtle" aria-label={`Forks of ${sandbox.name}`} aria-expanded={isOpen} onClick={() => setOpen(!isOpen)}>
+            {isOpen && forks?.length === 0 ? 'No forks' : 'Forks'}
           </Button>
         )}
       </Group>

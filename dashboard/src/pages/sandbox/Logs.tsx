@@ -12,7 +12,7 @@ interface Session {
 
 const EVERY_MS = 3_000
 const SHOWN_CHARS = 100_000
-const ENTRYPOINT = { value: '/process/session/entrypoint/logs', label: "The image's own program" }
+const ENTRYPOINT = { value: '/process/session/entrypoint/logs', label: 'Entrypoint' }
 
 /** Shows the output of the entrypoint and of session commands. */
 export function Logs({ sandbox }: { sandbox: Sandbox }): ReactNode {
@@ -41,10 +41,10 @@ export function Logs({ sandbox }: { sandbox: Sandbox }): ReactNode {
   })
   return (
     <Stack>
-      <NativeSelect label="Program" data={[ENTRYPOINT, ...commands]} value={path} onChange={(event) => setChosen(event.currentTarget.value)} />
+      <NativeSelect label="Process" data={[ENTRYPOINT, ...commands]} value={path} onChange={(event) => setChosen(event.currentTarget.value)} />
       <Failed error={sessions.error ?? log.error} />
       <Code block tabIndex={0} mah="60vh">
-        {log.data?.slice(-SHOWN_CHARS).replace(/[^\P{Cc}\n\t]/gu, '') || 'It has printed nothing.'}
+        {log.data?.slice(-SHOWN_CHARS).replace(/[^\P{Cc}\n\t]/gu, '') || 'No output yet.'}
       </Code>
     </Stack>
   )

@@ -17,27 +17,27 @@ const SSH_MINUTES = 60
 export function Overview({ sandbox }: { sandbox: Sandbox }): ReactNode {
   const nodeName = useNodeNames()
   const facts: [string, ReactNode][] = [
-    ['Id', <Code key="id">{sandbox.id}</Code>],
-    ['Where', `${sandbox.target} / ${nodeName(sandbox.runnerId ?? '')}`],
+    ['ID', <Code key="id">{sandbox.id}</Code>],
+    ['Location', `${sandbox.target} / ${nodeName(sandbox.runnerId ?? '')}`],
     ['Snapshot', sandbox.snapshot ?? '–'],
     ['Size', `${sandbox.cpu} CPU, ${sandbox.memory} GiB memory, ${sandbox.disk} GiB disk`],
     ['User', sandbox.user],
-    ['Made', <RelativeTime key="made" at={sandbox.createdAt} />],
+    ['Created', <RelativeTime key="made" at={sandbox.createdAt} />],
     ['Last used', <RelativeTime key="used" at={sandbox.lastActivityAt} />],
-    ['Used in all', <Use key="use" sandbox={sandbox} />],
-    ['Files copied to another node', <RelativeTime key="copied" at={sandbox.backupCreatedAt} />],
+    ['Total usage', <Use key="use" sandbox={sandbox} />],
+    ['Last checkpoint', <RelativeTime key="copied" at={sandbox.backupCreatedAt} />],
     ...(sandbox.lastFailover
       ? ([
           ['Last failover', <RelativeTime key="failover" at={sandbox.lastFailover.at} />],
           ['Checkpoint restored', <RelativeTime key="restored" at={sandbox.lastFailover.checkpointCreatedAt} />],
         ] as [string, ReactNode][])
       : []),
-    ['Stops when idle for', sandbox.autoStopInterval ? `${sandbox.autoStopInterval} min` : 'never stops by itself'],
+    ['Auto-stop after', sandbox.autoStopInterval ? `${sandbox.autoStopInterval} min` : 'Disabled'],
     ...(sandbox.parentId
-      ? [['Copy of', <Anchor key="parent" component={Link} to={`/sandboxes/${sandbox.parentId}`}>{sandbox.parentId}</Anchor>] as [string, ReactNode]]
+      ? [['Forked from', <Anchor key="parent" component={Link} to={`/sandboxes/${sandbox.parentId}`}>{sandbox.parentId}</Anchor>] as [string, ReactNode]]
       : []),
     ['Labels', pairs(sandbox.labels)],
-    ['Variables', pairs(sandbox.env)],
+    ['Environment variables', pairs(sandbox.env)],
   ]
   return (
     <SimpleGrid cols={{ base: 1, lg: 2 }} spacing="xl">
@@ -110,10 +110,10 @@ function Ports({ sandbox }: { sandbox: Sandbox }): ReactNode {
             Open {port}
           </Button>
         ))}
-        {data && !data.ports.length ? <Text c="dimmed">No program listens. One that does appears here.</Text> : null}
+        {data && !data.ports.length ? <Text c="dimmed">No listening ports.</Text> : null}
       </Group>
       <Switch
-        label="Anybody may open them without a key"
+        label="Public: allow access without a credential"
         checked={sandbox.public}
         onChange={(event) => publish.mutate(event.currentTarget.checked)}
       />
@@ -134,16 +134,16 @@ function Ssh({ sandbox }: { sandbox: Sandbox }): ReactNode {
         <>
           <Copied text={command} />
           <Text size="sm" c="dimmed">
-            For an hour, for whoever has it.
+            Anyone with this command can connect for one hour.
           </Text>
         </>
       ) : (
         <Group>
           <Button variant="light" size="compact-sm" loading={ask.isPending} onClick={() => ask.mutate()}>
-            Make a command
+            Create SSH command
           </Button>
           <Text size="sm" c="dimmed">
-            An earlier one ends with that.
+            This revokes the previous one.
           </Text>
         </Group>
       )}

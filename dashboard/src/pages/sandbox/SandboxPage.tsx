@@ -74,7 +74,7 @@ export function SandboxPage(): ReactNode {
                 ) : (
                   <Text c="dimmed">
                     The sandbox is {sandbox.state.replaceAll('_', ' ')}.{' '}
-                    {STARTABLE_STATES.includes(sandbox.state) ? 'Start it to see this.' : 'This is seen while it runs.'}
+                    {STARTABLE_STATES.includes(sandbox.state) ? 'Start it to use this tab.' : 'This tab is available only while it is running.'}
                   </Text>
                 )}
               </Tabs.Panel>
@@ -127,14 +127,14 @@ function Actions({ sandbox }: { sandbox: Sandbox }): ReactNode {
           </Button>
         ))}
       <Dialog label="Fork" action="Fork" variant="light" onSubmit={fork}>
-        <TextInput name="name" label="Name of the copy" placeholder="its id" data-autofocus />
+        <TextInput name="name" label="Fork name" placeholder="Defaults to the ID" data-autofocus />
       </Dialog>
-      <Dialog label="Snapshot" action="Make" variant="light" onSubmit={snapshot}>
-        <TextInput name="name" label="Name" description="New sandboxes made of it begin with these files." required data-autofocus />
+      <Dialog label="Snapshot" action="Create" variant="light" onSubmit={snapshot}>
+        <TextInput name="name" label="Name" description="Sandboxes created from the snapshot start with this sandbox’s files." required data-autofocus />
       </Dialog>
       <Confirm
         label="Delete"
-        question={`All files of ${sandbox.name} are lost.`}
+        question={`This permanently deletes ${sandbox.name} and its files.`}
         loading={remove.isPending}
         onConfirm={() => remove.mutate()}
       />

@@ -19,7 +19,7 @@ export function Snapshots({ sandbox }: { sandbox: Sandbox }): ReactNode {
   if (!data?.items.length) return <Failed error={error} />
   return (
     <Stack gap="xs">
-      <Title order={3}>Snapshots of it</Title>
+      <Title order={3}>Snapshots of this sandbox</Title>
       {data.items.map((snapshot) => (
         <Group key={snapshot.id} gap="xs">
           <Text size="sm">{snapshot.name}</Text>

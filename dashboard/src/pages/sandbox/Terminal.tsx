@@ -67,7 +67,7 @@ export default function Terminal({ sandbox }: { sandbox: Sandbox }): ReactNode {
       socket.onmessage = ({ data }: MessageEvent<ArrayBuffer | string>) => {
         if (typeof data !== 'string') screen.write(new Uint8Array(data))
       }
-      socket.onclose = () => left || setEnded('The terminal has ended.')
+      socket.onclose = () => left || setEnded('The terminal session has ended.')
       screen.onData((typed) => socket.readyState === WebSocket.OPEN && socket.send(new TextEncoder().encode(typed)))
       screen.onResize(resize)
     }
@@ -85,7 +85,7 @@ export default function Terminal({ sandbox }: { sandbox: Sandbox }): ReactNode {
     <>
       <div ref={place} style={{ height: 'calc(100dvh - 260px)', minHeight: 240 }} />
       <Text mt="xs" size="sm" role="status">
-        {ended ?? 'Shift+Tab leaves the terminal. What runs in it goes on while you are elsewhere.'}
+        {ended ?? 'Shift+Tab leaves the terminal. The session keeps running when you leave this page.'}
       </Text>
     </>
   )

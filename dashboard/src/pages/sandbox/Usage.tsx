@@ -35,7 +35,7 @@ export function Usage({ sandbox }: { sandbox: Sandbox }): ReactNode {
   })
   const last = seen.at(-1)
   const kinds = [
-    { name: 'Processor', of: (one: Metrics) => one.cpuUsedPct / 100, label: (one: Metrics) => `${one.cpuUsedPct.toFixed(0)} % of ${one.cpuCount} CPU` },
+    { name: 'CPU', of: (one: Metrics) => one.cpuUsedPct / 100, label: (one: Metrics) => `${one.cpuUsedPct.toFixed(0)} % of ${one.cpuCount} CPU` },
     { name: 'Memory', of: (one: Metrics) => one.memUsed / one.memTotal, label: (one: Metrics) => `${bytes(one.memUsed)} of ${bytes(one.memTotal)}` },
     { name: 'Disk', of: (one: Metrics) => one.diskUsed / one.diskTotal, label: (one: Metrics) => `${bytes(one.diskUsed)} of ${bytes(one.diskTotal)}` },
   ]
@@ -69,7 +69,7 @@ function Curve({ name, seen, of }: { name: string; seen: Metrics[]; of: (one: Me
         <polyline points={points.join(' ')} fill="none" stroke="var(--mantine-primary-color-filled)" strokeWidth={2} vectorEffect="non-scaling-stroke" />
       </svg>
       <Text size="xs" c="dimmed">
-        The last {minutes} minutes
+        Last {minutes} minutes
       </Text>
     </>
   )

@@ -55,7 +55,7 @@ export function BulkActions({ chosen, onDone }: BulkActionsProps): ReactNode {
     if (action === 'Delete') await work(newestLast([...failed.keys()]))
     onDone(done)
     const [first] = failed
-    if (first) throw new Error(`${failed.size} of ${chosen.length}. ${first[0].name}: ${errorMessage(first[1])}`)
+    if (first) throw new Error(`${failed.size} of ${chosen.length} failed. ${first[0].name}: ${errorMessage(first[1])}`)
   }, 'sandboxes')
 
   if (action.isPending) {
@@ -64,7 +64,7 @@ export function BulkActions({ chosen, onDone }: BulkActionsProps): ReactNode {
         <Progress aria-label={action.variables} value={progress.of && (100 * progress.tried) / progress.of} w={160} />
         <Text size="sm">{`${action.variables}: ${progress.tried} of ${progress.of}`}</Text>
         <Button size="compact-sm" variant="default" onClick={() => (isWanted.current = false)}>
-          Leave the rest
+          Cancel remaining
         </Button>
       </Group>
     )
@@ -80,7 +80,7 @@ export function BulkActions({ chosen, onDone }: BulkActionsProps): ReactNode {
       ))}
       <Confirm
         label={`Delete ${chosen.length}`}
-        question={`Their files are lost: ${named.join(', ')}${chosen.length > NAMED ? ` and ${chosen.length - NAMED} more` : ''}`}
+        question={`This permanently deletes these sandboxes and their files: ${named.join(', ')}${chosen.length > NAMED ? ` and ${chosen.length - NAMED} more` : ''}`}
         onConfirm={() => action.mutate('Delete')}
       />
     </Group>

@@ -26,17 +26,17 @@ export function CreateSandbox(): ReactNode {
   )
   return (
     <Dialog label="New sandbox" onSubmit={create.mutateAsync}>
-      <TextInput name="name" label="Name" placeholder="its id" data-autofocus />
+      <TextInput name="name" label="Name" placeholder="Defaults to the ID" data-autofocus />
       <SimpleGrid cols={{ base: 1, sm: 3 }}>
-        <NativeSelect name="snapshot" label="Snapshot" data={[{ value: '', label: 'the default one' }, ...(names ?? [])]} />
+        <NativeSelect name="snapshot" label="Snapshot" data={[{ value: '', label: 'Default' }, ...(names ?? [])]} />
         <NativeSelect
           name="target"
           label="Region"
-          data={[{ value: '', label: 'the nearest' }, ...regions]}
+          data={[{ value: '', label: 'Default' }, ...regions]}
         />
-        <NumberInput name="autoStop" label="Stop after idle minutes" placeholder="15; 0 is never" min={0} allowDecimal={false} />
+        <NumberInput name="autoStop" label="Auto-stop (idle minutes)" placeholder="15 (0 disables auto-stop)" min={0} allowDecimal={false} />
       </SimpleGrid>
-      <Textarea name="env" label="Variables" placeholder={'NAME=value\nOTHER=value'} autosize minRows={2} />
+      <Textarea name="env" label="Environment variables" placeholder={'NAME=value\nOTHER=value'} autosize minRows={2} />
     </Dialog>
   )
 }

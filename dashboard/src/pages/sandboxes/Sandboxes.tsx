@@ -63,10 +63,10 @@ export function Sandboxes(): ReactNode {
         title="Sandboxes"
         about={
           cursors.length
-            ? 'No more are here.'
+            ? 'No more sandboxes.'
             : filter.name || filter.label || filter.region || filter.states.length
-              ? 'No sandbox fits.'
-              : 'No sandbox is here. Make one, or let an SDK make it: the page First steps has the lines for that.'
+              ? 'No matching sandboxes.'
+              : 'No sandboxes yet. Create one here, or see the Get started page for SDK examples.'
         }
         rows={page?.items}
         error={error}
@@ -77,7 +77,7 @@ export function Sandboxes(): ReactNode {
       >
         {page?.silent ? (
           <Alert color="orange" title="Some sandboxes are not shown">
-            These regions do not answer now: {page.silent}
+            Unreachable regions: {page.silent}
           </Alert>
         ) : null}
         <Filters filter={typed} onChange={(typed) => setSelection({ typed, chosen: new Map() })} />
@@ -85,7 +85,7 @@ export function Sandboxes(): ReactNode {
           <Group gap="xs">
             {rows.length ? (
               <Checkbox
-                label={hasPages ? 'Choose this page' : 'Choose all'}
+                label={hasPages ? 'Select this page' : 'Select all'}
                 checked={chosenHere === rows.length}
                 indeterminate={chosenHere > 0 && chosenHere < rows.length}
                 onChange={(event) => choose(rows, event.currentTarget.checked)}
@@ -93,12 +93,12 @@ export function Sandboxes(): ReactNode {
             ) : null}
             {hasPages ? (
               <Button size="compact-sm" variant="subtle" loading={chooseAll.isPending} onClick={() => chooseAll.mutate()}>
-                Choose all that fit
+                Select all matches
               </Button>
             ) : null}
             {chosen.size ? (
               <Button size="compact-sm" variant="subtle" onClick={() => choose([...chosen.values()], false)}>
-                Choose none
+                Clear selection
               </Button>
             ) : null}
             <BulkActions chosen={[...chosen.values()]} onDone={(done) => choose(done, false)} />
@@ -138,7 +138,7 @@ function Filters({ filter, onChange }: { filter: Filter; onChange: (filter: Filt
   const set = (part: Partial<Filter>): void => onChange({ ...filter, ...part })
   return (
     <SimpleGrid cols={{ base: 2, md: 5 }} verticalSpacing="xs">
-      <TextInput label="Name begins with" value={filter.name} onChange={(event) => set({ name: event.currentTarget.value })} />
+      <TextInput label="Name prefix" value={filter.name} onChange={(event) => set({ name: event.currentTarget.value })} />
       <TextInput label="Label" placeholder="name=value" value={filter.label} onChange={(event) => set({ label: event.currentTarget.value })} />
       <MultiSelect
         label="States"
@@ -149,13 +149,13 @@ function Filters({ filter, onChange }: { filter: Filter; onChange: (filter: Filt
         clearable
       />
       <NativeSelect
-        label="In region"
+        label="Region"
         data={[{ value: '', label: 'any' }, ...regions]}
         value={filter.region}
         onChange={(event) => set({ region: event.currentTarget.value })}
       />
       <NativeSelect
-        label="Order"
+        label="Sort"
         data={Object.keys(ORDERS)}
         value={filter.order}
         onChange={(event) => set({ order: event.currentTarget.value as Filter['order'] })}
@@ -169,7 +169,7 @@ function useColumns(): Column<SandboxListItem>[] {
   const isNarrow = useMatches({ base: true, md: false }, { getInitialValueInEffect: false })
   return useMemo(() => {
     const few: Column<SandboxListItem>[] = [
-      { name: '', hiddenName: 'Chosen', show: (row) => <Choose row={row} /> },
+      { name: '', hiddenName: 'Selected', show: (row) => <Choose row={row} /> },
       {
         name: 'Name',
         show: (row) => (
@@ -179,7 +179,7 @@ function useColumns(): Column<SandboxListItem>[] {
         ),
       },
       { name: 'State', show: (row) => <State state={row.state} reason={row.errorReason} /> },
-      { name: 'Where', show: (row) => [row.target, nodeName(row.runnerId ?? '')].filter(Boolean).join(' / ') },
+      { name: 'Location', show: (row) => [row.target, nodeName(row.runnerId ?? '')].filter(Boolean).join(' / ') },
     ]
     const more: Column<SandboxListItem>[] = [
       { name: 'Size', show: (row) => `${row.cpu} CPU, ${row.memory} GiB, ${row.disk} GiB disk` },
@@ -194,7 +194,7 @@ function Choose({ row }: { row: SandboxListItem }): ReactNode {
   const choice = use(Choice)
   return (
     <Checkbox
-      aria-label={`Choose ${row.name}`}
+      aria-label={`Select ${row.name}`}
       checked={choice?.chosen.has(row.id)}
       onChange={(event) => choice?.choose([row], event.currentTarget.checked)}
     />

@@ -47,7 +47,7 @@ export function Endpoints(): ReactNode {
   )
   const test = useAction(async (endpoint: WebhookEndpoint) => {
     await api.POST('/webhooks/organizations/{organizationId}/endpoints/{endpointId}/test', { params: named(endpoint) })
-    notifications.show({ message: 'The test is on its way: see the messages below.' })
+    notifications.show({ message: 'Test event queued. See the messages below.' })
   }, 'webhook messages')
   const remove = useAction(
     (endpoint: WebhookEndpoint) => api.DELETE('/webhooks/organizations/{organizationId}/endpoints/{endpointId}', { params: named(endpoint) }),
@@ -56,7 +56,7 @@ export function Endpoints(): ReactNode {
   )
   const columns: Column<WebhookEndpoint>[] = [
     {
-      name: 'Address',
+      name: 'URL',
       show: (row) => (
         <div style={{ overflowWrap: 'anywhere' }}>
           {row.url}
@@ -66,16 +66,16 @@ export function Endpoints(): ReactNode {
         </div>
       ),
     },
-    { name: 'Hears of', show: (row) => <Text size="sm">{row.events.join(', ') || 'everything'}</Text> },
+    { name: 'Events', show: (row) => <Text size="sm">{row.events.join(', ') || 'All events'}</Text> },
     { name: 'State', show: (row) => <State state={row.enabled ? 'active' : 'disabled'} reason={row.disabledReason} /> },
     {
       name: '',
       show: (row) => (
         <Group gap="xs" wrap="nowrap" justify="flex-end">
           <Dialog
-            label="Change"
+            label="Edit"
             title={row.url}
-            action="Change"
+            action="Save"
             variant="light"
             onSubmit={(fields) => change.mutateAsync({ endpoint: row, fields })}
           >
@@ -85,7 +85,7 @@ export function Endpoints(): ReactNode {
           <Button size="compact-sm" variant="light" onClick={() => test.mutate(row)}>
             Test
           </Button>
-          <Confirm label="Delete" question={`${row.url} hears of nothing from then on.`} onConfirm={() => remove.mutate(row)} />
+          <Confirm label="Delete" question={`${row.url} will stop receiving events.`} onConfirm={() => remove.mutate(row)} />
         </Group>
       ),
     },
@@ -93,7 +93,7 @@ export function Endpoints(): ReactNode {
   return (
     <Listing
       title="Webhooks"
-      about="An endpoint is an address of yours that is told, by a signed request, whenever something happens to a sandbox, snapshot or volume."
+      about="Add an endpoint to receive a signed request when a sandbox, snapshot or volume changes."
       rows={list.data}
       error={list.error}
       columns={columns}
@@ -111,10 +111,10 @@ export function Endpoints(): ReactNode {
 function EndpointFields({ before }: { before?: WebhookEndpoint }): ReactNode {
   return (
     <>
-      <TextInput name="url" type="url" label="Address" placeholder="https://example.org/hook" defaultValue={before?.url} required data-autofocus />
-      <TextInput name="description" label="What it is for" defaultValue={before?.description} />
-      <MultiSelect name="events" label="Hears of" description="Everything, when left empty." data={EVENTS} defaultValue={before?.events} clearable />
-      <Checkbox name="enabled" label="Send it what happens" defaultChecked={before?.enabled ?? true} />
+      <TextInput name="url" type="url" label="URL" placeholder="https://example.org/hook" defaultValue={before?.url} required data-autofocus />
+      <TextInput name="description" label="Description" defaultValue={before?.description} />
+      <MultiSelect name="events" label="Events" description="Leave empty to receive all events." data={EVENTS} defaultValue={before?.events} clearable />
+      <Checkbox name="enabled" label="Enabled" defaultChecked={before?.enabled ?? true} />
     </>
   )
 }

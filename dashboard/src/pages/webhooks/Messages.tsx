@@ -38,9 +38,9 @@ export function Messages(): ReactNode {
     'webhook messages',
   )
   const columns: Column<WebhookMessage>[] = [
-    { name: 'When', show: (row) => <RelativeTime at={row.createdAt} /> },
+    { name: 'Time', show: (row) => <RelativeTime at={row.createdAt} /> },
     {
-      name: 'What',
+      name: 'Event',
       show: (row) => (
         <details>
           <summary>{row.event}</summary>
@@ -65,7 +65,7 @@ export function Messages(): ReactNode {
         row.state !== 'delivered' && row.deliveries.some(({ attempts }) => attempts.length) ? (
           <Group justify="flex-end">
             <Button size="compact-sm" variant="light" onClick={() => resend.mutate(row.id)}>
-              Send again
+              Resend
             </Button>
           </Group>
         ) : null,
@@ -74,7 +74,7 @@ export function Messages(): ReactNode {
   return (
     <Listing
       title="Messages"
-      about={which === 'messages' ? 'Nothing was sent lately.' : 'Everything has arrived.'}
+      about={which === 'messages' ? 'No recent messages.' : 'No failed messages.'}
       rows={list.data?.items}
       error={list.error}
       columns={columns}
@@ -83,19 +83,19 @@ export function Messages(): ReactNode {
       actions={
         <SegmentedControl
           size="xs"
-          aria-label="Which messages"
+          aria-label="Message filter"
           value={which}
           onChange={(value) => setWhich(value === 'messages' ? 'messages' : 'dead-letters')}
           data={[
             { value: 'messages', label: 'All' },
-            { value: 'dead-letters', label: 'Given up' },
+            { value: 'dead-letters', label: 'Failed' },
           ]}
         />
       }
     >
       {list.data?.dropped ? (
         <Text size="sm" c="red">
-          {list.data.dropped} events were sent to nobody, as too many messages were waiting.
+          {list.data.dropped} events were dropped because the queue was full.
         </Text>
       ) : null}
     </Listing>
@@ -110,8 +110,8 @@ function Attempts({ delivery: { endpointId, attempts, nextAttemptAt } }: { deliv
       <Text size="sm">{endpoints.find(({ id }) => id === endpointId)?.url ?? 'a deleted endpoint'}</Text>
       <Text size="xs" c="dimmed">
         {attempts.length === 1 ? 'once' : `${attempts.length} times`}
-        {last ? `, last: ${last.error ?? last.statusCode ?? 'no answer'}` : ''}
-        {nextAttemptAt && attempts.length ? `, again at ${new Date(nextAttemptAt).toLocaleTimeString()}` : ''}
+        {last ? `, last: ${last.error ?? last.statusCode ?? 'no response'}` : ''}
+        {nextAttemptAt && attempts.length ? `, next attempt at ${new Date(nextAttemptAt).toLocaleTimeString()}` : ''}
       </Text>
     </div>
   )

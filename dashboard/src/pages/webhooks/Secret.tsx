@@ -32,22 +32,22 @@ export function Secret({ endpoint, opened, onOpen, onClose }: SecretProps): Reac
       <Button size="compact-sm" variant="light" onClick={onOpen}>
         Secret
       </Button>
-      <Modal opened={opened} onClose={onClose} title="The signing secret" size="lg">
+      <Modal opened={opened} onClose={onClose} title="Signing secret" size="lg">
         <Stack>
           <Text size="sm">
-            {endpoint.url} checks by it that a message comes from here, as{' '}
+            Use this secret to verify the messages sent to {endpoint.url}, as{' '}
             <a href="https://www.standardwebhooks.com" rel="noreferrer" target="_blank">
               Standard Webhooks
             </a>{' '}
-            describes it.
+            specifies.
           </Text>
           {secret.data ? <Copied text={secret.data.secret} /> : null}
-          {until ? <Text size="sm">Until {new Date(until).toLocaleString()} messages are also signed with the one before.</Text> : null}
+          {until ? <Text size="sm">Until {new Date(until).toLocaleString()}, messages are also signed with the previous secret.</Text> : null}
           <Failed error={secret.error} />
           <Group justify="flex-end">
             <Confirm
               label="Replace"
-              question="Give the receiver the new one within a day: for as long, messages are signed with both."
+              question="Messages will be signed with both secrets for one day. Update your receiver before then."
               onConfirm={() => rotate.mutate()}
               loading={rotate.isPending}
             />

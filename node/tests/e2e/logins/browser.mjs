@@ -32,14 +32,14 @@ async function invite() {
   await follow('Members')
   await shows('grace@example.org')
   await press('Invite')
-  await write('E-mail', 'heidi@example.org')
+  await write('Email', 'heidi@example.org')
   await page.locator('::-p-aria(Invite[role="dialog"]) button[type="submit"]').setTimeout(PATIENCE.timeout).click()
-  await shows('The link for heidi@example.org')
+  await shows('Invitation link for heidi@example.org')
   const link = await page.evaluate(() => document.body.innerText.match(/http\S+#invitation=[0-9a-f]+/)[0])
   await follow('Audit log')
   await shows('grace')
   await follow('Limits')
-  await shows('By day')
+  await shows('Daily usage')
   return link
 }
 
@@ -53,7 +53,7 @@ async function join(link) {
   await write('Your name', 'Heidi')
   await press('Join and get an API key')
   await shows('dtn_')
-  await press('Log in with it')
+  await press('Log in with this key')
   await follow('Members')
   await shows('Heidi')
 }
