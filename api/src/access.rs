@@ -168,7 +168,7 @@ pub enum Denied {
     /// Whoever reaches into a sandbox can change it.
     #[error("the API key needs the permission write:sandboxes")]
     Forbidden,
-    #[error("the token was not made for this part of the sandbox")]
+    #[error("the token does not grant this operation or port")]
     OutOfScope,
 }
 

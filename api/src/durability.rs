@@ -58,8 +58,9 @@ impl Durability {
 
     /// The error is for the user.
     pub fn of_labels(labels: &BTreeMap<String, String>) -> Result<Durability, String> {
-        let wrong =
-            |label: &str, allowed: &str, found: &str| Err(format!("{label} is {allowed}, not {found:?}"));
+        let wrong = |label: &str, allowed: &str, found: &str| {
+            Err(format!("{label} must be {allowed}, not {found:?}"))
+        };
         let on_node_loss = match labels.get(ON_NODE_LOSS).map(String::as_str) {
             None | Some("restart") => OnNodeLoss::Restart,
             Some("keep") => OnNodeLoss::Keep,
@@ -94,7 +95,7 @@ pub fn wakes_on_request(labels: &BTreeMap<String, String>) -> Result<bool, Strin
     match labels.get(WAKE_ON_REQUEST).map(String::as_str) {
         None | Some("false") => Ok(false),
         Some("true") => Ok(true),
-        Some(other) => Err(format!("{WAKE_ON_REQUEST} is `true` or `false`, not {other:?}")),
+        Some(other) => Err(format!("{WAKE_ON_REQUEST} must be `true` or `false`, not {other:?}")),
     }
 }
 

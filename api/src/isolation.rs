@@ -51,19 +51,20 @@ impl Isolation {
         match labels.get(ISOLATION).map(String::as_str) {
             None => Ok(has_docker.then_some(Isolation::Gvisor)),
             Some("shared-kernel") if has_docker => {
-                Err(format!("{DOCKER} needs a kernel of the sandbox's own: leave {ISOLATION} out"))
+                Err(format!("{DOCKER} requires gVisor; remove the label {ISOLATION}"))
             }
             Some("shared-kernel") => Ok(Some(Isolation::SharedKernel)),
             Some("gvisor") => Ok(Some(Isolation::Gvisor)),
-            Some(other) => Err(format!("{ISOLATION} is `gvisor` or `shared-kernel`, not {other:?}")),
+            Some(other) => Err(format!("{ISOLATION} must be `gvisor` or `shared-kernel`, not {other:?}")),
         }
     }
 }
 
 /// `None`: the labels do not say. The error is for the user.
 pub fn wants_docker(labels: &BTreeMap<String, String>) -> Result<Option<bool>, String> {
-    let parse =
-        |value: &String| value.parse().map_err(|_| format!("{DOCKER} is `true` or `false`, not {value:?}"));
+    let parse = |value: &String| {
+        value.parse().map_err(|_| format!("{DOCKER} must be `true` or `false`, not {value:?}"))
+    };
     labels.get(DOCKER).map(parse).transpose()
 }
 

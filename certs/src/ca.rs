@@ -307,7 +307,7 @@ pub fn node_id_of_request(csr_der: &[u8]) -> Result<NodeId, SignError> {
     let (rest, request) = X509CertificationRequest::from_der(csr_der)
         .map_err(|e| SignError::BadRequest(format!("it cannot be parsed: {e}")))?;
     if !rest.is_empty() {
-        return Err(SignError::BadRequest("bytes follow it".into()));
+        return Err(SignError::BadRequest("it has trailing bytes".into()));
     }
     let spki = request.certification_request_info.subject_pki.raw;
     if spki.len() != P256_SPKI_BYTES || !hex::encode(spki).starts_with(P256_SPKI_HEAD) {

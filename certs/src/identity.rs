@@ -156,7 +156,7 @@ impl NodeIdentity {
         };
         let key = NodeKey::load(folder)?.ok_or_else(|| IdentityError::Damaged {
             path: folder.join(KEY_FILE),
-            cause: "it is missing, and its certificate is there".into(),
+            cause: "it is missing, although its certificate exists".into(),
         })?;
         let identity = NodeIdentity::assemble(key, &chain_pem)?;
         let path = folder.join(OTHER_CA_FILE);

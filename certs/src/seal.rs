@@ -23,7 +23,7 @@ pub struct ClusterSecret([u8; 32]);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnsealError {
     /// A newer version of this program wrote it, or it is not a sealed value at all.
-    #[error("it is not sealed in a form this version knows")]
+    #[error("this version does not support its encryption format")]
     UnknownForm,
     /// Another cluster's secret, another purpose, or changed bytes.
     #[error("it was sealed with another secret or for another purpose, or it was changed")]

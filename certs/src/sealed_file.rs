@@ -80,18 +80,18 @@ impl<R: Read> Unsealer<R> {
     /// Fails at once if the passphrase is wrong.
     pub fn new(mut from: R, passphrase: &str) -> io::Result<Unsealer<R>> {
         let head: [u8; 28] = read_array(&mut from)?;
-        let rest = head.strip_prefix(MAGIC).ok_or_else(|| damaged("it does not begin as one"))?;
+        let rest = head.strip_prefix(MAGIC).ok_or_else(|| damaged("its header is invalid"))?;
         let (rounds, salt) = rest.split_at(4);
         let rounds = rounds.try_into().map(u32::from_be_bytes).map_err(io::Error::other)?;
         if rounds > ROUNDS_MAX {
-            return Err(damaged("it asks for too much work"));
+            return Err(damaged("its key derivation cost is too high"));
         }
         let key = key(passphrase, salt, rounds)?;
         let mut unsealer = Unsealer { from, key, number: 0, chunk: io::Cursor::default(), is_over: false };
         // The first chunk is the first that needs the key.
-        unsealer.next().map_err(|error| {
-            io::Error::new(error.kind(), format!("the passphrase is another one, or {error}"))
-        })?;
+        unsealer
+            .next()
+            .map_err(|error| io::Error::new(error.kind(), format!("the passphrase is wrong, or {error}")))?;
         Ok(unsealer)
     }
 
@@ -126,7 +126,7 @@ impl<R: Read> Read for Unsealer<R> {
 }
 
 fn key(passphrase: &str, salt: &[u8], rounds: u32) -> io::Result<ClusterSecret> {
-    let rounds = NonZeroU32::new(rounds).ok_or_else(|| damaged("it asks for no work"))?;
+    let rounds = NonZeroU32::new(rounds).ok_or_else(|| damaged("its key derivation cost is zero"))?;
     let mut key = [0; 32];
     pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, salt, passphrase.as_bytes(), &mut key);
     Ok(ClusterSecret::from_bytes(key))

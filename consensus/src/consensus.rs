@@ -197,7 +197,7 @@ impl Consensus {
         | StreamHeader::RaftSnapshot { group }
         | StreamHeader::Propose { group }) = &header
         else {
-            tracing::warn!(%peer, ?header, "a stream for somebody else");
+            tracing::warn!(%peer, ?header, "unexpected stream type");
             return;
         };
         let Some(front) = self.front(group) else {

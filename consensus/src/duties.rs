@@ -100,7 +100,7 @@ pub async fn watch_replica(
         let (view, now) = (replica.view(), Instant::now());
         leadership.update(&view);
         if let Some(cause) = view.ended {
-            let cause = format!("the replica of {name} has ended: {cause}");
+            let cause = format!("the replica of {name} has stopped: {cause}");
             ended.send_modify(|ended| *ended = ended.take().or(Some(cause)));
             return;
         }
@@ -111,7 +111,7 @@ pub async fn watch_replica(
                 tracing::warn!(
                     group = name,
                     term = view.term,
-                    "no quorum answers this leader: it falls silent"
+                    "leader lost contact with its quorum; suspending heartbeats"
                 );
                 replica.silence(view.term);
             }

@@ -157,10 +157,10 @@ impl Feature {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unsupported {
     /// An operator holds the cluster at an older version.
-    #[error("not before the upgrade is finished: atoll cluster upgrade-finish")]
+    #[error("this feature is disabled until you run `atoll cluster upgrade-finish`")]
     UpgradeHeld,
     /// At least one node runs a release without the feature.
-    #[error("some nodes are of an older version that {lacking}: update them")]
+    #[error("some nodes run an older version that {lacking}; upgrade them")]
     OlderNodes { lacking: &'static str },
 }
 
@@ -250,12 +250,15 @@ mod tests {
     #[test]
     fn the_error_tells_older_nodes_from_an_upgrade_hold() {
         let error = |state: &ClusterState| {
-            state.require(Feature::Volumes, "knows no volumes").unwrap_err().to_string()
+            state.require(Feature::Volumes, "does not support volumes").unwrap_err().to_string()
         };
         let mut state = ClusterState::default();
-        assert_eq!(error(&state), "some nodes are of an older version that knows no volumes: update them");
+        assert_eq!(
+            error(&state),
+            "some nodes run an older version that does not support volumes; upgrade them"
+        );
 
         state.held_version = Some(Feature::Volumes.since() - 1);
-        assert_eq!(error(&state), "not before the upgrade is finished: atoll cluster upgrade-finish");
+        assert_eq!(error(&state), "this feature is disabled until you run `atoll cluster upgrade-finish`");
     }
 }

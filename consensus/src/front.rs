@@ -319,7 +319,7 @@ impl Front {
         tokio::select! {
             biased;
             decided = decided => {
-                decided.unwrap_or_else(|_elapsed| Err(NotDecided::Unknown("no answer in time".to_owned())))
+                decided.unwrap_or_else(|_elapsed| Err(NotDecided::Unknown("timed out".to_owned())))
             }
             () = self.leadership.changed_from(leader) => Err(NotDecided::Unknown("the leader changed".to_owned())),
         }
@@ -391,7 +391,7 @@ async fn enqueue<Q, A>(
     asker: Asker,
 ) -> Result<A, NotAnswered> {
     let (reply, answer) = oneshot::channel();
-    let ended = || NotAnswered::NotDecided(NotDecided::Stopped("this node shuts down".to_owned()));
+    let ended = || NotAnswered::NotDecided(NotDecided::Stopped("this node is shutting down".to_owned()));
     match queue.try_send(Waiting { question, asker, reply }) {
         Ok(()) => answer.await.map_err(|_| ended())?.map_err(NotAnswered::NotDecided),
         Err(TrySendError::Full(_)) => Err(NotAnswered::QueueFull),
@@ -432,7 +432,7 @@ impl Answer {
             Answer::NotLeader { leader } => NotDecided::NotLeader { leader },
             Answer::NotDecided(cause) => NotDecided::Unknown(cause),
             Answer::Outcomes { .. } | Answer::ReadIndex(_) => {
-                NotDecided::Unknown("the leader answered something else".to_owned())
+                NotDecided::Unknown("unexpected response from the leader".to_owned())
             }
         }
     }

@@ -140,10 +140,10 @@ pub enum GroupError {
     #[error("no leader of {group} can be reached")]
     NoLeader { group: String },
     /// Too many proposals wait already; nothing was proposed.
-    #[error("too many proposals wait for {group}")]
+    #[error("too many proposals are queued for {group}")]
     Overloaded { group: String },
     /// The command is too big for the log; nothing was proposed.
-    #[error("a command of {bytes} bytes is too big for {group}, which takes {bytes_max}")]
+    #[error("a command of {bytes} bytes is too large for {group}; the limit is {bytes_max}")]
     TooLarge { group: String, bytes: usize, bytes_max: usize },
     /// This node's replica has stopped for good (storage failed): the process must end.
     #[error("the replica of {group} has stopped: {cause}")]

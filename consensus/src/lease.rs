@@ -87,7 +87,7 @@ pub async fn renew(tenant: &impl Tenant, was_fenced: bool) -> bool {
         return false;
     }
     if !was_fenced {
-        tracing::warn!("out of touch with the region: this node's sandboxes are frozen");
+        tracing::warn!("lease expired; freezing this node's sandboxes");
         tenant.set_fenced(true);
     }
     // Only after this is it known which sandboxes are still this node's own.
@@ -98,7 +98,7 @@ pub async fn renew(tenant: &impl Tenant, was_fenced: bool) -> bool {
     if tenant.lease(left).await.is_err() {
         return true;
     }
-    tracing::info!("in touch with the region: this node's sandboxes go on");
+    tracing::info!("lease acquired; this node's sandboxes can run");
     tenant.set_fenced(false);
     false
 }

@@ -299,20 +299,20 @@ impl fmt::Display for Reason {
             Reason::Down => f.write_str("down"),
             Reason::Returning => f.write_str("coming back"),
             Reason::Cordoned => f.write_str("takes no new sandboxes"),
-            Reason::NeverHeardFrom => f.write_str("not heard from yet"),
+            Reason::NeverHeardFrom => f.write_str("no heartbeat yet"),
             Reason::NotHeardFrom { ms } => {
-                write!(f, "not heard from for {}.{} s", ms / 1_000, ms % 1_000 / 100)
+                write!(f, "no heartbeat for {}.{} s", ms / 1_000, ms % 1_000 / 100)
             }
-            Reason::CannotRun => f.write_str("cannot run sandboxes now (`atoll doctor` there says why)"),
+            Reason::CannotRun => f.write_str("cannot run sandboxes (run `atoll doctor` on it)"),
             Reason::NoGvisor => f.write_str("has no gVisor"),
             Reason::Failing => f.write_str("creates failed there repeatedly"),
-            Reason::Unsteady => f.write_str("comes and goes"),
+            Reason::Unsteady => f.write_str("is flapping"),
             Reason::Refused => f.write_str("refused it just now"),
             Reason::Busy { creates_in_flight } => write!(f, "busy with {creates_in_flight} other creates"),
             Reason::Cpus { free, total } => write!(f, "{free} of {total} CPUs free"),
             Reason::Memory { free_gib, total_gib } => write!(f, "{free_gib} of {total_gib} GiB memory free"),
             Reason::Disk { free_gib, total_gib } => write!(f, "{free_gib} of {total_gib} GiB disk free"),
-            Reason::Full { sandboxes_max } => write!(f, "holds all {sandboxes_max} sandboxes that it may"),
+            Reason::Full { sandboxes_max } => write!(f, "is at its limit of {sandboxes_max} sandboxes"),
         }
     }
 }

@@ -224,7 +224,7 @@ fn place_member(
     let least = able.into_iter().min();
     least.map(|(_, node_id)| node_id).ok_or_else(|| {
         nodes.sort_by(|a, b| (&a.name, a.node_id).cmp(&(&b.name, b.node_id)));
-        format!("a part of each node is kept free of warm sandboxes, and beside it {}", WhyNot { nodes })
+        format!("part of each node is reserved for other sandboxes; in the rest, {}", WhyNot { nodes })
     })
 }
 

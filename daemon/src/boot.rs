@@ -70,7 +70,7 @@ impl Source {
             None => Ok(Source::Path(text.into())),
             Some(number) => match number.parse() {
                 Ok(number @ (0 | 1 | 3..)) => Ok(Source::Inherited(number)),
-                _ => Err(format!("not a descriptor that can be left to us: {text}")),
+                _ => Err(format!("not an inheritable file descriptor: {text}")),
             },
         }
     }
@@ -171,7 +171,7 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
     let environment = Environment::of_user(&account, &shells, &variables);
     let image_work_dir = config.work_dir.clone().map(PathBuf::from).or_else(work_dir_of_image);
     // A folder that this process stands in could not be unmounted.
-    std::env::set_current_dir("/").context("stand in the root folder")?;
+    std::env::set_current_dir("/").context("change to the root directory")?;
 
     let writes = WriteSignals::open(&of_writes).context("listen for the signals of writes")?;
     let reaper = Reaper::default();

@@ -56,7 +56,7 @@ pub fn install(trust: Option<&Trust>, sandbox: &Variables) -> Variables {
     let Some(trust) = trust else { return Variables::new() };
     let given = |name: &str| sandbox.get(name).cloned().or_else(|| std::env::var(name).ok());
     install_at(Path::new("/"), trust, given).unwrap_or_else(|error| {
-        tracing::warn!(%error, "secrets cannot be used: the sandbox's programs do not trust its node");
+        tracing::warn!(%error, "secrets are unusable: cannot install the sandbox's CA certificate");
         Variables::new()
     })
 }
@@ -72,7 +72,7 @@ fn install_at(root: &Path, trust: &Trust, given: impl Fn(&str) -> Option<String>
         if root.join(folder).is_dir()
             && let Err(error) = replace(&copy, trust.authority_pem.as_bytes())
         {
-            tracing::warn!(%error, copy = %copy.display(), "some programs do not trust the sandbox's node");
+            tracing::warn!(%error, copy = %copy.display(), "cannot install the sandbox's CA certificate for some programs");
         }
     }
     // Somebody may have named authorities of their own, such as a company's, which have to count as before.

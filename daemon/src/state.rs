@@ -59,7 +59,7 @@ impl Daemon {
     ) -> anyhow::Result<Daemon> {
         use anyhow::Context;
         let sessions = Sessions::new(state_dir.clone())
-            .with_context(|| format!("make the state folder {}", state_dir.display()))?;
+            .with_context(|| format!("create the state directory {}", state_dir.display()))?;
         let login_shells = LoginShells::new(&state_dir).context("write the startup file of login shells")?;
         let work_dir = first_existing([image_work_dir.clone(), Some(launcher.account().home.clone())]);
         Ok(Daemon {

@@ -102,7 +102,7 @@ async fn open(
 ) -> Result<Response, ApiError> {
     let upgrade = upgrade.map_err(|_| ApiError::bad_request("this route is a WebSocket"))?;
     if !is_own_page(&headers) {
-        return Err(ApiError::forbidden("the web terminal is opened from its own page only"));
+        return Err(ApiError::forbidden("the web terminal rejects cross-origin connections"));
     }
     let permit = daemon.sockets.permit()?;
     Ok(accept(upgrade, permit, socket::INPUT_BYTES_MAX, |socket| socket::converse(socket, daemon)))

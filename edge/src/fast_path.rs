@@ -99,8 +99,10 @@ impl Forwarder {
                 (in_flight.send_reply(reply).await.is_ok(), Some("refused"))
             }
             Err(Failure::Revoked) => (false, Some("the credential was revoked")),
-            Err(Failure::ClientGone) => (false, Some("the client has gone")),
-            Err(Failure::CutShort) => (false, Some("the program ended before its answer did")),
+            Err(Failure::ClientGone) => (false, Some("the client disconnected")),
+            Err(Failure::CutShort) => {
+                (false, Some("the upstream closed the connection before the response was complete"))
+            }
         };
         in_flight.info.end(
             &self.gateway,

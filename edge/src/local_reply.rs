@@ -145,7 +145,7 @@ fn page(refusal: &Refusal, status: u16, error: &str) -> String {
         Refusal::Expired => "Ask the sandbox's owner for a new preview link.",
         Refusal::NotRunning { .. } | Refusal::Stopped { .. } => "Start the sandbox and load this page again.",
         Refusal::PortClosed { .. } => {
-            "The sandbox runs, but no program listens on this port yet. Start it and load this page again."
+            "The sandbox is running, but nothing is listening on this port. Start your server and reload this page."
         }
         Refusal::NoSuchPreview | Refusal::SandboxNotFound => {
             "Check the address: the sandbox may have been deleted."

@@ -19,13 +19,13 @@ pub enum Refusal {
     BodyTimedOut,
     #[error("a valid credential is required")]
     Unauthorized,
-    #[error("the link's signature does not fit: the link was changed, or its signing key was replaced")]
+    #[error("invalid signature: the link was modified, or its signing key was rotated")]
     WrongSignature,
     #[error("the link or token has expired")]
     Expired,
     #[error("the API key needs the permission write:sandboxes")]
     Forbidden,
-    #[error("the token was not made for this part of the sandbox")]
+    #[error("the token does not grant this operation or port")]
     OutOfScope,
     /// Below the preview domain, but not `{port}-{id or token}`.
     #[error("no such preview: the host must be <port>-<sandbox id or token>.<preview domain>")]
@@ -43,7 +43,7 @@ pub enum Refusal {
     Stopped { state: String },
     #[error("nothing listens on port {port} in the sandbox")]
     PortClosed { port: u16 },
-    #[error("the program in the sandbox closed the connection without a valid answer")]
+    #[error("the program in the sandbox closed the connection without a valid response")]
     InvalidResponse,
 
     // Nobody must act: the client can retry later.
@@ -51,16 +51,16 @@ pub enum Refusal {
     Unreachable,
     #[error("too many connections to this sandbox, try again")]
     Overloaded,
-    #[error("this node has all the connections that it can serve: try again, or try another node")]
+    #[error("this node has reached its connection limit; try again, or use another node")]
     Full,
-    #[error("the sandbox did not answer in time")]
+    #[error("the sandbox did not respond in time")]
     TimedOut,
-    #[error("the API of this node is not answering now, try again")]
+    #[error("the API of this node is not responding, try again")]
     ApiUnavailable,
 
     // We must act.
     /// The request may have been carried out, so it is not retried, and the client is not asked to retry it.
-    #[error("the API of this node closed the connection without a valid answer")]
+    #[error("the API of this node closed the connection without a valid response")]
     ApiBroken,
     #[error("internal error")]
     Internal,

@@ -388,7 +388,10 @@ impl Worker {
         connections.close();
         let deadline = self.cut_at.borrow().unwrap_or_else(Instant::now);
         if timeout_at(deadline, connections.wait()).await.is_err() {
-            tracing::warn!(left = connections.len(), "cutting connections that outlived the drain");
+            tracing::warn!(
+                left = connections.len(),
+                "closing connections that remain after the drain timeout"
+            );
         }
         // Dropping the runtime ends what is left.
     }

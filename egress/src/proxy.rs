@@ -76,12 +76,13 @@ impl Proxy {
         let version = if chosen == HTTP_2 { Version::Http2 } else { Version::Http1 };
         let named = (!protocols.is_empty()).then_some(chosen.as_slice());
         let config = self.tls.as_host(&guest.authority(), &host, named)?;
-        let client = in_time(HANDSHAKE_DEADLINE, TlsAcceptor::from(config).accept(client)).await.map_err(|error| {
-            let words = format!(
-                "a program does not take the sandbox's authority for {host}, so no secret can be put in there: {error}"
-            );
-            io::Error::new(error.kind(), words)
-        })?;
+        let client =
+            in_time(HANDSHAKE_DEADLINE, TlsAcceptor::from(config).accept(client)).await.map_err(|error| {
+                let words = format!(
+                    "cannot inject secrets for {host}, because the client rejected the sandbox's CA: {error}"
+                );
+                io::Error::new(error.kind(), words)
+            })?;
         match server {
             Ok(server) => relay::serve(Whom { guest, host, port: to.port() }, version, client, server).await,
             Err(error) => {

@@ -9,7 +9,8 @@ use uuid::Uuid;
 
 /// A model reads no more, and a picture of a large screen fits.
 const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
-const TOO_LONG: &str = "the answer is longer than 16 MiB and was dropped: have a command write it to a file, and read parts of that with execute_command";
+const TOO_LONG: &str =
+    "the response exceeds 16 MiB; write the output to a file and read parts of it with execute_command";
 /// Longer than any command may take.
 const DEADLINE: Duration = Duration::from_secs(660);
 
@@ -60,7 +61,7 @@ impl Reply {
             return Ok(Value::Null);
         }
         serde_json::from_slice(&self.bytes)
-            .map_err(|error| Failure::Other(format!("the answer is no JSON: {error}")))
+            .map_err(|error| Failure::Other(format!("the response is not JSON: {error}")))
     }
 }
 
@@ -116,7 +117,7 @@ impl Cluster {
         };
         // Without its address, which has nothing for whoever reads this.
         let broken = |error: reqwest::Error| {
-            Failure::Other(format!("the cluster does not answer: {}", error.without_url()))
+            Failure::Other(format!("the cluster does not respond: {}", error.without_url()))
         };
         let mut answer = request.send().await.map_err(broken)?;
         let status = answer.status();
@@ -135,9 +136,7 @@ impl Cluster {
         }
         if status.is_redirection() {
             let elsewhere = leads_to.unwrap_or_default();
-            return Err(Failure::Other(format!(
-                "the cluster's address is not right: it leads to {elsewhere}"
-            )));
+            return Err(Failure::Other(format!("the cluster's URL is wrong: it redirects to {elsewhere}")));
         }
         let said: Value = serde_json::from_slice(&bytes).unwrap_or_default();
         let words = said["message"].as_str().map_or_else(|| status.to_string(), str::to_owned);

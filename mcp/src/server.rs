@@ -19,9 +19,10 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::{Cluster, Ways};
 use crate::tools;
 
-const INSTRUCTIONS: &str = "Sandboxes are small Linux machines for code that should not run here. Make one with create_sandbox, use it by its id or name, \
-                            and delete it with destroy_sandbox when it is no longer needed. Files outlive a stop, running programs do not. For a desktop, make the sandbox \
-                            from a snapshot that has one, such as atoll-desktop, and call computer_use_start first.";
+const INSTRUCTIONS: &str = "Sandboxes are isolated Linux environments for running untrusted code. Create one with \
+                            create_sandbox, refer to it by ID or name, and delete it with destroy_sandbox when you are done. \
+                            Files survive a stop, but processes do not. For a desktop, create the sandbox from a snapshot such \
+                            as atoll-desktop, and call computer_use_start first.";
 
 #[derive(Clone)]
 pub struct Server {

@@ -103,7 +103,7 @@ pub struct Arguments(JsonObject);
 impl Arguments {
     fn text(&self, name: &str) -> Result<&str, Failure> {
         let given = self.0.get(name).and_then(Value::as_str);
-        given.ok_or_else(|| Failure::Other(format!("{name} is missing, or no text")))
+        given.ok_or_else(|| Failure::Other(format!("{name} is missing, or is not a string")))
     }
 
     fn optional(&self, name: &str) -> Option<&str> {
@@ -113,7 +113,7 @@ impl Arguments {
     fn integer(&self, name: &str) -> Result<Option<i64>, Failure> {
         let Some(given) = self.0.get(name).filter(|given| !given.is_null()) else { return Ok(None) };
         let read = Kind::Integer.read(given).as_i64();
-        read.map(Some).ok_or_else(|| Failure::Other(format!("{name} is an integer, and not {given}")))
+        read.map(Some).ok_or_else(|| Failure::Other(format!("{name} must be an integer, not {given}")))
     }
 
     fn flag(&self, name: &str) -> bool {
@@ -129,7 +129,7 @@ const fn needed(name: &'static str, kind: Kind, about: &'static str, sent_as: &'
     Argument { name, kind, about, is_required: true, sent_as }
 }
 
-const SANDBOX: Argument = needed("id", Kind::Text, "The sandbox, by its id or name", "");
+const SANDBOX: Argument = needed("id", Kind::Text, "The sandbox's ID or name", "");
 
 pub fn all() -> impl Iterator<Item = &'static Tool> {
     own::TOOLS.iter().chain(background::TOOLS).chain(FILES).chain(desktop::TOOLS)
@@ -255,77 +255,86 @@ fn image_of(bytes: &[u8]) -> ContentBlock {
     image(STANDARD.encode(bytes))
 }
 
-const PATH: Argument = needed("path", Kind::Text, "Absolute, or within the sandbox's working folder", "path");
-const FILE_PATH: Argument =
-    needed("filePath", Kind::Text, "Absolute, or within the sandbox's working folder", "path");
+const PATH: Argument = needed(
+    "path",
+    Kind::Text,
+    "An absolute path, or one relative to the sandbox's working directory",
+    "path",
+);
+const FILE_PATH: Argument = needed(
+    "filePath",
+    Kind::Text,
+    "An absolute path, or one relative to the sandbox's working directory",
+    "path",
+);
 
 const FILES: &[Tool] = &[
     Tool {
         name: "create_folder",
-        about: "Makes a folder in a sandbox, with those above it",
+        about: "Creates a directory in a sandbox, including its parents",
         only_looks: false,
         arguments: &[
             SANDBOX,
-            needed("folderPath", Kind::Text, "Of the new folder", "path"),
-            argument("mode", Kind::Text, "Its permissions; 0755 when left out", "mode"),
+            needed("folderPath", Kind::Text, "The path of the new directory", "path"),
+            argument("mode", Kind::Text, "The permissions (default: 0755)", "mode"),
         ],
         way: Way::Asks(Method::POST, "/files/folder", In::Query),
     },
     Tool {
         name: "delete_file",
-        about: "Deletes a file of a sandbox, or a folder with all that is in it",
+        about: "Deletes a file or directory in a sandbox",
         only_looks: false,
         arguments: &[
             SANDBOX,
             FILE_PATH,
-            argument("recursive", Kind::Flag, "Needed for a folder", "recursive"),
+            argument("recursive", Kind::Flag, "Required to delete a directory", "recursive"),
         ],
         way: Way::Asks(Method::DELETE, "/files", In::Query),
     },
     Tool {
         name: "get_file_info",
-        about: "Size, owner and permissions of a file in a sandbox",
+        about: "Returns the size, owner and permissions of a file in a sandbox",
         only_looks: true,
         arguments: &[SANDBOX, FILE_PATH],
         way: Way::Asks(Method::GET, "/files/info", In::Query),
     },
     Tool {
         name: "list_files",
-        about: "Lists a folder of a sandbox",
+        about: "Lists a directory in a sandbox",
         only_looks: true,
         arguments: &[
             SANDBOX,
-            argument("path", Kind::Text, "The folder; the working one when left out", "path"),
+            argument("path", Kind::Text, "The directory (default: the working directory)", "path"),
         ],
         way: Way::Asks(Method::GET, "/files", In::Query),
     },
     Tool {
         name: "move_file",
-        about: "Moves or renames a file or folder of a sandbox",
+        about: "Moves or renames a file or directory in a sandbox",
         only_looks: false,
         arguments: &[
             SANDBOX,
-            needed("sourcePath", Kind::Text, "What is moved", "source"),
-            needed("destPath", Kind::Text, "Where to, with its new name", "destination"),
+            needed("sourcePath", Kind::Text, "The source path", "source"),
+            needed("destPath", Kind::Text, "The destination path, including the new name", "destination"),
         ],
         way: Way::Asks(Method::POST, "/files/move", In::Query),
     },
     Tool {
         name: "search_files",
-        about: "Finds the lines with a text in a sandbox's files",
+        about: "Searches the contents of a sandbox's files",
         only_looks: true,
         arguments: &[SANDBOX, PATH, needed("pattern", Kind::Text, "The text to look for", "pattern")],
         way: Way::Asks(Method::GET, "/files/find", In::Query),
     },
     Tool {
         name: "replace_in_files",
-        about: "Replaces a text in files of a sandbox. It is no error if a file does not have it",
+        about: "Replaces text in a sandbox's files. Files without a match are left unchanged",
         only_looks: false,
         arguments: &[
             SANDBOX,
             needed("files", Kind::Texts, "Paths of the files", "files"),
             needed("pattern", Kind::Text, "The text to replace", "pattern"),
-            needed("newValue", Kind::Text, "What stands there then", "newValue"),
+            needed("newValue", Kind::Text, "The replacement text", "newValue"),
         ],
         way: Way::Asks(Method::POST, "/files/replace", In::Body),
     },

@@ -124,5 +124,7 @@ pub enum DirectoryError {
 }
 
 pub fn no_logins() -> DirectoryError {
-    DirectoryError::Refused("this cluster has no logins, so it takes no JWTs: use an API key".to_owned())
+    DirectoryError::Refused(
+        "this cluster has no identity provider and does not accept JWTs; use an API key".to_owned(),
+    )
 }

@@ -103,7 +103,11 @@ impl JoinResponse {
     pub fn identity(&self, key: NodeKey, now: SystemTime) -> Result<NodeIdentity, IdentityError> {
         let identity = key.certify(&self.node_chain_pem, now)?;
         let same_ca = CaCertificate::from_pem(&self.ca_pem).is_ok_and(|ca| ca == *identity.ca());
-        if same_ca { Ok(identity) } else { Err(IdentityError::BadChain("it ends in another CA".into())) }
+        if same_ca {
+            Ok(identity)
+        } else {
+            Err(IdentityError::BadChain("it chains to a different CA".into()))
+        }
     }
 }
 
@@ -141,10 +145,10 @@ pub enum JoinError {
     #[error(transparent)]
     Refused(#[from] JoinRefusal),
     /// The cluster took too long. It may have admitted the node: joining again with the same key is safe.
-    #[error("{peer} did not answer in time")]
+    #[error("{peer} did not respond in time")]
     TimedOut { peer: String },
     /// A bug, or versions too far apart.
-    #[error("{peer} answered something unexpected: {cause}")]
+    #[error("unexpected response from {peer}: {cause}")]
     Protocol { peer: String, cause: String },
 }
 
@@ -271,7 +275,7 @@ pub(crate) async fn serve(connection: quinn::Connection, handler: &dyn JoinHandl
     };
     match &decision {
         Answer::Joined(_) => info!(%from, "a node joined"),
-        Answer::Refused(refusal) => info!(%from, %refusal, "a node was not taken"),
+        Answer::Refused(refusal) => info!(%from, %refusal, "rejected a joining node"),
     }
     if let Err(error) = answer(&mut stream, &decision).await {
         debug!(%from, %error, "the joining node left before its answer");

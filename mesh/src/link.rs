@@ -43,7 +43,7 @@ pub enum LinkError {
     /// The other side, or this one, is not (any longer) a member.
     #[error("refused by node {peer}: {cause}")]
     Refused { peer: NodeId, cause: String },
-    #[error("node {0} did not answer in time")]
+    #[error("node {0} did not respond in time")]
     TimedOut(NodeId),
     /// An established stream broke.
     #[error("stream to node {peer} broke: {cause}")]

@@ -134,7 +134,7 @@ fn begin_other(command: Command) -> Result<ExitCode> {
         }
         Command::ControlGroup { earlier } => {
             let moved = atoll_runtime::embedded::make_place(&earlier)
-                .context("make this service's control group the place of sandboxes")?;
+                .context("set up this service's cgroup for sandboxes")?;
             if moved > 0 {
                 tracing::info!(moved, "moved the sandboxes that an earlier release runs");
             }

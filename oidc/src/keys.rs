@@ -88,7 +88,7 @@ impl Keys {
         let base = self.issuer.trim_end_matches('/');
         let discovery: Discovery = self.get(&format!("{base}/.well-known/openid-configuration")).await?;
         if discovery.issuer != self.issuer {
-            return Err(format!("it calls itself {}: set that as the issuer", discovery.issuer));
+            return Err(format!("the provider's issuer is {}; set that as the issuer", discovery.issuer));
         }
         Ok(self.get::<JwkSet>(&discovery.jwks_uri).await?.keys)
     }
@@ -107,9 +107,9 @@ impl Keys {
         };
         let body = tokio::time::timeout(ANSWER_WITHIN, asked).await;
         let body =
-            body.map_err(|_| format!("{url}: no answer in time"))?.map_err(|error| described(&error))?;
+            body.map_err(|_| format!("{url}: no response in time"))?.map_err(|error| described(&error))?;
         if body.len() > DOCUMENT_BYTES_MAX {
-            return Err(format!("{url}: the answer is too long"));
+            return Err(format!("{url}: the response is too long"));
         }
         serde_json::from_slice(&body).map_err(|error| format!("{url}: {error}"))
     }
@@ -134,11 +134,11 @@ impl Known {
     fn note(&mut self, issuer: &str, fetched: Result<Vec<Jwk>, String>) {
         match fetched {
             Ok(keys) => {
-                info!(issuer, keys = keys.len(), "keys of the provider of logins");
+                info!(issuer, keys = keys.len(), "fetched the identity provider's keys");
                 (self.keys, self.fetched_at, self.failure) = (keys, Some(Instant::now()), None);
             }
             Err(error) => {
-                warn!(issuer, error, "no answer from the provider of logins");
+                warn!(issuer, error, "no response from the identity provider");
                 self.failure = Some(error);
             }
         }

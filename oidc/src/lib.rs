@@ -51,11 +51,11 @@ pub enum LoginError {
     /// It is not for us, and says nothing about anybody.
     #[error("the token is not from {issuer}, or not for this service")]
     Foreign { issuer: String },
-    #[error("the login has ended: log in again")]
+    #[error("the login has expired; log in again")]
     Expired,
     #[error("the token is not valid: {0}")]
     Invalid(String),
-    #[error("the provider of logins cannot be reached: {0}")]
+    #[error("the identity provider cannot be reached: {0}")]
     Unreachable(String),
 }
 

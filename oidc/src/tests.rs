@@ -146,10 +146,7 @@ async fn a_provider_that_is_away_or_another_one_is_named() {
     claims["iss"] = json!(issuer);
     let answer =
         provider.identify(&signed(&json!({ "alg": "ES256", "kid": "k1" }), &claims, &world.key)).await;
-    assert!(
-        matches!(&answer, Err(LoginError::Unreachable(why)) if why.contains("calls itself")),
-        "{answer:?}"
-    );
+    assert!(matches!(&answer, Err(LoginError::Unreachable(why)) if why.contains("issuer is")), "{answer:?}");
 
     assert!(Provider::new("http://login.example.org", [], http.clone()).is_err());
     assert!(Provider::new("login", [], http).is_err());

@@ -115,7 +115,7 @@ impl Access {
 async fn ask<T>(answer: impl Future<Output = Result<T, DirectoryError>>) -> Result<T, Refusal> {
     match timeout(Duration::from_millis(DIRECTORY_DEADLINE_MS), answer).await {
         Ok(answer) => Ok(answer?),
-        Err(_) => Err(Refusal::DirectoryUnreachable("no answer in time".into())),
+        Err(_) => Err(Refusal::DirectoryUnreachable("timed out".into())),
     }
 }
 

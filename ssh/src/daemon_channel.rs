@@ -38,7 +38,7 @@ pub(crate) async fn open(
     }
     timeout(OPEN_DEADLINE, upgrade_and_open(stream, request_id, &open))
         .await
-        .unwrap_or_else(|_| Err(Refusal::Protocol("no answer in time".into())))
+        .unwrap_or_else(|_| Err(Refusal::Protocol("timed out".into())))
 }
 
 async fn upgrade_and_open(

@@ -11,11 +11,11 @@ pub(crate) enum Refusal {
     )]
     WrongToken,
     #[error(
-        "With a sandbox's id as the user name, show a valid certificate of an SSH authority of its organization."
+        "A sandbox ID as the user name requires a valid certificate from one of its organization's SSH CAs."
     )]
     WrongCertificate,
     #[error(
-        "The certificate must be a user's, with the id of the sandbox or of its organization among its principals."
+        "The certificate must be a user certificate with the sandbox ID or organization ID among its principals."
     )]
     WrongPrincipal,
     #[error("The certificate has restrictions, which cannot be enforced here. Have it signed without -O.")]
@@ -29,7 +29,7 @@ pub(crate) enum Refusal {
     /// The daemon said so.
     #[error("The sandbox refused: {0}")]
     Daemon(String),
-    #[error("The sandbox did not answer as expected: {0}")]
+    #[error("The sandbox did not respond as expected: {0}")]
     Protocol(String),
     #[error("The connection to the sandbox was lost.")]
     Lost,
@@ -39,12 +39,12 @@ pub(crate) enum Refusal {
     DaemonPort,
     #[error("{0} is not a port that can be forwarded.")]
     BadPort(u32),
-    #[error("A socket in a sandbox is named by its absolute path, of at most 107 bytes.")]
+    #[error("A socket path in a sandbox must be absolute and at most 107 bytes long.")]
     BadSocketPath,
     #[error("At most {0} ports and sockets of one connection can be forwarded to its client.")]
     TooManyForwards(usize),
     #[error(
-        "The sandbox was started by an earlier release, which cannot do this. Stop and start it to get the present one."
+        "The sandbox was started by an earlier release that does not support this. Stop and start it to upgrade it."
     )]
     OlderDaemon,
 }

@@ -285,7 +285,7 @@ impl server::Handler for Session {
         certificate: &Certificate,
     ) -> Result<Auth, Error> {
         let key_id: String = certificate.key_id().chars().take(KEY_ID_CHARS_LOGGED).collect();
-        info!(?key_id, serial = certificate.serial(), "a certificate is shown");
+        info!(?key_id, serial = certificate.serial(), "client presented a certificate");
         Ok(self.judge(user, Some(certificate)).await)
     }
 

@@ -46,7 +46,7 @@ pub fn import(disk: &dyn Disk, space: &str, snapshot_name: &str, from: &mut dyn 
     }
     let mut from = Summed { inner: from, sum: crc32fast::Hasher::new() };
     if from.read_array::<8>()? != *MAGIC {
-        return Err(damaged("it does not begin as an export"));
+        return Err(damaged("its header is invalid"));
     }
     loop {
         match from.read_array::<1>()?[0] {
@@ -60,7 +60,7 @@ pub fn import(disk: &dyn Disk, space: &str, snapshot_name: &str, from: &mut dyn 
                 disk.save_snapshot(space, snapshot_name, &bytes)?;
             }
             END => break,
-            _ => return Err(damaged("a record is of no known kind")),
+            _ => return Err(damaged("a record has an unknown type")),
         }
     }
     let sum = from.sum.clone().finalize();

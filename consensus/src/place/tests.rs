@@ -78,14 +78,14 @@ fn the_error_names_for_each_node_why_it_was_passed_over() {
     let silent = Scene { world: World::with_nodes(1).health(1, NodeHealth::Down), ..Scene::with_nodes(1) };
     assert_eq!(silent.load(1, NodeLoadView::default()).why_not(), format!("{n1}: down"));
     assert_eq!(judged(NodeHealth::Cordoned), format!("{n1}: takes no new sandboxes"));
-    assert_eq!(one(NodeLoadView::default()), format!("{n1}: not heard from yet"));
+    assert_eq!(one(NodeLoadView::default()), format!("{n1}: no heartbeat yet"));
     assert_eq!(
         one(NodeLoadView { heard_ms_ago: Some(3_180), ..HEARD }),
-        format!("{n1}: not heard from for 3.1 s")
+        format!("{n1}: no heartbeat for 3.1 s")
     );
     assert_eq!(
         one(NodeLoadView { cannot_run: true, ..HEARD }),
-        format!("{n1}: cannot run sandboxes now (`atoll doctor` there says why)")
+        format!("{n1}: cannot run sandboxes (run `atoll doctor` on it)")
     );
     assert_eq!(
         one(NodeLoadView { creates_in_flight: CREATES_IN_FLIGHT_MAX, ..HEARD }),
@@ -102,7 +102,7 @@ fn the_error_names_for_each_node_why_it_was_passed_over() {
     );
     let both =
         Scene::with_nodes(2).holding(1, 4).load(2, NodeLoadView { heard_ms_ago: Some(9_000), ..HEARD });
-    assert_eq!(both.why_not(), format!("{n1}: 0 of 4 CPUs free; {}: not heard from for 9.0 s", id(2)));
+    assert_eq!(both.why_not(), format!("{n1}: 0 of 4 CPUs free; {}: no heartbeat for 9.0 s", id(2)));
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn a_doubtful_node_is_better_than_none() {
     assert_eq!(Scene::with_nodes(1).load(1, failing).place(0), Ok(NodeId(1)));
 
     let full = Scene::with_nodes(2).holding(1, 4).load(2, NodeLoadView { cannot_run: true, ..unsteady });
-    assert!(full.why_not().contains("cannot run sandboxes now"));
+    assert!(full.why_not().contains("cannot run sandboxes"));
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn a_node_full_of_sandboxes_says_so() {
     }
     scene.resources = nothing;
 
-    assert_eq!(scene.why_not(), format!("{}: holds all 6 sandboxes that it may", NodeId(1)));
+    assert_eq!(scene.why_not(), format!("{}: is at its limit of 6 sandboxes", NodeId(1)));
 }
 
 #[test]

@@ -381,7 +381,7 @@ fn parse_meta(file: &SnapshotFile) -> io::Result<SnapshotMeta> {
 
 /// The checksum, and the length of the head in bytes.
 fn parse_prefix(prefix: &[u8]) -> io::Result<(u32, usize)> {
-    let numbers = prefix.strip_prefix(MAGIC).ok_or_else(|| damaged("it does not begin as a snapshot"))?;
+    let numbers = prefix.strip_prefix(MAGIC).ok_or_else(|| damaged("its header is invalid"))?;
     let number =
         |at: usize| numbers.get(at..at + 4).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes);
     match (number(0), number(4)) {

@@ -106,7 +106,7 @@ impl Shared {
         if vote.leader_id.term > self.silenced_term.load(Ordering::Relaxed) {
             return Ok(());
         }
-        Err(Unreachable::new(&AnyError::error("this leader is silent: no quorum answers it")))
+        Err(Unreachable::new(&AnyError::error("this leader has lost contact with its quorum")))
     }
 }
 
@@ -273,7 +273,7 @@ impl Answer {
     fn unexpected<E: std::error::Error>(self) -> PeerError<E> {
         let cause = match self {
             Answer::Stopped(cause) => format!("the peer's replica has stopped: {cause}"),
-            Answer::Append(_) | Answer::Vote(_) => "the peer answered something else".to_owned(),
+            Answer::Append(_) | Answer::Vote(_) => "unexpected response from the peer".to_owned(),
         };
         RPCError::Network(NetworkError::new(&AnyError::error(cause)))
     }

@@ -229,7 +229,7 @@ impl Replica {
 
     pub async fn shutdown(&self) {
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "the replica ended badly");
+            tracing::warn!(%error, "the replica stopped with an error");
         }
     }
 }

@@ -525,7 +525,7 @@ pub enum ClusterOutcome {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ClusterRejection {
-    #[error("the cluster has been founded already")]
+    #[error("the cluster is already initialized")]
     AlreadyFounded,
     #[error("the join token is unknown")]
     JoinTokenUnknown,
@@ -537,21 +537,21 @@ pub enum ClusterRejection {
     NodeRemoved,
     #[error("the node is not a member")]
     NodeUnknown,
-    #[error("a node named {0} exists already")]
+    #[error("a node named {0} already exists")]
     NodeNameTaken(String),
-    #[error("the cluster has all {0} regions that ids can name")]
+    #[error("the cluster has reached its limit of {0} regions")]
     TooManyRegions(u16),
     #[error("not found")]
     NotFound,
-    #[error("there is a key named {0} already")]
+    #[error("a key named {0} already exists")]
     KeyNameTaken(String),
-    #[error("the organization has {0} keys already: delete some first")]
+    #[error("the organization already has {0} keys: delete some first")]
     TooManyKeys(u64),
-    #[error("it is the only key without an end that may administer the cluster: create another one first")]
+    #[error("this is the only administrator key that never expires; create another one first")]
     LastAdministrator,
-    #[error("what was to be replaced has changed meanwhile")]
+    #[error("the value was changed concurrently")]
     SealedChanged,
-    #[error("the CA is being replaced already")]
+    #[error("a CA rotation is already in progress")]
     CaIsBeingReplaced,
     /// A node that is a member asks to join another region: it must leave first.
     #[error("the node is a member in region {0}")]
@@ -559,63 +559,63 @@ pub enum ClusterRejection {
     #[error("there is no region {0}")]
     RegionUnknown(RegionName),
     /// The one that there is can be given another size.
-    #[error("a warm pool of this snapshot exists already in this region: {0}")]
+    #[error("a warm pool of this snapshot already exists in this region: {0}")]
     WarmPoolExists(WarmPoolId),
     #[error("{0}")]
     TooManyWarm(String),
-    #[error("a snapshot named {0} exists already")]
+    #[error("a snapshot named {0} already exists")]
     SnapshotNameTaken(String),
     /// Not a state in which that can be done.
     #[error("the snapshot is {0}")]
     SnapshotIs(String),
     #[error("attempt {current} is the newest")]
     StaleAttempt { current: u64 },
-    #[error("the organization has {0} snapshots already: delete some first")]
+    #[error("the organization already has {0} snapshots: delete some first")]
     TooManySnapshots(u64),
-    #[error("the organization has {0} registries already: delete some first")]
+    #[error("the organization already has {0} registries: delete some first")]
     TooManyRegistries(u64),
-    #[error("a secret named {0} exists already")]
+    #[error("a secret named {0} already exists")]
     SecretNameTaken(String),
-    #[error("the organization has {0} secrets already: delete some first")]
+    #[error("the organization already has {0} secrets: delete some first")]
     TooManySecrets(u64),
-    #[error("a volume named {0} exists already")]
+    #[error("a volume named {0} already exists")]
     BucketNameTaken(String),
-    #[error("the organization has {0} buckets already: delete some first")]
+    #[error("the organization already has {0} buckets: delete some first")]
     TooManyBuckets(u64),
-    #[error("there is an organization named {0} already")]
+    #[error("an organization named {0} already exists")]
     OrganizationNameTaken(String),
-    #[error("the cluster has {0} organizations already: delete some first")]
+    #[error("the cluster already has {0} organizations: delete some first")]
     TooManyOrganizations(u64),
-    #[error("the user is no member of the organization")]
+    #[error("the user is not a member of the organization")]
     NotMember,
-    #[error("you are a member of the organization already")]
+    #[error("you are already a member of the organization")]
     MemberAlready,
-    #[error("somebody must stay who can let others in: make another member an owner first")]
+    #[error("the organization needs an owner; make another member an owner first")]
     LastOwner,
     #[error("there is no role {0}")]
     RoleUnknown(uuid::Uuid),
-    #[error("a role named {0} exists already")]
+    #[error("a role named {0} already exists")]
     RoleNameTaken(String),
-    #[error("the organization has {0} roles already: delete some first")]
+    #[error("the organization already has {0} roles: delete some first")]
     TooManyRoles(u64),
-    #[error("{0} is invited already: cancel that invitation first")]
+    #[error("{0} is already invited; cancel that invitation first")]
     InvitedAlready(String),
-    #[error("{0} invitations wait for an answer already: cancel some first")]
+    #[error("{0} invitations are already pending; cancel some first")]
     TooManyInvitations(u64),
-    #[error("the organization has {0} members already")]
+    #[error("the organization already has {0} members")]
     TooManyMembers(u64),
-    #[error("the cluster has {0} users already")]
+    #[error("the cluster already has {0} users")]
     TooManyUsers(u64),
-    #[error("the organization has {0} webhook endpoints already: delete some first")]
+    #[error("the organization already has {0} webhook endpoints: delete some first")]
     TooManyWebhooks(u64),
     #[error("a sandbox of this name is being created in region {0}")]
     NameReserved(RegionName),
     #[error(
-        "{0} is no domain of the organization: an administrator gives it by `atoll organization domains`"
+        "the organization may not use the domain {0}; an administrator can grant it with `atoll organization domains`"
     )]
     DomainNotGiven(String),
     #[error("another organization uses {0}")]
     DomainTaken(String),
-    #[error("the organization has {0} domains already: delete some first")]
+    #[error("the organization already has {0} domains: delete some first")]
     TooManyDomains(u64),
 }

@@ -250,9 +250,9 @@ pub enum RegionRejection {
     WrongRegion,
     #[error("sandbox not found")]
     NotFound,
-    #[error("there is no such message: it may have been forgotten")]
+    #[error("message not found; it may have expired")]
     MessageUnknown,
-    #[error("a sandbox named {0} exists already")]
+    #[error("a sandbox named {0} already exists")]
     NameTaken(String),
     #[error("at most {0} ports of a sandbox can be public")]
     TooManyPorts(usize),
@@ -265,17 +265,15 @@ pub enum RegionRejection {
     NodeUnknown,
     #[error("the node takes no sandboxes now")]
     NodeNotReady,
-    #[error("the node has no room")]
+    #[error("the node has insufficient capacity")]
     NoRoom,
-    #[error(
-        "{0} sandboxes of your organization wait for a node with room already: try again when some of them run"
-    )]
+    #[error("your organization already has {0} queued sandboxes; try again when some have started")]
     TooManyWaiting(u64),
-    #[error("the sandbox still waits for a node with room: delete it if nobody needs it")]
+    #[error("the sandbox is still queued; wait for capacity or delete it")]
     StillWaiting,
-    #[error("generation is {current}, not the one named")]
+    #[error("stale generation; the current one is {current}")]
     StaleGeneration { current: Generation },
-    #[error("the report answers an earlier wish")]
+    #[error("the report refers to an outdated desired state")]
     StaleReport,
     #[error("the signing key has version {current}")]
     StaleSigningKey { current: u32 },
@@ -308,7 +306,7 @@ pub enum RegionRejection {
     /// It has failed, or its owner is Down.
     #[error("the sandbox has no disk that could be copied now")]
     NoDisk,
-    #[error("the sandbox's image was not built: create the sandbox anew")]
+    #[error("the sandbox's image was not built; create the sandbox again")]
     NotBuilt,
     #[error("the sandbox is not made from this build")]
     OtherBuild,
@@ -326,16 +324,16 @@ pub enum RegionRejection {
     #[error("there is no volume {0} here")]
     NoVolume(String),
     /// Or it is not ready yet.
-    #[error("{0}: a sandbox must be on the node of its volumes, and that is not so now: try again")]
+    #[error("{0}: the sandbox and its volumes are currently on different nodes; try again")]
     VolumeElsewhere(String),
-    #[error("a sandbox can have 8 volumes, not {0}, and a member of a warm pool none")]
+    #[error("a sandbox can have at most 8 volumes, not {0}, and a warm pool member cannot have any")]
     TooManyVolumes(u64),
     #[error("the volume is in use by {0}: delete those sandboxes first")]
     VolumeInUse(String),
     /// Another sandbox or port has this token.
     #[error("the token is taken")]
     TokenTaken,
-    #[error("the sandbox has {0} preview links already")]
+    #[error("the sandbox already has {0} preview links")]
     TooManyTokens(u64),
     /// It is not a running member of a warm pool that matches the request.
     #[error("the sandbox cannot be claimed")]
@@ -344,7 +342,7 @@ pub enum RegionRejection {
     #[error("the sandbox was claimed already")]
     Claimed,
     /// It is a member of a warm pool, which can only run or be deleted.
-    #[error("nobody has claimed the sandbox yet")]
+    #[error("the sandbox has not been claimed from its warm pool")]
     Unclaimed,
     #[error(
         "{quota} of your organization is {limit} in this region: {used} are in use, and this needs {more} more. Stop or delete sandboxes, or ask an administrator for more"

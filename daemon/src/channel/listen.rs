@@ -46,7 +46,7 @@ struct Waiting {
 impl Arrivals {
     pub fn take(&self, ticket: &str) -> Result<Connection, String> {
         let waiting = self.lock().remove(ticket);
-        waiting.map(|waiting| waiting.connection).ok_or_else(|| "the connection has gone".to_owned())
+        waiting.map(|waiting| waiting.connection).ok_or_else(|| "the connection has closed".to_owned())
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Waiting>> {

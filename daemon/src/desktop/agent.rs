@@ -133,7 +133,7 @@ pub enum AgentError {
 
 impl From<ConnectionError> for AgentError {
     fn from(error: ConnectionError) -> AgentError {
-        AgentError::Unavailable(format!("the X server has gone: {error}"))
+        AgentError::Unavailable(format!("lost the connection to the X server: {error}"))
     }
 }
 

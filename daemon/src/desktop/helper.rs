@@ -90,7 +90,7 @@ impl Helper {
             }
         };
         tokio::time::timeout(deadline, exchange).await.unwrap_or_else(|_| {
-            let why = format!("no answer within {} s", deadline.as_secs());
+            let why = format!("no response within {} s", deadline.as_secs());
             Err(HelperError::Unavailable(why))
         })
     }
@@ -120,7 +120,7 @@ impl Child {
         let mut answer = Vec::new();
         while answer.last() != Some(&b'\n') {
             if answer.len() > ANSWER_BYTES_MAX {
-                return Err(wrong("its answer has no end"));
+                return Err(wrong("its response is too long"));
             }
             answer.reserve(CHUNK_BYTES);
             if self.stdout.read_buf(&mut answer).await? == 0 {

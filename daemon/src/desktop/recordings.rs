@@ -245,7 +245,7 @@ impl Entry {
             }
             Ok(false) | Err(_) => {
                 let words = self.errors.last_line();
-                Err(RecordingError::NoStart(words.unwrap_or_else(|| "it says nothing".into())))
+                Err(RecordingError::NoStart(words.unwrap_or_else(|| "no output".into())))
             }
         }
     }

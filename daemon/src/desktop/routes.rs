@@ -191,11 +191,11 @@ fn compressed(
 ) -> Reply<Wanted> {
     let quality = quality.unwrap_or(JPEG_QUALITY);
     if quality > 100 {
-        return Err(ApiError::bad_request("quality is from 1 to 100"));
+        return Err(ApiError::bad_request("quality must be between 1 and 100"));
     }
     let scale = scale.unwrap_or(1.0);
     if !SCALES.contains(&scale) {
-        return Err(ApiError::bad_request("scale is from 0.1 to 1.0"));
+        return Err(ApiError::bad_request("scale must be between 0.1 and 1.0"));
     }
     Ok(Wanted {
         region,
@@ -229,8 +229,9 @@ async fn display_info(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Displays>
 
 async fn windows(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Windows>> {
     let Json(windows) = ask(&daemon, &Ask::Windows).await?;
-    let windows: Vec<Box<RawValue>> = serde_json::from_str(windows.get())
-        .map_err(|error| ApiError::internal(format!("what the agent says of windows: {error}")))?;
+    let windows: Vec<Box<RawValue>> = serde_json::from_str(windows.get()).map_err(|error| {
+        ApiError::internal(format!("invalid window list from the desktop agent: {error}"))
+    })?;
     Ok(Json(Windows { count: windows.len(), windows }))
 }
 

@@ -123,7 +123,7 @@ impl Desktop {
             Some(environment) => Ok(Live { daemon, environment }),
             None => {
                 self.installed(daemon).await?;
-                Err(ApiError::conflict("the desktop does not run: start it with POST /computeruse/start"))
+                Err(ApiError::conflict("the desktop is not running; start it with POST /computeruse/start"))
             }
         }
     }
@@ -248,7 +248,7 @@ impl Desktop {
                 "{} was not ready within {} s{}; see GET /computeruse/process/{}/errors",
                 program.name,
                 READY_DEADLINE.as_secs(),
-                words.map_or_else(String::new, |words| format!(", its last words: {words}")),
+                words.map_or_else(String::new, |words| format!("; last output: {words}")),
                 program.name,
             ))
         })
@@ -280,7 +280,7 @@ impl Desktop {
         answer.map_err(|error| match error {
             HelperError::Refused(why) | HelperError::Unknown(why) => ApiError::bad_request(why),
             HelperError::Unavailable(why) => {
-                ApiError::unavailable(format!("the desktop does not answer: {why}"))
+                ApiError::unavailable(format!("the desktop does not respond: {why}"))
             }
         })
     }
@@ -302,9 +302,9 @@ async fn guard(daemon: Arc<Daemon>) {
         if foundations().all(|program| program.pid().is_some()) {
             continue;
         }
-        tracing::warn!("the desktop has lost what it rests on, and is started anew");
+        tracing::warn!("a required desktop process exited; restarting the desktop");
         if let Err(error) = desktop.rebuild(&daemon).await {
-            tracing::warn!(%error, "start the desktop anew");
+            tracing::warn!(%error, "cannot restart the desktop");
         }
         tokio::time::sleep(REBUILD_PAUSE).await;
     }

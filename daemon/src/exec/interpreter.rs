@@ -99,15 +99,15 @@ pub enum InterpreterError {
     /// The caller's.
     #[error("no interpreter context {0:?}")]
     Unknown(String),
-    #[error("there is an interpreter context {0:?} already")]
+    #[error("interpreter context {0:?} already exists")]
     Exists(String),
     #[error("a default context can't be deleted")]
     Reserved,
-    #[error("language is python, javascript or typescript, not {0:?}")]
+    #[error("language must be python, javascript or typescript, not {0:?}")]
     Language(String),
     #[error("at most {CONTEXTS_MAX} interpreter contexts")]
     TooMany,
-    #[error("the context waits for {QUEUE_MAX} runs already")]
+    #[error("the context already has {QUEUE_MAX} queued runs")]
     QueueFull,
     /// The caller's folder, or the image's lack of an interpreter.
     #[error("{0}")]

@@ -234,9 +234,9 @@ pub struct Jobs {
 pub enum JobError {
     #[error("no process {0:?}")]
     Unknown(String),
-    #[error("a living process is named {0:?} already")]
+    #[error("a running process is already named {0:?}")]
     NameTaken(String),
-    #[error("{LIVING_MAX} processes run already: end some first")]
+    #[error("{LIVING_MAX} processes are already running; stop some first")]
     TooMany,
 }
 

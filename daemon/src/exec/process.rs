@@ -151,7 +151,7 @@ fn timeout_of(seconds: Option<i64>) -> Result<Option<Duration>, ApiError> {
         None | Some(0) => Ok(None),
         Some(seconds) => match u32::try_from(seconds) {
             Ok(seconds) => Ok(Some(Duration::from_secs(seconds.into()))),
-            Err(_) => Err(ApiError::bad_request("timeout is a number of seconds")),
+            Err(_) => Err(ApiError::bad_request("timeout must be a number of seconds")),
         },
     }
 }

@@ -44,13 +44,13 @@ const BACKLOG_BYTES_MAX: usize = 32 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PtyError {
-    #[error("PTY session {0:?} exists already")]
+    #[error("PTY session {0:?} already exists")]
     Exists(String),
     #[error("no PTY session {0:?}")]
     Unknown(String),
-    #[error("a PTY session id has 1 to {ID_BYTES_MAX} bytes")]
+    #[error("a PTY session id must have 1 to {ID_BYTES_MAX} bytes")]
     BadId,
-    #[error("cols and rows are from 1 to 1000")]
+    #[error("cols and rows must be between 1 and 1000")]
     BadSize,
     #[error("at most {TERMINALS_MAX} PTY sessions")]
     TooMany,

@@ -53,17 +53,17 @@ const DELETE_GRACE: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
     /// The caller's: the name is taken, unknown or not theirs.
-    #[error("session {0:?} exists already")]
+    #[error("session {0:?} already exists")]
     Exists(String),
     #[error("no session {0:?}")]
     Unknown(String),
     #[error("session {0:?} belongs to the sandbox's entrypoint")]
     Reserved(String),
-    #[error("a session id has 1 to {SESSION_ID_BYTES_MAX} bytes")]
+    #[error("a session id must have 1 to {SESSION_ID_BYTES_MAX} bytes")]
     BadId,
     #[error("at most {SESSIONS_MAX} sessions")]
     TooMany,
-    #[error("the session waits for {QUEUE_MAX} commands already")]
+    #[error("the session already has {QUEUE_MAX} queued commands")]
     QueueFull,
     /// Its shell has ended; only deleting it is left.
     #[error("the session's shell has ended")]

@@ -18,7 +18,7 @@ enum Negated {
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a pattern: a class or an escape does not end")]
+#[error("invalid pattern: unterminated character class or escape")]
 pub struct BadPattern;
 
 impl Glob {

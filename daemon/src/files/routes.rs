@@ -55,7 +55,7 @@ pub async fn list(
     let depth = match query.depth {
         None => 1,
         Some(depth) if depth >= 1 => usize::try_from(depth).unwrap_or(usize::MAX).min(listing::DEPTH_MAX),
-        Some(_) => return Err(ApiError::bad_request("depth is at least 1")),
+        Some(_) => return Err(ApiError::bad_request("depth must be at least 1")),
     };
     // The working directory when none is named.
     let path = query.path.filter(|path| !path.is_empty()).unwrap_or_else(|| ".".into());
@@ -134,12 +134,12 @@ pub async fn delete(
 
 async fn remove(daemon: &Daemon, path: PathBuf, recursive: Recursive) -> Reply<StatusCode> {
     if is_root(&path) {
-        return Err(ApiError::invalid_path("the root folder can't be deleted"));
+        return Err(ApiError::invalid_path("the root directory can't be deleted"));
     }
     on_file(daemon, path, move |path| {
         tree::remove(path, recursive).map_err(|error| match error.kind() {
             io::ErrorKind::IsADirectory => {
-                io::Error::new(error.kind(), "a folder is deleted with recursive=true")
+                io::Error::new(error.kind(), "deleting a directory requires recursive=true")
             }
             _ => error,
         })
@@ -646,5 +646,5 @@ fn broken_multipart(error: MultipartError) -> ApiError {
 }
 
 fn unfinished_body() -> ApiError {
-    ApiError::bad_request("the body ended before its end")
+    ApiError::bad_request("the request body is truncated")
 }

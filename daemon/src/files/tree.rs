@@ -140,7 +140,7 @@ fn remove_tree(root: &Path) -> io::Result<()> {
                 at = openat(&at, c"..", flags, Mode::empty())?;
                 let parent = fstat(&at)?;
                 if (parent.st_dev, parent.st_ino) != (device, inode) {
-                    return Err(io::Error::other("a folder was moved away while it was being removed"));
+                    return Err(io::Error::other("a directory was moved away while it was being removed"));
                 }
                 unlinkat(&at, &name, AtFlags::REMOVEDIR)?;
             }

@@ -102,7 +102,7 @@ impl Watch {
             if self.folders.len() >= FOLDERS_MAX {
                 return Err(io::Error::new(
                     io::ErrorKind::QuotaExceeded,
-                    "too many folders to watch them all",
+                    "too many directories to watch them all",
                 ));
             }
             match inotify::add_watch(changes, &folder, wanted) {

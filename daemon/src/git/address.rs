@@ -51,7 +51,7 @@ impl Address {
             return Err("not a url");
         }
         if is_remote_helper(text) {
-            return Err("a url of the form \"helper::address\" is not served");
+            return Err("URLs of the form \"helper::address\" are not supported");
         }
         let Some((scheme, rest)) = text.split_once("://") else {
             if text.to_ascii_lowercase().starts_with("http") && text.contains(":/") {
@@ -61,7 +61,7 @@ impl Address {
             return Ok(Address { url: text.to_owned(), origin: None, embedded: None });
         };
         if !is_scheme(scheme) {
-            return Err("the url's scheme is none");
+            return Err("the url's scheme is invalid");
         }
         let scheme = scheme.to_ascii_lowercase();
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());

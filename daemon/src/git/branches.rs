@@ -63,7 +63,7 @@ pub async fn create(
     let work = async move {
         let git = Git::open(&here, &request.path, Kind::Local).await?;
         if is_unborn(&git).await? {
-            return Err(ApiError::conflict("the repository has no commit that a branch could begin at"));
+            return Err(ApiError::conflict("the repository has no commit to branch from"));
         }
         git.run(Call::new(["branch", "--no-track", "--", request.name.as_str()])).await?;
         Ok(StatusCode::CREATED)

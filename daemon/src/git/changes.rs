@@ -65,7 +65,7 @@ impl TryFrom<String> for Mode {
     fn try_from(mode: String) -> Result<Mode, &'static str> {
         const MODES: [&str; 5] = ["soft", "mixed", "hard", "merge", "keep"];
         let known = MODES.into_iter().find(|known| *known == mode);
-        known.map(Mode).ok_or("mode is one of soft, mixed, hard, merge, keep")
+        known.map(Mode).ok_or("mode must be one of soft, mixed, hard, merge, keep")
     }
 }
 

@@ -55,15 +55,16 @@ pub async fn clone(
         None | Some(0) => None,
         Some(depth) => {
             let depth = i32::try_from(depth).ok().filter(|depth| *depth > 0);
-            Some(depth.ok_or_else(|| ApiError::bad_request("depth is a number of commits"))?)
+            Some(depth.ok_or_else(|| ApiError::bad_request("depth must be a number of commits"))?)
         }
     };
     let target = parse_path(&daemon, &path)?;
     let here = daemon.clone();
     let work = async move {
         let claim = here.git.claim(&target);
-        let _claim: Claim = claim
-            .ok_or_else(|| ApiError::conflict(format!("another clone is making {}", target.display())))?;
+        let _claim: Claim = claim.ok_or_else(|| {
+            ApiError::conflict(format!("another clone into {} is in progress", target.display()))
+        })?;
         let looked_at = target.clone();
         let before = here.workers.run(move || look_at(&looked_at)).await?;
         let from = here.resolve("");
@@ -103,13 +104,13 @@ fn look_at(target: &Path) -> Result<Before, ApiError> {
     match fs::read_dir(target) {
         Ok(mut entries) => match entries.next() {
             None => Ok(Before::Empty),
-            Some(_) => Err(ApiError::conflict(format!("the folder {shown} exists and is not empty"))),
+            Some(_) => Err(ApiError::conflict(format!("the directory {shown} exists and is not empty"))),
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let is_missing = |path: &&Path| fs::symlink_metadata(path).is_err();
             match target.ancestors().take_while(is_missing).last() {
                 Some(topmost) => Ok(Before::Missing(topmost.to_owned())),
-                None => Err(ApiError::conflict(format!("{shown} is a link that leads nowhere"))),
+                None => Err(ApiError::conflict(format!("{shown} is a dangling symlink"))),
             }
         }
         Err(error) => Err(ApiError::from_io(&error, &shown)),
@@ -201,8 +202,8 @@ impl Clone {
         };
         match removed {
             Ok(ran) if ran.code == 0 => {}
-            Ok(ran) => tracing::warn!(code = ran.code, "what a failed clone has left is not removed"),
-            Err(error) => tracing::warn!(%error, "what a failed clone has left is not removed"),
+            Ok(ran) => tracing::warn!(code = ran.code, "cannot clean up after a failed clone"),
+            Err(error) => tracing::warn!(%error, "cannot clean up after a failed clone"),
         }
         if let Before::Missing(topmost) = before {
             let target = target.to_owned();

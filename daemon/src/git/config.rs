@@ -30,7 +30,7 @@ impl TryFrom<String> for Scope {
             "global" => Ok(Scope::Global),
             "local" => Ok(Scope::Local),
             "system" => Ok(Scope::System),
-            _ => Err("scope is one of global, local, system"),
+            _ => Err("scope must be one of global, local, system"),
         }
     }
 }
@@ -140,10 +140,10 @@ pub async fn store_credentials(
     let host = request.host.filter(|host| !host.is_empty()).unwrap_or_else(|| "github.com".into());
     let protocol = request.protocol.filter(|name| !name.is_empty()).unwrap_or_else(|| "https".into());
     if !is_host(&host) {
-        return Err(ApiError::bad_request("host is a name or an address, with a port or without"));
+        return Err(ApiError::bad_request("host must be a name or an address, with an optional port"));
     }
     if protocol != "https" && protocol != "http" {
-        return Err(ApiError::bad_request("protocol is https or http"));
+        return Err(ApiError::bad_request("protocol must be https or http"));
     }
     if request.username.reveal().is_empty() || request.password.reveal().is_empty() {
         return Err(ApiError::bad_request("username and password are needed"));

@@ -37,7 +37,7 @@ impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Secret, D::Error> {
         match serde_json::Value::deserialize(deserializer)? {
             serde_json::Value::String(text) => Ok(Secret(text)),
-            _ => Err(serde::de::Error::custom("a user name or password is a string")),
+            _ => Err(serde::de::Error::custom("username and password must be strings")),
         }
     }
 }
@@ -53,7 +53,7 @@ impl Credentials {
         // Lines of `name=value` are all that a helper can say.
         let is_bad = |text: &str| text.len() > BYTES_MAX || text.contains(['\n', '\r', '\0']);
         if is_bad(&username) || is_bad(&password.0) {
-            return Err(ApiError::bad_request("a user name and a password are lines of text"));
+            return Err(ApiError::bad_request("username and password must each be a single line of text"));
         }
         let username = if username.is_empty() { ANY_USERNAME.to_owned() } else { username };
         Ok(Credentials { username: Secret(username), password })

@@ -33,7 +33,7 @@ const MEANINGS: &[Meaning] = &[
         ],
     ),
     meaning(ApiError::file_access_denied, &["detected dubious ownership"])
-        .advising("The folder belongs to another user: change its owner, or set safe.directory"),
+        .advising("The directory belongs to another user: change its owner, or set safe.directory"),
     meaning(
         ApiError::git_auth_failed,
         &[
@@ -46,7 +46,7 @@ const MEANINGS: &[Meaning] = &[
             "Permission denied, please try again",
         ],
     )
-    .advising("The remote wants other credentials: give username and password, or a key for SSH"),
+    .advising("The remote rejected the credentials: provide username and password, or an SSH key"),
     meaning(ApiError::forbidden, &["returned error: 403"]),
     meaning(
         ApiError::git_remote_rejected,
@@ -116,7 +116,7 @@ const MEANINGS: &[Meaning] = &[
     meaning(ApiError::unprocessable, &["No space left on device", "Disk quota exceeded"]),
     meaning(ApiError::file_access_denied, &["Permission denied", "Read-only file system"]),
     meaning(ApiError::conflict, &[".lock': File exists", "could not lock config file"])
-        .advising("Another git works there, or one was killed: try again, then remove its lock"),
+        .advising("Another git process holds the lock, or was killed: try again, then remove the lock file"),
     meaning(
         ApiError::invalid_path,
         &["did not match any file", "is outside repository", "is beyond a symbolic link"],
@@ -204,7 +204,7 @@ fn message(complaint: &str, code: i32) -> String {
     };
     let text = complaint.lines().map(str::trim_end).filter(is_wanted).collect::<Vec<_>>().join("\n");
     match text.char_indices().nth(MESSAGE_CHARS_MAX) {
-        _ if text.is_empty() => format!("git ended with code {code} and without a word"),
+        _ if text.is_empty() => format!("git exited with code {code} and no output"),
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
     }

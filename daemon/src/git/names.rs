@@ -78,7 +78,7 @@ impl TryFrom<String> for CommitId {
 
     fn try_from(id: String) -> Result<CommitId, &'static str> {
         let is_id = (4..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        if is_id { Ok(CommitId(id)) } else { Err("a commit id is 4 to 64 hexadecimal digits") }
+        if is_id { Ok(CommitId(id)) } else { Err("a commit id must be 4 to 64 hexadecimal digits") }
     }
 }
 
@@ -106,7 +106,7 @@ impl TryFrom<String> for ConfigKey {
             let is_line = key.len() <= WORD_BYTES_MAX && !key.contains(['\n', '\0']);
             (begins && is_word(section) && is_word(name) && is_line).then_some(())
         };
-        if is_key().is_some() { Ok(ConfigKey(key)) } else { Err("a config key is like \"user.name\"") }
+        if is_key().is_some() { Ok(ConfigKey(key)) } else { Err("a config key must look like \"user.name\"") }
     }
 }
 
@@ -130,7 +130,7 @@ impl TryFrom<Vec<String>> for Files {
             return Err("files is empty: name some, or \".\" for all");
         }
         if files.iter().any(|file| file.is_empty() || file.contains('\0')) {
-            return Err("files has one that is no path");
+            return Err("files contains an invalid path");
         }
         Ok(Files(files))
     }
@@ -141,7 +141,7 @@ pub fn check_identity(name: &str, email: &str) -> Result<(), ApiError> {
     let is_bad =
         |text: &str| text.trim().is_empty() || text.chars().any(|c| c.is_control() || "<>".contains(c));
     if is_bad(name) || is_bad(email) {
-        return Err(ApiError::bad_request("a name and an email are lines of text without \"<\" and \">\""));
+        return Err(ApiError::bad_request("name and email must be single lines without \"<\" and \">\""));
     }
     Ok(())
 }

@@ -211,7 +211,7 @@ impl Git {
 
     async fn process(&self, launch: Launch, input: Vec<u8>, offer: Option<Offer>) -> Result<Ran, ApiError> {
         if launch.args.iter().any(|arg| arg.contains('\0')) {
-            return Err(ApiError::bad_request("a text has a zero byte"));
+            return Err(ApiError::bad_request("an argument contains a NUL byte"));
         }
         let wanted = if input.is_empty() { Input::Empty } else { Input::Piped };
         let kept = offer.as_ref().map(Offer::kept);
@@ -257,8 +257,8 @@ impl Git {
     fn not_started(&self, error: &io::Error) -> ApiError {
         let folder = self.cwd.display();
         match error.kind() {
-            io::ErrorKind::NotFound => ApiError::git_repo_not_found(format!("no such folder: {folder}")),
-            io::ErrorKind::ArgumentListTooLong => ApiError::bad_request("a text is too long for git"),
+            io::ErrorKind::NotFound => ApiError::git_repo_not_found(format!("no such directory: {folder}")),
+            io::ErrorKind::ArgumentListTooLong => ApiError::bad_request("an argument is too long for git"),
             _ => ApiError::from_io(error, &self.cwd.to_string_lossy()),
         }
     }
@@ -300,7 +300,7 @@ impl Leader<'_> {
             }
         };
         if tokio::time::timeout(GONE_DEADLINE, gone).await.is_err() {
-            tracing::warn!(pid = self.pid.as_raw_nonzero(), "a git that was killed does not go");
+            tracing::warn!(pid = self.pid.as_raw_nonzero(), "git did not exit after SIGKILL");
         }
         self.is_ended = true;
     }

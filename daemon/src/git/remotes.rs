@@ -95,7 +95,7 @@ pub async fn add(
             EXISTS_CODE if overwrite == Some(true) => replace(&git, &name, url.url()).await?,
             EXISTS_CODE => {
                 return Err(ApiError::conflict(format!(
-                    "the remote {name:?} exists already: overwrite=true gives it another url"
+                    "the remote {name:?} already exists: overwrite=true gives it another url"
                 )));
             }
             _ => return Err(git.explain(&added)),

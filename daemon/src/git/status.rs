@@ -71,9 +71,8 @@ pub async fn status(
                 "too many files differ to list them: add a .gitignore, or commit some",
             ));
         }
-        let mut status = parse(&ran.stdout).ok_or_else(|| {
-            ApiError::internal("this git's status is in a form that the daemon does not know")
-        })?;
+        let mut status =
+            parse(&ran.stdout).ok_or_else(|| ApiError::internal("cannot parse the output of git status"))?;
         if !status.branch_published && !status.detached {
             let of_remotes = format!("refs/remotes/*/{}", status.current_branch);
             let found = git.run(Call::new(["for-each-ref", "--count=1", &of_remotes])).await?;

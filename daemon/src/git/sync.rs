@@ -106,7 +106,7 @@ async fn offer_to(
 }
 
 fn no_branch() -> ApiError {
-    ApiError::bad_request("HEAD is on no branch: name the branch, or check one out")
+    ApiError::bad_request("HEAD is detached: name the branch, or check one out")
 }
 
 /// What the repository's configuration says about pulling.

@@ -196,7 +196,7 @@ pub async fn unknown_route(method: Method, uri: Uri) -> ApiError {
 }
 
 pub async fn unknown_method() -> ApiError {
-    ApiError::method_not_allowed("this route has no such method")
+    ApiError::method_not_allowed("method not allowed for this route")
 }
 
 /// A JSON body of at most [`JSON_BYTES_MAX`], whatever its content type says.
@@ -209,7 +209,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
         let mut chunks = request.into_body().into_data_stream();
         let mut bytes = Vec::new();
         while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(|_| ApiError::bad_request("the body ended before its end"))?;
+            let chunk = chunk.map_err(|_| ApiError::bad_request("the request body is truncated"))?;
             if bytes.len() + chunk.len() > JSON_BYTES_MAX {
                 drain(&mut chunks).await;
                 return Err(ApiError::too_large(format!(

@@ -85,7 +85,7 @@ async fn take_secret(
 ) -> (StatusCode, String) {
     match secret.replace(&text) {
         true => (StatusCode::OK, String::new()),
-        false => (StatusCode::UNPROCESSABLE_ENTITY, "a secret is 64 hex digits".to_owned()),
+        false => (StatusCode::UNPROCESSABLE_ENTITY, "the secret must be 64 hex digits".to_owned()),
     }
 }
 

@@ -64,32 +64,32 @@ const fn text(name: &'static str, about: &'static str) -> Argument {
     Argument { name, kind: "string", about, is_required: true }
 }
 
-const PATH: Argument = text("path", "Absolute, or within the working folder");
-const FOLDER: Argument = text("path", "The folder to look in, with all below it");
+const PATH: Argument = text("path", "An absolute path, or one relative to the working directory");
+const FOLDER: Argument = text("path", "The directory to search recursively");
 const TIMEOUT: Argument = Argument {
     name: "timeout",
     kind: "integer",
-    about: "Seconds; at most 600, also when left out",
+    about: "Timeout in seconds; the default and maximum is 600",
     is_required: false,
 };
 
 const TOOLS: [Tool; 8] = [
     Tool {
         name: "run_command",
-        about: "Runs a shell command and returns what it prints and its exit code. What it starts in the background goes on.",
+        about: "Runs a shell command and returns its output and exit code. Background processes keep running.",
         changes_things: true,
         arguments: &[
-            text("command", "One or more lines for the shell"),
-            Argument { name: "cwd", kind: "string", about: "The folder to run it in", is_required: false },
+            text("command", "The shell command, on one or more lines"),
+            Argument { name: "cwd", kind: "string", about: "The working directory", is_required: false },
             TIMEOUT,
         ],
     },
     Tool {
         name: "run_code",
-        about: "Runs a program and returns what it prints and its exit code.",
+        about: "Runs a program and returns its output and exit code.",
         changes_things: true,
         arguments: &[
-            text("code", "The source text"),
+            text("code", "The source code"),
             text("language", "python, javascript or typescript"),
             TIMEOUT,
         ],
@@ -97,32 +97,32 @@ const TOOLS: [Tool; 8] = [
     Tool { name: "read_file", about: "Returns a text file.", changes_things: false, arguments: &[PATH] },
     Tool {
         name: "write_file",
-        about: "Writes a text file, also in place of another.",
+        about: "Creates or overwrites a text file.",
         changes_things: true,
-        arguments: &[PATH, text("content", "The whole text")],
+        arguments: &[PATH, text("content", "The file's contents")],
     },
     Tool {
         name: "edit_file",
-        about: "Replaces a piece of a text file, which must be there exactly once.",
+        about: "Replaces text that occurs exactly once in a file.",
         changes_things: true,
         arguments: &[
             PATH,
-            text("old", "With enough around it to be found once"),
-            text("new", "In its place"),
+            text("old", "The text to replace, with enough context to be unique"),
+            text("new", "The replacement text"),
         ],
     },
-    Tool { name: "list_files", about: "Lists a folder.", changes_things: false, arguments: &[PATH] },
+    Tool { name: "list_files", about: "Lists a directory.", changes_things: false, arguments: &[PATH] },
     Tool {
         name: "find_files",
         about: "Finds files by their names.",
         changes_things: false,
-        arguments: &[FOLDER, text("pattern", "With * and ?, like *.py")],
+        arguments: &[FOLDER, text("pattern", "A glob pattern, such as *.py")],
     },
     Tool {
         name: "search_files",
-        about: "Finds lines of text files.",
+        about: "Searches the contents of text files.",
         changes_things: false,
-        arguments: &[FOLDER, text("pattern", "Text that the line has in it")],
+        arguments: &[FOLDER, text("pattern", "The text to search for")],
     },
 ];
 
@@ -167,7 +167,7 @@ pub async fn answer(
         });
     };
     if !(1..=BATCH_MAX).contains(&messages.len()) {
-        return Err(ApiError::bad_request(format!("a batch has 1 to {BATCH_MAX} messages")));
+        return Err(ApiError::bad_request(format!("a batch must have 1 to {BATCH_MAX} messages")));
     }
     let mut replies = Vec::new();
     for message in messages {
@@ -195,7 +195,7 @@ async fn reply(daemon: &Arc<Daemon>, message: Value) -> Option<Value> {
         Some("tools/list") => Ok(json!({ "tools": TOOLS.iter().map(Tool::shown).collect::<Vec<_>>() })),
         Some("tools/call") => call(daemon, &message["params"]).await,
         Some(method) => Err((NO_SUCH_METHOD, format!("there is no method {method}"))),
-        None => Err((INVALID_REQUEST, "a message has a method".to_owned())),
+        None => Err((INVALID_REQUEST, "a message must have a method".to_owned())),
     };
     Some(match result {
         Ok(result) => json!({ "jsonrpc": "2.0", "id": id, "result": result }),
@@ -211,7 +211,7 @@ fn welcome(params: &Value) -> Value {
         "protocolVersion": asked.unwrap_or(VERSIONS[0]),
         "capabilities": { "tools": {} },
         "serverInfo": { "name": "atoll-sandbox", "version": env!("CARGO_PKG_VERSION") },
-        "instructions": "A sandbox of your own: run what you like. Files stay until it is deleted.",
+        "instructions": "These tools run in an isolated sandbox. Its files persist until it is deleted.",
     })
 }
 
@@ -260,8 +260,9 @@ async fn perform(daemon: &Arc<Daemon>, tool: &str, mut arguments: Value) -> Resu
             let before = whole_text_of(files::download(state, Params(file)).await?).await?;
             let places = if old.is_empty() { 0 } else { before.matches(&old).count() };
             if places != 1 {
-                let message =
-                    format!("the text to replace is {places} times in {path}, and must be there once");
+                let message = format!(
+                    "the text to replace occurs {places} times in {path}, but must occur exactly once"
+                );
                 return Err(ApiError::bad_request(message));
             }
             files::write_text(daemon, &path, before.replacen(&old, &new, 1)).await?;
@@ -316,7 +317,8 @@ fn read<T: DeserializeOwned>(arguments: Value) -> Result<T, ApiError> {
 
 async fn answer_of(response: Response) -> Result<Value, ApiError> {
     let bytes = to_bytes(response.into_body(), ANSWER_BYTES_MAX).await.map_err(|_| too_much())?;
-    serde_json::from_slice(&bytes).map_err(|error| ApiError::internal(format!("a handler's answer: {error}")))
+    serde_json::from_slice(&bytes)
+        .map_err(|error| ApiError::internal(format!("a handler's response: {error}")))
 }
 
 /// Of a long file the beginning and the end, whatever its length.
@@ -345,11 +347,11 @@ async fn whole_text_of(response: Response) -> Result<String, ApiError> {
 }
 
 fn too_much() -> ApiError {
-    ApiError::too_large("that is too much for this tool: take a part of it by run_command")
+    ApiError::too_large("the result is too large for this tool; use run_command to read part of it")
 }
 
 fn no_text() -> ApiError {
-    ApiError::bad_request("the file is no text: use run_command to look at it")
+    ApiError::bad_request("the file is not text; use run_command to inspect it")
 }
 
 /// What a search adds to its answer when it had no time for everything.

@@ -24,7 +24,7 @@ pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
 
 pub async fn is_in_use(Path(port): Path<String>) -> Result<Json<Value>, ApiError> {
     let port = port.parse().ok().filter(|port| ASKABLE.contains(port));
-    let port = port.ok_or_else(|| ApiError::bad_request("port is a number from 3000 to 9999"))?;
+    let port = port.ok_or_else(|| ApiError::bad_request("port must be a number from 3000 to 9999"))?;
     Ok(Json(json!({ "isInUse": listening().contains(&port) })))
 }
 

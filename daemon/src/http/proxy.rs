@@ -28,10 +28,11 @@ const HOP_BY_HOP: [HeaderName; 5] = [
 pub async fn forward(State(daemon): State<Arc<Daemon>>, mut request: Request) -> Result<Response, ApiError> {
     let (port, uri) = target(request.uri())?;
     if port == daemon.own_port() {
-        return Err(ApiError::bad_request("this port is the daemon's own"));
+        return Err(ApiError::bad_request("this port is reserved for the daemon"));
     }
     let stream = connect(port).await?;
-    let refused = |error: hyper::Error| ApiError::bad_gateway(format!("port {port} did not answer: {error}"));
+    let refused =
+        |error: hyper::Error| ApiError::bad_gateway(format!("port {port} did not respond: {error}"));
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake::<_, Body>(TokioIo::new(stream)).await.map_err(refused)?;
     // Ends with the exchange: both its handle and its streams are ours.
@@ -88,7 +89,7 @@ async fn connect(port: u16) -> Result<TcpStream, ApiError> {
         [SocketAddr::from((Ipv4Addr::LOCALHOST, port)), SocketAddr::from((Ipv6Addr::LOCALHOST, port))];
     match tokio::time::timeout(CONNECT_DEADLINE, TcpStream::connect(&addresses[..])).await {
         Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(_)) | Err(_) => Err(ApiError::bad_gateway(format!("nothing answers on port {port}"))),
+        Ok(Err(_)) | Err(_) => Err(ApiError::bad_gateway(format!("nothing is listening on port {port}"))),
     }
 }
 

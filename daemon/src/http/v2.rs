@@ -229,7 +229,7 @@ async fn create_context(
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let cwd = daemon.resolve(request.cwd.as_deref().unwrap_or_default());
     if request.id.as_ref().is_some_and(|id| !(1..=CONTEXT_ID_BYTES_MAX).contains(&id.len())) {
-        return Err(ApiError::bad_request(format!("an id has 1 to {CONTEXT_ID_BYTES_MAX} bytes")));
+        return Err(ApiError::bad_request(format!("an id must have 1 to {CONTEXT_ID_BYTES_MAX} bytes")));
     }
     let envs = checked_envs(request.env)?;
     let language = request.kernel.as_deref().unwrap_or_default().parse().map_err(ApiError::of_context)?;

@@ -31,12 +31,12 @@ const METHOD_NOT_FOUND: i64 = -32601;
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The caller's, or somebody's who asks without waiting for answers.
-    #[error("{PENDING_MAX} requests wait for the language server already; try again later")]
+    #[error("the language server already has {PENDING_MAX} pending requests; try again later")]
     Busy,
-    #[error("the language server has not answered within {} s", .0.as_secs())]
+    #[error("the language server did not respond within {} s", .0.as_secs())]
     Deadline(Duration),
     /// What the server says of a request that it does not like.
-    #[error("the language server refuses: {0}")]
+    #[error("the language server returned an error: {0}")]
     Refused(String),
     #[error("the language server does not speak the protocol: {0}")]
     Malformed(String),
@@ -161,7 +161,7 @@ async fn write(outgoing: &mut mpsc::Receiver<Vec<u8>>, mut stdin: pipe::Sender) 
             Err(_) => return "it does not read its input".to_owned(),
         }
     }
-    "nobody needs it any more".to_owned()
+    "it is no longer in use".to_owned()
 }
 
 /// A message, as far as it has to be understood here.
@@ -213,7 +213,7 @@ async fn read(
                 let framed = framing::framed(answer.to_string().as_bytes());
                 // Waiting here for room could mean waiting for each other: it writes, and reads nothing.
                 if answers.upgrade().is_none_or(|answers| answers.try_send(framed).is_err()) {
-                    return "it asks more than it listens".to_owned();
+                    return "it sends requests without reading the responses".to_owned();
                 }
             }
             (Some(id), None) => {
@@ -246,7 +246,9 @@ fn answer_to(method: &str, params: Option<&RawValue>, folder: &Value) -> Result<
             Ok(Value::Array(vec![Value::Null; count]))
         }
         "workspace/workspaceFolders" => Ok(json!([folder])),
-        "workspace/applyEdit" => Ok(json!({ "applied": false, "failureReason": "nobody edits here" })),
+        "workspace/applyEdit" => {
+            Ok(json!({ "applied": false, "failureReason": "this client does not apply edits" }))
+        }
         "window/showDocument" => Ok(json!({ "success": false })),
         "client/registerCapability"
         | "client/unregisterCapability"

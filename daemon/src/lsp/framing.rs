@@ -18,7 +18,7 @@ pub async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option
         if header.read_until(b'\n', &mut line).await? == 0 {
             return match header.limit() {
                 HEADER_BYTES_MAX => Ok(None),
-                _ => Err(wrong("the header has no end")),
+                _ => Err(wrong("the header is too long")),
             };
         }
         let text = String::from_utf8_lossy(&line);

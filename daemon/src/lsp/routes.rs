@@ -97,7 +97,7 @@ pub async fn start(
     let is_folder = daemon.workers.run(move || std::fs::metadata(project).map(|data| data.is_dir())).await;
     let shown = key.project.display().to_string();
     if !is_folder.map_err(|error| ApiError::from_io(&error, &shown))? {
-        return Err(ApiError::invalid_path(format!("pathToProject is not a folder: {shown}")));
+        return Err(ApiError::invalid_path(format!("pathToProject is not a directory: {shown}")));
     }
     daemon.language_servers.start(&key, &daemon).await?;
     Ok(StatusCode::OK)
@@ -135,7 +135,7 @@ pub async fn complete(
     JsonBody(request): JsonBody<CompletionRequest>,
 ) -> Reply<Json<Completions>> {
     if request.context.as_ref().is_some_and(|context| !(1..=3).contains(&context.trigger_kind)) {
-        return Err(ApiError::bad_request("context.triggerKind is 1, 2 or 3"));
+        return Err(ApiError::bad_request("context.triggerKind must be 1, 2 or 3"));
     }
     let CompletionRequest { language_id, path_to_project, uri, position, context } = request;
     let document = DocumentRequest { language_id, path_to_project, uri };
@@ -221,6 +221,6 @@ async fn find(daemon: &Daemon, request: &DocumentRequest) -> Reply<(Arc<Server>,
 
 fn key(daemon: &Daemon, language: &str, project: &str) -> Reply<Key> {
     let language = Language::parse(language)
-        .ok_or_else(|| ApiError::bad_request("languageId is python, typescript or javascript"))?;
+        .ok_or_else(|| ApiError::bad_request("languageId must be python, typescript or javascript"))?;
     Ok(Key { language, project: uri::without_dots(&parse_path(daemon, project)?) })
 }

@@ -155,7 +155,7 @@ impl Server {
             }
         })
         .await;
-        self.written_obituary().unwrap_or_else(|| "nobody knows why".into())
+        self.written_obituary().unwrap_or_else(|| "unknown reason".into())
     }
 
     fn written_obituary(&self) -> Option<String> {
@@ -302,7 +302,7 @@ async fn live(running: Running, mut wire: Wire, reaper: Reaper, obituary: Arc<Mu
     let words: Vec<u8> = words.into();
     let words = String::from_utf8_lossy(&words);
     let words = words.trim();
-    let text = if words.is_empty() { why } else { format!("{why}; its last words: {words}") };
+    let text = if words.is_empty() { why } else { format!("{why}; last output: {words}") };
     *obituary.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
     // Whoever waits for an answer hears of the end now, and finds the reason.
     drop(wire);

@@ -13,7 +13,7 @@ const PATH_BYTES_MAX: usize = 4096;
 pub fn parse(uri: &str, project: &Path) -> Result<PathBuf, ApiError> {
     let rest =
         uri.get(..7).filter(|scheme| scheme.eq_ignore_ascii_case("file://")).map(|_| &uri[7..]).ok_or_else(
-            || ApiError::bad_request(format!("uri begins with file://, unlike {:?}", short(uri))),
+            || ApiError::bad_request(format!("uri must begin with file://, but is {:?}", short(uri))),
         )?;
     let rest = match rest.strip_prefix("localhost") {
         Some(path) if path.starts_with('/') => path,

@@ -333,7 +333,7 @@ async fn too_many_waiting_runs_are_refused() {
 
     let refused = refused.expect("one is refused");
     assert_eq!(u16::from(refused.code), 1008);
-    assert!(refused.reason.contains("waits for"), "{}", refused.reason);
+    assert!(refused.reason.contains("queued runs"), "{}", refused.reason);
 }
 
 #[tokio::test]

@@ -195,7 +195,7 @@ async fn a_program_that_is_missing_or_no_server_is_named_and_leaves_nothing_behi
 
     world.post("/env", path).await.expect(200);
     for (script, said) in [
-        ("echo sorry >&2; exit 3", "exit code 3; its last words: sorry"),
+        ("echo sorry >&2; exit 3", "exit code 3; last output: sorry"),
         ("kill -KILL $$", "killed by signal 9"),
         ("echo hello; exec >&-; sleep 300 & wait", "does not speak the protocol"),
         ("printf 'Content-Length: 99999999\\r\\n\\r\\n'; exec sleep 300", "does not speak the protocol"),

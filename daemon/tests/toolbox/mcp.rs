@@ -56,7 +56,11 @@ async fn what_goes_wrong_is_told_to_the_model_in_words() {
         ("run_command", json!({ "command": "sleep 9", "timeout": 1 }), "longer than 1 s"),
         ("run_command", json!({}), "missing field `command`"),
         ("read_file", json!({ "path": "none" }), "no such file"),
-        ("edit_file", json!({ "path": "/etc/passwd", "old": "no such text", "new": "" }), "is 0 times in"),
+        (
+            "edit_file",
+            json!({ "path": "/etc/passwd", "old": "no such text", "new": "" }),
+            "occurs 0 times in",
+        ),
         ("list_files", Value::Null, "arguments"),
     ] {
         let (text, is_error) = call(&world, tool, arguments).await;
@@ -74,9 +78,9 @@ async fn what_goes_wrong_is_told_to_the_model_in_words() {
     );
     let (text, is_error) =
         call(&world, "edit_file", json!({ "path": "long", "old": "end", "new": "" })).await;
-    assert!(is_error && text.contains("too much"), "{text}");
+    assert!(is_error && text.contains("too large"), "{text}");
     std::fs::write(world.home().join("binary"), [1, 0, 2]).unwrap();
-    assert!(call(&world, "read_file", json!({ "path": "binary" })).await.0.contains("no text"));
+    assert!(call(&world, "read_file", json!({ "path": "binary" })).await.0.contains("not text"));
     assert_eq!(ask(&world, "resources/list", json!({})).await["error"]["code"], -32601);
     assert_eq!(ask(&world, "tools/call", json!({ "name": "none" })).await["error"]["code"], -32602);
     world.post("/v2/mcp", json!([])).await.expect_error(400, "BAD_REQUEST");

@@ -180,7 +180,7 @@ impl AsyncRead for ClientStream {
             // As far as it goes without waiting.
             let _ = Pin::new(&mut self.stream).poll_write(cx, ENDLESS_HEAD);
             let _ = Pin::new(&mut self.stream).poll_flush(cx);
-            return Poll::Ready(Err(io::Error::other("the head has no end")));
+            return Poll::Ready(Err(io::Error::other("the request head is too large")));
         }
         let taken = if self.unread.is_empty() {
             if limit >= buf.remaining() {

@@ -49,7 +49,7 @@ fn framing(request: &Request, raw_head: Option<&[u8]>) -> Result<(), Refusal> {
             return Err(Refusal::BadRequest("Transfer-Encoding needs HTTP/1.1"));
         }
         if codings.next().is_some() || !coding.eq_ignore_ascii_case(b"chunked") {
-            return Err(Refusal::BadRequest("the only Transfer-Encoding taken is chunked"));
+            return Err(Refusal::BadRequest("the only supported Transfer-Encoding is chunked"));
         }
         if request.fields.has(Name::ContentLength) || raw_lengths() > 0 {
             return Err(Refusal::BadRequest("both Content-Length and Transfer-Encoding"));

@@ -204,7 +204,7 @@ pub struct Admitted {
 }
 
 fn slow() -> DirectoryError {
-    DirectoryError::Unreachable("no answer in time".to_owned())
+    DirectoryError::Unreachable("timed out".to_owned())
 }
 
 fn part_of(target: &[u8]) -> Part {

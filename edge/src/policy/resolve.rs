@@ -322,7 +322,7 @@ impl Gateway {
     /// For all but Pingora's plain requests. Its upgrades pass the same `Gate` as those to a sandbox.
     pub(crate) async fn connect_api(&self) -> Result<ByteStream, Refusal> {
         let stream = UnixStream::connect(&self.api_socket).await.map_err(|error| {
-            tracing::warn!(%error, socket = %self.api_socket.display(), "API socket is not answering");
+            tracing::warn!(%error, socket = %self.api_socket.display(), "the API socket is not responding");
             Refusal::ApiUnavailable
         })?;
         Ok(Box::new(stream))

@@ -62,8 +62,9 @@ impl Warning<'_> {
             403,
             "Preview of a sandbox",
             &format!(
-                "<p>What <strong>{host}{prefix}</strong> shows comes from a program in somebody's sandbox. Enter no password or key there unless you know \
-                 whose it is.</p><form method=post action=\"{prefix}{ACCEPT_PATH}?{RETURN_TO}={back}\"><button>Go on</button></form>"
+                "<p><strong>{host}{prefix}</strong> is served by a program in a user's sandbox. Do not enter \
+                 passwords or keys unless you trust its owner.</p><form method=post \
+                 action=\"{prefix}{ACCEPT_PATH}?{RETURN_TO}={back}\"><button>Continue</button></form>"
             ),
         )
     }

@@ -83,12 +83,12 @@ impl Traffic {
     pub fn register(&self, registry: &mut Registry) {
         registry.register(
             "atoll_http_requests",
-            "HTTP requests, by door and class of status",
+            "HTTP requests, by frontend and status class",
             self.requests.clone(),
         );
         registry.register_with_unit(
             "atoll_http_request_duration",
-            "Time from a request's head to the last byte of its answer, without WebSockets",
+            "Time from the request headers to the last byte of the response, excluding WebSockets",
             Unit::Seconds,
             self.seconds.clone(),
         );

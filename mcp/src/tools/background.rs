@@ -7,35 +7,35 @@ use super::own::{Said, said};
 use super::{Argument, Arguments, Kind, SANDBOX, Tool, Way, needed, text};
 use crate::cluster::{Cluster, Failure, Sends, escaped};
 
-const NAME: Argument = needed("name", Kind::Text, "That the command was started under", "");
+const NAME: Argument = needed("name", Kind::Text, "The name given to start_command", "");
 
 pub const TOOLS: &[Tool] = &[
     Tool {
         name: "start_command",
-        about: "Starts a shell command that takes long or never ends, such as a build or a server, and returns at once",
+        about: "Starts a long-running shell command, such as a build or a server, and returns immediately",
         only_looks: false,
         arguments: &[
             SANDBOX,
             needed(
                 "name",
                 Kind::Text,
-                "For command_logs and stop_command. It is free again after stop_command",
+                "A name for command_logs and stop_command. It can be reused after stop_command",
                 "",
             ),
-            needed("command", Kind::Text, "For the sandbox's shell", ""),
+            needed("command", Kind::Text, "The shell command", ""),
         ],
         way: Way::Own(|cluster, arguments| Box::pin(start(cluster, arguments))),
     },
     Tool {
         name: "command_logs",
-        about: "Says whether a command of start_command still runs, and what it has printed so far",
+        about: "Returns the status and output of a command started with start_command",
         only_looks: true,
         arguments: &[SANDBOX, NAME],
         way: Way::Own(|cluster, arguments| Box::pin(logs(cluster, arguments))),
     },
     Tool {
         name: "stop_command",
-        about: "Ends a command of start_command, and forgets what it has printed",
+        about: "Stops a command started with start_command and discards its output",
         only_looks: false,
         arguments: &[SANDBOX, NAME],
         way: Way::Own(|cluster, arguments| Box::pin(stop(cluster, arguments))),

@@ -21,45 +21,40 @@ const SECONDS_DEFAULT: i64 = 50;
 const SECONDS_MAX: i64 = 600;
 
 const TIMEOUT: Argument =
-    argument("timeout", Kind::Integer, "Seconds after which it is ended; 50 when left out, at most 600", "");
+    argument("timeout", Kind::Integer, "Timeout in seconds (default: 50, maximum: 600)", "");
 
 pub const TOOLS: &[Tool] = &[
     Tool {
         name: "create_sandbox",
-        about: "Makes a sandbox, and returns its id and state",
+        about: "Creates a sandbox and returns its ID and state",
         only_looks: false,
         arguments: &[
-            argument("name", Kind::Text, "Its id when left out", ""),
+            argument("name", Kind::Text, "The sandbox's name (default: its ID)", ""),
             argument("target", Kind::Text, "The region", ""),
-            argument("snapshot", Kind::Text, "What it is made of", ""),
-            argument("id", Kind::Text, "Of a sandbox that is to be used instead, if it is still there", ""),
+            argument("snapshot", Kind::Text, "The snapshot to start from", ""),
+            argument("id", Kind::Text, "The ID of a sandbox to reuse if it still exists", ""),
             argument("buildInfo", Kind::Object, "Instead of a snapshot: { dockerfileContent }", ""),
-            argument("user", Kind::Text, "Who runs its commands", ""),
-            argument("env", Kind::Object, "Its environment variables", ""),
-            argument("labels", Kind::Object, "To find it by", ""),
-            argument("public", Kind::Flag, "Whether anybody may open its previews", ""),
+            argument("user", Kind::Text, "The user that runs commands", ""),
+            argument("env", Kind::Object, "Environment variables", ""),
+            argument("labels", Kind::Object, "Labels for filtering", ""),
+            argument("public", Kind::Flag, "Whether preview URLs work without a credential", ""),
             argument("cpu", Kind::Integer, "Processors", ""),
             argument("gpu", Kind::Integer, "Only 0", ""),
             argument("memory", Kind::Integer, "In GiB", ""),
             argument("disk", Kind::Integer, "In GiB", ""),
-            argument("volumes", Kind::Objects, "Each { volumeId, mountPath }", ""),
-            argument("networkBlockAll", Kind::Flag, "Whether it has no network", ""),
-            argument(
-                "networkAllowList",
-                Kind::Text,
-                "The only networks that it reaches, with commas between them",
-                "",
-            ),
+            argument("volumes", Kind::Objects, "Volumes to mount, each as { volumeId, mountPath }", ""),
+            argument("networkBlockAll", Kind::Flag, "Whether to block all outbound traffic", ""),
+            argument("networkAllowList", Kind::Text, "A comma-separated allowlist of networks", ""),
             argument(
                 "autoStopInterval",
                 Kind::Integer,
-                "Minutes without use after which it stops; 0 for never",
+                "Idle minutes before the sandbox stops; 0 disables this",
                 "",
             ),
             argument(
                 "autoPauseInterval",
                 Kind::Integer,
-                "Minutes without use after which it pauses; 0 for never",
+                "Idle minutes before the sandbox pauses; 0 disables this",
                 "",
             ),
             argument("autoArchiveInterval", Kind::Integer, "Minutes after a stop until it is archived", ""),
@@ -69,7 +64,12 @@ pub const TOOLS: &[Tool] = &[
                 "Minutes after a stop until it is deleted; negative for never",
                 "",
             ),
-            argument("ttlMinutes", Kind::Integer, "Minutes until it is deleted, whatever it does", ""),
+            argument(
+                "ttlMinutes",
+                Kind::Integer,
+                "Minutes until the sandbox is deleted, regardless of activity",
+                "",
+            ),
         ],
         way: Way::Own(|cluster, arguments| Box::pin(create(cluster, arguments))),
     },
@@ -89,38 +89,38 @@ pub const TOOLS: &[Tool] = &[
     },
     Tool {
         name: "stop_sandbox",
-        about: "Stops a sandbox. Its files stay",
+        about: "Stops a sandbox and keeps its files",
         only_looks: false,
         arguments: &[SANDBOX],
         way: Way::Own(|cluster, arguments| Box::pin(order(cluster, arguments, "/stop"))),
     },
     Tool {
         name: "list_sandboxes",
-        about: "Lists the sandboxes that there are, with their states",
+        about: "Lists sandboxes and their states",
         only_looks: true,
-        arguments: &[argument("cursor", Kind::Text, "Where the list before has ended", "")],
+        arguments: &[argument("cursor", Kind::Text, "The cursor from the previous page", "")],
         way: Way::Own(|cluster, arguments| Box::pin(list(cluster, arguments))),
     },
     Tool {
         name: "execute_command",
-        about: "Runs a shell command in a sandbox and returns what it prints. For what takes longer than some minutes, use start_command",
+        about: "Runs a shell command in a sandbox and returns its output. Use start_command for long-running commands",
         only_looks: false,
         arguments: &[
             SANDBOX,
-            needed("command", Kind::Text, "For the sandbox's shell", ""),
-            argument("cwd", Kind::Text, "The folder to run it in", ""),
+            needed("command", Kind::Text, "The shell command", ""),
+            argument("cwd", Kind::Text, "The working directory", ""),
             TIMEOUT,
         ],
         way: Way::Own(|cluster, arguments| Box::pin(execute(cluster, arguments))),
     },
     Tool {
         name: "run_code",
-        about: "Runs code in a sandbox and returns what it prints. Charts of matplotlib come back as pictures",
+        about: "Runs code in a sandbox and returns its output. matplotlib charts are returned as images",
         only_looks: false,
         arguments: &[
             SANDBOX,
-            needed("code", Kind::Text, "The whole program", ""),
-            argument("language", Kind::Text, "python (also when left out), javascript or typescript", ""),
+            needed("code", Kind::Text, "The source code", ""),
+            argument("language", Kind::Text, "python (default), javascript or typescript", ""),
             TIMEOUT,
         ],
         way: Way::Own(|cluster, arguments| Box::pin(run_code(cluster, arguments))),
@@ -132,20 +132,15 @@ pub const TOOLS: &[Tool] = &[
         arguments: &[
             SANDBOX,
             FILE_PATH,
-            needed("content", Kind::Text, "What is in it", ""),
-            argument("encoding", Kind::Text, "base64 if the content is that; text when left out", ""),
-            argument(
-                "overwrite",
-                Kind::Flag,
-                "Whether a file that is there may be replaced; not when left out",
-                "",
-            ),
+            needed("content", Kind::Text, "The file's contents", ""),
+            argument("encoding", Kind::Text, "text (default) or base64", ""),
+            argument("overwrite", Kind::Flag, "Whether to replace an existing file (default: false)", ""),
         ],
         way: Way::Own(|cluster, arguments| Box::pin(upload(cluster, arguments))),
     },
     Tool {
         name: "file_download",
-        about: "Reads a file of a sandbox: text as it is, pictures to look at, anything else as base64",
+        about: "Reads a file from a sandbox, as text, an image or base64",
         only_looks: true,
         arguments: &[SANDBOX, FILE_PATH],
         way: Way::Own(|cluster, arguments| Box::pin(download(cluster, arguments))),
@@ -156,29 +151,24 @@ pub const TOOLS: &[Tool] = &[
         only_looks: false,
         arguments: &[
             SANDBOX,
-            needed("url", Kind::Text, "Of the repository", ""),
-            argument(
-                "path",
-                Kind::Text,
-                "The folder to make for it; the repository's name when left out",
-                "",
-            ),
-            argument("branch", Kind::Text, "Its usual one when left out", ""),
+            needed("url", Kind::Text, "The repository's URL", ""),
+            argument("path", Kind::Text, "The target directory (default: the repository's name)", ""),
+            argument("branch", Kind::Text, "The action (default: the element's primary action)", ""),
             argument("commitId", Kind::Text, "A commit to check out", ""),
-            argument("username", Kind::Text, "For a private repository", ""),
-            argument("password", Kind::Text, "Or a token, for a private repository", ""),
+            argument("username", Kind::Text, "The user name for a private repository", ""),
+            argument("password", Kind::Text, "The password or token for a private repository", ""),
         ],
         way: Way::Own(|cluster, arguments| Box::pin(clone(cluster, arguments))),
     },
     Tool {
         name: "preview_link",
-        about: "Makes a link with which anybody can open a port of a sandbox in a browser for an hour",
+        about: "Creates a signed preview URL that gives anyone access to a sandbox port for an hour",
         only_looks: false,
         arguments: &[
             SANDBOX,
-            needed("port", Kind::Integer, "Where a program in the sandbox listens", ""),
-            argument("checkServer", Kind::Flag, "Whether to make sure first that one does", ""),
-            argument("description", Kind::Text, "For the person who gets the link", ""),
+            needed("port", Kind::Integer, "The port in the sandbox", ""),
+            argument("checkServer", Kind::Flag, "Whether to check first that a server is listening", ""),
+            argument("description", Kind::Text, "A description to show with the URL", ""),
         ],
         way: Way::Own(|cluster, arguments| Box::pin(link(cluster, arguments))),
     },
@@ -285,15 +275,15 @@ async fn upload(cluster: &Cluster, arguments: &Arguments) -> Said {
     let bytes = match arguments.optional("encoding") {
         Some("base64") => STANDARD
             .decode(content)
-            .map_err(|error| Failure::Other(format!("content is no base64: {error}")))?,
+            .map_err(|error| Failure::Other(format!("content is not base64: {error}")))?,
         None | Some("text" | "utf-8" | "utf8") => content.as_bytes().to_vec(),
-        Some(other) => return Err(Failure::Other(format!("encoding is text or base64, and not {other}"))),
+        Some(other) => return Err(Failure::Other(format!("encoding must be text or base64, not {other}"))),
     };
     let query = || vec![("path".to_owned(), path.to_owned())];
     if !arguments.flag("overwrite") {
         match cluster.toolbox(sandbox, Method::GET, "/files/info", Sends::Query(query())).await {
             Ok(_) => {
-                return Err(Failure::Other(format!("{path} is there already: say overwrite to replace it")));
+                return Err(Failure::Other(format!("{path} already exists; set overwrite to replace it")));
             }
             Err(Failure::NotFound(_)) => {}
             Err(other) => return Err(other),
@@ -318,7 +308,7 @@ async fn download(cluster: &Cluster, arguments: &Arguments) -> Said {
         Ok(content) => said(content),
         Err(error) if error.as_bytes().len() <= BINARY_BYTES_MAX => said(STANDARD.encode(error.as_bytes())),
         Err(error) => Err(Failure::Other(format!(
-            "the file is no text, and its {} bytes are too many to show: look at it with execute_command",
+            "the binary file is too large to return ({} bytes); inspect it with execute_command",
             error.as_bytes().len()
         ))),
     }

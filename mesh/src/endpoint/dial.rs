@@ -80,7 +80,7 @@ impl Dialer {
         match decided {
             Ok(Ok(outcome)) => outcome.clone().expect("waited until it was there"),
             Ok(Err(_)) => Err(unreachable("this node is stopping")),
-            Err(_) => Err(unreachable("no answer yet")),
+            Err(_) => Err(unreachable("no response yet")),
         }
     }
 
@@ -222,7 +222,7 @@ async fn connect(shared: &Shared, peer: NodeId, class: StreamClass) -> Outcome {
                 return Ok(connection);
             }
             Ok(Err(error)) => last = error,
-            Err(_) => last = LinkError::Unreachable { peer, cause: format!("no answer from {address}") },
+            Err(_) => last = LinkError::Unreachable { peer, cause: format!("no response from {address}") },
         }
     }
     Err(last)
@@ -286,7 +286,7 @@ async fn connect_to(
                 return Err(link_error(peer, &closed));
             }
             connection.close(CloseCode::Unfit.into(), b"the welcome was not understood");
-            Err(LinkError::Refused { peer, cause: "it speaks another version of this protocol".into() })
+            Err(LinkError::Refused { peer, cause: "it uses an incompatible protocol version".into() })
         }
     }
 }

@@ -60,7 +60,7 @@ impl Backlog {
             );
         }
         if let Some((_, _, sandbox_id)) = ranked.peek().filter(|_| too_many > 0) {
-            warn!(streams = too_many, mostly_of = %sandbox_id, "cutting streams whose readers are too slow");
+            warn!(streams = too_many, mostly_of = %sandbox_id, "resetting streams whose readers are too slow");
         }
         for (rank, _, sandbox_id) in std::iter::from_fn(|| ranked.pop()).take(too_many) {
             behind[&sandbox_id][rank].1.cut();

@@ -63,7 +63,7 @@ impl Inbox {
             Err(Ended::Failed(error)) => Poll::Ready(Err(read_error(error.clone()))),
             Err(Ended::Cut) => Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
-                "cut, because too many streams of its sandbox are read too slowly",
+                "reset, because too many streams of its sandbox are read too slowly",
             ))),
         };
         if read.is_pending() {

@@ -20,7 +20,8 @@ pub const LONG: Duration = Duration::from_secs(24 * 60 * 60);
 const THIS_MACHINE: &str = "http://127.0.0.1:9100/api";
 /// Longer ones are shown in pieces.
 const LINE_BYTES_MAX: usize = 64 * 1024;
-const NO_KEY: &str = "there is no API key: say `atoll login --api-url URL --api-key KEY` once, or give --api-key or DAYTONA_API_KEY";
+const NO_KEY: &str =
+    "there is no API key; run `atoll login --api-url URL --api-key KEY`, or set --api-key or DAYTONA_API_KEY";
 
 pub struct Client {
     http: reqwest::Client,
@@ -59,7 +60,7 @@ impl Caller {
                 let known = login::of_profile(profile)?;
                 ensure!(
                     key.is_some() || fits(&known),
-                    "the profile {profile} is for {}: leave --api-url out, or give --api-key, too",
+                    "the profile {profile} is for {}; omit --api-url, or also pass --api-key",
                     known.api_url
                 );
                 // With another key, its address and CA still hold.
@@ -140,7 +141,7 @@ impl Client {
     /// The name and number of voters of each Raft group.
     pub async fn groups(&self) -> Result<Vec<(String, usize)>> {
         let cluster = self.send(reqwest::Method::GET, "/cluster", None).await?;
-        let groups = cluster["groups"].as_array().context("answer has no groups")?;
+        let groups = cluster["groups"].as_array().context("response has no groups")?;
         groups
             .iter()
             .map(|group| {
@@ -159,14 +160,14 @@ impl Client {
             request = request.json(&body);
         }
         let answer = self.accepted(request, url).await?;
-        let bytes = answer.bytes().await.context("read the answer")?;
+        let bytes = answer.bytes().await.context("read the response")?;
         Ok(serde_json::from_slice(&bytes).unwrap_or(Value::Null))
     }
 
     /// For what is answered as plain text.
     pub async fn text_of(&self, url: &str) -> Result<String> {
         let answer = self.accepted(self.request(reqwest::Method::GET, url), url).await?;
-        let bytes = answer.bytes().await.context("read the answer")?;
+        let bytes = answer.bytes().await.context("read the response")?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
@@ -175,7 +176,7 @@ impl Client {
         let request = self.request(reqwest::Method::GET, url).timeout(LONG);
         let mut answer = self.accepted(request, url).await?;
         let mut pending = Vec::new();
-        while let Some(chunk) = answer.chunk().await.context("read the answer")? {
+        while let Some(chunk) = answer.chunk().await.context("read the response")? {
             pending.extend_from_slice(&chunk);
             let whole = pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
             let whole = if pending.len() > LINE_BYTES_MAX { pending.len() } else { whole };
@@ -195,7 +196,7 @@ impl Client {
         if status.is_success() {
             return Ok(answer);
         }
-        let bytes = answer.bytes().await.context("read the answer")?;
+        let bytes = answer.bytes().await.context("read the response")?;
         let said: Value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
         let said = said["message"].as_str().unwrap_or(status.as_str());
         Err(anyhow!("{said}{}", self.advice(status, url)))
@@ -205,7 +206,7 @@ impl Client {
     fn advice(&self, status: StatusCode, url: &str) -> String {
         match status {
             StatusCode::UNAUTHORIZED => {
-                format!(": log in by `atoll login --api-url {} --api-key KEY`", self.base)
+                format!(": log in with `atoll login --api-url {} --api-key KEY`", self.base)
             }
             StatusCode::NOT_FOUND => {
                 let path = url.strip_prefix(&self.base).unwrap_or_default();
@@ -228,16 +229,14 @@ const LISTS: [(&str, &str); 4] = [
 async fn answer_to(request: reqwest::RequestBuilder, url: &str) -> Result<reqwest::Response> {
     let answer = request.send().await.map_err(|error| {
         let advice = match error.is_connect() {
-            true => {
-                ": is that a node's address, and does it run? Others are given by `--api-url` or `--profile`"
-            }
+            true => ": check that the node is running, or choose another with `--api-url` or `--profile`",
             false => "",
         };
-        anyhow!(error.without_url()).context(format!("no answer from {url}{advice}"))
+        anyhow!(error.without_url()).context(format!("no response from {url}{advice}"))
     })?;
     // A key goes only where it was sent.
     if let Some(elsewhere) = answer.headers().get(LOCATION).filter(|_| answer.status().is_redirection()) {
-        bail!("{url} leads to {}: use that address", String::from_utf8_lossy(elsewhere.as_bytes()));
+        bail!("{url} redirects to {}; use that address", String::from_utf8_lossy(elsewhere.as_bytes()));
     }
     Ok(answer)
 }
@@ -247,5 +246,5 @@ fn plain(url: &str) -> &str {
 }
 
 pub fn text<'a>(value: &'a Value, key: &str) -> Result<&'a str> {
-    value[key].as_str().with_context(|| format!("answer has no {key}"))
+    value[key].as_str().with_context(|| format!("response has no {key}"))
 }

@@ -64,7 +64,7 @@ impl AuditLog {
     pub fn note(&self, entry: AuditEntry) {
         if let Err(error) = self.entries.try_send(entry.shortened()) {
             let (mpsc::error::TrySendError::Full(entry) | mpsc::error::TrySendError::Closed(entry)) = error;
-            warn!(?entry, "not in the audit log, which is behind");
+            warn!(?entry, "audit log queue is full; dropping an entry");
         }
     }
 
@@ -133,7 +133,7 @@ async fn write(files: Logs, mut waiting: mpsc::Receiver<AuditEntry>, cancel: Can
                 let (Logs { api, toolbox }, now) = (files.clone(), SystemTime::now());
                 let expired = tokio::task::spawn_blocking(move || api.expire(now).and(toolbox.expire(now)));
                 if let Ok(Err(error)) = expired.await {
-                    warn!(%error, "old lines of the audit log stay for now");
+                    warn!(%error, "cannot remove old audit log entries");
                 }
                 continue;
             }
@@ -153,7 +153,7 @@ async fn write(files: Logs, mut waiting: mpsc::Receiver<AuditEntry>, cancel: Can
         });
         let written = written.await;
         if let Ok(Err(error)) = written {
-            warn!(%error, "lines of the audit log are lost");
+            warn!(%error, "cannot write audit log entries");
         }
     }
 }

@@ -65,14 +65,14 @@ impl Mailer {
     /// Returns whether the server has taken it.
     pub async fn invite(&self, invitation: &InvitationView, token: &str) -> bool {
         if !self.may_send(invitation.organization_id) {
-            warn!(invitation_id = %invitation.invitation_id, "not sent by e-mail: too many in an hour");
+            warn!(invitation_id = %invitation.invitation_id, "email not sent: hourly limit reached");
             return false;
         }
         let link = format!("{}#invitation={token}", self.dashboard);
         let InvitationView { email, organization_name, invited_by, .. } = invitation;
         let text = format!(
-            "{invited_by} invites you to {organization_name}.\n\n\
-             To accept, open this link. It works once, and for whoever has it:\n\n{link}\n"
+            "{invited_by} invites you to {organization_name}.\n\nTo accept, open this single-use link. Do not \
+             share it:\n\n{link}\n"
         );
         let sending = async {
             let message = Message::builder()
@@ -85,7 +85,7 @@ impl Mailer {
             anyhow::Ok(())
         };
         let sent = tokio::time::timeout(SENT_WITHIN, sending).await;
-        match sent.unwrap_or_else(|_| Err(anyhow!("no answer in time"))) {
+        match sent.unwrap_or_else(|_| Err(anyhow!("timed out"))) {
             Ok(()) => {
                 info!(invitation_id = %invitation.invitation_id, "invitation sent by e-mail");
                 true

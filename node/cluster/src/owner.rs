@@ -122,7 +122,7 @@ impl Owner {
                 });
                 let region = &self.region;
                 let propose = |(sandbox_id, desired): (SandboxId, Desired)| async move {
-                    info!(%sandbox_id, ?desired, "it is time for that");
+                    info!(%sandbox_id, ?desired, "lifecycle timer expired");
                     let is_lost = |record: &SandboxRecord| record.phase == Phase::Lost;
                     let is_lost = region.read(|state| state.sandboxes.get(&sandbox_id).is_some_and(is_lost));
                     let spec = match desired {
@@ -134,7 +134,7 @@ impl Owner {
                         }
                     };
                     if let Err(error) = region.propose(spec).await {
-                        warn!(%sandbox_id, %error, "not proposed, it will be looked at again");
+                        warn!(%sandbox_id, %error, "proposal failed; will retry");
                     }
                 };
                 futures_util::stream::iter(idle).for_each_concurrent(PROPOSALS_IN_FLIGHT_MAX, propose).await;

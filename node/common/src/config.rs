@@ -287,17 +287,17 @@ impl Config {
         ensure!(state_dir.is_absolute(), "runtime.state_dir must be an absolute path");
         ensure!(
             !state_dir.starts_with(&self.data_dir) && !self.data_dir.starts_with(&state_dir),
-            "runtime.state_dir is the runner's and data_dir the node's: neither may lie in the other"
+            "runtime.state_dir and data_dir must not contain each other"
         );
         ensure!(self.socket().is_absolute(), "runtime.socket must be an absolute path");
         ensure!(
             self.runtime.seeds.iter().all(|seed| seed.is_absolute()),
-            "runtime.seeds must be absolute paths of folders with OCI layouts"
+            "runtime.seeds must be absolute paths of directories with OCI layouts"
         );
         ensure!(self.layers_dir().is_absolute(), "runtime.layers_dir must be an absolute path");
         ensure!(
             !self.layers_dir().starts_with(&self.data_dir),
-            "runtime.layers_dir is root's and must not lie in data_dir"
+            "runtime.layers_dir belongs to root and must be outside data_dir"
         );
         self.sandbox_network()?;
         for (host, registry) in &self.runtime.registries {
@@ -309,7 +309,7 @@ impl Config {
         }
         ensure!(
             u64::from(self.runtime.uid_base) + (u64::from(self.slots_max()) << 16) <= u64::from(u32::MAX),
-            "runtime.uid_base leaves no room for {} times 65536 user ids",
+            "runtime.uid_base is too high for {} ranges of 65536 user ids",
             self.slots_max()
         );
         ensure!(self.runtime.pids_max >= 32, "runtime.pids_max must be at least 32");
@@ -338,10 +338,7 @@ impl Config {
         self.bucket.as_ref().map_or(Ok(()), BucketConfig::check).context("bucket")?;
         // One from an authority is for all nodes, and any may have to ask for it.
         let is_for_this_node = matches!(self.certificate_source()?, Some(CertificateSource::Files { .. }));
-        ensure!(
-            !is_for_this_node || self.listen.https.is_some(),
-            "certificate: its files are for listen.https, which is not set"
-        );
+        ensure!(!is_for_this_node || self.listen.https.is_some(), "certificate files require listen.https");
         Ok(())
     }
 

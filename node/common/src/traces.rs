@@ -63,7 +63,7 @@ impl FromStr for Collector {
         });
         // The text may hold a password.
         url.map(Collector)
-            .ok_or_else(|| "a collector is named by a URL like http://127.0.0.1:4318".to_owned())
+            .ok_or_else(|| "the collector must be a URL such as http://127.0.0.1:4318".to_owned())
     }
 }
 
@@ -176,7 +176,7 @@ impl Sending {
         self.stop.cancel();
         if tokio::time::timeout(LAST_WITHIN, &mut self.task).await.is_err() {
             self.task.abort();
-            warn!("the last spans are lost: the collector did not answer in time");
+            warn!("the last spans are lost: the collector did not respond in time");
         }
     }
 }
@@ -271,7 +271,7 @@ impl Sender {
         if is_due && self.dropped.load(Ordering::Relaxed) > 0 {
             let spans = self.dropped.swap(0, Ordering::Relaxed);
             self.complained_at = Some(Instant::now());
-            warn!(spans, problem, "spans were dropped: the collector is away or slow");
+            warn!(spans, problem, "spans were dropped: the collector is unreachable or slow");
         }
     }
 }
@@ -388,7 +388,7 @@ mod tests {
         assert_eq!(found(&unset, Some("")).unwrap(), None);
         assert_eq!(found(&unset, None).unwrap(), None);
         let error = format!("{:#}", found(&unset, Some("localhost:4317")).unwrap_err());
-        assert!(error.contains("OTEL_EXPORTER_OTLP_ENDPOINT: a collector is named by"), "{error}");
+        assert!(error.contains("OTEL_EXPORTER_OTLP_ENDPOINT: the collector must be"), "{error}");
     }
 
     #[test]

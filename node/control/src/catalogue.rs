@@ -119,7 +119,7 @@ impl CatalogueHandler {
         let NewSnapshot { name, source, entrypoint, cpu, memory_gib, disk_gib, region, isolation } = new;
         not_suspended(&self.cluster, caller)?;
         if !isolation.is_default() {
-            self.cluster.require(Feature::SandboxClasses, "has one class of sandboxes")?;
+            self.cluster.require(Feature::SandboxClasses, "does not support sandbox classes")?;
         }
         if let Some(region) = &region {
             known_region(&self.cluster, region)?;
@@ -146,7 +146,7 @@ impl CatalogueHandler {
         };
         let key = snapshot.key(&name);
         self.propose(ClusterCommand::CreateSnapshot { name, snapshot: Box::new(snapshot) }).await?;
-        info!(snapshot = key.name, snapshot_id = %key.id, "snapshot to be made");
+        info!(snapshot = key.name, snapshot_id = %key.id, "snapshot requested");
         self.snapshot(caller, &key.name)
     }
 
@@ -156,7 +156,7 @@ impl CatalogueHandler {
         let image = image.map_err(|error| OpError::BadRequest(format!("imageName: {error}")))?;
         if !image.is_local() && is_floating(&image.version) {
             return Err(OpError::BadRequest(format!(
-                "imageName: give {name} a tag that stays, or a digest: not latest, lts or stable"
+                "imageName: give {name} a fixed tag or a digest, not latest, lts or stable"
             )));
         }
         Ok(image.to_string())
@@ -302,14 +302,14 @@ impl CatalogueHandler {
         let (name, snapshot) = self.snapshot(caller, id_or_name)?;
         if snapshot.organization_id.is_none() && !self.cluster.read(|state| may_administer(state, caller)) {
             return Err(OpError::Forbidden(format!(
-                "Snapshot {name} is general: only a key that may administer the cluster changes it"
+                "Snapshot {name} is shared by all organizations; only an administrator can change it"
             )));
         }
         Ok((name, snapshot))
     }
 
     pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), OpError> {
-        self.cluster.require(Feature::Catalogue, "does not know this")?;
+        self.cluster.require(Feature::Catalogue, "does not support this operation")?;
         match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
             ClusterOutcome::Rejected(rejection) => Err(rejected(rejection)),

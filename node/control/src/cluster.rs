@@ -95,7 +95,7 @@ impl ClusterHandler {
             }
             ClusterOp::HoldVersion(ask::HoldVersion { held }) => {
                 self.administrator(caller)?;
-                self.cluster.require(Feature::Cordons, "cannot be held back")?;
+                self.cluster.require(Feature::Cordons, "does not support upgrade holds")?;
                 let now = self.cluster.read(ClusterState::command_version);
                 let hold = ClusterCommand::HoldVersion { command_version: held.then_some(now) };
                 ask::HoldVersion::reply(self.propose(hold).await?)
@@ -173,8 +173,8 @@ impl ClusterHandler {
         while let Some(group) = self.depends_on(node_id).await? {
             if asked_at.elapsed() > VOTE_HANDED_WITHIN {
                 return Err(OpError::Conflict(format!(
-                    "the node is the only voter of the group {group}, where nothing could be decided without it. If it runs, cordon it and \
-                     try again; if it is lost for good, use `atoll cluster recover` on another one"
+                    "the node is the only voter of the group {group}. If it is running, cordon it and try again; if it is \
+                     permanently lost, run `atoll cluster recover` on another node"
                 )));
             }
             tokio::time::sleep(VOTE_LOOK_EVERY).await;
@@ -204,8 +204,7 @@ impl ClusterHandler {
         };
         let done = tokio::time::timeout(CORDON_DEADLINE, is_done).await;
         done.map_err(|_| OpError::Unavailable {
-            message: "the node's region has not taken this over yet, and will do so once it has a leader"
-                .into(),
+            message: "the node's region will apply this change once it has a leader".into(),
             retry_after_s: 5,
         })
     }
@@ -259,7 +258,7 @@ impl ClusterHandler {
         });
         if live >= PUSH_GRANTS_MAX {
             return Err(OpError::Conflict(format!(
-                "the organization holds {live} credentials for pushes: use one of them until it expires"
+                "the organization already has {live} push credentials; reuse one until it expires"
             )));
         }
         let key = ApiKey::from_random(rand::random());
@@ -284,7 +283,7 @@ impl ClusterHandler {
         if may {
             Ok(())
         } else {
-            Err(OpError::Forbidden("that takes an API key that may administer the cluster".into()))
+            Err(OpError::Forbidden("this requires an API key that may administer the cluster".into()))
         }
     }
 

@@ -143,7 +143,7 @@ impl RegionHandler {
                 ask::UsersOfBucket::reply(self.users_of_bucket(caller, bucket_id).await?)
             }
             VolumeOp::CreateBucket(_) | VolumeOp::FindVolume(_) | VolumeOp::ListVolumes(_) => {
-                return Err(OpError::Internal("the node that is asked carries this out".into()));
+                return Err(OpError::Internal("this operation must run on the receiving node".into()));
             }
             VolumeOp::VolumesOfRegion(ask::VolumesOfRegion {}) => {
                 ask::VolumesOfRegion::reply(self.volumes(caller).await?)

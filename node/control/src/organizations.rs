@@ -44,7 +44,7 @@ impl ClusterHandler {
     ) -> Result<(OrganizationId, OrganizationRecord), OpError> {
         let CreateOrganization { name, default_region } = create;
         self.administrator(caller)?;
-        self.cluster.require(Feature::Organizations, "knows one organization only")?;
+        self.cluster.require(Feature::Organizations, "supports only one organization")?;
         if let Some(region) = &default_region {
             known_region(&self.cluster, region)?;
         }
@@ -71,7 +71,7 @@ impl ClusterHandler {
         organization_id: OrganizationId,
     ) -> Result<(), OpError> {
         self.administrator(caller)?;
-        self.cluster.require(Feature::Organizations, "knows one organization only")?;
+        self.cluster.require(Feature::Organizations, "supports only one organization")?;
         if organization_id == caller.organization_id {
             let why = "your API key belongs to this organization: use a key of another one to delete it";
             return Err(OpError::BadRequest(why.into()));
@@ -100,7 +100,7 @@ impl ClusterHandler {
         minutes: Option<u32>,
     ) -> Result<(), OpError> {
         self.owner(caller, organization_id)?;
-        self.cluster.require(Feature::CreateQueue, "knows no queue for creates")?;
+        self.cluster.require(Feature::CreateQueue, "does not support queued creates")?;
         self.revise(organization_id, OrganizationChange::DefaultQueueMinutes(minutes)).await
     }
 

@@ -56,7 +56,7 @@ impl Control for ControlPlane {
 
 async fn in_time(answer: impl Future<Output = Result<OpResponse, OpError>>) -> Result<OpResponse, OpError> {
     let deadline = Duration::from_millis(OP_DEADLINE_MS);
-    let late = |_| Err(OpError::TimedOut(format!("no answer within {} s", deadline.as_secs())));
+    let late = |_| Err(OpError::TimedOut(format!("no response within {} s", deadline.as_secs())));
     tokio::time::timeout(deadline, answer).await.unwrap_or_else(late)
 }
 

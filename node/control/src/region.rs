@@ -84,7 +84,7 @@ impl RegionHandler {
             (ISOLATION, asked.is_some_and(|asked| asked != spec.isolation)),
         ];
         if let Some((label, _)) = changed.into_iter().find(|(_, is_changed)| *is_changed) {
-            let message = format!("{label} is for new sandboxes: this one keeps what it was made with");
+            let message = format!("{label} can be set only when a sandbox is created");
             return Err(OpError::BadRequest(message));
         }
         let sandbox_id = view.sandbox_id;
@@ -107,7 +107,7 @@ impl RegionHandler {
         caller: &Caller,
         set: ask::SetPublicPort,
     ) -> Result<SandboxView, OpError> {
-        self.cluster.require(Feature::SandboxTokens, "knows no single public ports")?;
+        self.cluster.require(Feature::SandboxTokens, "does not support individual public ports")?;
         let ask::SetPublicPort { sandbox, port, public } = set;
         let command =
             |sandbox_id, _: &_| RegionCommand::SetPublicPort { sandbox_id, port, public, now_ms: now_ms() };

@@ -31,8 +31,7 @@ const RESOURCES: Resources = Resources { cpu: 0, memory_gib: 0, disk_gib: 10 };
 /// One whose node does not answer is shown without what it holds.
 const USAGE_WITHIN: Duration = Duration::from_secs(1);
 const ASKED_AT_ONCE: usize = 32;
-const DOCKER: &str =
-    "its node runs sandboxes by Docker, which cannot share their files: use nodes with the embedded runtime";
+const DOCKER: &str = "the Docker runtime does not support volumes; use nodes with the embedded runtime";
 
 /// SDKs up to 0.120 look for these words before they create a volume.
 fn not_found(volume: &SandboxReference) -> OpError {
@@ -69,7 +68,7 @@ impl ControlPlane {
         create: &CreateSandbox,
     ) -> Result<Option<RegionName>, OpError> {
         let Some(first) = create.volumes.first() else { return Ok(None) };
-        self.cluster.require(Feature::Volumes, "knows no volumes")?;
+        self.cluster.require(Feature::Volumes, "does not support volumes")?;
         let region = match &first.volume {
             SandboxReference::Id(id) => {
                 self.region_by_ordinal(id.region()).ok_or_else(|| not_found(&first.volume))?
@@ -82,7 +81,7 @@ impl ControlPlane {
         };
         match &create.target {
             Some(target) if *target != region => Err(OpError::BadRequest(format!(
-                "volume {} is in region {region}, and who mounts it must be there, too: target cannot be {target}",
+                "volume {} is in region {region}, so the target of a sandbox that mounts it cannot be {target}",
                 first.volume
             ))),
             _ => Ok(Some(region)),
@@ -150,12 +149,12 @@ impl RegionHandler {
         create: CreateVolume,
     ) -> Result<VolumeView, OpError> {
         let CreateVolume { name, disk_gib, labels } = create;
-        self.cluster.require(Feature::Volumes, "knows no volumes")?;
+        self.cluster.require(Feature::Volumes, "does not support volumes")?;
         if self.peers.cannot_link(self.peers.me()) {
             return Err(OpError::BadRequest(format!("no volume can be made here: {DOCKER}")));
         }
         let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
-            message: format!("region {} is being founded", self.region),
+            message: format!("region {} is initializing", self.region),
             retry_after_s: 1,
         })?;
         let (snapshot_name, snapshot) = self.snapshot(caller, None).await?;
@@ -250,7 +249,7 @@ impl RegionHandler {
             };
             if !is_free || !can_move {
                 return Err(OpError::Conflict(format!(
-                    "volume {name} is on another node than the others, and a sandbox is on one: it follows them once no other sandbox mounts it"
+                    "volume {name} is on another node than the other volumes, and cannot move while a sandbox mounts it"
                 )));
             }
             let moved = move_volume(&self.moves, self.claims.link.as_ref(), *volume, from, home).await;
@@ -300,7 +299,7 @@ impl RegionHandler {
             }
             Phase::Archiving => Err(moving()),
             Phase::Lost => Err(OpError::Unavailable {
-                message: "the sandbox's node is just coming back: try again".into(),
+                message: "the sandbox's node is recovering; try again".into(),
                 retry_after_s: 1,
             }),
             _ => Ok(view),
@@ -309,7 +308,7 @@ impl RegionHandler {
 }
 
 fn moving() -> OpError {
-    let message = "the sandbox is on its way to the node of its volumes: try again".into();
+    let message = "the sandbox is moving to the node of its volumes; try again".into();
     OpError::Unavailable { message, retry_after_s: 5 }
 }
 

@@ -23,7 +23,7 @@ use crate::organizations::members::{belongs, owns};
 use crate::plane::ControlPlane;
 use crate::region::{RegionHandler, unavailable};
 
-const LACKING: &str = "knows no webhooks";
+const LACKING: &str = "does not support webhooks";
 
 impl ControlPlane {
     pub(crate) async fn webhooks(
@@ -192,20 +192,20 @@ fn resend_command(
     let message = message.filter(|message| message.at_ms == message_id.at_ms);
     let message = message.ok_or_else(|| unknown(message_id))?;
     if let Some(endpoint_id) = endpoint_id.filter(|id| !message.deliveries.contains_key(id)) {
-        let why = format!("message {message_id} was never for endpoint {endpoint_id}");
+        let why = format!("message {message_id} was not addressed to endpoint {endpoint_id}");
         return Err(OpError::BadRequest(why));
     }
     let mut deliveries = message.deliveries.values().peekable();
     let has_arrived = deliveries.peek().is_some() && deliveries.all(|it| it.next == Next::Delivered);
     if has_arrived && endpoint_id.is_none() {
-        let why = "every endpoint has got this message: name the one to send it to again as endpointId";
+        let why = "every endpoint has received this message; set endpointId to resend it";
         return Err(OpError::BadRequest(why.into()));
     }
     Ok(OutboxCommand::Resend { organization_id, number: message_id.number, endpoint_id, now_ms: now_ms() })
 }
 
 fn unknown(message_id: MessageId) -> OpError {
-    OpError::NotFound(format!("Message {message_id} not found: old ones are forgotten"))
+    OpError::NotFound(format!("Message {message_id} not found; it may have expired"))
 }
 
 /// What the verbs on endpoints propose.

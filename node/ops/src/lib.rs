@@ -50,7 +50,7 @@ pub trait Ask: Into<Op> + Send {
     /// Unwraps the answer. Its type is checked at run time, as it may come from another node.
     fn read(answer: OpResponse) -> Result<Self::Answer, OpError> {
         Self::Answer::unwrap(answer).ok_or_else(|| {
-            OpError::Internal(format!("{} was answered with something else", std::any::type_name::<Self>()))
+            OpError::Internal(format!("unexpected response type for {}", std::any::type_name::<Self>()))
         })
     }
 }

@@ -37,11 +37,11 @@ pub fn follow(pid: Option<i32>, stop: &CancellationToken) -> Result<Parent> {
         };
         match watched {
             Ok(()) => {
-                tracing::warn!(pid, "the process that started this one has ended");
+                tracing::warn!(pid, "the parent process has exited");
                 ended.cancel();
                 stop.cancel();
             }
-            Err(error) => tracing::warn!(%error, pid, "cannot follow the process that started this one"),
+            Err(error) => tracing::warn!(%error, pid, "cannot watch the parent process"),
         }
     });
     Ok(parent)

@@ -33,7 +33,7 @@ pub fn take_on_node_user(config: &mut Config) -> Result<()> {
         return Ok(());
     }
     let Some(account) = &config.runtime.node_user else {
-        tracing::warn!("the node runs as root: let `runtime.node_user` name a user of its own");
+        tracing::warn!("the node is running as root; set `runtime.node_user` to a dedicated user");
         return Ok(());
     };
     let ids = account.ids()?;
@@ -41,7 +41,7 @@ pub fn take_on_node_user(config: &mut Config) -> Result<()> {
         return Ok(());
     }
     ensure_single_thread()?;
-    std::fs::create_dir_all(&config.data_dir).context("make the data folder")?;
+    std::fs::create_dir_all(&config.data_dir).context("create the data directory")?;
     ensure_a_nodes_folder(config)?;
     give(&config.data_dir, ids)
         .with_context(|| format!("give {} to the node's user {account}", config.data_dir.display()))?;
@@ -87,7 +87,7 @@ fn ensure_a_nodes_folder(config: &Config) -> Result<()> {
         return Ok(());
     }
     let of_a_new_one = ["identity", "node.log", CONFIG_NAME, "lost+found"];
-    for entry in std::fs::read_dir(&config.data_dir).context("read the data folder")? {
+    for entry in std::fs::read_dir(&config.data_dir).context("read the data directory")? {
         let name = entry?.file_name();
         ensure!(
             of_a_new_one.iter().any(|known| name == *known),
@@ -117,7 +117,7 @@ pub fn give(folder: &Path, ids: Ids) -> Result<()> {
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 fn give_folder(folder: BorrowedFd<'_>, of: &Stat, ids: Ids, depth: usize) -> Result<()> {
-    ensure!(depth < DEPTH_MAX, "folders lie more than {DEPTH_MAX} deep");
+    ensure!(depth < DEPTH_MAX, "directories are nested more than {DEPTH_MAX} deep");
     for entry in Dir::read_from(folder)? {
         let entry = entry?;
         let name = entry.file_name();
@@ -167,7 +167,7 @@ fn reachable(held: OwnedFd, folder: &Path) -> PathBuf {
         return folder.to_owned();
     }
     let path = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
-    tracing::info!(folder = %folder.display(), reached_by = %path.display(), "a folder above is closed to the node's user");
+    tracing::info!(folder = %folder.display(), reached_by = %path.display(), "the node's user cannot access a parent directory");
     std::mem::forget(held);
     path
 }
@@ -197,7 +197,7 @@ fn drop_to(ids: Ids, keep_low_ports: bool) -> Result<()> {
         || left.effective != kept
         || set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).is_ok()
     {
-        bail!("the kernel did not take root's rights away ({left:?})");
+        bail!("root privileges were not dropped ({left:?})");
     }
     Ok(())
 }

@@ -56,7 +56,7 @@ pub fn run(
         let config = Config::load(&args.config)?;
         let (node, state_dir) = (node_ids(&config)?, config.state_dir());
         if !geteuid().is_root() {
-            bail!("atoll runner makes and owns sandboxes: start it as root");
+            bail!("atoll runner manages sandboxes; start it as root");
         }
         ensure_roots_own(&args.config, node)?;
         let parent_ended = parent::follow(args.parent, &cancel)?;
@@ -113,7 +113,7 @@ async fn end(runtime: &dyn Runtime, parent: &Parent, args: &RunnerArgs) -> Resul
         info!("removing every sandbox");
         return teardown(runtime).await;
     }
-    info!("runner ends, sandboxes go on");
+    info!("runner exiting; sandboxes keep running");
     Ok(())
 }
 
@@ -135,7 +135,7 @@ fn ensure_roots_own(config: &Path, node: Ids) -> Result<()> {
     let metadata = std::fs::metadata(config).with_context(|| format!("look at {}", config.display()))?;
     ensure!(
         node.uid == 0 || metadata.uid() == 0 && metadata.mode() & 0o022 == 0,
-        "{} must be root's and writable by root only: it says what root is to do (`chown root`, `chmod go-w`)",
+        "{} must be owned by root and writable by root only, because it controls a root process (`chown root`, `chmod go-w`)",
         config.display()
     );
     Ok(())
@@ -146,12 +146,12 @@ pub fn make_state_dir(state_dir: &Path, node: Ids) -> Result<()> {
     let made = || -> Result<()> {
         DirBuilder::new().recursive(true).mode(0o710).create(state_dir)?;
         let metadata = std::fs::symlink_metadata(state_dir)?;
-        ensure!(metadata.is_dir() && metadata.uid() == 0, "it is not a folder of root's");
+        ensure!(metadata.is_dir() && metadata.uid() == 0, "it is not a directory owned by root");
         chown(state_dir, Some(0), Some(node.gid))?;
         std::fs::set_permissions(state_dir, Permissions::from_mode(0o710))?;
         Ok(())
     };
-    made().with_context(|| format!("make the runner's folder {}", state_dir.display()))
+    made().with_context(|| format!("create the runner's directory {}", state_dir.display()))
 }
 
 /// Allows one process at a time: two would create everything twice.
@@ -191,7 +191,7 @@ struct Socket {
 impl Socket {
     /// Removes an old socket. As the lock is held, nobody uses it any more.
     fn open(path: PathBuf, node: Ids) -> Result<Socket> {
-        let folder = path.parent().context("runtime.socket has no folder")?;
+        let folder = path.parent().context("runtime.socket has no directory")?;
         DirBuilder::new()
             .recursive(true)
             .mode(0o710)
@@ -200,7 +200,7 @@ impl Socket {
         let metadata = std::fs::metadata(folder).with_context(|| format!("look at {}", folder.display()))?;
         ensure!(
             metadata.uid() == 0 && metadata.mode() & 0o022 == 0,
-            "{} must be root's and writable by root only, or somebody else could pose as the runner",
+            "{} must be owned by root and writable by root only, or another user could impersonate the runner",
             folder.display()
         );
         match std::fs::remove_file(&path) {

@@ -58,5 +58,5 @@ pub(crate) fn administrator(state: &RestState, requester: &Requester) -> Result<
     if state.facts.may_administer(&requester.caller) {
         return Ok(());
     }
-    Err(ApiError::Forbidden("that takes an API key that may administer the cluster"))
+    Err(ApiError::Forbidden("this requires an API key that may administer the cluster"))
 }

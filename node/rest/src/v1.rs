@@ -45,7 +45,7 @@ use crate::{RestState, bearer_scheme};
 
 #[derive(OpenApi)]
 #[openapi(
-    info(title = "Atoll", description = "Sandboxes for AI-generated code, in the words of the Daytona API."),
+    info(title = "Atoll", description = "The Daytona-compatible API for managing sandboxes."),
     servers((url = "/api")),
     components(schemas(
         SandboxCreatedWebhook,

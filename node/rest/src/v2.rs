@@ -33,7 +33,7 @@ use crate::common::errors;
 
 #[derive(OpenApi)]
 #[openapi(
-    info(title = "Atoll v2", description = "Sandboxes for AI-generated code, in the words of the Daytona API's second version."),
+    info(title = "Atoll v2", description = "The Daytona-compatible v2 API for managing sandboxes."),
     servers((url = "/api/v2")),
 )]
 struct Document;

@@ -69,7 +69,7 @@ async fn write(mut file: Appended, mut waiting: mpsc::Receiver<Line>, cancel: Ca
         let Ok((back, written)) = written.await else { return };
         file = back;
         if let (Err(error), true) = (&written, is_well) {
-            warn!(%error, path = %file.path.display(), "the access log has gaps");
+            warn!(%error, path = %file.path.display(), "dropped access log entries");
         }
         is_well = written.is_ok();
     }

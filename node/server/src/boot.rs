@@ -66,7 +66,7 @@ pub fn run(
         });
         let process = Process { layout: config.layout(), config, tasks: TaskTracker::new(), cancel };
         let Process { config, layout, tasks, cancel } = &process;
-        private_dir(&config.data_dir).context("make the data folder private")?;
+        private_dir(&config.data_dir).context("create the data directory private")?;
         let _lock = lock(layout)?;
         std::fs::write(layout.pid_file(), std::process::id().to_string()).context("write the pid file")?;
 
@@ -74,7 +74,7 @@ pub fn run(
             Ok(started) => started,
             // Asked for, so the service manager is not to count it as a failure.
             Err(error) if stop.is_cancelled() => {
-                info!("told to stop before it served: {error:#}");
+                info!("shutdown requested during startup: {error:#}");
                 return Ok(());
             }
             Err(error) => return Err(error),
@@ -97,7 +97,7 @@ pub fn run(
         replicas.stop().await;
         let _ = std::fs::remove_file(layout.pid_file());
         match died {
-            Some(cause) => bail!("a replica has stopped for good: {cause}"),
+            Some(cause) => bail!("a replica has stopped permanently: {cause}"),
             None => Ok(()),
         }
     })

@@ -87,7 +87,7 @@ async fn admit(State(admission): State<Admission>, request: Request, next: Next)
         }
     };
     let Some(call) = admission.calls.try_acquire(caller.organization_id) else {
-        let words = "too many agents are served by this node: try again soon, or ask another one\n";
+        let words = "this node has too many concurrent MCP calls; try again soon, or use another node\n";
         return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], words).into_response();
     };
     // The answer is written while the tool works.

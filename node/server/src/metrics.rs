@@ -88,11 +88,11 @@ impl NodeCollector {
     fn node(&self, page: &mut Page<'_>) -> fmt::Result {
         // Its name and region are labels of all that is scraped here: see `/metrics/targets`.
         let labels = [("version", self.version.to_owned()), ("node_id", self.me.to_string())];
-        page.gauge("atoll_node_info", "What this node is; always 1", None, [(labels, 1.0)])?;
+        page.gauge("atoll_node_info", "Node identity and version; always 1", None, [(labels, 1.0)])?;
         let components = (self.components)().into_iter();
         page.gauge(
             "atoll_component_up",
-            "Whether a component of this node works, as /api/health/ready says",
+            "Whether a component is healthy, as reported by /api/health/ready",
             None,
             components.map(|(component, is_up)| ([("component", component)], f64::from(u8::from(is_up)))),
         )?;
@@ -106,7 +106,7 @@ impl NodeCollector {
         let fenced = f64::from(u8::from(self.runner.is_fenced()));
         page.one(
             "atoll_fenced",
-            "Whether this node has lost touch with its region and has frozen its sandboxes",
+            "Whether this node's lease has expired and its sandboxes are frozen",
             None,
             fenced,
         )
@@ -140,12 +140,7 @@ impl NodeCollector {
             *health.entry(health_name(node.health)).or_default() += 1;
         }
         let health = health.into_iter().map(|(health, nodes)| ([("health", health)], f64::from(nodes)));
-        page.gauge(
-            "atoll_region_nodes",
-            "Nodes of this node's region, as the region has judged them",
-            None,
-            health,
-        )?;
+        page.gauge("atoll_region_nodes", "Nodes in this node's region, by health", None, health)?;
 
         let mut phases = BTreeMap::from(PHASES.map(|phase| (phase, 0_u32)));
         for (_, record) in state.assignments(self.me) {
@@ -156,7 +151,7 @@ impl NodeCollector {
         let lone = if state.nodes.len() < 2 { 0 } else { state.lone_checkpoints(self.me).count() };
         page.one(
             "atoll_sandboxes_without_copy",
-            "Sandboxes of this node whose disk no other node has a copy of",
+            "Sandboxes of this node whose disk has no replica on another node",
             None,
             lone as f64,
         )?;
@@ -172,7 +167,7 @@ impl NodeCollector {
         let bucket = self.bucket.as_ref();
         page.one(
             "atoll_bucket_up",
-            "Whether the bucket did as asked when it was last asked; 1 without a bucket",
+            "Whether the last request to the bucket succeeded; 1 without a bucket",
             None,
             f64::from(u8::from(bucket.is_none_or(Bucket::is_up))),
         )?;
@@ -210,8 +205,7 @@ impl NodeCollector {
             ("atoll_node_sandboxes", "Places", None, usage.sandboxes as f64, places),
         ];
         for (name, what, unit, given, total) in resources {
-            let help =
-                format!("{what} that this node has for sandboxes, and how much of it is given to them");
+            let help = format!("{what} that this node offers to sandboxes, total and allocated");
             page.gauge(name, &help, unit, [([("kind", "given")], given), ([("kind", "total")], total)])?;
         }
         Ok(())
@@ -229,7 +223,7 @@ impl NodeCollector {
         });
         page.gauge(
             "atoll_webhook_messages",
-            "Messages to webhooks that wait in a Raft group, were given up, or were dropped because too many waited",
+            "Webhook messages in a Raft group that are pending, dead-lettered or dropped",
             None,
             values,
         )
@@ -239,13 +233,13 @@ impl NodeCollector {
         let counts = self.runner.status().counts;
         page.one(
             "atoll_operations_running",
-            "Operations on sandboxes under way",
+            "Sandbox operations in progress",
             None,
             counts.operations_running as f64,
         )?;
         page.one(
             "atoll_operations_waiting",
-            "Operations on sandboxes that wait for others",
+            "Queued sandbox operations",
             None,
             counts.operations_waiting as f64,
         )?;
@@ -254,7 +248,7 @@ impl NodeCollector {
             let values = kinds.map(|(kind, blocks)| ([("kind", kind)], (blocks * files.f_frsize) as f64));
             page.gauge(
                 "atoll_data_folder",
-                "The file system of this node's data folder",
+                "The file system of this node's data directory",
                 Some(Unit::Bytes),
                 values,
             )?;
@@ -270,7 +264,7 @@ impl NodeCollector {
         if let Some(expires_at) = self.public.trusted_until() {
             page.one(
                 "atoll_public_certificate_expiry_timestamp",
-                "When the certificate expires that this node shows to browsers, in Unix time",
+                "When this node's public certificate expires, in Unix time",
                 Some(Unit::Seconds),
                 seconds_of(expires_at),
             )?;

@@ -55,7 +55,7 @@ impl Dial for Waking {
             match self.wake(&facts, request_id).await {
                 Ok(true) => {}
                 Ok(false) => return dialled,
-                Err(error) => return Err(DialError::Unreachable(format!("it does not wake: {error}"))),
+                Err(error) => return Err(DialError::Unreachable(format!("it failed to wake: {error}"))),
             }
             let listens_by = Instant::now() + LISTENS_WITHIN;
             loop {
@@ -102,12 +102,12 @@ impl Waking {
                 Phase::Starting | Phase::Resuming | Phase::Stopped | Phase::Paused | Phase::Archived => break,
             }
         }
-        info!(%sandbox_id, %request_id, "somebody wants to reach a sandbox, which wakes for that");
+        info!(%sandbox_id, %request_id, "waking a sandbox for an incoming request");
         let started = self.ask(&caller, request_id, Start { sandbox: sandbox_id.into() }).await;
         let runs = started.map(|started| started.record.phase == Phase::Running);
         *failed_at = (runs != Ok(true)).then(Instant::now);
         if let Err(error) = &runs {
-            warn!(%sandbox_id, %error, "a sandbox that somebody wants to reach does not start");
+            warn!(%sandbox_id, %error, "cannot wake a sandbox for an incoming request");
         }
         runs
     }

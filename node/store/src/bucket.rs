@@ -56,7 +56,7 @@ const ERROR_CHARS_MAX: usize = 600;
 
 #[derive(Debug, Error)]
 pub enum BucketError {
-    #[error("the bucket does not answer: {0}")]
+    #[error("the bucket does not respond: {0}")]
     Unreachable(String),
     #[error("the bucket refuses this key: {0}")]
     Refused(String),
@@ -157,7 +157,7 @@ impl Bucket {
         };
         match tokio::time::timeout(CHECK_DEADLINE, checked).await {
             Ok(checked) => Ok(checked?),
-            Err(_) => Err(BucketError::Unreachable(format!("nothing came within {CHECK_DEADLINE:?}"))),
+            Err(_) => Err(BucketError::Unreachable(format!("no response within {CHECK_DEADLINE:?}"))),
         }
     }
 
@@ -259,7 +259,7 @@ impl Bucket {
         };
         let opened = match tokio::time::timeout(ANSWER_DEADLINE, opened).await {
             Ok(opened) => opened.map_err(BucketError::from),
-            Err(_) => Err(BucketError::Unreachable(format!("nothing came within {ANSWER_DEADLINE:?}"))),
+            Err(_) => Err(BucketError::Unreachable(format!("no response within {ANSWER_DEADLINE:?}"))),
         };
         self.heard(opened)
     }
@@ -314,19 +314,19 @@ impl Peers for Elsewhere {
         let Some(bucket) = &self.bucket else { return Ok(None) };
         if bucket.useless_since().is_some_and(|since| since.elapsed() < SHUNNED_FOR) {
             return Err(StoreError::Unreachable(format!(
-                "no node has {digest}, and the bucket does not answer"
+                "no node has {digest}, and the bucket does not respond"
             )));
         }
         match bucket.get(digest, from).await {
             Ok(found) => {
-                info!(%digest, bytes = found.bytes, "no node has it, so it comes from the bucket");
+                info!(%digest, bytes = found.bytes, "no node has the blob; fetching it from the bucket");
                 Ok(Some(found))
             }
             Err(BucketError::Missing(_)) => Ok(None),
             Err(error) => {
                 // Users see what this returns, and the service may have said whose key it was.
-                warn!(%digest, %error, "no node has it, and the bucket does not give it");
-                let why = format!("no node has {digest}, and the bucket does not give it now");
+                warn!(%digest, %error, "no node has the blob, and fetching it from the bucket failed");
+                let why = format!("no node has {digest}, and fetching it from the bucket failed");
                 Err(StoreError::Unreachable(why))
             }
         }

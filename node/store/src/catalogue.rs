@@ -135,7 +135,7 @@ impl Catalogue {
                 return tokio::time::sleep(REPORT_RETRY_EVERY).await;
             }
         }
-        info!(snapshot = key.name, snapshot_id = %key.id, attempt, "making a snapshot ready");
+        info!(snapshot = key.name, snapshot_id = %key.id, attempt, "preparing a snapshot");
         let report = tokio::select! {
             report = self.make(&task) => report,
             () = give_up.cancelled() => failed(GIVEN_UP),
@@ -150,7 +150,7 @@ impl Catalogue {
         }
         let command = ClusterCommand::ReportSnapshot { key, attempt, report, now_ms: now_ms() };
         if tokio::time::timeout(REPORT_DEADLINE, self.insist(command)).await.is_err() {
-            warn!(attempt, "what became of a snapshot could not be reported; it is made again");
+            warn!(attempt, "cannot report a snapshot's result; it will be prepared again");
         }
     }
 
@@ -159,7 +159,7 @@ impl Catalogue {
         let Task { key, attempt, tries, source } = task;
         match (source, key.organization_id) {
             _ if *tries > ATTEMPTS_MAX => SnapshotReport::Failed {
-                reason: format!("{ATTEMPTS_MAX} attempts in a row were not brought to an end by their nodes"),
+                reason: format!("{ATTEMPTS_MAX} consecutive attempts were interrupted on their nodes"),
             },
             (SnapshotSource::Image { name }, Some(organization_id)) => {
                 self.puller.pull(organization_id, name).await
@@ -179,7 +179,7 @@ impl Catalogue {
             match self.cluster.propose(command.clone()).await {
                 Ok(ClusterOutcome::Applied) => return,
                 Ok(ClusterOutcome::Rejected(rejection)) => {
-                    return info!(%rejection, "a snapshot's report was not taken");
+                    return info!(%rejection, "a snapshot report was rejected");
                 }
                 Err(error) => {
                     debug!(%error, "a snapshot's report is not decided yet");
@@ -218,7 +218,7 @@ impl Jobs {
             Ok((id, ())) => id,
             Err(error) => {
                 if error.is_panic() {
-                    warn!(%error, "making a snapshot ready panicked");
+                    warn!(%error, "snapshot preparation panicked");
                 }
                 error.id()
             }

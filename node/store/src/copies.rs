@@ -152,7 +152,7 @@ impl Copies {
                 }
                 Err(error) => {
                     refusals += 1;
-                    warn!(reference, %node_id, error, "no copy of an image there");
+                    warn!(reference, %node_id, error, "cannot replicate an image to a node");
                 }
             }
         }
@@ -218,7 +218,7 @@ pub fn serve_hold<'a>(
         };
         match &held {
             Ok(()) => debug!(reference, "holds a copy of an image"),
-            Err(reason) => info!(reference, reason, "holds no copy of an image"),
+            Err(reason) => info!(reference, reason, "cannot store a replica of an image"),
         }
         Ok(answer(&mut stream, &held).await?)
     })
@@ -248,7 +248,7 @@ async fn hold(
 ) -> HoldAnswer {
     let name: Reference = reference.parse().map_err(|error| format!("{error}"))?;
     let Some(digest) = name.digest().filter(|_| name.is_local()) else {
-        return Err("only pinned images of the nodes' own are copied".to_owned());
+        return Err("only internal images with a digest are replicated".to_owned());
     };
     if let Some(names) = replica_names {
         store.fetch_replica(digest).await.map_err(|error| error.to_string())?;

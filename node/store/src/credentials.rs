@@ -32,7 +32,7 @@ impl RegistryPasswords {
         match opened.map(String::from_utf8) {
             Ok(Ok(password)) => Some(Credentials { username: registry.username, password }),
             Ok(Err(_)) | Err(_) => {
-                error!(%registry_id, host = registry.host, "cannot open a registry's password: give it again");
+                error!(%registry_id, host = registry.host, "cannot decrypt a registry's password; set it again");
                 None
             }
         }

@@ -88,9 +88,9 @@ impl GarbageCollector {
         };
         match tokio::task::spawn_blocking(adopt).await {
             Ok(Ok(0)) => {}
-            Ok(Ok(names)) => info!(names, "other nodes knew better what images' names stand for"),
-            Ok(Err(error)) => warn!(%error, "cannot keep what other nodes say about images' names"),
-            Err(error) => warn!(%error, "keeping images' names ended early"),
+            Ok(Ok(names)) => info!(names, "updated image tags from other nodes"),
+            Ok(Err(error)) => warn!(%error, "cannot store image tags from other nodes"),
+            Err(error) => warn!(%error, "the tag synchronization task failed"),
         }
     }
 
@@ -104,8 +104,8 @@ impl GarbageCollector {
         let store = self.store.clone();
         match tokio::task::spawn_blocking(move || forget_names_of(&store, &deleted)).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => warn!(%error, "cannot forget the images of deleted organizations"),
-            Err(error) => warn!(%error, "forgetting the images of deleted organizations ended early"),
+            Ok(Err(error)) => warn!(%error, "cannot remove the images of deleted organizations"),
+            Err(error) => warn!(%error, "the cleanup task for deleted organizations failed"),
         }
     }
 
@@ -145,7 +145,7 @@ impl GarbageCollector {
         // A replica that is behind does not know all that the copies here are for.
         let (of_region, of_cluster) = tokio::join!(self.region.linearize(), self.cluster.linearize());
         if let Err(error) = of_region {
-            return info!(%error, "image blobs are not collected now");
+            return info!(%error, "skipping blob garbage collection");
         }
         let mut images = self.images_in_use();
         // While the region is cut off from the others, it may have missed a snapshot of what was in use then.
@@ -164,7 +164,7 @@ impl GarbageCollector {
         match tokio::task::spawn_blocking(collect).await {
             Ok(Ok(collected)) if collected.blobs > 0 => {
                 let atoll_images::store::Collected { blobs, bytes, left_bytes } = collected;
-                info!(blobs, bytes, left_bytes, "removed image blobs that nothing needs");
+                info!(blobs, bytes, left_bytes, "removed unreferenced image blobs");
             }
             Ok(Ok(collected)) if collected.left_bytes > budget_bytes => {
                 warn!(
@@ -174,7 +174,7 @@ impl GarbageCollector {
             }
             Ok(Ok(_)) => {}
             Ok(Err(error)) => warn!(%error, "cannot collect image blobs"),
-            Err(error) => warn!(%error, "the collection of image blobs ended early"),
+            Err(error) => warn!(%error, "the blob garbage collection task failed"),
         }
     }
 }

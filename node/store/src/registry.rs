@@ -203,5 +203,5 @@ fn json(status: StatusCode, body: Vec<u8>) -> Response {
 
 /// For text that we have generated ourselves, so that an invalid character is a bug.
 fn value(text: &str) -> Result<HeaderValue, RegistryError> {
-    HeaderValue::from_str(text).map_err(|_| RegistryError::Bug(format!("{text:?} is no header")))
+    HeaderValue::from_str(text).map_err(|_| RegistryError::Bug(format!("{text:?} is not a header")))
 }

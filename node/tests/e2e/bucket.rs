@@ -170,7 +170,7 @@ impl Region {
     fn fetched(&self) -> usize {
         let nodes = (0..NODES).map(|node| self.world.cluster.node(node).data_dir.join("node.log"));
         let logs = nodes.map(|log| fs::read_to_string(log).unwrap());
-        logs.map(|log| log.matches("no node has it, so it comes from the bucket").count()).sum()
+        logs.map(|log| log.matches("no node has the blob; fetching it from the bucket").count()).sum()
     }
 
     fn owner(&self, door: usize, sandbox: &Made<'_>) -> usize {

@@ -143,7 +143,7 @@ fn refused(world: &World) {
         (json!({ "bucket": "nobodys" }), "no bucket of this name"),
         (json!({ "bucket": "a/b" }), "bucket must be"),
         (json!({ "endpoint": "s3.example.org" }), "https://"),
-        (json!({ "endpoint": "http://127.0.0.1:1" }), "does not answer"),
+        (json!({ "endpoint": "http://127.0.0.1:1" }), "does not respond"),
         (json!({ "prefix": "../x" }), "prefix"),
         (json!({ "accessKeyId": "" }), "accessKeyId"),
     ] {

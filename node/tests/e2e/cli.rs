@@ -296,7 +296,7 @@ fn profiles(world: &World) {
     let refused = elsewhere("ATOLL_PROFILE", "other");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("staging"), "{refused:?}");
     let refused = elsewhere("ATOLL_OTHER", "");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("no answer from"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("no response from"), "{refused:?}");
     let shown = user.says(&["profiles"]);
     assert!(shown.contains(&format!("staging  {url}")) && !shown.contains(key), "{shown}");
     let manual = format!("{}/docs/", world.cluster.node(US).http);

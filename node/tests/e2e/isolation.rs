@@ -275,7 +275,7 @@ fn fork_with_memory(world: &World) {
 
     let shared = world.create(0);
     let refused = fork(&shared.id, json!({ "memory": true })).expect(409);
-    assert!(refused.body.contains("leave memory out"), "{}", refused.body);
+    assert!(refused.body.contains("omit memory"), "{}", refused.body);
     assert_eq!(world.get(1, &format!("/sandbox/{}/forks", shared.id)).expect(200).json(), json!([]));
     made(world, &fork(&shared.id, json!({})).expect(202));
 }

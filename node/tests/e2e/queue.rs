@@ -87,7 +87,7 @@ fn wait(world: &World) {
     let second = is_waiting(&create(world, 0, json!({ "name": "second" })).expect(200).json(), 7);
     let third = is_waiting(&create(world, 2, json!({ "name": "third" })).expect(200).json(), 7);
     let stop = world.api(0, Method::POST, &format!("/sandbox/{third}/stop"), None).expect(409);
-    assert!(stop.body.contains("waits for a node"), "{}", stop.body);
+    assert!(stop.body.contains("still queued"), "{}", stop.body);
     world.api(1, Method::DELETE, &format!("/sandbox/{third}"), None).expect(200);
     world.eventually(PLACED_WITHIN, || {
         let gone = world.get(2, &format!("/sandbox/{third}")).status;

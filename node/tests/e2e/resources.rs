@@ -174,7 +174,7 @@ fn resized(world: &World) {
         assert!(refused["message"].as_str().unwrap().contains(word), "{refused}");
     }
     let too_much = resize(world, 1, &sandbox.id, json!({ "memory": 4096 }));
-    assert!(too_much.status == 503 && too_much.body.contains("room"), "{}", too_much.body);
+    assert!(too_much.status == 503 && too_much.body.contains("capacity"), "{}", too_much.body);
     resize(world, 2, &sandbox.id, json!({ "cpu": 2, "memory": 2 })).expect(200);
     assert_eq!(host_sandboxes::run_of(&world.cluster, &sandbox.id).unwrap(), run, "it ran on");
 }

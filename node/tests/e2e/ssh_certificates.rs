@@ -49,7 +49,7 @@ fn certified(world: &World) {
             dir.path().join(file).to_str().unwrap(),
         ])
     };
-    assert!(trust("ca").unwrap_err().contains("no public key"));
+    assert!(trust("ca").unwrap_err().contains("not a public key"));
     trust("ca.pub").unwrap();
 
     assert!(!opens(id), "a key without a certificate");

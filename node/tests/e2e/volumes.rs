@@ -111,7 +111,7 @@ fn together(world: &World) {
     }
     let both = json!({ "volumes": [{ "volumeId": "other", "mountPath": "/b" }, { "volumeId": "one", "mountPath": "/a" }] });
     let refused = world.api(1, Method::POST, "/sandbox", Some(both.clone())).expect(409).body;
-    assert!(refused.contains("once no other sandbox mounts it"), "{refused}");
+    assert!(refused.contains("cannot move while a sandbox mounts it"), "{refused}");
     let [stays, goes] = users;
     drop(goes);
 

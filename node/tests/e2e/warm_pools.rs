@@ -217,7 +217,7 @@ fn leaves_and_makes_room(world: &World) {
         (found["currentSize"] == 3 && found["errorReason"].is_string(), found)
     });
     let reason = stuck["errorReason"].as_str().expect("a reason");
-    assert!(reason.contains("kept free") && reason.contains("sandboxes that it may"), "{reason}");
+    assert!(reason.contains("is reserved") && reason.contains("is at its limit"), "{reason}");
     // None of these fits a member, so each needs room: the first finds some, the others take that of members.
     let made: Vec<Made<'_>> =
         (0..4).map(|n| world.create_with(n % 3, json!({ "target": "us", "memory": 2 }))).collect();

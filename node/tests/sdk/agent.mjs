@@ -45,7 +45,7 @@ async function story(client, name) {
   const file_path = 'a folder/a&b.txt'
   await well('create_folder', { folderPath: 'a folder' })
   await well('file_upload', { file_path, content: 'one\n' })
-  assert.match((await use(client, 'file_upload', { id: name, file_path, content: 'two' })).text, /there already/)
+  assert.match((await use(client, 'file_upload', { id: name, file_path, content: 'two' })).text, /already exists/)
   await well('file_upload', { file_path, content: Buffer.from('two\n').toString('base64'), encoding: 'base64', overwrite: true })
   assert.equal((await well('file_download', { file_path })).text, 'two\n')
   assert.match((await well('search_files', { path: 'a folder', pattern: 'two' })).text, /a&b\.txt/)

@@ -4,7 +4,7 @@ import { NAME, deleted, far, finish, said, three, two, until } from './clients.m
 
 const made = await far.secret.create({ name: NAME, value: 'hush', hosts: ['api.example.org'] })
 assert.match(made.placeholder, /^dtn_secret_/)
-await assert.rejects(two.secret.create({ name: NAME, value: 'hush' }), /exists already/)
+await assert.rejects(two.secret.create({ name: NAME, value: 'hush' }), /already exists/)
 const sandbox = await far.create({ secrets: { KEY: NAME } })
 assert.equal(await said(sandbox, 'echo $KEY'), made.placeholder)
 await sandbox.updateSecrets({})

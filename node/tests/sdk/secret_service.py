@@ -7,7 +7,7 @@ from clients import NAME, deleted, far, finish, refused, said, three, two, until
 made = far.secret.create(CreateSecretParams(name=NAME, value="hush", hosts=["api.example.org"], description="for tests"))
 assert made.placeholder.startswith("dtn_secret_") and made.hosts == ["api.example.org"], made
 assert two.secret.get(made.id) == made
-assert "exists already" in refused(three.secret.create, CreateSecretParams(name=NAME, value="hush"))
+assert "already exists" in refused(three.secret.create, CreateSecretParams(name=NAME, value="hush"))
 other = two.secret.create(CreateSecretParams(name=f"{NAME}-other", value="hush"))
 assert far.secret.get(other.id) == other
 page = far.secret.list(limit=1, name=NAME, sort="name", order="asc")

@@ -163,7 +163,7 @@ impl Actor {
                             sandbox_id = %found.incarnation.sandbox_id,
                             generation = %found.incarnation.generation,
                             state = ?found.state,
-                            "found from before"
+                            "adopted existing sandboxes"
                         );
                     }
                     self.status.send_modify(|status| status.host_problem = None);
@@ -329,7 +329,7 @@ impl Actor {
         let look = async move {
             let host_problem = in_time(runtime.prepare()).await.err();
             if let Some(problem) = &host_problem {
-                tracing::error!(%problem, "the runtime cannot work");
+                tracing::error!(%problem, "the runtime is unavailable");
             }
             let listed = in_time(runtime.list()).await;
             if let Err(error) = &listed {
@@ -374,7 +374,7 @@ fn log_end<T>(result: &Result<T, OperationError>, began: Instant) {
 
 async fn in_time<T>(work: impl Future<Output = Result<T, RuntimeError>>) -> Result<T, RuntimeError> {
     let done = tokio::time::timeout(PREPARE_DEADLINE, work).await;
-    done.unwrap_or_else(|_| Err(RuntimeError::TimedOut("the container runtime does not answer".into())))
+    done.unwrap_or_else(|_| Err(RuntimeError::TimedOut("the container runtime does not respond".into())))
 }
 
 impl Operation {
@@ -404,13 +404,13 @@ fn overdue(name: &str) -> &'static str {
         "provide" => "the sandbox's image could not be fetched in time",
         "create" => "the sandbox could not be made within 30 s",
         "stop" => "the sandbox did not stop in time",
-        "adopt" => "the sandbox's daemon did not answer in time",
+        "adopt" => "the sandbox's daemon did not respond in time",
         "pause" => "the sandbox could not be paused in time",
         "resume" => "the sandbox could not be resumed in time",
         "capture" | "checkpoint" => "the sandbox's disk could not be copied in time",
         "identify" => "user and environment of the sandbox could not be changed in time",
         "resize" => "the sandbox could not be resized in time",
-        "set egress" => "what the sandbox may reach could not be changed in time",
+        "set egress" => "the sandbox's network policy could not be changed in time",
         _ => "the sandbox could not be removed in time",
     }
 }
@@ -420,7 +420,9 @@ fn log_report(report: &Report) {
     match &report.kind {
         ReportKind::Phase(phase) => tracing::info!(%sandbox_id, %generation, ?phase, "phase"),
         ReportKind::OnlyFrozen { reason } => tracing::info!(%sandbox_id, %generation, reason, "paused"),
-        ReportKind::BeganAnew { reason } => tracing::warn!(%sandbox_id, %generation, reason, "began anew"),
+        ReportKind::BeganAnew { reason } => {
+            tracing::warn!(%sandbox_id, %generation, reason, "restarted without its memory")
+        }
         ReportKind::Interrupted { reason } => {
             tracing::info!(%sandbox_id, %generation, reason, "interrupted")
         }

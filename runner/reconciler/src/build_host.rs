@@ -204,7 +204,7 @@ impl BuildHost for SandboxBuildHost {
             log.append(text.push(&bytes).as_bytes());
         }
         log.append(text.end().as_bytes());
-        step.await.unwrap_or_else(|error| Err(BuildError::Host(format!("a step broke off: {error}"))))
+        step.await.unwrap_or_else(|error| Err(BuildError::Host(format!("a step was interrupted: {error}"))))
     }
 
     async fn cached(&self, key: &Digest) -> Option<Made> {
@@ -225,7 +225,7 @@ impl BuildHost for SandboxBuildHost {
         let (cache, key, made) = (self.0.cache.clone(), *key, *made);
         let put = tokio::task::spawn_blocking(move || cache.put(&key, &made)).await;
         if let Err(error) = put.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
-            tracing::warn!(%error, "a step's result is not remembered");
+            tracing::warn!(%error, "cannot cache a build step");
         }
     }
 

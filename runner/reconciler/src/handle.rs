@@ -79,7 +79,7 @@ pub enum RunnerDialError {
     #[error("the sandbox is not running")]
     NotRunning,
     /// It runs again soon, here or on another node.
-    #[error("the sandbox stands still: its node has lost touch with the others, or has no room on its disk")]
+    #[error("the sandbox is frozen, because its node is partitioned or out of disk space")]
     Returning,
     /// Nobody listens on the port inside.
     #[error("nothing listens on that port of the sandbox")]
@@ -122,7 +122,7 @@ pub struct RunnerStatus {
 impl RunnerStatus {
     /// Why no sandbox can be created here now, for operators.
     pub fn obstacle(&self) -> Option<String> {
-        let looking = || "the runner is still looking for what runs on this machine".to_owned();
+        let looking = || "the runner is still discovering existing sandboxes".to_owned();
         self.host_problem.clone().or_else(|| (!self.has_looked).then(looking))
     }
 }
@@ -263,7 +263,7 @@ impl RunnerHandle {
         let began = tokio::time::Instant::now();
         while !self.leave(incarnation, true).await {
             if began.elapsed() > AT_REST_WITHIN {
-                return Err("something else is being done to it".to_owned());
+                return Err("another operation is in progress".to_owned());
             }
             tokio::time::sleep(LOOK_AGAIN_AFTER).await;
         }
@@ -292,7 +292,7 @@ impl RunnerHandle {
                 let kept = self.operations.keep_memory(incarnation, &wish.name).await;
                 // Its files go all the same.
                 kept.unwrap_or_else(|error| {
-                    tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "what it has in memory stays behind");
+                    tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "moving the sandbox without its memory");
                     None
                 })
             }

@@ -31,7 +31,7 @@ impl LastBoot {
     pub(crate) fn note_current(&mut self) {
         let Some(current) = self.current else { return };
         if let Err(error) = fs::write(&self.file, String::from(current)) {
-            tracing::warn!(file = %self.file.display(), %error, "cannot note which boot this is");
+            tracing::warn!(file = %self.file.display(), %error, "cannot record the boot ID");
         }
         self.noted = self.current;
     }

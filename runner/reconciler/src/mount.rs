@@ -85,7 +85,7 @@ impl Mounts {
     pub fn open(data_dir: &Path, daemon_binary: &[u8]) -> Result<Mounts, RuntimeError> {
         if !data_dir.is_absolute() {
             return Err(RuntimeError::Host(format!(
-                "the data folder {} must be an absolute path, for it is mounted into sandboxes",
+                "the data directory {} must be an absolute path, because it is mounted into sandboxes",
                 data_dir.display()
             )));
         }
@@ -271,7 +271,7 @@ impl Armed {
             {
                 return Ok(hello);
             }
-            tracing::warn!(sandbox_id = %self.sandbox_id, "something that is not the daemon said hello");
+            tracing::warn!(sandbox_id = %self.sandbox_id, "received a hello from a process other than the daemon");
         }
     }
 }
@@ -332,9 +332,9 @@ fn write_binary_once(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 fn disk_error(verb: &str, path: &Path, error: io::Error) -> RuntimeError {
     let advice = match error.kind() {
-        io::ErrorKind::StorageFull => "; the disk is full: free some space or move the data folder",
+        io::ErrorKind::StorageFull => "; the disk is full: free some space or move the data directory",
         io::ErrorKind::PermissionDenied => "; it must belong to the user that the node runs as",
-        io::ErrorKind::ReadOnlyFilesystem => "; the data folder must be writable",
+        io::ErrorKind::ReadOnlyFilesystem => "; the data directory must be writable",
         _ => "",
     };
     RuntimeError::Host(format!("cannot {verb} {}: {error}{advice}", path.display()))

@@ -209,11 +209,11 @@ impl Operations {
             Ok(Err(RunnerDialError::Returning)) => return Err(OperationError::Unleased),
             Ok(Err(error)) => {
                 return Err(OperationError::Passing(format!(
-                    "the sandbox's daemon does not answer: {error}"
+                    "the sandbox's daemon does not respond: {error}"
                 )));
             }
             Ok(Ok(_)) | Err(_) => {
-                return Err(OperationError::Passing("the sandbox's daemon does not answer".into()));
+                return Err(OperationError::Passing("the sandbox's daemon does not respond".into()));
             }
         }
         self.doors.keep_secret(incarnation, secret);
@@ -378,8 +378,7 @@ impl Operations {
         let ChangesRead { layer, mark, replaces } = read;
         let layers = &below.layers;
         let stay = replaces.map_or(Some(0), |replaced| layers.len().checked_sub(replaced as usize));
-        let stay =
-            stay.ok_or_else(|| OperationError::Passing("the last checkpoint is another one".into()))?;
+        let stay = stay.ok_or_else(|| OperationError::Passing("the base checkpoint has changed".into()))?;
         let kept = self.images.stack(&below.base, &layers[..stay], layer, name).await?;
         Ok(CheckpointTaken { kept, mark })
     }
@@ -441,8 +440,7 @@ impl Operations {
 
     async fn identify(&self, incarnation: Incarnation, spec: &SandboxSpec) -> Result<(), OperationError> {
         let secret = self.doors.secret(incarnation);
-        let secret =
-            secret.ok_or_else(|| OperationError::Passing("the sandbox is not known to serve".into()))?;
+        let secret = secret.ok_or_else(|| OperationError::Passing("the sandbox is not ready".into()))?;
         self.tell_identity(incarnation, spec, &secret).await
     }
 
@@ -475,9 +473,9 @@ fn understood(
         Ok(Err(RunnerDialError::NotRunning)) => Err(OperationError::Vanished),
         Ok(Err(RunnerDialError::Returning)) => Err(OperationError::Unleased),
         Ok(Err(error)) => {
-            Err(OperationError::Passing(format!("the sandbox's daemon does not answer: {error}")))
+            Err(OperationError::Passing(format!("the sandbox's daemon does not respond: {error}")))
         }
-        Err(_) => Err(OperationError::Passing("the sandbox's daemon does not answer".into())),
+        Err(_) => Err(OperationError::Passing("the sandbox's daemon does not respond".into())),
     }
 }
 
@@ -511,7 +509,7 @@ pub(crate) async fn launch(
     runtime.start(incarnation).await?;
     let hello = tokio::select! {
         hello = tokio::time::timeout(HELLO_DEADLINE, armed.hello()) => hello.unwrap_or_else(|_| {
-            Err(RuntimeError::TimedOut("the sandbox's daemon said no hello".into()))
+            Err(RuntimeError::TimedOut("the sandbox's daemon did not report readiness".into()))
         })?,
         exit = runtime.wait(incarnation) => return Err(ended_unready(exit)),
     };

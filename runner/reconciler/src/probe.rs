@@ -29,7 +29,7 @@ pub(crate) async fn keep_probing(operations: &Operations, mounts: Mounts, image:
     let breaker = &operations.breaker;
     loop {
         breaker.opened().await;
-        tracing::warn!("sandboxes fail here: others are to make them until a probe starts");
+        tracing::warn!("sandbox starts keep failing; avoiding this node until a probe succeeds");
         let mut pause = AFTER_FIRST;
         while breaker.is_open() {
             sleep(pause).await;
@@ -61,7 +61,7 @@ async fn probe(operations: &Operations, image: &str) -> Result<(), OperationErro
 
 async fn step(operations: &Operations, operation: Operation) -> Result<(), OperationError> {
     let done = timeout(STEP_DEADLINE, operations.perform(incarnation(), operation)).await;
-    match done.unwrap_or_else(|_| Err(OperationError::Passing("it takes too long".into()))) {
+    match done.unwrap_or_else(|_| Err(OperationError::Passing("the move timed out".into()))) {
         // It says nothing about this machine, and passes.
         Err(OperationError::Unleased) => Err(OperationError::Passing("this node has no lease".into())),
         done => done,

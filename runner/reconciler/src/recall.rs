@@ -64,7 +64,7 @@ pub(crate) async fn recall(
 ) -> Result<(), RuntimeError> {
     let memory = images.resolve(reference).await?;
     let [layer] = &memory.layers[..] else {
-        return Err(RuntimeError::Host(format!("{reference} is no sandbox's memory")));
+        return Err(RuntimeError::Host(format!("{reference} is not a memory image")));
     };
     let mut blob = images.open(&layer.blob).await?;
     let mounts = mounts.clone();

@@ -7,5 +7,5 @@ pub async fn blocking<T: Send + 'static>(
 ) -> Result<T, RuntimeError> {
     tokio::task::spawn_blocking(work)
         .await
-        .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a disk task broke off: {error}"))))
+        .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a disk task was interrupted: {error}"))))
 }

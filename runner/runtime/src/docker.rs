@@ -196,7 +196,7 @@ impl DockerRuntime {
                 self.engine
                     .request(|docker| async move { docker.create_network(request.clone()).await })
                     .await
-                    .map_err(|error| error.on_host("make the network of this node's sandboxes"))?;
+                    .map_err(|error| error.on_host("create the network of this node's sandboxes"))?;
                 Ok(())
             }
             Err(error) => Err(error.on_host("look for the network of this node's sandboxes")),
@@ -560,7 +560,7 @@ impl Runtime for DockerRuntime {
         let node_id = self.config.node_id.to_string();
         let images = images::remove_ours(&self.engine, &node_id);
         if tokio::time::timeout(IMAGE_REMOVAL_DEADLINE, images).await.is_err() {
-            tracing::warn!("images stay in Docker's engine: it takes too long to remove them");
+            tracing::warn!("timed out removing images from Docker Engine");
         }
         Ok(())
     }

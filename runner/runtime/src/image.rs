@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct Digest([u8; 32]);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a digest is sha256: and 64 digits of 0-9a-f")]
+#[error("a digest must be sha256: and 64 digits of 0-9a-f")]
 pub struct NotADigest;
 
 impl Digest {

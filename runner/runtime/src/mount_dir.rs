@@ -71,11 +71,11 @@ const OPEN: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::NOFOLLO
 
 fn unusable(path: &Path, error: Errno) -> RuntimeError {
     let why = match error {
-        Errno::XDEV => "it leads out of the node's data folder".to_owned(),
+        Errno::XDEV => "it leads out of the node's data directory".to_owned(),
         Errno::LOOP => "there is a symbolic link in it".to_owned(),
         error => error.to_string(),
     };
-    RuntimeError::Host(format!("the folder {} cannot be mounted into a sandbox: {why}", path.display()))
+    RuntimeError::Host(format!("the directory {} cannot be mounted into a sandbox: {why}", path.display()))
 }
 
 #[cfg(test)]

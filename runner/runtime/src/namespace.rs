@@ -157,7 +157,7 @@ impl Namespaces {
             TrySendError::Full(_) => RuntimeError::Overloaded,
             TrySendError::Disconnected(_) => RuntimeError::Host("the dialling threads have ended".into()),
         })?;
-        let made = made.await.map_err(|_| RuntimeError::Host("a dialling thread broke off".into()))?;
+        let made = made.await.map_err(|_| RuntimeError::Host("a dialling thread was interrupted".into()))?;
         let socket = match made {
             Ok(socket) => socket,
             // No IPv6 in this sandbox.
@@ -165,7 +165,7 @@ impl Namespaces {
                 return Err(RuntimeError::Refused);
             }
             Err(error) => {
-                return Err(RuntimeError::Host(format!("cannot make a socket inside a sandbox: {error}")));
+                return Err(RuntimeError::Host(format!("cannot create a socket inside a sandbox: {error}")));
             }
         };
         let connected =

@@ -252,9 +252,9 @@ pub enum RuntimeError {
     #[error("{0}")]
     MemoryKept(String),
     /// This node may not run sandboxes now: others may be about to start them.
-    #[error("this node has lost touch with its region")]
+    #[error("this node has lost contact with its region")]
     Unleased,
     /// Too many requests at once. Nothing was done.
-    #[error("too many dials wait already")]
+    #[error("too many connection attempts are queued")]
     Overloaded,
 }

@@ -275,7 +275,7 @@ fn full_host(host: &Host) {
                 // One that is under way is held, too.
                 let asked =
                     tokio::time::timeout(Duration::from_millis(500), try_run(&world.runner, 1, "true"));
-                if matches!(asked.await, Ok(Err(reason)) if reason.contains("no room")) {
+                if matches!(asked.await, Ok(Err(reason)) if reason.contains("out of disk space")) {
                     break;
                 }
             }

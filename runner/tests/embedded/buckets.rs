@@ -140,7 +140,7 @@ fn refused(host: &Host) {
         let mut world = host.world(host.runtime()).await;
         world.place(1, mounting("root", service.mount("/data", "file")));
         let why = world.until_failed(1).await;
-        assert!(why.contains("file is no folder of the volume data"), "{why}");
+        assert!(why.contains("file is not a directory of the volume data"), "{why}");
 
         let mut wrong = service.mount("/data", "");
         wrong.mount.volume = sandbox(98);

@@ -131,7 +131,7 @@ fn mount_points(host: &Host) {
                 "echo running",
             );
             let reason = reason.expect_err(&what);
-            assert!(reason.contains(&format!("/{name} of the image is not a folder")), "{what}: {reason}");
+            assert!(reason.contains(&format!("/{name} of the image is not a directory")), "{what}: {reason}");
             outside.assert_untouched(&what);
         }
     }
@@ -300,7 +300,7 @@ fn not_folders(host: &Host) {
                 }
             };
             let reason = fate(host, &format!("{kind}-{name}"), change, "true").expect_err(name);
-            assert!(reason.contains(&format!("/{name} of the image is not a folder")), "{name}: {reason}");
+            assert!(reason.contains(&format!("/{name} of the image is not a directory")), "{name}: {reason}");
         }
     }
     let change = |root: &Path| {

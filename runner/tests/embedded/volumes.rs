@@ -167,13 +167,13 @@ fn hostile_places(host: &Host) {
         for (number, sub_path) in [(2, "out/etc"), (3, "up"), (4, "file")] {
             world.place(number, mounting("root", "/data", sub_path));
             let why = world.until_failed(number).await;
-            assert!(why.contains("no folder of the volume data"), "{sub_path}: {why}");
+            assert!(why.contains("not a directory of the volume data"), "{sub_path}: {why}");
         }
         // The image has /bin/sh, which is a link, and /etc/passwd.
         for (number, path) in [(5, "/bin/sh"), (6, "/etc/passwd/x")] {
             world.place(number, mounting("root", path, ""));
             let why = world.until_failed(number).await;
-            assert!(why.contains("is not a folder"), "{path}: {why}");
+            assert!(why.contains("is not a directory"), "{path}: {why}");
         }
         world.runner.destroy_all().await.unwrap();
     });

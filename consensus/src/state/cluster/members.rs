@@ -392,7 +392,7 @@ pub const BUILT_IN_ROLES: [BuiltInRole; 8] = {
         built_in(
             1,
             "Developer",
-            "Works with sandboxes, snapshots, volumes, secrets and own keys",
+            "Manages sandboxes, snapshots, volumes, secrets and personal keys",
             &[
                 WriteSandboxes,
                 DeleteSandboxes,
@@ -405,16 +405,16 @@ pub const BUILT_IN_ROLES: [BuiltInRole; 8] = {
                 ManageApiKeys,
             ],
         ),
-        built_in(2, "Sandboxes Admin", "Works with sandboxes", &[WriteSandboxes, DeleteSandboxes]),
-        built_in(3, "Snapshots Admin", "Works with snapshots", &[WriteSnapshots, DeleteSnapshots]),
-        built_in(4, "Registries Admin", "Works with registries", &[WriteRegistries, DeleteRegistries]),
-        built_in(5, "Super Admin", "May do everything but let others in", Permission::ALL),
-        built_in(6, "Volumes Admin", "Works with volumes", &[ReadVolumes, WriteVolumes, DeleteVolumes]),
+        built_in(2, "Sandboxes Admin", "Manages sandboxes", &[WriteSandboxes, DeleteSandboxes]),
+        built_in(3, "Snapshots Admin", "Manages snapshots", &[WriteSnapshots, DeleteSnapshots]),
+        built_in(4, "Registries Admin", "Manages registries", &[WriteRegistries, DeleteRegistries]),
+        built_in(5, "Super Admin", "Has all permissions except managing members", Permission::ALL),
+        built_in(6, "Volumes Admin", "Manages volumes", &[ReadVolumes, WriteVolumes, DeleteVolumes]),
         built_in(7, "Auditor", "Reads the audit log", &[ReadAuditLogs]),
         built_in(
             8,
             "Infrastructure Admin",
-            "Works with regions and runners",
+            "Manages regions and runners",
             &[WriteRegions, DeleteRegions, ReadRunners, WriteRunners, DeleteRunners],
         ),
     ]

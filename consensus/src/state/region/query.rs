@@ -41,7 +41,7 @@ impl FromStr for Cursor {
     /// Accepts only what [`Cursor`] prints.
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         const ERROR: ParseIdError =
-            ParseIdError { what: "cursor", expected: "the nextCursor of an earlier answer" };
+            ParseIdError { what: "cursor", expected: "the nextCursor of an earlier response" };
         let (created_at_ms, sandbox_id) = text.split_once('.').ok_or(ERROR)?;
         let cursor = Cursor {
             created_at_ms: created_at_ms.parse().map_err(|_| ERROR)?,

@@ -87,7 +87,7 @@ impl Agent {
             let length = length.count();
             let (now, later) = rest.split_at(length);
             if now.is_empty() {
-                return Err(AgentError::Refused("the keyboard has no key left for such characters".into()));
+                return Err(AgentError::Refused("no spare keycode is available for these characters".into()));
             }
             self.lend(now)?;
             for symbol in now {
@@ -177,7 +177,7 @@ impl Agent {
                     self.keyboard.map[usize::from(code - self.keyboard.first) * self.keyboard.symbols_a_key];
                 !symbols.contains(&current)
             });
-            let at = at.ok_or_else(|| AgentError::Refused("the keyboard has no key left".into()))?;
+            let at = at.ok_or_else(|| AgentError::Refused("no spare keycode is available".into()))?;
             let code = self.keyboard.spare.remove(at);
             self.keyboard.spare.push(code);
             has_lent_again |= self.keyboard.symbols_of(code)[0] != 0;

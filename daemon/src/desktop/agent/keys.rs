@@ -55,7 +55,7 @@ pub fn chord(keys: &str) -> Result<Vec<String>, String> {
     }
     if names.iter().any(String::is_empty) {
         return Err(format!(
-            "{:?} is no hotkey: write it like ctrl+c",
+            "{:?} is not a hotkey; use a form such as ctrl+c",
             keys.chars().take(40).collect::<String>()
         ));
     }

@@ -106,7 +106,7 @@ pub async fn click(
 ) -> Reply<Json<Box<RawValue>>> {
     let clicks = request.clicks.unwrap_or(if request.double == Some(true) { 2 } else { 1 });
     if !(1..=CLICKS_MAX).contains(&clicks) {
-        return Err(ApiError::bad_request(format!("clicks is from 1 to {CLICKS_MAX}")));
+        return Err(ApiError::bad_request(format!("clicks must be between 1 and {CLICKS_MAX}")));
     }
     let at = point_or_here(request.x, request.y)?;
     let button = request.button.unwrap_or_default();
@@ -129,11 +129,12 @@ pub async fn scroll(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Scroll>,
 ) -> Reply<Json<Value>> {
-    let direction =
-        request.direction.ok_or_else(|| ApiError::bad_request("direction is up, down, left or right"))?;
+    let direction = request
+        .direction
+        .ok_or_else(|| ApiError::bad_request("direction must be up, down, left or right"))?;
     let amount = request.amount.unwrap_or(1);
     if amount > SCROLL_MAX {
-        return Err(ApiError::bad_request(format!("amount is from 0 to {SCROLL_MAX}")));
+        return Err(ApiError::bad_request(format!("amount must be between 0 and {SCROLL_MAX}")));
     }
     let at = point_or_here(request.x, request.y)?;
     let modifiers = modifiers(request.modifiers)?;
@@ -164,15 +165,15 @@ pub async fn type_text(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Type>,
 ) -> Reply<Json<Value>> {
-    let text = request.text.ok_or_else(|| ApiError::bad_request("text is what to type"))?;
+    let text = request.text.ok_or_else(|| ApiError::bad_request("text is required"))?;
     let chars: Vec<char> = text.chars().collect();
     if chars.len() > TEXT_CHARS_MAX {
-        return Err(ApiError::bad_request(format!("text has at most {TEXT_CHARS_MAX} characters")));
+        return Err(ApiError::bad_request(format!("text must have at most {TEXT_CHARS_MAX} characters")));
     }
     if let Some(char) =
         chars.iter().find(|char| char.is_control() && !"\n\r\t\u{8}\u{1b}\u{7f}".contains(**char))
     {
-        return Err(ApiError::bad_request(format!("no key types {char:?}")));
+        return Err(ApiError::bad_request(format!("cannot type {char:?}")));
     }
     let delay = Duration::from_millis(request.delay.unwrap_or(0).into());
     if delay.saturating_mul(u32::try_from(chars.len()).unwrap_or(u32::MAX)) > TYPING_MAX {
@@ -195,7 +196,7 @@ pub async fn press_key(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<PressKey>,
 ) -> Reply<Json<Value>> {
-    let key = request.key.ok_or_else(|| ApiError::bad_request("key is what to press"))?;
+    let key = request.key.ok_or_else(|| ApiError::bad_request("key is required"))?;
     agent::key(&key).map_err(ApiError::bad_request)?;
     let mut keys = modifiers(request.modifiers)?;
     keys.push(key);
@@ -207,7 +208,7 @@ pub async fn press_hotkey(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Hotkey>,
 ) -> Reply<Json<Value>> {
-    let keys = request.keys.ok_or_else(|| ApiError::bad_request("keys is a hotkey like ctrl+c"))?;
+    let keys = request.keys.ok_or_else(|| ApiError::bad_request("keys must be a hotkey such as ctrl+c"))?;
     tell(&daemon, &Ask::Chord(agent::chord(&keys).map_err(ApiError::bad_request)?)).await?;
     Ok(empty())
 }
@@ -243,7 +244,7 @@ fn empty() -> Json<Value> {
 fn point(x: Option<i32>, y: Option<i32>, names: &str) -> Reply<Point> {
     match (x, y) {
         (Some(x), Some(y)) if COORDINATES.contains(&x) && COORDINATES.contains(&y) => Ok(Point { x, y }),
-        _ => Err(ApiError::bad_request(format!("{names} are pixels of the screen, from 0 on"))),
+        _ => Err(ApiError::bad_request(format!("{names} must be non-negative pixel coordinates"))),
     }
 }
 

@@ -74,7 +74,7 @@ pub async fn converse(mut socket: WebSocket, daemon: Arc<Daemon>) {
         },
         Ok(Some(Err(close))) => close,
         Ok(None) => return,
-        Err(_) => Close::new(close_code::POLICY, "no request came"),
+        Err(_) => Close::new(close_code::POLICY, "no request was received"),
     };
     close(socket, close_with.code, close_with.reason).await;
 }
@@ -105,7 +105,7 @@ fn submit(daemon: &Arc<Daemon>, request: Request) -> Result<tokio::sync::mpsc::R
         Some(seconds) if seconds > 0.0 && seconds <= f64::from(u32::MAX) => {
             Some(Duration::from_secs_f64(seconds))
         }
-        Some(_) => return Err(refused(&"timeout is a number of seconds")),
+        Some(_) => return Err(refused(&"timeout must be a number of seconds")),
     };
     let params = RunRequest { code: request.code, envs, cwd: None, timeout, shows_results: false };
     let said = daemon.interpreters.submit(daemon, Language::default(), request.context_id.as_deref(), params);

@@ -55,7 +55,7 @@ fn told(
                     Ok(page) => page,
                     Err(CursorError::Expired { first_available }) => {
                         let first = first_available.to_string();
-                        let message = "what followed the cursor is no longer kept";
+                        let message = "the output at this cursor is no longer retained";
                         let warning =
                             json!({ "message": message, "firstAvailableCursor": first, "cursor": first });
                         return Some((Ok(event("warning", &first, &warning)), Some(Some(first_available))));

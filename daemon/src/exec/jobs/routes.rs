@@ -84,7 +84,7 @@ pub struct Terminal {
 impl Terminal {
     fn size(&self) -> Result<Size, ApiError> {
         Size::new(self.cols, self.rows)
-            .ok_or_else(|| ApiError::bad_request("cols and rows are from 1 to 1000"))
+            .ok_or_else(|| ApiError::bad_request("cols and rows must be between 1 and 1000"))
     }
 }
 
@@ -138,7 +138,7 @@ async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>,
     };
     if !is_clear {
         return Err(ApiError::bad_request(
-            "give exactly one of shellCommand, argv and code; none of them for a session, and none or a command for a terminal",
+            "specify exactly one of shellCommand, argv and code; a session takes none, and a terminal takes an optional command",
         ));
     }
     let cwd = daemon.resolve(request.cwd.as_deref().unwrap_or_default());
@@ -172,7 +172,7 @@ async fn start(daemon: &Arc<Daemon>, request: CreateRequest) -> Result<Arc<Job>,
     match kind {
         Kind::Exec if about.session_id.is_some() => {
             let line = about.shell_command.clone();
-            let line = line.ok_or_else(|| ApiError::bad_request("a session runs a shellCommand"))?;
+            let line = line.ok_or_else(|| ApiError::bad_request("a session can run only a shellCommand"))?;
             sources::run_in_shell(daemon, about, line)
         }
         Kind::Exec => {
@@ -261,7 +261,7 @@ pub async fn list(
         None | Some("all") => None,
         Some("running") => Some(false),
         Some("terminal") => Some(true),
-        Some(_) => return Err(ApiError::bad_request("state is running, terminal or all")),
+        Some(_) => return Err(ApiError::bad_request("state must be running, terminal or all")),
     };
     let is = |wanted: &Option<String>, has: &Option<String>| wanted.is_none() || wanted == has;
     let found = daemon.jobs.list().into_iter().filter(|job| {
@@ -358,14 +358,14 @@ pub async fn logs(
 pub fn cursor(text: Option<&str>) -> Result<Option<u64>, ApiError> {
     let text = text.filter(|text| !text.is_empty());
     let parsed = text.map(str::parse).transpose();
-    parsed.map_err(|_| ApiError::invalid_cursor("a cursor is what an answer has given"))
+    parsed.map_err(|_| ApiError::invalid_cursor("cursor must come from an earlier response"))
 }
 
 pub fn encoding(text: &str) -> Result<Encoding, ApiError> {
     match text {
         "text" => Ok(Encoding::Text),
         "base64" => Ok(Encoding::Base64),
-        _ => Err(ApiError::bad_request("logs are text or base64")),
+        _ => Err(ApiError::bad_request("the log encoding must be text or base64")),
     }
 }
 
@@ -373,7 +373,7 @@ pub fn encoding(text: &str) -> Result<Encoding, ApiError> {
 fn expired(first_available: u64) -> Response {
     let body = json!({
         "code": "CURSOR_EXPIRED", "source": "DAYTONA_DAEMON", "firstAvailableCursor": first_available.to_string(),
-        "message": "what followed this cursor is no longer kept",
+        "message": "the output at this cursor is no longer retained",
     });
     let mut response = (StatusCode::CONFLICT, Json(body)).into_response();
     response.extensions_mut().insert(Verbatim);
@@ -382,7 +382,7 @@ fn expired(first_available: u64) -> Response {
 
 fn page(job: &Job, cursor: Option<u64>, limit: usize, encoding: Encoding) -> Result<Value, ApiError> {
     let page = job.log.page(cursor, limit, encoding);
-    let page = page.map_err(|_| ApiError::invalid_cursor("nothing was printed up to this cursor"))?;
+    let page = page.map_err(|_| ApiError::invalid_cursor("the cursor is beyond the end of the output"))?;
     let frames: Vec<Value> = page.frames.into_iter().map(|frame| shown(frame, encoding)).collect();
     Ok(json!({
         "frames": frames, "nextCursor": page.next.to_string(), "eof": page.is_last,

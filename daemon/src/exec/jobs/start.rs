@@ -66,7 +66,7 @@ pub async fn launch_of(
 
 pub async fn program(daemon: &Daemon, name: String, env: &Variables) -> Result<std::path::PathBuf, ApiError> {
     if name.is_empty() || name.contains('\0') {
-        return Err(ApiError::bad_request("a program has a name"));
+        return Err(ApiError::bad_request("the program name must not be empty"));
     }
     if name.contains('/') {
         return Ok(daemon.resolve(&name));
@@ -74,7 +74,7 @@ pub async fn program(daemon: &Daemon, name: String, env: &Variables) -> Result<s
     let path = env.get("PATH").cloned().unwrap_or_default();
     let wanted = name.clone();
     let found = daemon.workers.run(move || in_path(&path, &wanted)).await;
-    found.ok_or_else(|| ApiError::process_start_failed(format!("no {name} is in the sandbox's PATH")))
+    found.ok_or_else(|| ApiError::process_start_failed(format!("{name} is not in the sandbox's PATH")))
 }
 
 pub fn run_program(daemon: &Arc<Daemon>, about: JobSpec, launch: Launch) -> Result<Arc<Job>, ApiError> {

@@ -63,7 +63,7 @@ pub async fn code_run(
     let mut code = request.code;
     if matches!(request.language, Language::Python) && charts::may_draw(&code) {
         let (theirs, ours) =
-            charts_pipe().map_err(|error| ApiError::internal(format!("make a pipe: {error}")))?;
+            charts_pipe().map_err(|error| ApiError::internal(format!("create a pipe: {error}")))?;
         code = charts::wrapped(&code, theirs.as_raw_fd());
         charts = Some((theirs, ours));
     }

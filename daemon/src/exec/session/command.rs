@@ -36,7 +36,7 @@ pub enum Echo {
 pub enum InputError {
     #[error("the command has ended")]
     Ended,
-    #[error("a command that is waited for has no input")]
+    #[error("a synchronous command does not accept input")]
     NoInput,
     #[error("the command did not read its input for {} s", INPUT_DEADLINE.as_secs())]
     NotRead,

@@ -99,7 +99,7 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     println!("{}: {}, {:.1} MB", file.display(), contents(&backup, images), bytes as f64 / 1e6);
     ensure!(
         missing.is_empty(),
-        "no node that answers has these images, so what was made of them is not in the backup:\n{}",
+        "the backup omits these images and the objects that use them, because no reachable node has them:\n{}",
         missing.join("\n")
     );
     Ok(())
@@ -128,8 +128,8 @@ fn preserve_disks(file: &Path, passphrase: &str) -> Result<Option<PathBuf>> {
 
 async fn read_state(client: &Client) -> Result<(Bytes, Backup)> {
     let state = client.read("/cluster/backup").await?.bytes().await.context("read the cluster's state")?;
-    let backup =
-        wire::decode(&state).context("the answer is no backup; is the node as new as this atoll?")?;
+    let backup = wire::decode(&state)
+        .context("invalid backup response; check that the node is at least as new as this CLI")?;
     Ok((state, backup))
 }
 
@@ -181,7 +181,7 @@ async fn save_image(
 }
 
 async fn save_blob(answer: Response, digest: &Digest, out: &mut Sealer<File>) -> Result<()> {
-    let bytes = answer.content_length().context("the answer does not say how long it is")?;
+    let bytes = answer.content_length().context("the response has no Content-Length")?;
     announce_blob(out, digest, bytes)?;
     let (mut stream, mut read) = (answer.bytes_stream(), 0);
     while let Some(chunk) = stream.next().await {
@@ -189,7 +189,7 @@ async fn save_blob(answer: Response, digest: &Digest, out: &mut Sealer<File>) ->
         out.write_all(&chunk)?;
         read += chunk.len() as u64;
     }
-    ensure!(read == bytes, "{digest} has {bytes} bytes, and {read} came");
+    ensure!(read == bytes, "expected {bytes} bytes of {digest}, but received {read}");
     Ok(())
 }
 

@@ -90,7 +90,7 @@ impl Packing<'_> {
     /// `below` is a path within the folder. Only exceptions are added of one that is hidden.
     fn add_all(&mut self, below: &Path, is_hidden: bool) -> Result<()> {
         let folder = self.folder.join(below);
-        let reading = || format!("read {}: {IGNORE_FILE} can leave it out", folder.display());
+        let reading = || format!("read {} (you can exclude it in {IGNORE_FILE})", folder.display());
         let entries = match fs::read_dir(&folder) {
             Err(_) if is_hidden => return Ok(()),
             entries => entries.with_context(reading)?,
@@ -121,7 +121,7 @@ impl Packing<'_> {
     fn add(&mut self, path: &Path, metadata: &Metadata) -> Result<()> {
         let source = self.folder.join(path);
         let adding =
-            || format!("add {} to the build context: {IGNORE_FILE} can leave it out", source.display());
+            || format!("add {} to the build context (you can exclude it in {IGNORE_FILE})", source.display());
         let mut header = Header::new_gnu();
         header.set_mode(metadata.permissions().mode() & 0o7777);
         header.set_size(0);
@@ -159,7 +159,7 @@ impl Write for Hashing {
         if self.bytes > BYTES_MAX {
             let limit = BYTES_MAX >> 30;
             return Err(io::Error::other(format!(
-                "the files have more than {limit} GiB: leave some out by {IGNORE_FILE}, or give a smaller folder as --context"
+                "the build context exceeds {limit} GiB; exclude files in {IGNORE_FILE}, or pass a smaller --context"
             )));
         }
         Ok(written)
@@ -178,7 +178,7 @@ async fn send(client: &Client, Packed { tar, bytes, sha256 }: Packed) -> Result<
         return Ok(sha256);
     }
     let [part] = begun["parts"].as_array().map(Vec::as_slice).unwrap_or_default() else {
-        bail!("the answer has no address for the build context")
+        bail!("the response has no address for the build context")
     };
     let line = progress::sending("sending the build context:", bytes);
     let sent = line.clone();

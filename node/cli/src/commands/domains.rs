@@ -19,7 +19,8 @@ pub async fn run(command: DomainCommand) -> Result<()> {
         }
         DomainCommand::List(ShowArgs { output, api }) => {
             let all = Client::new(&api)?.send(Method::GET, "/domains", None).await?;
-            let all: Vec<Domain> = serde_json::from_value(all).context("the answer is no list of domains")?;
+            let all: Vec<Domain> =
+                serde_json::from_value(all).context("the response is not a list of domains")?;
             let rows = all.iter().cloned().map(|domain| {
                 let state = if domain.certified { "issued" } else { "none" };
                 [

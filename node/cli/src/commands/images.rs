@@ -43,7 +43,7 @@ pub async fn run(command: ImageCommand) -> Result<()> {
 
 async fn import(file: &Path, name: Option<&str>, registry: &RegistryClient) -> Result<()> {
     let name: Option<Reference> = name.map(str::parse).transpose()?;
-    let scratch = tempfile::tempdir().context("make a folder for the image's parts")?;
+    let scratch = tempfile::tempdir().context("create a directory for the image's parts")?;
     let config =
         StoreConfig { dir: scratch.path().to_owned(), seeds: Vec::new(), registries: Registries::default() };
     let store = Store::open(config)?;
@@ -77,7 +77,7 @@ async fn import(file: &Path, name: Option<&str>, registry: &RegistryClient) -> R
 fn named(imported: Vec<Imported>, name: Option<Reference>) -> Result<Vec<(Digest, Vec<Reference>)>> {
     if let Some(name) = name {
         let [image] = imported.as_slice() else {
-            bail!("the file has {} images: --name is for one", imported.len());
+            bail!("the file has {} images, but --name requires exactly one", imported.len());
         };
         return Ok(vec![(image.digest, vec![name])]);
     }
@@ -85,7 +85,7 @@ fn named(imported: Vec<Imported>, name: Option<Reference>) -> Result<Vec<(Digest
     ensure!(!named.is_empty(), "the file has no image");
     ensure!(
         named.iter().all(|(_, names)| !names.is_empty()),
-        "the file does not say what its image is called: give --name, such as docker.io/library/python:3.12"
+        "the image in the file has no name; pass --name, such as docker.io/library/python:3.12"
     );
     Ok(named)
 }

@@ -36,7 +36,7 @@ pub async fn run(command: KeyCommand) -> Result<()> {
         KeyCommand::List(ShowArgs { output, api }) => {
             let keys = Client::new(&api)?.send(Method::GET, "/api-keys", None).await?;
             let keys: Vec<ApiKeyList> =
-                serde_json::from_value(keys).context("the answer is no list of keys")?;
+                serde_json::from_value(keys).context("the response is not a list of keys")?;
             let ends = |key: &ApiKeyList| key.expires_at.map_or("never".to_owned(), |at| at.to_string());
             if let Some(output) = output {
                 let rows = keys

@@ -84,7 +84,7 @@ fn read(path: &Path) -> Option<Known> {
 }
 
 fn write(path: &Path, known: &Known) -> Result<()> {
-    let dir = path.parent().context("the file is in a folder")?;
+    let dir = path.parent().context("the file is in a directory")?;
     let written = private_dir(dir).and_then(|()| write_private(path, &serde_json::to_vec_pretty(known)?));
     written.with_context(|| format!("write {}", path.display()))
 }
@@ -105,7 +105,7 @@ pub fn of_profile(profile: &Profile) -> Result<Known> {
     let others: Vec<String> = profiles(&dir).iter().map(|(profile, _)| profile.to_string()).collect();
     let others = if others.is_empty() { "there is none yet".to_owned() } else { others.join(", ") };
     bail!(
-        "there is no profile {profile} ({others}): make it by `atoll login --profile {profile} --api-url URL --api-key KEY`"
+        "there is no profile {profile} ({others}); create it with `atoll login --profile {profile} --api-url URL --api-key KEY`"
     )
 }
 
@@ -159,7 +159,7 @@ fn running_devs(dir: &Path) -> impl Iterator<Item = Known> + use<> {
 
 /// Only if the cluster accepts the key.
 pub async fn login(api: &ApiArgs) -> Result<()> {
-    let api_key = api.api_key.clone().context("which key? Give --api-key, or DAYTONA_API_KEY")?;
+    let api_key = api.api_key.clone().context("an API key is required; set --api-key or DAYTONA_API_KEY")?;
     let dir = dir().context("this user has no home")?;
     let path = api.profile.as_ref().map_or_else(|| dir.join(LOGIN), |profile| profile.file(&dir));
     // The name is for what comes of this.

@@ -38,7 +38,7 @@ const TRY_AGAIN_AFTER: Duration = Duration::from_secs(2);
 pub(super) async fn drain_step(client: &Client, node_id: &str, dry_run: bool) -> Result<DrainStep> {
     let path = format!("/cluster/nodes/{node_id}/drain");
     let answer = client.send(Method::POST, &path, Some(json!({ "dryRun": dry_run }))).await?;
-    serde_json::from_value(answer).context("the answer is no step of a drain")
+    serde_json::from_value(answer).context("cannot parse the drain response")
 }
 
 pub async fn drain(args: &NodeArgs) -> Result<()> {
@@ -186,7 +186,7 @@ impl Node {
 
     async fn all(client: &Client) -> Result<Vec<Node>> {
         let cluster = client.send(Method::GET, "/cluster", None).await?;
-        let nodes = cluster["nodes"].as_array().context("the answer has no nodes")?;
+        let nodes = cluster["nodes"].as_array().context("the response has no nodes")?;
         nodes.iter().map(Node::read).collect()
     }
 
@@ -202,7 +202,7 @@ impl Node {
             id: text(node, "id")?.to_owned(),
             name: text(node, "name")?.to_owned(),
             health: text(node, "health")?.to_owned(),
-            sandboxes: node["sandboxes"].as_u64().context("the answer has no number of sandboxes")?,
+            sandboxes: node["sandboxes"].as_u64().context("the response has no number of sandboxes")?,
         })
     }
 }

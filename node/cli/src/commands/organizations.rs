@@ -41,7 +41,7 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
             let path = format!("/organizations/{}/usage", found_or_own(&client, organization).await?.id);
             let usage = client.send(Method::GET, &path, None).await?;
             let usage: OrganizationUsageOverview =
-                serde_json::from_value(usage).context("the answer is no usage")?;
+                serde_json::from_value(usage).context("cannot parse the usage response")?;
             show(output.unwrap_or(Output::Table), &usage, || usage_table(&usage))?;
         }
         OrganizationCommand::Members { organization, show: ShowArgs { output, api } } => {
@@ -49,7 +49,7 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
             let path = format!("/organizations/{}/users", found_or_own(&client, organization).await?.id);
             let members = client.send(Method::GET, &path, None).await?;
             let members: Vec<OrganizationUser> =
-                serde_json::from_value(members).context("the answer is no list of members")?;
+                serde_json::from_value(members).context("the response is not a list of members")?;
             let rows = members.iter().map(|member| {
                 let roles: Vec<&str> = member.assigned_roles.iter().map(|role| role.name.as_str()).collect();
                 [member.name.clone(), member.email.clone(), member.role.clone(), roles.join(", ")]
@@ -66,11 +66,9 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
                 let key =
                     std::fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
                 // Here, so that a private key is sent nowhere.
-                keys.push(
-                    atoll_ssh::authority(&key).with_context(|| {
-                        format!("{} is no public key: give the .pub file", file.display())
-                    })?,
-                );
+                keys.push(atoll_ssh::authority(&key).with_context(|| {
+                    format!("{} is not a public key: give the .pub file", file.display())
+                })?);
             }
             set(&Client::new(&api)?, &organization, "ssh-authorities", json!({ "keys": keys })).await?;
         }
@@ -112,7 +110,7 @@ async fn found_or_own(client: &Client, organization: Option<String>) -> Result<O
         Some(organization) => found(client, &organization).await,
         None => {
             let own = all(client).await?.into_iter().find(|one| one.personal);
-            own.context("this key has no organization of its own: name one of `atoll organization list`")
+            own.context("this key has no organization; specify one from `atoll organization list`")
         }
     }
 }
@@ -134,7 +132,7 @@ pub async fn found(client: &Client, organization: &str) -> Result<Organization> 
 
 async fn all(client: &Client) -> Result<Vec<Organization>> {
     let organizations = client.send(Method::GET, "/organizations", None).await?;
-    serde_json::from_value(organizations).context("the answer is no list of organizations")
+    serde_json::from_value(organizations).context("the response is not a list of organizations")
 }
 
 /// Of those that have none of their own.

@@ -36,7 +36,7 @@ pub async fn snapshots(command: SnapshotCommand) -> Result<()> {
                 let url = client.url(&format!("{path}/build-logs?follow=true"));
                 let _ = client.follow(&url, progress::pass_on).await;
             }
-            progress::during("making the snapshot", until_active(&client, &path)).await?;
+            progress::during("creating the snapshot", until_active(&client, &path)).await?;
             say(text(&made, "id")?);
         }
         SnapshotCommand::List(ShowArgs { output, api }) => {
@@ -224,7 +224,7 @@ async fn all_secrets(client: &Client) -> Result<Vec<Secret>> {
 }
 
 fn read<T: serde::de::DeserializeOwned>(answer: Value) -> Result<T> {
-    serde_json::from_value(answer).context("the answer is none that this version knows")
+    serde_json::from_value(answer).context("this version cannot parse the response")
 }
 
 /// As the API writes it.

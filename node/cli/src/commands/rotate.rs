@@ -62,7 +62,7 @@ async fn follow_ca(client: &Client) -> Result<()> {
     let (began, mut told) = (Instant::now(), Vec::new());
     loop {
         let cluster = client.send(Method::GET, "/cluster", None).await?;
-        let cluster: Cluster = serde_json::from_value(cluster).context("the answer is no cluster")?;
+        let cluster: Cluster = serde_json::from_value(cluster).context("cannot parse the cluster status")?;
         let late = cluster.ca_awaits;
         if late.is_empty() {
             return Ok(());
@@ -70,8 +70,8 @@ async fn follow_ca(client: &Client) -> Result<()> {
         let names = late.join(", ");
         if began.elapsed() > CA_WITHIN {
             bail!(
-                "the new CA still waits for {names}. It goes on by itself when they are back; `atoll cluster remove-node` removes those that \
-                 will not come back"
+                "the CA rotation is waiting for {names}. It continues automatically when they return; remove \
+                 permanently lost nodes with `atoll cluster remove-node`"
             );
         }
         if late != told {

@@ -73,7 +73,7 @@ fn path(sandbox: &str, rest: &str) -> String {
 
 async fn create(args: CreateArgs) -> Result<()> {
     let (client, body) = (Client::new(&args.api)?, body_of(&args)?);
-    let sandbox = during("making the sandbox", client.send(Method::POST, "/sandbox", Some(body))).await?;
+    let sandbox = during("creating the sandbox", client.send(Method::POST, "/sandbox", Some(body))).await?;
     say(text(&sandbox, "id")?);
     if let Some(reason) = sandbox["errorReason"].as_str() {
         bail!("the sandbox is in state {}: {reason}", text(&sandbox, "state")?);
@@ -138,7 +138,7 @@ pub async fn each(client: &Client, filter: &str, mut take: impl FnMut(Value) -> 
     let mut cursor = String::new();
     loop {
         let mut page = client.send(Method::GET, &format!("/sandbox?limit=200{filter}{cursor}"), None).await?;
-        let Value::Array(items) = page["items"].take() else { bail!("answer has no items") };
+        let Value::Array(items) = page["items"].take() else { bail!("response has no items") };
         items.into_iter().try_for_each(&mut take)?;
         match page["nextCursor"].as_str() {
             Some(next) => cursor = format!("&cursor={}", escaped(next.as_bytes())),
@@ -174,7 +174,10 @@ async fn exec(api: &ApiArgs, sandbox: &str, command: &str) -> Result<ExitCode> {
     let answer = client.send_to(Method::POST, &url, Some(json!({ "command": command }))).await?;
     pass_on(answer["result"].as_str().unwrap_or_default());
     if answer["truncated"] == true {
-        eprintln!("atoll: {} bytes in the middle are left out: use exec -i for more", answer["omittedBytes"]);
+        eprintln!(
+            "atoll: {} bytes in the middle were omitted; use exec -i for the full output",
+            answer["omittedBytes"]
+        );
     }
     let code = answer["exitCode"].as_i64().unwrap_or(1);
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
@@ -199,7 +202,7 @@ async fn copy(client: &Client, from: &str, to: &str) -> Result<ExitCode> {
     let (sandbox, is_up) = match (is_here(from), is_here(to)) {
         (true, false) => (to, true),
         (false, true) => (from, false),
-        _ => bail!("one side must be SANDBOX:PATH, and the other one a path here"),
+        _ => bail!("one path must be SANDBOX:PATH, and the other must be local"),
     };
     let (name, path) = split(sandbox).context("expected SANDBOX:PATH")?;
     let way = Way::into(client, &name).await?;

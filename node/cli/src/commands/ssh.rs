@@ -32,10 +32,10 @@ impl Way {
         let found = client.send(Method::GET, &path, None).await?;
         let sandbox_id = text(&found, "id")?;
         let service = client.send(Method::GET, "/config", None).await?;
-        let keys = service["sshGatewayHostKeys"].as_array().context("answer has no sshGatewayHostKeys")?;
+        let keys = service["sshGatewayHostKeys"].as_array().context("response has no sshGatewayHostKeys")?;
         let keys: String =
             keys.iter().filter_map(Value::as_str).map(|key| format!("{HOST} {key}\n")).collect();
-        ensure!(!keys.is_empty(), "the cluster does not say by which key SSH knows it");
+        ensure!(!keys.is_empty(), "the cluster did not provide an SSH host key");
 
         let dir = login::dir().context("this user has no home")?.join("ssh");
         private_dir(&dir).with_context(|| format!("make {}", dir.display()))?;

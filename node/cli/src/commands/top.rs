@@ -61,7 +61,7 @@ pub async fn run(args: TopArgs) -> Result<()> {
     if output.is_none() && io::stdout().is_terminal() {
         return until(signals::stop_requested()?, look).await;
     }
-    let all = during("asking the sandboxes", async {
+    let all = during("collecting metrics", async {
         look().await?;
         tokio::time::sleep(FIRST_SPAN).await;
         look().await

@@ -54,7 +54,7 @@ pub async fn make(which: &str, cache_dir: &Path, cancel: &CancellationToken) -> 
     let missing: Vec<&str> = PROGRAMS.into_iter().filter(|program| !is_in_path(program)).collect();
     ensure!(
         missing.is_empty(),
-        "making it needs more programs: apt-get install {}. Or install the package or the tarball atoll-base, which has it ready",
+        "building it needs more programs: apt-get install {}. Alternatively, install the prebuilt atoll-base package or tarball",
         missing.join(" ")
     );
     // Not in /tmp, from where many machines run nothing.
@@ -91,10 +91,10 @@ async fn run(command: &mut Command, cache_dir: &Path, cancel: &CancellationToken
     let Some(status) = cancel.run_until_cancelled(child.wait()).await else {
         let _ = kill_process_group(group, Signal::TERM);
         child.wait().await?;
-        bail!("stopped while it was being made");
+        bail!("the build was interrupted");
     };
     let status = status?;
-    ensure!(status.success(), "the script that makes it ended with {status}; its reason is above");
+    ensure!(status.success(), "the build script failed with {status}; see its output above");
     Ok(())
 }
 

@@ -66,7 +66,7 @@ pub async fn run(args: DevArgs, daemon: LoadDaemon, cancel: CancellationToken) -
     ensure!((1..=NODES_MAX).contains(&args.nodes), "--nodes must be 1 to {NODES_MAX}");
     ensure!(!args.regions.is_empty(), "--regions needs at least one name");
     let last_port = u32::from(args.base_port) + args.nodes as u32 * u32::from(PORTS_PER_NODE);
-    ensure!(last_port <= u32::from(u16::MAX), "--base-port leaves no room for {} nodes", args.nodes);
+    ensure!(last_port <= u32::from(u16::MAX), "--base-port is too high for {} nodes", args.nodes);
 
     let (root, _temporary) = data_dir(&args)?;
     if let Some(path) = &args.ready_file {
@@ -81,7 +81,7 @@ pub async fn run(args: DevArgs, daemon: LoadDaemon, cancel: CancellationToken) -
     let outcome = serve(&args, &mut nodes, &cancel, &mut is_ready).await;
     let cleaned = tear_down(&mut nodes, args.ready_file.as_deref().filter(|_| is_ready), daemon).await;
     match (outcome, cleaned) {
-        (Err(error), Err(left)) => bail!("{error:#}; and something is left on this host: {left:#}"),
+        (Err(error), Err(left)) => bail!("{error:#}; cleanup also failed: {left:#}"),
         (outcome, cleaned) => outcome.and(cleaned),
     }
 }
@@ -181,8 +181,10 @@ fn data_dir(args: &DevArgs) -> Result<(PathBuf, Option<tempfile::TempDir>)> {
             Ok((dir, None))
         }
         None => {
-            let dir =
-                tempfile::Builder::new().prefix("atoll-dev-").tempdir().context("make a temporary folder")?;
+            let dir = tempfile::Builder::new()
+                .prefix("atoll-dev-")
+                .tempdir()
+                .context("create a temporary directory")?;
             // Each node runs as its own user, who must be able to pass through this folder.
             std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o711))?;
             Ok((dir.path().to_owned(), Some(dir)))
@@ -291,7 +293,7 @@ fn remove_leftover(path: &Path) -> Result<()> {
         comm.trim_end() == "atoll"
     };
     let is_in_use = left["nodes"].as_array().is_some_and(|nodes| nodes.iter().any(runs));
-    ensure!(!is_in_use, "{} is of a cluster that runs: stop it, or choose another file", path.display());
+    ensure!(!is_in_use, "{} belongs to a running cluster; stop it, or choose another file", path.display());
     std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))
 }
 

@@ -31,7 +31,7 @@ pub fn given_or_made(
         return Ok((config, path.to_owned()));
     }
     if make.base_port > u16::MAX - 3 {
-        bail!("--base-port must leave room for three more ports");
+        bail!("--base-port must be followed by three more valid ports");
     }
     let data_dir = std::path::absolute(&make.data_dir).context("make --data-dir absolute")?;
     private_dir(&data_dir).with_context(|| format!("create {}", data_dir.display()))?;

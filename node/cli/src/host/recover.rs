@@ -57,7 +57,7 @@ impl Recovery {
         let identity = NodeIdentity::load(&layout.identity_dir())?;
         let me = identity.with_context(|| format!("{} holds no node", config.data_dir.display()))?.node_id();
         let offline = Offline::open(&layout.consensus_dir())
-            .context("open the storage (stop this machine's node before: systemctl stop atoll-node)")?;
+            .context("open the storage (first stop this machine's node: systemctl stop atoll-node)")?;
         let region = GroupName::Region(config.region.clone());
         let none = "this node has no replica yet: use another one that is left, or a backup";
         let cluster = offline.remains::<ClusterState>(&GroupName::Cluster)?.context(none)?;

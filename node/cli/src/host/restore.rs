@@ -63,7 +63,7 @@ impl<R: Read> BackupFile<R> {
     pub fn open(from: R, passphrase: &str) -> Result<BackupFile<R>> {
         let mut rest = Unsealer::new(from, passphrase)?;
         let form = u32::from_be_bytes(array(&mut rest)?);
-        ensure!(form == FORM, "the backup is of form {form}, and this version of atoll reads form {FORM}");
+        ensure!(form == FORM, "the backup has format {form}, but this version of atoll reads format {FORM}");
         Ok(BackupFile { backup: read_state(&mut rest)?, rest })
     }
 
@@ -117,7 +117,7 @@ impl<R: Read> BackupFile<R> {
         let names = regions.keys().map(RegionName::to_string).collect::<Vec<_>>().join(", ");
         ensure!(
             regions.contains_key(region),
-            "the backup has no region {region}, but {names}: give one of them by --region"
+            "the backup has no region {region}; pass one of {names} as --region"
         );
         Ok(())
     }
@@ -128,7 +128,7 @@ impl<R: Read> BackupFile<R> {
         let mut blobs = BTreeSet::new();
         while let Some((digest, bytes)) = self.next_blob()? {
             let read = io::copy(&mut (&mut self.rest).take(bytes), &mut io::sink())?;
-            ensure!(read == bytes, "the backup ends within {digest}");
+            ensure!(read == bytes, "the backup is truncated in {digest}");
             blobs.insert(digest);
         }
         Ok(region_anew(&mut self.backup, home, NodeId(1), |manifest| blobs.contains(manifest))?.1)
@@ -226,8 +226,7 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
     let (region, outcome) =
         region_anew(&mut file.backup, home, node_id, |manifest| store.open_here(manifest).is_some())?;
     let Backup { secret, cluster, .. } = file.backup;
-    let cluster_identity =
-        cluster.identity.as_ref().context("the backup is of a cluster without identity")?;
+    let cluster_identity = cluster.identity.as_ref().context("the backup has no cluster identity")?;
     if cluster_identity.denies_private_networks {
         config.deny_private_networks_by_default()?;
     }

@@ -104,7 +104,7 @@ impl Renewal {
         let record = self.obtain(&self.config.names, proof).await?;
         put(&self.cluster, AcmeCommand::PutCertificate(record)).await?;
         // A failure, too, or the authority would be asked for one after the other.
-        ensure!(!self.is_due(SystemTime::now()), "the new certificate is to be renewed already");
+        ensure!(!self.is_due(SystemTime::now()), "the new certificate is already due for renewal");
         Ok(())
     }
 
@@ -113,18 +113,18 @@ impl Renewal {
     }
 
     async fn obtain(&self, names: &[String], proof: Proof<'_>) -> Result<PublicCertificateRecord> {
-        info!(names = names.join(" "), "asking for a public certificate");
+        info!(names = names.join(" "), "ordering a public certificate");
         let mut authority = self.known_authority().await?;
         let public_names: Vec<PublicName> = names.iter().cloned().map(PublicName::Dns).collect();
         let (key, request) = RequestKey::generate(&public_names)?;
         let mut chain = authority.certify(names, &request, proof).await;
         if chain.as_ref().is_err_and(authority::has_forgotten_us) {
-            info!("the authority does not know the cluster's account any more, making another");
+            info!("the ACME account no longer exists; creating another");
             authority = self.new_authority().await?;
             chain = authority.certify(names, &request, proof).await;
         }
         let chain_pem = chain?;
-        PublicCertificate::from_pem(&chain_pem, &key).context("read what the authority has issued")?;
+        PublicCertificate::from_pem(&chain_pem, &key).context("parse the issued certificate")?;
         Ok(PublicCertificateRecord {
             chain_pem,
             sealed_key: self.secrets.now().seal(PUBLIC_KEY, key.reveal()),
@@ -158,7 +158,7 @@ impl Renewal {
 }
 
 async fn publish_proofs(cluster: &ClusterGroup, digests: BTreeMap<String, [u8; 32]>) -> Result<()> {
-    cluster.require(Feature::TlsAlpnChallenges, "proves no names by TLS")?;
+    cluster.require(Feature::TlsAlpnChallenges, "does not support TLS-ALPN-01")?;
     put(cluster, AcmeCommand::PutProofs(digests)).await?;
     tokio::time::sleep(REPLICATED_WITHIN).await;
     Ok(())
@@ -167,7 +167,7 @@ async fn publish_proofs(cluster: &ClusterGroup, digests: BTreeMap<String, [u8; 3
 async fn put(cluster: &ClusterGroup, command: AcmeCommand) -> Result<()> {
     match cluster.propose(ClusterCommand::Acme(Box::new(command))).await? {
         ClusterOutcome::Applied => Ok(()),
-        ClusterOutcome::Rejected(rejection) => bail!("the cluster does not take it: {rejection}"),
+        ClusterOutcome::Rejected(rejection) => bail!("the cluster rejected it: {rejection}"),
     }
 }
 

@@ -218,7 +218,7 @@ impl Refill {
             memory.noted.insert(*pool_id, Instant::now());
             let command = ClusterCommand::NoteWarmPool { pool_id: *pool_id, error_reason: reason };
             if let Err(error) = self.cluster.propose(command).await {
-                warn!(%pool_id, %error, "state of the warm pool not noted, it will be looked at again");
+                warn!(%pool_id, %error, "cannot record the warm pool's state; will retry");
             }
         }
     }

@@ -55,7 +55,7 @@ impl RegionController {
                 };
                 insist("announce this node's addresses", || self.cluster.propose(update.clone())).await;
                 // The runner may still have the long lease that the process before this one left it, and the region must go on knowing that.
-                insist("read what this node has promised", || self.region.linearize()).await;
+                insist("read this node's registration", || self.region.linearize()).await;
                 let known = self.region.read(|state| state.nodes.get(&self.me).cloned());
                 let promised = known.filter(|node| node.fences);
                 let offer = RegionCommand::OfferNode {
@@ -66,7 +66,7 @@ impl RegionController {
                     fence: promised.map(|node| FencePromise { fences: true, away_ms: node.away_ms }),
                     isolation: Some(self.isolation),
                 };
-                insist("offer this node's room", || self.region.propose(offer.clone())).await;
+                insist("register this node's capacity", || self.region.propose(offer.clone())).await;
                 // The region's decisions about this node must be in its replica before it reports that it is ready.
                 insist("read the region", || self.region.linearize()).await;
                 Ok(())
@@ -115,7 +115,7 @@ impl RegionController {
             };
             if record.founder == self.me {
                 if let Err(error) = self.consensus.found(GroupName::Region(self.home.clone())).await {
-                    warn!(%error, region = %self.home, "cannot found the region's group, trying again");
+                    warn!(%error, region = %self.home, "cannot initialize the region's Raft group; retrying");
                     tokio::time::sleep(RETRY_EVERY).await;
                     continue;
                 }
@@ -124,7 +124,7 @@ impl RegionController {
                     metered_since_ms: None,
                     itemized_since_ms: None,
                 };
-                insist("found the region", || self.region.propose(found.clone())).await;
+                insist("initialize the region", || self.region.propose(found.clone())).await;
             }
             return;
         }

@@ -43,7 +43,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 const REPORT_EVERY: Duration = Duration::from_millis(200);
 /// How often somebody looks for messages that were given up long ago, if nothing else is reported.
 const FORGET_EVERY: Duration = Duration::from_secs(60);
-const GONE: &str = "it answered 410 Gone";
+const GONE: &str = "it returned 410 Gone";
 
 /// Everybody's endpoints, as this node's replica of the cluster has them.
 pub type Endpoints = BTreeMap<OrganizationId, BTreeMap<Uuid, Arc<WebhookRecord>>>;
@@ -226,7 +226,7 @@ impl<S: HasOutbox> Courier<S> {
             let keys = signature::keys(&secrets.now(), endpoint_id, &endpoint, now_ms());
             let (attempt, verdict) = sender.send(&endpoint.url, message_id, &payload.body, &keys).await;
             if verdict == Verdict::Gone {
-                info!(%endpoint_id, "webhook endpoint disabled: its receiver wants no more");
+                info!(%endpoint_id, "webhook endpoint returned 410; disabled it");
                 let disable = WebhookCommand::Disable {
                     webhook_id: endpoint_id,
                     url: endpoint.url.clone(),
@@ -234,7 +234,7 @@ impl<S: HasOutbox> Courier<S> {
                     now_ms: now_ms(),
                 };
                 if let Err(error) = cluster.propose(ClusterCommand::Webhook(disable)).await {
-                    warn!(%endpoint_id, %error, "webhook endpoint not disabled yet");
+                    warn!(%endpoint_id, %error, "cannot disable a webhook endpoint yet");
                 }
             }
             Sent { key, endpoint_id, attempt, verdict }

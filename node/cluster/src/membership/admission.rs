@@ -122,7 +122,7 @@ impl JoinHandler for Admission {
             Err(error) => return Err(JoinRefusal::NotNow(error.to_string())),
         }
         let identity = self.cluster.read(|state| state.identity.clone());
-        let identity = identity.ok_or_else(|| JoinRefusal::NotNow("the cluster is being founded".into()))?;
+        let identity = identity.ok_or_else(|| JoinRefusal::NotNow("the cluster is initializing".into()))?;
         let node_chain_pem = self
             .sign(&identity, &request.csr_der, node_id)
             .map_err(|error| JoinRefusal::NotNow(format!("this node cannot sign certificates: {error:#}")))?;

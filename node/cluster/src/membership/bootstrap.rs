@@ -46,8 +46,8 @@ pub fn refuse_second_node(config: &Config) -> Result<()> {
 pub fn prepare_data_dir(config: &Config) -> Result<()> {
     refuse_second_node(config)?;
     let identity_dir = config.layout().identity_dir();
-    private_dir(&config.data_dir).context("make the data folder private")?;
-    std::fs::create_dir_all(identity_dir).context("make the identity folder")
+    private_dir(&config.data_dir).context("create the data directory private")?;
+    std::fs::create_dir_all(identity_dir).context("create the identity directory")
 }
 
 /// Whether the sandboxes of a new cluster can reach private networks by default.

@@ -95,7 +95,7 @@ async fn follow_cluster(cluster: &ClusterGroup, secrets: &Secrets, public: &Publ
         {
             proofs = new;
             if let Err(error) = public.prove(&proofs) {
-                error!(%error, "names cannot be proved to the authority");
+                error!(%error, "cannot serve ACME challenges");
             }
         }
         follow_domains(cluster, secrets, public, &mut domains);
@@ -153,8 +153,8 @@ fn follow_domains(
 
 fn show(public: &PublicCertificates, certificate: PublicCertificate, from: &str) {
     match public.show(certificate) {
-        Ok(()) => info!(from, "browsers are shown a new certificate"),
-        Err(error) => error!(%error, from, "a new certificate cannot be shown"),
+        Ok(()) => info!(from, "serving a new public certificate"),
+        Err(error) => error!(%error, from, "cannot load the new public certificate"),
     }
 }
 

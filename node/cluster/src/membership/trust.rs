@@ -110,7 +110,7 @@ pub fn certify_if_due(
     let identity = identity.trusting(other);
     identity.save(&folder).context("save the identity")?;
     mesh.renew(identity).context("use the renewed certificate")?;
-    info!(is_renewed = !is_certified, "the node's certificate, and whose it accepts, are up to date");
+    info!(is_renewed = !is_certified, "node certificate and trusted CAs are up to date");
     Ok(())
 }
 
@@ -212,7 +212,7 @@ impl Trust {
         match self.cluster.propose(ClusterCommand::NoteCas { node_id: self.me, cas }).await? {
             ClusterOutcome::Applied => Ok(()),
             ClusterOutcome::Rejected(rejection) => {
-                bail!("the cluster does not note this node's CA: {rejection}")
+                bail!("cannot record this node's CA: {rejection}")
             }
         }
     }

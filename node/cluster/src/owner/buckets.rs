@@ -32,7 +32,7 @@ impl SandboxBuckets {
         let key = self.secrets.now().unseal(&key_of(bucket_id), &record.sealed_key).ok();
         let key = key.and_then(|key| serde_json::from_slice(&key).ok());
         let Some((access_key_id, secret_access_key)) = key else {
-            error!(%bucket_id, bucket = record.bucket, "cannot open a bucket's key: make the volume again");
+            error!(%bucket_id, bucket = record.bucket, "cannot decrypt a bucket's key; recreate the volume");
             return None;
         };
         let BucketRecord { endpoint, region, bucket, prefix, read_only, .. } = record;

@@ -180,7 +180,7 @@ impl Captures {
             name.digest().map(|digest| self.store.set_name(&name, digest, Origin::Given)).transpose()
         });
         if let Err(error) = named {
-            warn!(image, %error, "cannot keep the name of a snapshot's memory");
+            warn!(image, %error, "cannot tag a snapshot's memory image");
         }
     }
 
@@ -239,7 +239,7 @@ impl Captures {
                             refused.insert(*id, reason);
                         }
                         Err(error) => {
-                            warn!(%sandbox_id, name, %error, "snapshot not entered yet");
+                            warn!(%sandbox_id, name, %error, "cannot register the snapshot yet");
                             return;
                         }
                     }
@@ -290,7 +290,7 @@ pub async fn enter_snapshot(
     cluster.linearize().await?;
     match cluster.read(|state| snapshot_named(state, record, name)) {
         Some(snapshot) if snapshot.id == id => return Ok(Ok(())),
-        Some(_) => return Ok(Err(format!("a snapshot named {name} exists already"))),
+        Some(_) => return Ok(Err(format!("a snapshot named {name} already exists"))),
         None => {}
     }
     let made = SnapshotRecord::given(id, checkpoint.image.clone(), record.spec.resources, now_ms());

@@ -162,7 +162,7 @@ impl Leasing {
             && self.promise(true, AWAY_MAX).await
         {
             let leased = self.tell_runner(Some(AWAY_MAX)).await;
-            info!(?leased, "sandboxes run on without this process for {AWAY_MAX:?}");
+            info!(?leased, "extended the lease by {AWAY_MAX:?} for this shutdown");
         }
     }
 }

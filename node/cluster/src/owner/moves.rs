@@ -140,10 +140,9 @@ impl Moves {
                 let moved = match tokio::time::timeout(STEP_DEADLINE, handed).await {
                     Ok(Ok(moved)) => moved,
                     Ok(Err(error)) => Err(error.to_string()),
-                    Err(_) => Err("it takes long".to_owned()),
+                    Err(_) => Err("timed out".to_owned()),
                 };
-                let moved =
-                    moved.map_err(|reason| format!("{name} ({sandbox_id}) stays for now: {reason}"))?;
+                let moved = moved.map_err(|reason| format!("cannot move {name} ({sandbox_id}): {reason}"))?;
                 Some(moved)
             }
         };

@@ -218,7 +218,7 @@ impl Guest for Tenant {
         let key = secrets.now();
         let open = |(id, record): (Uuid, SecretRecord)| {
             let Some(value) = opened(&key, id, &record) else {
-                error!(secret = record.name, "cannot open a secret: give its value again");
+                error!(secret = record.name, "cannot decrypt a secret; set its value again");
                 return None;
             };
             let hosts = hosts_of(&record);

@@ -83,7 +83,7 @@ impl Unbuilt {
                     debug!(%sandbox_id, %rejection, "a build's end was not taken");
                 }
                 Err(error) => {
-                    warn!(%sandbox_id, %error, "a build's end is not delivered, it will be said again");
+                    warn!(%sandbox_id, %error, "cannot report a finished build; will retry");
                 }
             }
         }

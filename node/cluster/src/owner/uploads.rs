@@ -63,7 +63,7 @@ impl Uploads {
                 Some((sandbox_id, uploaded)) = under_way.next() => {
                     busy.remove(&sandbox_id);
                     let Err(error) = uploaded else { continue };
-                    warn!(%sandbox_id, %error, "no copy in the bucket yet, it will be tried again");
+                    warn!(%sandbox_id, %error, "bucket upload failed; will retry");
                     let again_at = Instant::now() + PAUSE;
                     match error {
                         BucketError::NotNow(_) => drop(busy.insert(sandbox_id, Some(again_at))),
@@ -102,7 +102,7 @@ impl Uploads {
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while cancel.run_until_cancelled(tick.tick()).await.is_some() {
             if let Some(Err(error)) = cancel.run_until_cancelled(self.verify_all()).await {
-                info!(%error, "the copies in the bucket are not looked over now");
+                info!(%error, "cannot check the replicas in the bucket");
             }
         }
     }
@@ -121,7 +121,7 @@ impl Uploads {
                 None => false,
             };
             if !is_there {
-                warn!(%sandbox_id, image, "the bucket no longer has this");
+                warn!(%sandbox_id, image, "a replica is missing from the bucket");
                 self.note(sandbox_id, placement, BucketNews::Lost { image }).await?;
             }
         }
@@ -140,7 +140,7 @@ impl Uploads {
                 debug!(%sandbox_id, %rejection, "nobody wants this copy any more");
                 Ok(())
             }
-            Err(error) => Err(BucketError::NotNow(format!("the region does not know of it: {error}"))),
+            Err(error) => Err(BucketError::NotNow(format!("cannot record the upload: {error}"))),
         }
     }
 

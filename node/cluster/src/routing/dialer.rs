@@ -204,7 +204,7 @@ pub fn dial_error(error: RunnerDialError, target: Target) -> DialError {
         // The cause is for the operator. The error ends when the runner is back.
         RunnerDialError::Host(cause) => {
             tracing::warn!(cause, "cannot dial into a sandbox of this node");
-            DialError::Unreachable("what runs its sandboxes does not answer now".to_owned())
+            DialError::Unreachable("its runner is not responding".to_owned())
         }
     }
 }

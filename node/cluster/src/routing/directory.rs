@@ -260,7 +260,7 @@ impl MeshDirectory {
             Ok(Some(LocateAnswer::Unavailable(cause))) | Err(cause) => {
                 Err(DirectoryError::Unreachable(cause))
             }
-            Ok(None) => Err(DirectoryError::Unreachable(format!("no node of region {region} answers"))),
+            Ok(None) => Err(DirectoryError::Unreachable(format!("no node of region {region} responds"))),
             Ok(Some(answer)) => Ok(answer),
         }
     }

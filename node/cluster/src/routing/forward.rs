@@ -106,8 +106,10 @@ impl Forwarder {
             };
             return match tokio::time::timeout(deadline, ask(&mut stream, request, bytes_max)).await {
                 Ok(Ok(answer)) => Ok(Some(answer)),
-                Ok(Err(error)) => Err(format!("node {node_id} of region {region} broke off: {error}")),
-                Err(_) => Err(format!("node {node_id} of region {region} did not answer in time")),
+                Ok(Err(error)) => {
+                    Err(format!("the connection to node {node_id} of region {region} failed: {error}"))
+                }
+                Err(_) => Err(format!("node {node_id} of region {region} did not respond in time")),
             };
         }
         Ok(None)

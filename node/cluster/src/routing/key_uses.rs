@@ -39,7 +39,7 @@ impl KeyUses {
         let read = std::fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice::<Uses>(&bytes)?));
         let used = read.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
-                warn!(file = %file.display(), %error, "earlier uses of API keys are forgotten");
+                warn!(file = %file.display(), %error, "cannot load the last-use times of API keys");
             }
             Uses::new()
         });
@@ -83,7 +83,7 @@ impl KeyUses {
             if self.is_unsaved.swap(false, Ordering::Relaxed) {
                 cluster.read(|state| self.used().retain(|key_hash, _| state.api_keys.contains_key(key_hash)));
                 if let Err(error) = self.save().await {
-                    warn!(%error, "uses of API keys are not saved");
+                    warn!(%error, "cannot save the last-use times of API keys");
                 }
             }
             if !goes_on {

@@ -62,7 +62,7 @@ impl Logins {
         self.cluster.linearize().await.map_err(|error| DirectoryError::Unreachable(error.to_string()))?;
         caller().ok_or_else(|| {
             let asked = login.organization.map(|id| id.to_string()).unwrap_or_default();
-            DirectoryError::Forbidden(format!("you are no member of organization {asked}"))
+            DirectoryError::Forbidden(format!("you are not a member of organization {asked}"))
         })
     }
 
@@ -76,7 +76,9 @@ impl Logins {
         let Some(mut user) = news() else { return Ok(()) };
         self.may_come(&user)?;
         let unavailable = |error: &dyn std::fmt::Display| DirectoryError::Unreachable(error.to_string());
-        self.cluster.require(Feature::Members, "knows no logins").map_err(|error| unavailable(&error))?;
+        self.cluster
+            .require(Feature::Members, "does not support logins")
+            .map_err(|error| unavailable(&error))?;
         let personal = OrganizationId(derived(&["personal", &user_id.to_string()]));
         user.personal = user.personal.or(Some(personal));
         let organization = OrganizationRecord {
@@ -106,7 +108,7 @@ impl Logins {
             return Ok(());
         }
         let domains = self.domains.join(", ");
-        Err(DirectoryError::Forbidden(format!("only people with an address of {domains} may log in here")))
+        Err(DirectoryError::Forbidden(format!("only users with an email address in {domains} may log in")))
     }
 }
 

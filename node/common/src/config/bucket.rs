@@ -55,7 +55,7 @@ impl BucketConfig {
         };
         ensure!(
             self.prefix.is_empty() || self.prefix.split('/').all(is_folder),
-            "prefix must be folders of letters, digits, -, _ and . with / between them only, and is {:?}",
+            "prefix must be directories of letters, digits, -, _ and . with / between them only, and is {:?}",
             self.prefix
         );
         ensure!(!self.access_key_id.trim().is_empty(), "access_key_id is empty");

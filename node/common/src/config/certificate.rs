@@ -57,7 +57,7 @@ impl CertificateConfig {
                     || self.email.is_some();
                 ensure!(
                     !of_acme,
-                    "names, dns_hook, tls_alpn, email and acme_ca_file are for acme, and there are files"
+                    "names, dns_hook, tls_alpn, email and acme_ca_file are for acme and cannot be used with certificate files"
                 );
                 ensure!(
                     chain.is_absolute() && key.is_absolute(),
@@ -76,13 +76,16 @@ impl CertificateConfig {
             host.is_some_and(|host| !host.is_empty() && !host.starts_with('/')),
             "acme must be an https:// address, and is {directory:?}"
         );
-        ensure!(!self.names.is_empty(), "names must say what the certificate is for");
+        ensure!(!self.names.is_empty(), "names must list the certificate's host names");
         for name in &self.names {
             let is_host = matches!(name.parse(), Ok(PublicName::Dns(name)) if name.contains('.'));
-            ensure!(is_host, "names: {name:?} is no public host name in lower case, nor one after *.");
+            ensure!(
+                is_host,
+                "names: {name:?} must be a public host name in lower case, optionally prefixed with *."
+            );
             ensure!(
                 !name.starts_with("*.") || self.dns_hook.is_some(),
-                "names: {name} can only be proved by the DNS, which needs dns_hook"
+                "names: {name} requires DNS validation, which needs dns_hook"
             );
         }
         let is_absolute = |path: &Option<PathBuf>| path.as_deref().is_none_or(Path::is_absolute);
@@ -140,11 +143,11 @@ mod tests {
         assert_eq!(config.names, ["*.a.example", "b.example"]);
 
         for (rest, says) in [
-            ("", "names must say"),
+            ("", "names must list"),
             ("names=['*.a.example']", "needs dns_hook"),
-            ("names=['localhost']", "no public host name"),
-            ("names=['127.0.0.1']", "no public host name"),
-            ("names=['A.example']", "no public host name"),
+            ("names=['localhost']", "a public host name"),
+            ("names=['127.0.0.1']", "a public host name"),
+            ("names=['A.example']", "a public host name"),
             ("names=['a.example']\ndns_hook='h'", "absolute"),
             ("names=['a.example']\nemail='a'", "address"),
             ("names=['a.example']\nemail='a@b,c@d'", "address"),

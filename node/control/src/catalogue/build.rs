@@ -47,7 +47,7 @@ impl RegionHandler {
             match self.cluster.propose(command).await.map_err(unavailable)? {
                 ClusterOutcome::Applied => {
                     if let Some(snapshot) = look() {
-                        info!(snapshot_id = %snapshot.id, state = %snapshot.state, "an image is to be built");
+                        info!(snapshot_id = %snapshot.id, state = %snapshot.state, "image build requested");
                     }
                 }
                 // Another request was faster, so look again.
@@ -55,7 +55,7 @@ impl RegionHandler {
                 ClusterOutcome::Rejected(_) => {}
             }
         }
-        Err(OpError::Conflict("others change this build all the time; try again".into()))
+        Err(OpError::Conflict("the build was modified concurrently; try again".into()))
     }
 
     fn first_build(&self, organization_id: OrganizationId, name: &str, params: &BuildSpec) -> ClusterCommand {

@@ -33,7 +33,7 @@ impl ClusterHandler {
                 retry_after_s: 5,
             };
             let state =
-                asked.map_err(missing)?.ok_or_else(|| missing("none of its nodes answers".to_owned()))?;
+                asked.map_err(missing)?.ok_or_else(|| missing("none of its nodes responds".to_owned()))?;
             regions.insert(region.clone(), state);
         }
         let version = env!("CARGO_PKG_VERSION").to_owned();

@@ -41,7 +41,7 @@ impl ClusterHandler {
             (id, state.nodes.clone(), regions, version, is_held, state.ca_awaits())
         });
         let cluster_id = cluster_id.ok_or_else(|| OpError::Unavailable {
-            message: "the cluster is being founded".into(),
+            message: "the cluster is initializing".into(),
             retry_after_s: 1,
         })?;
         let mut all = self.own_status();

@@ -28,7 +28,7 @@ const TRIES_MAX: usize = 10;
 
 impl ClusterHandler {
     pub(crate) async fn rotate(&self, what: Rotated) -> Result<(), OpError> {
-        self.cluster.require(Feature::KeyRotation, "cannot replace its keys while it runs")?;
+        self.cluster.require(Feature::KeyRotation, "does not support key rotation")?;
         for _ in 0..TRIES_MAX {
             self.cluster.linearize().await.map_err(unavailable)?;
             let identity = self.cluster.read(|state| state.identity.clone());
@@ -52,7 +52,7 @@ impl ClusterHandler {
                 }
             }
         }
-        Err(OpError::Conflict("others change the cluster's keys at the same time: try again".into()))
+        Err(OpError::Conflict("another key rotation is in progress; try again".into()))
     }
 
     fn new_ca(&self, identity: &ClusterIdentity) -> ClusterCommand {
@@ -78,7 +78,7 @@ impl ClusterHandler {
             let after = match old.unseal(&purpose, &before) {
                 Ok(text) => new.seal(&purpose, &text),
                 Err(error) => {
-                    warn!(purpose, %error, "this could not be read before, and cannot now");
+                    warn!(purpose, %error, "skipping a value that cannot be decrypted");
                     before.clone()
                 }
             };

@@ -40,7 +40,7 @@ impl ClusterHandler {
     ) -> Result<WarmPoolView, OpError> {
         let CreateWarmPool { snapshot, size, target } = create;
         self.cluster.linearize().await.map_err(unavailable)?;
-        self.cluster.require(Feature::WarmPools, "does not know warm pools")?;
+        self.cluster.require(Feature::WarmPools, "does not support warm pools")?;
         let found = self
             .cluster
             .read(|state| state.snapshot(caller.organization_id, &snapshot).map(|(name, _)| name.clone()));

@@ -110,7 +110,7 @@ impl FromStr for OrderCursor {
     /// Accepts only what `Display` writes.
     fn from_str(text: &str) -> Result<OrderCursor, ParseIdError> {
         const ERROR: ParseIdError =
-            ParseIdError { what: "cursor", expected: "the nextCursor of an earlier answer" };
+            ParseIdError { what: "cursor", expected: "the nextCursor of an earlier response" };
         let mut parts = text.splitn(5, '.').skip(1);
         let mut part = || parts.next().ok_or(ERROR);
         let cursor = OrderCursor {

@@ -41,7 +41,7 @@ impl ControlPlane {
         let is_new =
             !newest_first || list.bounds != Bounds { isolation: list.bounds.isolation, ..Bounds::default() };
         if is_new {
-            self.cluster.require(Feature::SortedLists, "cannot sort or filter so")?;
+            self.cluster.require(Feature::SortedLists, "does not support this sort order or filter")?;
         }
         // Earlier nodes list all sandboxes as containers.
         if list.bounds.isolation.is_some_and(|isolation| !isolation.is_default()) {

@@ -19,7 +19,7 @@ impl ControlPlane {
         request_id: &RequestId,
         query: &AuditQuery,
     ) -> Result<AuditPage, OpError> {
-        self.cluster.require(Feature::Members, "keeps no log of changes")?;
+        self.cluster.require(Feature::Members, "has no audit log")?;
         let may_see = caller.organization_id == query.organization_id
             || self.cluster.read(|state| may_administer(state, caller));
         if !may_see {

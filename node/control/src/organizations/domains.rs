@@ -39,7 +39,7 @@ impl ClusterHandler {
     }
 
     async fn change_domain(&self, command: DomainCommand) -> Result<(), OpError> {
-        self.cluster.require(Feature::CustomDomains, "knows no custom domains")?;
+        self.cluster.require(Feature::CustomDomains, "does not support custom domains")?;
         let outcome =
             self.cluster.propose(ClusterCommand::Domain(Box::new(command))).await.map_err(unavailable)?;
         let ClusterOutcome::Rejected(rejection) = outcome else { return Ok(()) };

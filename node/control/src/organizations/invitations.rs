@@ -216,7 +216,7 @@ impl MemberHandler {
 }
 
 fn ended() -> OpError {
-    OpError::NotFound("there is no such invitation, or it has ended: ask for a new one".into())
+    OpError::NotFound("the invitation does not exist or has expired; ask for a new one".into())
 }
 
 fn ends(asked: Option<u64>, now_ms: u64) -> Result<Option<u64>, OpError> {

@@ -44,7 +44,7 @@ impl ControlPlane {
     }
 
     fn can_itemize(&self) -> Result<(), OpError> {
-        Ok(self.cluster.require(Feature::ItemizedUsage, "does not know what each sandbox has used")?)
+        Ok(self.cluster.require(Feature::ItemizedUsage, "does not record usage per sandbox")?)
     }
 }
 

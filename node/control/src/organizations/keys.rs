@@ -39,7 +39,7 @@ impl ClusterHandler {
             may_administer: administers,
             expires_at_ms,
         } = create;
-        self.cluster.require(Feature::ApiKeys, "knows no keys but the first")?;
+        self.cluster.require(Feature::ApiKeys, "does not support additional API keys")?;
         let (organization_id, user_id, own) = match organization_id {
             Some(other) if other != caller.organization_id => match self.may_there(caller, other) {
                 Some(own) if !allow(&own, Permission::ManageApiKeys) => {
@@ -63,7 +63,9 @@ impl ClusterHandler {
         // Whoever asks for no permissions by name gets all that they have.
         let permissions = permissions.or_else(|| own.clone().filter(|_| is_login(caller)));
         if let Some(beyond) = beyond(&permissions, &own) {
-            return Err(OpError::Forbidden(format!("you have no permission {beyond} to give away")));
+            return Err(OpError::Forbidden(format!(
+                "you cannot grant the permission {beyond}, because you do not have it"
+            )));
         }
         // A key without a list has the rights of an owner, which no list of permissions includes.
         let permissions = common(&permissions, &own);
@@ -76,7 +78,7 @@ impl ClusterHandler {
         }
         let own_end = CallerKey::of(&self.cluster, caller).await?.expires_at_ms;
         let expires_at_ms = end_of(expires_at_ms, own_end).ok_or_else(|| {
-            OpError::Forbidden("your API key ends before that: choose an earlier expiresAt".into())
+            OpError::Forbidden("your API key expires before that; choose an earlier expiresAt".into())
         })?;
         let key = ApiKey::from_random(rand::random());
         let record = ApiKeyRecord {
@@ -107,12 +109,12 @@ impl ClusterHandler {
         user_id: Option<UserId>,
         name: &str,
     ) -> Result<(), OpError> {
-        self.cluster.require(Feature::ApiKeys, "knows no keys but the first")?;
+        self.cluster.require(Feature::ApiKeys, "does not support additional API keys")?;
         let user_id = user_id.unwrap_or(caller.user_id);
         let is_limited_member = caller.permissions.is_some()
             && self.cluster.read(|state| state.users.contains_key(&caller.user_id));
         if user_id != caller.user_id && is_limited_member {
-            return Err(OpError::Forbidden("only owners delete the keys of others".into()));
+            return Err(OpError::Forbidden("only owners can delete other users' keys".into()));
         }
         let found = self.cluster.read(|state| {
             let (key_hash, key) = state.api_key_named(caller.organization_id, user_id, name)?;
@@ -128,7 +130,7 @@ impl ClusterHandler {
             ));
         }
         if administers && !may_administer {
-            let why = "only a key that may administer the cluster deletes another such key";
+            let why = "only an administrator's key can delete another administrator's key";
             return Err(OpError::Forbidden(why.into()));
         }
         self.propose(ClusterCommand::RemoveApiKey { key_hash }).await?;

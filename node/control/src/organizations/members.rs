@@ -49,7 +49,7 @@ impl MemberHandler {
             MemberOp::DeleteRole(ask::DeleteRole { organization_id, role_id }) => {
                 self.owns(caller, organization_id)?;
                 if built_in_role(role_id).is_some() {
-                    return Err(OpError::BadRequest("built-in roles stay as they are".into()));
+                    return Err(OpError::BadRequest("built-in roles cannot be changed".into()));
                 }
                 self.propose(ClusterCommand::DeleteRole { role_id, organization_id }).await?;
                 info!(%organization_id, %role_id, by = caller.key_name, "role deleted");
@@ -107,7 +107,7 @@ impl MemberHandler {
         match is_above {
             false => Ok(()),
             true => Err(OpError::Forbidden(
-                "they administer the cluster, so only administrators may do that".into(),
+                "this member is a cluster administrator, so only administrators may do that".into(),
             )),
         }
     }
@@ -154,7 +154,7 @@ impl MemberHandler {
         let created_at_ms = match role_id {
             None => now_ms,
             Some(role_id) if built_in_role(role_id).is_some() => {
-                return Err(OpError::BadRequest("built-in roles stay as they are".into()));
+                return Err(OpError::BadRequest("built-in roles cannot be changed".into()));
             }
             Some(role_id) => {
                 let known = |role: &&RoleRecord| role.organization_id == organization_id;
@@ -179,7 +179,7 @@ impl MemberHandler {
     }
 
     pub(crate) async fn propose(&self, command: ClusterCommand) -> Result<(), OpError> {
-        self.cluster.require(Feature::Members, "knows no members")?;
+        self.cluster.require(Feature::Members, "does not support members")?;
         match self.cluster.propose(command).await.map_err(unavailable)? {
             ClusterOutcome::Applied => Ok(()),
             ClusterOutcome::Rejected(ClusterRejection::NotFound) => Err(no_member()),

@@ -16,7 +16,7 @@ use crate::plane::ControlPlane;
 use crate::region::{RegionHandler, unavailable};
 use crate::requirements::known_region;
 
-const LACKING: &str = "knows no quotas";
+const LACKING: &str = "does not support quotas";
 
 impl ControlPlane {
     /// A region that does not answer is left out.
@@ -69,7 +69,7 @@ impl ControlPlane {
 impl ClusterHandler {
     pub(crate) async fn default_quota(&self, change: QuotaChange) -> Result<Quota, OpError> {
         if change != QuotaChange::default() {
-            self.cluster.require(Feature::DefaultQuota, "knows no default quota")?;
+            self.cluster.require(Feature::DefaultQuota, "does not support a default quota")?;
             self.propose(ClusterCommand::ChangeDefaultQuota { change }).await?;
         }
         self.cluster.linearize().await.map_err(unavailable)?;
@@ -116,7 +116,7 @@ impl RegionHandler {
         set: SetQuota,
     ) -> Result<Vec<RegionUsage>, OpError> {
         if !self.cluster.read(|state| may_administer(state, caller)) {
-            return Err(OpError::Forbidden("only administrators of the cluster set quotas".into()));
+            return Err(OpError::Forbidden("only cluster administrators can set quotas".into()));
         }
         let SetQuota { organization_id, region: _, change } = set;
         let stays = self.cluster.supports(Feature::DefaultQuota);

@@ -97,7 +97,7 @@ impl CatalogueHandler {
                 return Ok(updated);
             }
         }
-        Err(OpError::Conflict("the secret is being changed by others, too: try again".into()))
+        Err(OpError::Conflict("the secret was modified concurrently; try again".into()))
     }
 
     /// `value` is `None` if it is to stay as it is and cannot be read. Returns `None` if somebody else has changed the secret since it had the
@@ -109,7 +109,7 @@ impl CatalogueHandler {
         mut secret: SecretRecord,
         value: Option<Password>,
     ) -> Result<Option<(Uuid, SecretRecord)>, OpError> {
-        self.cluster.require(Feature::Secrets, "knows no secrets")?;
+        self.cluster.require(Feature::Secrets, "does not support secrets")?;
         let has_lines = value.as_ref().is_some_and(|Password(value)| value.chars().any(char::is_control));
         if has_lines && !secret.everywhere {
             return Err(OpError::BadRequest(LINES.into()));
@@ -185,7 +185,7 @@ impl RegionHandler {
         if names.is_empty() {
             return Ok(BTreeMap::new());
         }
-        self.cluster.require(Feature::Secrets, "knows no secrets")?;
+        self.cluster.require(Feature::Secrets, "does not support secrets")?;
         let look = || {
             self.cluster.read(|state| {
                 let by_name: BTreeMap<&str, Uuid> = state
@@ -218,9 +218,12 @@ impl RegionHandler {
         match &egress.proxy {
             None => Ok(()),
             Some(_) if has_secrets => Err(OpError::BadRequest(
-                "outboundProxyUrl cannot be used with secrets: their values are put into requests that leave directly".into(),
+                "outboundProxyUrl cannot be used with secrets, which are injected only into direct requests"
+                    .into(),
             )),
-            Some(_) => Ok(self.cluster.require(Feature::OutboundProxies, "knows no outbound proxies")?),
+            Some(_) => {
+                Ok(self.cluster.require(Feature::OutboundProxies, "does not support outbound proxies")?)
+            }
         }
     }
 
@@ -232,7 +235,7 @@ impl RegionHandler {
             let node_id = view.record.placement.node_id;
             self.can_have_proxy(&view.record.spec.egress, true)?;
             if view.record.has_node() && self.peers.cannot_link(node_id) {
-                return Err(OpError::BadRequest(format!("this sandbox can have no secrets: {NO_PROXY}")));
+                return Err(OpError::BadRequest(format!("this sandbox cannot have secrets: {NO_PROXY}")));
             }
         }
         let command = |sandbox_id, _: &_| RegionCommand::SetSecrets { sandbox_id, secrets, now_ms: now_ms() };
@@ -240,4 +243,5 @@ impl RegionHandler {
     }
 }
 
-pub(crate) const NO_PROXY: &str = "its node runs sandboxes by Docker, whose connections it cannot open: use nodes with the embedded runtime";
+pub(crate) const NO_PROXY: &str =
+    "the Docker runtime cannot inject them; use nodes with the embedded runtime";

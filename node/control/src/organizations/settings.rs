@@ -23,7 +23,7 @@ impl ClusterHandler {
             .map_err(OpError::BadRequest)?;
         self.set(organization_id, OrganizationChange::Collector(Some(collector))).await?;
         if self.secrets.now().reveal() != secret.reveal() {
-            let message = "the cluster's secret was replaced meanwhile: say it again".into();
+            let message = "the cluster secret was rotated concurrently; try again".into();
             return Err(OpError::Unavailable { message, retry_after_s: 1 });
         }
         Ok(())
@@ -55,7 +55,7 @@ impl ClusterHandler {
     }
 
     async fn set(&self, organization_id: OrganizationId, change: OrganizationChange) -> Result<(), OpError> {
-        self.cluster.require(Feature::OrganizationSettings, "does not know this setting")?;
+        self.cluster.require(Feature::OrganizationSettings, "does not support this setting")?;
         self.revise(organization_id, change).await
     }
 }

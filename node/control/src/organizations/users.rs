@@ -26,7 +26,7 @@ impl ClusterHandler {
         create: CreateUser,
     ) -> Result<NewApiKey, OpError> {
         self.administrator(caller)?;
-        self.cluster.require(Feature::Members, "knows no users")?;
+        self.cluster.require(Feature::Members, "does not support users")?;
         let email = address(&create.email).map_err(OpError::BadRequest)?;
         self.cluster.linearize().await.map_err(unavailable)?;
         let (user_id, organization_id) = self.ids_for(&email);

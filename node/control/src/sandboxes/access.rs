@@ -45,7 +45,7 @@ impl RegionHandler {
         caller: &Caller,
         sandbox: &SandboxReference,
     ) -> Result<(), OpError> {
-        self.cluster.require(Feature::SandboxTokens, "ends signed previews one by one only")?;
+        self.cluster.require(Feature::SandboxTokens, "cannot revoke all signed previews at once")?;
         let sandbox_id = self.found(caller, sandbox).await?.sandbox_id;
         self.propose(RegionCommand::RevokePreviewTokens { sandbox_id, now_ms: now_ms() }).await
     }
@@ -84,12 +84,12 @@ impl RegionHandler {
     }
 
     fn issuer(&self, caller: &Caller, key: CallerKey) -> Option<Issuer> {
-        self.cluster.require(Feature::TokenIssuers, "forgets who made a token").ok()?;
+        self.cluster.require(Feature::TokenIssuers, "does not record the issuers of tokens").ok()?;
         Some(caller.issuer(key.hash))
     }
 
     fn all_know_signing_keys(&self) -> Result<(), OpError> {
-        Ok(self.cluster.require(Feature::SigningKeys, "knows no signed links to files")?)
+        Ok(self.cluster.require(Feature::SigningKeys, "does not support signed links to files")?)
     }
 
     pub(crate) async fn rotate_signing_key(
@@ -124,7 +124,7 @@ impl RegionHandler {
         caller: &Caller,
         grant: ask::GrantAccess,
     ) -> Result<Password, OpError> {
-        self.cluster.require(Feature::SandboxTokens, "knows no sandbox tokens")?;
+        self.cluster.require(Feature::SandboxTokens, "does not support sandbox tokens")?;
         let ask::GrantAccess { sandbox, operations, ports, expires_at_ms } = grant;
         let view = self.found(caller, &sandbox).await?;
         let key = CallerKey::of(&self.cluster, caller).await?;

@@ -121,7 +121,7 @@ impl RegionHandler {
                     Ok(self.group.read(record))
                 }
                 ClaimAnswer::Failed(reason) => {
-                    warn!(%sandbox_id, %node_id, reason, took_us, "claimed sandbox is not what was asked for, making one");
+                    warn!(%sandbox_id, %node_id, reason, took_us, "cannot configure the claimed sandbox; creating a new one");
                     self.set_desired(sandbox_id, Desired::Deleted).await?;
                     Ok(None)
                 }
@@ -161,13 +161,13 @@ impl RegionHandler {
 
     /// Members that were claimed meanwhile stay. If room is still missing then, `apply` rejects the next proposal.
     async fn retire(&self, node_id: NodeId, members: Vec<SandboxId>) {
-        info!(%node_id, members = members.len(), "warm sandboxes make room for one that was asked for");
+        info!(%node_id, members = members.len(), "evicting warm pool members to free capacity");
         let retired = members
             .into_iter()
             .map(|sandbox_id| self.group.propose(RegionCommand::RetireWarm { sandbox_id, now_ms: now_ms() }));
         for outcome in join_all(retired).await {
             if let Err(error) = outcome {
-                warn!(%node_id, %error, "warm sandbox not retired");
+                warn!(%node_id, %error, "cannot evict a warm pool member");
             }
         }
     }

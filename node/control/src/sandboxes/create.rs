@@ -49,7 +49,7 @@ impl RegionHandler {
         create: CreateSandbox,
     ) -> Result<SandboxView, OpError> {
         if let Some(request) = create.request {
-            self.cluster.require(Feature::SandboxTokens, "does not recognize a repeated create")?;
+            self.cluster.require(Feature::SandboxTokens, "does not support idempotent creates")?;
             if let Some(sandbox_id) = self.created_by(caller, request) {
                 return self.made(sandbox_id).await;
             }
@@ -104,7 +104,7 @@ impl RegionHandler {
     ) -> Result<SandboxView, OpError> {
         let Surroundings { linked_to, mounts, secrets } = with;
         let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
-            message: format!("region {} is being founded", self.region),
+            message: format!("region {} is initializing", self.region),
             retry_after_s: 1,
         })?;
         if create.ttl_minutes.is_some() {
@@ -118,7 +118,7 @@ impl RegionHandler {
         if Isolation::of_labels(&create.labels)
             .is_ok_and(|asked| asked.is_some_and(|asked| asked < snapshot.isolation))
         {
-            let message = format!("sandboxes of {snapshot_name} run on gVisor: leave {ISOLATION} out");
+            let message = format!("sandboxes of {snapshot_name} run on gVisor; remove the label {ISOLATION}");
             return Err(OpError::BadRequest(message));
         }
         let patience = self.patience(caller, &create);
@@ -154,7 +154,7 @@ impl RegionHandler {
             .chain(create.buckets.iter().map(|bucket| &bucket.mount.path));
         if spec.docker && paths.any(|path| std::path::Path::new(path).starts_with(DOCKER_DATA)) {
             return Err(OpError::BadRequest(format!(
-                "{DOCKER_DATA} is Docker's own in this sandbox: mount it elsewhere"
+                "{DOCKER_DATA} is reserved for Docker in this sandbox; choose another mount path"
             )));
         }
         let name = |sandbox_id: SandboxId| create.name.clone().unwrap_or_else(|| sandbox_id.to_string());
@@ -242,7 +242,7 @@ impl RegionHandler {
         });
         let mut view = match placed.await {
             Ok(_told) => {
-                info!(%sandbox_id, %snapshot_id, "created, to be built");
+                info!(%sandbox_id, %snapshot_id, "created; waiting for the image build");
                 let view = self.settled(sandbox_id, Duration::ZERO, |_| true).await?;
                 view.ok_or_else(|| not_found(&sandbox_id))?
             }
@@ -315,7 +315,7 @@ impl RegionHandler {
                     | RegionRejection::NoRoom
                     | RegionRejection::NodeUnknown),
                 ) => {
-                    warn!(%node_id, %rejection, "placement refused, looking again");
+                    warn!(%node_id, %rejection, "placement rejected; retrying");
                     refused.insert(node_id);
                 }
                 RegionOutcome::Rejected(rejection) => return Err(rejected(rejection).into()),
@@ -393,14 +393,14 @@ pub(crate) fn isolation_of(
     let isolation = Isolation::of_labels(&create.labels).map_err(OpError::BadRequest)?.unwrap_or(required);
     if isolation < required {
         return Err(OpError::Forbidden(format!(
-            "your organization's sandboxes run on gVisor: leave {ISOLATION} out"
+            "your organization's sandboxes run on gVisor; remove the label {ISOLATION}"
         )));
     }
     if !isolation.is_default() {
-        cluster.require(Feature::Isolation, "gives all sandboxes the same isolation")?;
+        cluster.require(Feature::Isolation, "does not support isolation levels")?;
     }
     if has_docker(create) {
-        cluster.require(Feature::DockerInSandbox, "runs no Docker in sandboxes")?;
+        cluster.require(Feature::DockerInSandbox, "does not support Docker in sandboxes")?;
     }
     Ok(isolation)
 }

@@ -23,7 +23,7 @@ const TAKEN_DEADLINE: Duration = Duration::from_secs(30);
 /// For a checkpoint and its copy.
 const SAVED_WITHIN: Duration = Duration::from_secs(20);
 const FORK_WITHOUT_MEMORY: &str =
-    "leave memory out to fork its files alone; sandboxes with the label atoll/isolation: gvisor have both";
+    "omit memory to fork only the files; forking memory requires the label atoll/isolation: gvisor";
 /// Maximum forks named in an error message.
 const NAMED_MAX: usize = 3;
 /// Maximum ancestors returned for one sandbox.
@@ -46,7 +46,7 @@ impl RegionHandler {
         };
         self.cluster.linearize().await.map_err(unavailable)?;
         if self.cluster.read(|state| snapshot_named(state, &view.record, &name)).is_some() {
-            return Err(OpError::Conflict(format!("a snapshot named {name} exists already")));
+            return Err(OpError::Conflict(format!("a snapshot named {name} already exists")));
         }
         let (sandbox_id, id) = (view.sandbox_id, uuid::Uuid::new_v4());
         if let (Phase::Archived, Disk::Checkpoint(checkpoint)) =
@@ -77,7 +77,7 @@ impl RegionHandler {
     pub(crate) async fn fork(&self, caller: &Caller, fork: ask::Fork) -> Result<SandboxView, OpError> {
         let ask::Fork { sandbox, name, request, memory } = fork;
         if let Some(request) = request {
-            self.cluster.require(Feature::SandboxTokens, "does not recognize a repeated fork")?;
+            self.cluster.require(Feature::SandboxTokens, "does not support idempotent forks")?;
             if let Some(sandbox_id) = self.created_by(caller, request) {
                 return self.made(sandbox_id).await;
             }
@@ -86,7 +86,7 @@ impl RegionHandler {
         if view.record.spec.isolation
             < self.cluster.read(|state| state.required_isolation(caller.organization_id))
         {
-            let why = "your organization's new sandboxes run on gVisor, unlike this one: make a snapshot of it, and a sandbox of that";
+            let why = "your organization requires gVisor, which this sandbox does not use; take a snapshot and create a sandbox from it";
             return Err(OpError::Forbidden(why.into()));
         }
         let memory = self.memory_to_capture(&view.record, memory)?;
@@ -142,10 +142,10 @@ impl RegionHandler {
             return Ok(MemoryWish::Nothing);
         }
         if parent.spec.docker {
-            let refusal = "the memory of a sandbox with Docker cannot be copied: leave memory out".to_owned();
+            let refusal = "the memory of a sandbox with Docker cannot be copied; omit memory".to_owned();
             return asked.map_or(Ok(MemoryWish::Nothing), |_| Err(OpError::Conflict(refusal)));
         }
-        let is_known = self.cluster.require(Feature::MemoryForks, "copies no memory");
+        let is_known = self.cluster.require(Feature::MemoryForks, "cannot copy memory");
         let node = |node_id: &NodeId| self.group.read(|state| state.nodes.get(node_id).cloned());
         let has_gvisor = node(&parent.placement.node_id).is_some_and(|node| !node.isolation.is_default());
         match asked {
@@ -244,7 +244,7 @@ impl RegionHandler {
     ) -> Result<SandboxView, OpError> {
         let view = self.found(caller, sandbox).await?;
         let (sandbox_id, record) = (view.sandbox_id, &view.record);
-        self.cluster.require(Feature::Checkpoints, "take no checkpoints")?;
+        self.cluster.require(Feature::Checkpoints, "does not support checkpoints")?;
         match record.phase {
             // There is no disk that could have changed.
             Phase::Archived | Phase::Pending => return Ok(view),
@@ -314,8 +314,7 @@ impl RegionHandler {
         let view = self.found(caller, sandbox).await?;
         match view.record.phase {
             Phase::Lost => Err(OpError::Unavailable {
-                message: "the sandbox's node cannot be reached; its disk is there when the node is back"
-                    .into(),
+                message: "the sandbox's node cannot be reached; try again when the node is back".into(),
                 retry_after_s: 5,
             }),
             _ => Ok(view),

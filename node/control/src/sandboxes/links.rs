@@ -32,7 +32,7 @@ impl ControlPlane {
                 .clone()
                 .unwrap_or_else(|| default_region(&self.cluster, &self.home, caller)));
         };
-        self.cluster.require(Feature::LinkedSandboxes, "knows no linked sandboxes")?;
+        self.cluster.require(Feature::LinkedSandboxes, "does not support linked sandboxes")?;
         let region = match sandbox {
             SandboxReference::Id(id) => self.region_by_ordinal(id.region()).ok_or_else(|| not_found(id))?,
             SandboxReference::Name(_) => {
@@ -42,7 +42,7 @@ impl ControlPlane {
         };
         match &create.target {
             Some(target) if *target != region => Err(OpError::BadRequest(format!(
-                "sandbox {sandbox} is in region {region}, and what is linked to it must be there, too: target cannot be {target}"
+                "sandbox {sandbox} is in region {region}, so the target of a linked sandbox cannot be {target}"
             ))),
             _ => Ok(region),
         }
@@ -63,8 +63,7 @@ impl RegionHandler {
         } else if (record.desired, &record.phase) != (Desired::Running, &Phase::Running) {
             "it is not running: start it first".to_owned()
         } else if self.peers.cannot_link(record.placement.node_id) {
-            "its node runs sandboxes by Docker, which has no networks for that: use nodes with the embedded runtime"
-                .to_owned()
+            "the Docker runtime does not support links; use nodes with the embedded runtime".to_owned()
         } else {
             return Ok(view);
         };

@@ -51,7 +51,7 @@ impl ControlPlane {
             None => Ok(region.clone()),
             Some(view) if is_repeated(&view) => Ok(view.region),
             Some(view) => Err(OpError::Conflict(format!(
-                "a sandbox named {name} exists already in region {}",
+                "a sandbox named {name} already exists in region {}",
                 view.region
             ))),
         };
@@ -95,7 +95,7 @@ impl ControlPlane {
                     return Err(OpError::Unavailable { message: rejection.to_string(), retry_after_s: 1 });
                 }
                 Ok(Err(_)) | Err(_) => {
-                    warn!(name, "the cluster does not answer, so the name may not be reserved");
+                    warn!(name, "the cluster group did not confirm the name reservation");
                     return Ok(Some(id));
                 }
             }
@@ -132,7 +132,7 @@ impl ControlPlane {
                 }
                 Ok(Err(OpError::NotFound(_))) => None,
                 Ok(Err(_)) | Err(_) => {
-                    warn!(%region, name, "the region does not say whether it has this name");
+                    warn!(%region, name, "cannot check a region for a duplicate name");
                     None
                 }
             }

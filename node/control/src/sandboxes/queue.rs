@@ -44,7 +44,7 @@ impl From<NotPlaced> for OpError {
 impl RegionHandler {
     /// How many minutes a create waits for room; `None`: not at all. While a node of an earlier release is there, none waits.
     pub(crate) fn patience(&self, caller: &Caller, create: &CreateSandbox) -> Option<u32> {
-        self.cluster.require(Feature::CreateQueue, "knows no queue").ok()?;
+        self.cluster.require(Feature::CreateQueue, "does not support queued creates").ok()?;
         let of_organization = || {
             self.cluster.read(|state| state.organizations.get(&caller.organization_id)?.default_queue_minutes)
         };
@@ -89,7 +89,7 @@ impl RegionHandler {
         let queue =
             RegionCommand::QueueSandbox { sandbox_id, snapshot_id, minutes, sandbox, now_ms: now_ms() };
         self.propose(queue).await?;
-        info!(%sandbox_id, minutes, "created, to wait for room");
+        info!(%sandbox_id, minutes, "created; waiting for capacity");
         let view = self.settled(sandbox_id, Duration::ZERO, |_| true).await?;
         view.ok_or_else(|| not_found(&sandbox_id))
     }

@@ -26,7 +26,7 @@ const LOG_DEADLINE: Duration = Duration::from_secs(10);
 
 impl RegionHandler {
     pub(crate) fn all_know_resizing(&self) -> Result<(), OpError> {
-        Ok(self.cluster.require(Feature::Resizing, "cannot resize a sandbox or end it at a time")?)
+        Ok(self.cluster.require(Feature::Resizing, "does not support resizing or TTLs")?)
     }
 
     pub(crate) async fn resize(&self, caller: &Caller, resize: Resize) -> Result<SandboxView, OpError> {
@@ -125,9 +125,9 @@ impl RegionHandler {
         match tokio::time::timeout(METRICS_DEADLINE, asked).await {
             Ok(Ok(said)) => Ok(Metrics(Some(said))),
             Ok(Err(error)) => {
-                Err(unavailable(format!("the sandbox's daemon does not say what it uses: {error}")))
+                Err(unavailable(format!("cannot read metrics from the sandbox's daemon: {error}")))
             }
-            Err(_) => Err(unavailable("the sandbox's daemon does not say what it uses in time".into())),
+            Err(_) => Err(unavailable("timed out reading metrics from the sandbox's daemon".into())),
         }
     }
 
@@ -146,7 +146,7 @@ impl RegionHandler {
         let said = tokio::time::timeout(LOG_DEADLINE, asked).await;
         let said = said.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
         said.map(|said| Metrics(Some(said))).map_err(|error| OpError::Unavailable {
-            message: format!("the sandbox's daemon does not give its log: {error}"),
+            message: format!("cannot read the log from the sandbox's daemon: {error}"),
             retry_after_s: 1,
         })
     }

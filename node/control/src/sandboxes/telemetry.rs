@@ -66,7 +66,7 @@ impl Telemetry {
             let send = |(organization_id, (collector, sandboxes))| async move {
                 let sent = timeout(SENT_WITHIN, this.send(organization_id, collector, sandboxes)).await;
                 if let Err(error) = sent.context("it took too long").flatten() {
-                    info!(%organization_id, error = format!("{error:#}"), "metrics have not reached their collector");
+                    info!(%organization_id, error = format!("{error:#}"), "cannot export metrics to a collector");
                 }
             };
             let sending = async {

@@ -32,12 +32,12 @@ use crate::requirements::not_suspended;
 use service::Detail;
 pub use service::reach;
 
-const UNKNOWN: &str = "mounts no buckets";
+const UNKNOWN: &str = "cannot mount buckets";
 /// That of Amazon's service, which needs to be named in requests to any other one, too.
 const REGION: &str = "us-east-1";
 /// More than a refusal names.
 const USERS_MAX: usize = 10;
-pub(crate) const NO_CLIENT: &str = "no node here can mount a bucket: it takes one with the embedded runtime, /dev/fuse and rclone (`apt install rclone`)";
+pub(crate) const NO_CLIENT: &str = "no node here can mount a bucket; that requires the embedded runtime, /dev/fuse and rclone (`apt install rclone`)";
 
 pub struct BucketHandler {
     pub home: RegionName,
@@ -63,7 +63,7 @@ impl BucketHandler {
     pub(crate) fn not_taken(&self, caller: &Caller, name: &str) -> Result<(), OpError> {
         match self.find(caller, &SandboxReference::Name(name.to_owned())) {
             None => Ok(()),
-            Some(_) => Err(OpError::Conflict(format!("a volume named {name} exists already"))),
+            Some(_) => Err(OpError::Conflict(format!("a volume named {name} already exists"))),
         }
     }
 
@@ -86,7 +86,7 @@ impl BucketHandler {
         service::check(&self.reach, &access, detail).await.map_err(OpError::BadRequest)?;
         let ordinal = self.cluster.read(|state| state.regions.get(&self.home).map(|region| region.ordinal));
         let ordinal = ordinal.ok_or_else(|| OpError::Unavailable {
-            message: format!("region {} is being founded", self.home),
+            message: format!("region {} is initializing", self.home),
             retry_after_s: 1,
         })?;
         let bucket_id = SandboxId::new(ordinal, rand::random());
@@ -113,7 +113,7 @@ impl BucketHandler {
             }
             // Else the cluster's secret was replaced meanwhile, and nobody could open this key.
             if self.secrets.now() == secret {
-                info!(%bucket_id, bucket = record.bucket, "a bucket can be mounted");
+                info!(%bucket_id, bucket = record.bucket, "bucket volume created");
                 return Ok(BucketView { bucket_id, record });
             }
         }
@@ -234,7 +234,7 @@ impl ControlPlane {
         not_suspended(&self.cluster, caller)?;
         let name = SandboxReference::Name(spec.name.clone());
         match Box::pin(self.find_volume(caller, request_id, &name)).await {
-            Ok(_) => return Err(OpError::Conflict(format!("a volume named {name} exists already"))),
+            Ok(_) => return Err(OpError::Conflict(format!("a volume named {name} already exists"))),
             Err(OpError::NotFound(_)) => {}
             Err(error) => return Err(error),
         }

@@ -171,7 +171,7 @@ impl WebhookHandler {
                 before = Before::IsUnreadable;
             }
         }
-        Err(OpError::Conflict("others replace the secret, too: try again".into()))
+        Err(OpError::Conflict("the secret was rotated concurrently; try again".into()))
     }
 
     async fn test(&self, organization_id: OrganizationId, webhook_id: Uuid) -> Result<MessageId, OpError> {

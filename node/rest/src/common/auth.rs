@@ -162,7 +162,7 @@ impl FromRequestParts<RestState> for Through {
 
 fn framed(parts: &Parts) -> Result<Framed, ApiError> {
     let framed = parts.extensions.get::<Framed>().cloned();
-    framed.ok_or_else(|| ApiError::Bug("a handler runs outside the frame".to_owned()))
+    framed.ok_or_else(|| ApiError::Bug("a handler ran without the request middleware".to_owned()))
 }
 
 fn bearer(headers: &HeaderMap) -> Result<&str, ApiError> {

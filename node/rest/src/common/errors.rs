@@ -31,7 +31,7 @@ pub(crate) enum ApiError {
     Unauthorized(&'static str),
     #[error("{0}")]
     Forbidden(&'static str),
-    #[error("that needs the permission {0}, which your API key or your roles lack")]
+    #[error("this requires the permission {0}, which your API key or your roles lack")]
     Lacking(String),
     #[error("{0}")]
     NotFound(String),
@@ -55,7 +55,7 @@ pub(crate) enum ApiError {
     /// Something that the answer needs is not available now.
     #[error("try again: {0}")]
     Unavailable(String),
-    #[error("no answer within {0} s")]
+    #[error("no response within {0} s")]
     TimedOut(u64),
     /// A bug of ours. The text is only for the log.
     #[error("internal error: {0}")]
@@ -118,7 +118,7 @@ impl ApiError {
     fn outside(&self) -> String {
         match self {
             ApiError::Bug(_) | ApiError::Op(OpError::Internal(_)) => {
-                "internal error; the node's log has it under this request's X-Request-Id".to_owned()
+                "internal error; search the node's log for this request's X-Request-Id".to_owned()
             }
             told => told.to_string(),
         }
@@ -167,7 +167,7 @@ pub(crate) fn finish(response: Response, path: &str, request_id: &RequestId) -> 
     if status == StatusCode::INTERNAL_SERVER_ERROR {
         tracing::error!(%request_id, path, %error, "request failed");
     } else if status.is_server_error() {
-        tracing::warn!(%request_id, path, %error, "request not carried out");
+        tracing::warn!(%request_id, path, %error, "request failed");
     } else {
         tracing::debug!(%request_id, path, %error, "request refused");
     }

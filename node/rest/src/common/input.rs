@@ -132,7 +132,9 @@ impl Queries {
         };
         // Some SDKs write `null` for none.
         let labels: Option<BTreeMap<String, String>> = serde_json::from_str(text).map_err(|error| {
-            ApiError::Invalid(format!("{name} must be a JSON object of texts, like {{\"a\":\"b\"}}: {error}"))
+            ApiError::Invalid(format!(
+                "{name} must be a JSON object of strings, like {{\"a\":\"b\"}}: {error}"
+            ))
         })?;
         Ok(labels.unwrap_or_default())
     }

@@ -62,8 +62,8 @@ pub(crate) fn sandbox(view: SandboxView, base_url: &BaseUrl, vocabulary: Vocabul
         _ if !matches!(state, SandboxState::Error | SandboxState::BuildFailed) => (None, None),
         Phase::Lost => (
             Some(
-                "the node that runs this sandbox cannot be reached; it goes on when the node returns, or on another node if \
-                 there is a checkpoint"
+                "the node that runs this sandbox cannot be reached; the sandbox resumes when the node returns, or \
+                 restarts elsewhere if it has a checkpoint"
                     .to_owned(),
             ),
             Some(true),

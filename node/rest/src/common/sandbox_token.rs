@@ -32,7 +32,8 @@ pub(crate) async fn caller(
     route: &str,
     sandbox: &str,
 ) -> Result<Caller, ApiError> {
-    const NOT_FOR_THIS: ApiError = ApiError::Forbidden("the token was not made for this: use an API key");
+    const NOT_FOR_THIS: ApiError =
+        ApiError::Forbidden("the token does not grant this operation; use an API key");
     let operation = operation_of(method, route).ok_or(NOT_FOR_THIS)?;
     let sandbox_id: SandboxId = sandbox.parse().map_err(|_| NOT_FOR_THIS)?;
     let could_be_right = token.claims_to_open(sandbox_id, now_ms());

@@ -3,48 +3,51 @@
 /// By their paths below `/api`; `*` is one segment, and at the end any number. The rest of what is not served is answered with 404.
 const INSTEAD: &[(&str, &str)] = &[
     ("admin/*", "administrators use /api/cluster, or the atoll command"),
-    ("jobs/*", "nodes carry out what the cluster has decided, without jobs that could be polled"),
-    ("jobs", "nodes carry out what the cluster has decided, without jobs that could be polled"),
-    ("preview/*", "each node judges previews itself"),
-    ("regions", "a region begins with its first node: atoll node join --region NAME"),
-    ("regions/*", "a region begins with its first node, and needs no keys: atoll node join --region NAME"),
-    ("runners", "a machine becomes a node by a token: atoll node join"),
-    ("runners/*", "nodes share what they know by Raft: see /api/cluster, and atoll node drain"),
-    ("sandbox/for-runner", "nodes share what they know by Raft"),
-    (
-        "sandbox/*/telemetry/logs",
-        "what programs write is kept in the sandbox: see the logs of its sessions and processes",
-    ),
+    ("jobs/*", "nodes reconcile the cluster's state directly, so there are no jobs to poll"),
+    ("jobs", "nodes reconcile the cluster's state directly, so there are no jobs to poll"),
+    ("preview/*", "each node authorizes preview requests itself"),
+    ("regions", "create a region by joining its first node: atoll node join --region NAME"),
+    ("regions/*", "regions have no keys; create one with atoll node join --region NAME"),
+    ("runners", "add a node with a join token: atoll node join"),
+    ("runners/*", "nodes share their state through Raft; see /api/cluster and atoll node drain"),
+    ("sandbox/for-runner", "nodes share their state through Raft"),
+    ("sandbox/*/telemetry/logs", "logs stay in the sandbox; use the session and process log routes"),
     ("sandbox/*/telemetry/traces", TRACES),
     ("sandbox/*/telemetry/traces/*", TRACES),
-    ("sandbox/*/state", "nodes share what they know by Raft"),
+    ("sandbox/*/state", "nodes share their state through Raft"),
     ("sandbox/*/secrets", "the values of secrets are never shown"),
     ("sandbox/*/nodes", "a sandbox is one machine: create another"),
     ("sandbox/*/nodes/*", "a sandbox is one machine: create another, and delete this one"),
     ("sandbox/*/membership-operations/*", "a sandbox is one machine"),
     (
         "organizations/otel-config/*",
-        "nodes send the metrics themselves: /api/organizations/ID shows where to",
+        "nodes export metrics directly; /api/organizations/ID shows the collector",
     ),
-    ("organizations/sandbox-identity/*", "nodes know the sandboxes that they serve"),
+    ("organizations/sandbox-identity/*", "nodes look up sandboxes in their own replica"),
     ("organizations/*/gpu-capacity", "sandboxes have no GPUs"),
     (
         "organizations/*/otel-config",
-        "nodes send the metrics themselves: /api/organizations/ID shows where to",
+        "nodes export metrics directly; /api/organizations/ID shows the collector",
     ),
     ("organizations/*/identity-providers", ONE_PROVIDER),
     ("organizations/*/identity-providers/*", ONE_PROVIDER),
     ("organizations/*/sso-enabled", ONE_PROVIDER),
     (
         "organizations/*/preview-warning",
-        "the operator decides for all: preview_warning in a node's configuration",
+        "this is a cluster-wide setting: preview_warning in each node's configuration",
     ),
-    ("organizations/*/experimental-config", "there is nothing that only some organizations have"),
-    ("organizations/*/sandbox-default-limited-network-egress", "each create says what its sandbox may reach"),
+    ("organizations/*/experimental-config", "there are no per-organization feature flags"),
+    (
+        "organizations/*/sandbox-default-limited-network-egress",
+        "set the network policy when you create each sandbox",
+    ),
     ("organization/*/usage/chart", "see /api/organizations/ID/usage/days"),
     ("organization/*/sandbox/*/telemetry/metrics", "see /api/sandbox/ID/telemetry/metrics"),
-    ("sandbox/*/organization", "nodes know the sandboxes that they serve"),
-    ("sandbox/*/region-quota", "nodes know the sandboxes that they serve: see /api/organizations/ID/usage"),
+    ("sandbox/*/organization", "nodes look up sandboxes in their own replica"),
+    (
+        "sandbox/*/region-quota",
+        "nodes look up sandboxes in their own replica; see /api/organizations/ID/usage",
+    ),
     ("v2/audit/*", "see /api/audit/organizations/ID"),
     ("v2/mac-catalog", "nodes run Linux"),
     ("v2/mac-models", "nodes run Linux"),
@@ -54,12 +57,12 @@ const INSTEAD: &[(&str, &str)] = &[
     ("v2/sandboxes/gpu", "sandboxes have no GPUs"),
     ("v2/sandboxes/macos", "nodes run Linux"),
     ("v2/usage/*", "see /api/organizations/ID/usage/days"),
-    ("users/*", "accounts and second factors are the matter of the cluster's provider of logins"),
+    ("users/*", "the cluster's identity provider manages accounts and multi-factor authentication"),
 ];
 
-const TRACES: &str = "programs send their traces to a collector of yours";
+const TRACES: &str = "programs must export traces directly to your collector";
 const ONE_PROVIDER: &str =
-    "all organizations log in by the cluster's provider: see [login] in a node's configuration";
+    "all organizations use the cluster's identity provider; see [login] in the node configuration";
 
 pub(crate) fn instead_of(path: &str) -> Option<&'static str> {
     let path = path.strip_prefix("/api/")?;

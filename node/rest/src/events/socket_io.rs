@@ -106,10 +106,10 @@ pub(crate) async fn listen(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     if queries.text("EIO")? != Some("4") {
-        return Err(ApiError::Invalid("only Engine.IO 4 is spoken here: EIO=4".to_owned()));
+        return Err(ApiError::Invalid("only Engine.IO 4 is supported: EIO=4".to_owned()));
     }
     if queries.text("transport")? != Some("websocket") {
-        return Err(ApiError::Invalid("only WebSocket is spoken here: transport=websocket".to_owned()));
+        return Err(ApiError::Invalid("only WebSocket is supported: transport=websocket".to_owned()));
     }
     let organization = queries.text("organizationId")?.map(str::to_owned);
     let upgrade = upgrade.map_err(|rejection| ApiError::Invalid(rejection.body_text()))?;

@@ -218,7 +218,7 @@ async fn each_permission_on_each_route(base: &str, needed: fn(&str) -> &'static 
                 let answer = world.send(request.body(Body::empty()).unwrap()).await;
 
                 let message = answer.body["message"].as_str().unwrap_or_default();
-                let is_refused = answer.status == 403 && message.contains("needs the permission");
+                let is_refused = answer.status == 403 && message.contains("requires the permission");
                 let is_allowed = needed(operation).is_empty() || needed(operation).contains(permission);
                 assert_eq!(
                     is_refused, !is_allowed,

@@ -305,7 +305,7 @@ async fn what_is_not_served_says_so() {
         ("POST", "/api/regions", "atoll node join"),
         ("PUT", "/api/sandbox/box/state", "Raft"),
         ("GET", "/api/sandbox/box/secrets", "never shown"),
-        ("POST", "/api/users/linked-accounts", "provider of logins"),
+        ("POST", "/api/users/linked-accounts", "identity provider"),
     ] {
         let answer = world.ask(method, path, Value::Null).await;
         assert!(refused(&answer, 501, "NOT_IMPLEMENTED").contains(instead), "{method} {path}");

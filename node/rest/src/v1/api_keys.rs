@@ -64,7 +64,7 @@ pub(crate) async fn create(
 ) -> Result<(StatusCode, Json<ApiKeyResponse>), ApiError> {
     let name = name_of(&asked.name)?;
     if ["current", ".", ".."].contains(&name.as_str()) {
-        return Err(ApiError::Invalid(format!("name must not be {name}, which has a meaning in addresses")));
+        return Err(ApiError::Invalid(format!("name must not be {name}, which is reserved in URLs")));
     }
     let op = ask::CreateApiKey {
         organization_id: asked.organization_id,

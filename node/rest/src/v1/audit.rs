@@ -244,7 +244,7 @@ fn read_token(text: &str) -> Result<(u64, Uuid), ApiError> {
         let (at_ms, id) = text.split_once('-')?;
         Some((at_ms.parse().ok()?, id.parse().ok()?))
     };
-    read().ok_or_else(|| ApiError::Invalid("nextToken must be that of the page before".to_owned()))
+    read().ok_or_else(|| ApiError::Invalid("nextToken must come from the previous page".to_owned()))
 }
 
 fn shown(entry: AuditEntry) -> AuditLog {

@@ -45,8 +45,7 @@ pub(crate) async fn blob(
     let digest: Digest =
         path.text("digest")?.parse().map_err(|error| ApiError::Invalid(format!("{error}")))?;
     let found = state.blobs.read(digest).await;
-    let (bytes, blob) =
-        found.ok_or_else(|| ApiError::NotFound(format!("no node that answers has {digest}")))?;
+    let (bytes, blob) = found.ok_or_else(|| ApiError::NotFound(format!("no reachable node has {digest}")))?;
     let body = Body::from_stream(ReaderStream::with_capacity(blob, CHUNK_BYTES));
     Ok(([(CONTENT_TYPE, BINARY.to_owned()), (CONTENT_LENGTH, bytes.to_string())], body).into_response())
 }

@@ -37,7 +37,7 @@ pub(crate) fn with_keys(
     };
     let given = |text: Option<String>| text.filter(|text| !text.is_empty());
     if !is_plain(&bucket, BUCKET_CHARS_MAX, &['-', '_', '.']) {
-        return Err(invalid("bucket must be the bucket's name as its service has it"));
+        return Err(invalid("bucket must be a valid bucket name"));
     }
     let endpoint = given(endpoint)
         .map(|text| text.parse().map_err(|error| ApiError::Invalid(format!("bucket: endpoint {error}"))));
@@ -69,7 +69,7 @@ fn key(field: &str, text: String) -> Result<String, ApiError> {
     let is_key =
         (1..=KEY_CHARS_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
     is_key.then_some(text).ok_or_else(|| {
-        ApiError::Invalid(format!("bucket: {field} must be 1 to {KEY_CHARS_MAX} letters, digits and signs"))
+        ApiError::Invalid(format!("bucket: {field} must be 1 to {KEY_CHARS_MAX} printable ASCII characters"))
     })
 }
 

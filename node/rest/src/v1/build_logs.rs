@@ -35,7 +35,7 @@ pub(crate) async fn url_of_sandbox(
 
 #[utoipa::path(
     get, path = "/sandbox/{sandboxIdOrName}/build-logs", operation_id = "getBuildLogs", tag = "sandbox", security(("bearer" = [])),
-    params(("sandboxIdOrName" = String, Path), ("follow" = Option<bool>, Query, description = "to the end of the build")),
+    params(("sandboxIdOrName" = String, Path), ("follow" = Option<bool>, Query, description = "stream until the build finishes")),
     responses((status = 200, content_type = "text/plain", body = String), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn of_sandbox(
@@ -65,7 +65,7 @@ pub(crate) async fn url_of_snapshot(
 
 #[utoipa::path(
     get, path = "/snapshots/{id}/build-logs", operation_id = "getSnapshotBuildLogs", tag = "snapshots", security(("bearer" = [])),
-    params(("id" = String, Path, description = "id or name"), ("follow" = Option<bool>, Query, description = "to the end of the build")),
+    params(("id" = String, Path, description = "id or name"), ("follow" = Option<bool>, Query, description = "stream until the build finishes")),
     responses((status = 200, content_type = "text/plain", body = String), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn of_snapshot(

@@ -188,7 +188,7 @@ fn one_node(field: &str, all: Option<i64>, per_node: Option<Vec<i64>>) -> Result
             Err(ApiError::Invalid(format!("{field}PerNode must have one number: a sandbox is one machine")))
         }
         (Some(_), Some(_)) => {
-            Err(ApiError::Invalid(format!("{field}PerNode and {field} exclude each other")))
+            Err(ApiError::Invalid(format!("{field}PerNode and {field} are mutually exclusive")))
         }
     }
 }

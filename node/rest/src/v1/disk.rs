@@ -87,7 +87,7 @@ pub(crate) async fn read_parent(requester: Requester, path: Segments) -> Result<
     let ancestors = requester.ask(ask::Ancestors { sandbox: path.sandbox()? }).await?;
     let parent = ancestors.into_iter().next();
     let parent = parent.ok_or_else(|| {
-        ApiError::NotFound("the sandbox is no fork, or what it was forked from is deleted".to_owned())
+        ApiError::NotFound("the sandbox is not a fork, or its parent was deleted".to_owned())
     })?;
     Ok(Json(present::sandbox(parent, &requester.base_url, requester.vocabulary)))
 }

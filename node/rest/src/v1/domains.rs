@@ -46,7 +46,7 @@ pub(crate) async fn point(
         return Err(ApiError::Invalid(format!("{name} is within the domain of previews: choose another")));
     }
     if port == 0 || is_ours(port) {
-        return Err(ApiError::Invalid(format!("port must be that of a program of yours, not {port}")));
+        return Err(ApiError::Invalid(format!("port must be an application port, not {port}")));
     }
     let view = requester.ask(regional::Get { sandbox: SandboxReference::parse(&sandbox) }).await?;
     requester.ask(ask::PointDomain { name, sandbox_id: view.sandbox_id, port }).await?;

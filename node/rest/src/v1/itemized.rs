@@ -16,7 +16,7 @@ use crate::common::input::{Queries, Segments};
     get, path = "/organization/{organizationId}/sandbox/{sandboxId}/usage", operation_id = "getSandboxUsage", tag = "usage", security(("bearer" = [])),
     params(
         ("organizationId" = String, Path), ("sandboxId" = String, Path),
-        ("from" = Option<String>, Query, description = "all when left out"), ("to" = Option<String>, Query, description = "now when left out"),
+        ("from" = Option<String>, Query, description = "default: all history"), ("to" = Option<String>, Query, description = "default: now"),
     ),
     responses((status = 200, body = [UsagePeriod]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -38,7 +38,7 @@ pub(crate) async fn of_sandbox(
     get, path = "/organization/{organizationId}/usage/sandbox", operation_id = "listSandboxUsage", tag = "usage", security(("bearer" = [])),
     params(
         ("organizationId" = String, Path),
-        ("from" = Option<String>, Query, description = "all when left out"), ("to" = Option<String>, Query, description = "now when left out"),
+        ("from" = Option<String>, Query, description = "default: all history"), ("to" = Option<String>, Query, description = "default: now"),
     ),
     responses((status = 200, body = [SandboxUsage]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -69,7 +69,7 @@ pub(crate) async fn by_sandbox(
     get, path = "/organization/{organizationId}/usage/aggregated", operation_id = "getAggregatedUsage", tag = "usage", security(("bearer" = [])),
     params(
         ("organizationId" = String, Path),
-        ("from" = Option<String>, Query, description = "all when left out"), ("to" = Option<String>, Query, description = "now when left out"),
+        ("from" = Option<String>, Query, description = "default: all history"), ("to" = Option<String>, Query, description = "default: now"),
     ),
     responses((status = 200, body = AggregatedUsage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]

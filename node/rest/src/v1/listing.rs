@@ -24,17 +24,17 @@ const RESOURCE_MAX: i64 = 1 << 32;
 #[utoipa::path(
     get, path = "/sandbox", operation_id = "listSandboxes", tag = "sandbox", security(("bearer" = [])),
     params(
-        ("cursor" = Option<String>, Query, description = "nextCursor of the page before"),
-        ("limit" = Option<u32>, Query, minimum = 1, maximum = 200, description = "100 when left out"),
-        ("id" = Option<String>, Query, description = "how the id begins"),
-        ("name" = Option<String>, Query, description = "how the name begins"),
-        ("labels" = Option<String>, Query, description = "a JSON object; every pair must be there"),
-        ("includeErroredDeleted" = Option<bool>, Query, description = "also what has failed and is to be deleted"),
-        ("includeWarm" = Option<bool>, Query, description = "also what waits in warm pools"),
-        ("states" = Option<Vec<String>>, Query, description = "any of them"),
-        ("snapshots" = Option<Vec<String>>, Query, description = "any of them"),
-        ("regionIds" = Option<Vec<String>>, Query, description = "any of them"),
-        ("sandboxClasses" = Option<Vec<String>>, Query, description = "any of them"),
+        ("cursor" = Option<String>, Query, description = "nextCursor of the previous page"),
+        ("limit" = Option<u32>, Query, minimum = 1, maximum = 200, description = "default: 100"),
+        ("id" = Option<String>, Query, description = "ID prefix"),
+        ("name" = Option<String>, Query, description = "name prefix"),
+        ("labels" = Option<String>, Query, description = "a JSON object; all pairs must match"),
+        ("includeErroredDeleted" = Option<bool>, Query, description = "include failed sandboxes that are being deleted"),
+        ("includeWarm" = Option<bool>, Query, description = "include warm pool members"),
+        ("states" = Option<Vec<String>>, Query, description = "matches any of the values"),
+        ("snapshots" = Option<Vec<String>>, Query, description = "matches any of the values"),
+        ("regionIds" = Option<Vec<String>>, Query, description = "matches any of the values"),
+        ("sandboxClasses" = Option<Vec<String>>, Query, description = "matches any of the values"),
         ("minCpu" = Option<u32>, Query), ("maxCpu" = Option<u32>, Query),
         ("minGpu" = Option<u32>, Query), ("maxGpu" = Option<u32>, Query),
         ("minMemoryGiB" = Option<u32>, Query), ("maxMemoryGiB" = Option<u32>, Query),
@@ -42,11 +42,11 @@ const RESOURCE_MAX: i64 = 1 << 32;
         ("isPublic" = Option<bool>, Query),
         ("isRecoverable" = Option<bool>, Query),
         ("createdAtAfter" = Option<String>, Query), ("createdAtBefore" = Option<String>, Query),
-        ("lastEventAfter" = Option<String>, Query, description = "last used after this moment"),
+        ("lastEventAfter" = Option<String>, Query, description = "last used after this time"),
         ("lastEventBefore" = Option<String>, Query),
         ("autoDestroyAtAfter" = Option<String>, Query), ("autoDestroyAtBefore" = Option<String>, Query),
-        ("sort" = Option<String>, Query, description = "name, cpu, memoryGib, diskGib, lastActivityAt or createdAt; createdAt when left out"),
-        ("order" = Option<String>, Query, description = "asc or desc; desc when left out"),
+        ("sort" = Option<String>, Query, description = "name, cpu, memoryGib, diskGib, lastActivityAt or createdAt; default: createdAt"),
+        ("order" = Option<String>, Query, description = "asc or desc; default: desc"),
     ),
     responses((status = 200, body = ListSandboxesResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -68,21 +68,21 @@ pub(crate) async fn list(requester: Requester, queries: Queries) -> Result<Respo
 #[utoipa::path(
     get, path = "/sandbox/paginated", operation_id = "listSandboxesPaginated_deprecated", tag = "sandbox", security(("bearer" = [])),
     params(
-        ("page" = Option<u32>, Query, minimum = 1, description = "1 when left out"),
-        ("limit" = Option<u32>, Query, minimum = 1, maximum = 200, description = "100 when left out"),
+        ("page" = Option<u32>, Query, minimum = 1, description = "default: 1"),
+        ("limit" = Option<u32>, Query, minimum = 1, maximum = 200, description = "default: 100"),
         ("id" = Option<String>, Query, description = "part of the id"),
         ("name" = Option<String>, Query, description = "part of the name"),
-        ("labels" = Option<String>, Query, description = "a JSON object; every pair must be there"),
-        ("includeErroredDeleted" = Option<bool>, Query, description = "also what has failed and is to be deleted"),
-        ("states" = Option<Vec<String>>, Query, description = "any of them"),
-        ("snapshots" = Option<Vec<String>>, Query, description = "any of them"),
-        ("regions" = Option<Vec<String>>, Query, description = "any of them"),
+        ("labels" = Option<String>, Query, description = "a JSON object; all pairs must match"),
+        ("includeErroredDeleted" = Option<bool>, Query, description = "include failed sandboxes that are being deleted"),
+        ("states" = Option<Vec<String>>, Query, description = "matches any of the values"),
+        ("snapshots" = Option<Vec<String>>, Query, description = "matches any of the values"),
+        ("regions" = Option<Vec<String>>, Query, description = "matches any of the values"),
         ("minCpu" = Option<u32>, Query), ("maxCpu" = Option<u32>, Query),
         ("minMemoryGiB" = Option<u32>, Query), ("maxMemoryGiB" = Option<u32>, Query),
         ("minDiskGiB" = Option<u32>, Query), ("maxDiskGiB" = Option<u32>, Query),
         ("lastEventAfter" = Option<String>, Query), ("lastEventBefore" = Option<String>, Query),
-        ("sort" = Option<String>, Query, description = "id, name, state, snapshot, region, updatedAt, createdAt or lastActivityAt; createdAt when left out"),
-        ("order" = Option<String>, Query, description = "asc or desc; desc when left out"),
+        ("sort" = Option<String>, Query, description = "id, name, state, snapshot, region, updatedAt, createdAt or lastActivityAt; default: createdAt"),
+        ("order" = Option<String>, Query, description = "asc or desc; default: desc"),
     ),
     responses((status = 200, body = PaginatedSandboxes), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -125,7 +125,9 @@ fn asked(queries: &Queries, by: By) -> Result<ListSandboxes, ApiError> {
     let regions = regions.iter().map(|region| region.parse()).collect::<Result<_, _>>();
     let cursor = if by == By::Cursor { queries.text("cursor")? } else { None };
     if cursor.is_some_and(|cursor| !cursor.bytes().all(|b| b.is_ascii_graphic())) {
-        return Err(ApiError::Invalid("cursor is malformed: send nextCursor of the page before".to_owned()));
+        return Err(ApiError::Invalid(
+            "cursor is malformed: send nextCursor of the previous page".to_owned(),
+        ));
     }
     let page = match by {
         By::Cursor => None,

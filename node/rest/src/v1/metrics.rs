@@ -19,7 +19,7 @@ const NOW_MS: u64 = 60_000;
     params(
         ("sandboxId" = String, Path),
         ("from" = String, Query), ("to" = String, Query),
-        ("metricNames" = Option<Vec<String>>, Query, description = "all when left out"),
+        ("metricNames" = Option<Vec<String>>, Query, description = "default: all history"),
     ),
     responses((status = 200, body = MetricsResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]

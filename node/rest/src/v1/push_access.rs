@@ -18,7 +18,7 @@ const REGISTRY_ID: &str = "atoll";
 #[utoipa::path(
     get, path = "/docker-registry/registry-push-access", operation_id = "getTransientPushAccess", tag = "docker-registry",
     security(("bearer" = [])),
-    params(("regionId" = Option<String>, Query, description = "changes nothing: every region has what is pushed")),
+    params(("regionId" = Option<String>, Query, description = "ignored, because pushed images are available in every region")),
     responses((status = 200, body = RegistryPushAccessDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn grant(requester: Requester) -> Result<Json<RegistryPushAccessDto>, ApiError> {

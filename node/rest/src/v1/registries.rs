@@ -172,7 +172,7 @@ fn host_of(url: &str) -> Result<String, ApiError> {
         Some("http") if is_loopback => {}
         Some(_) => {
             return Err(ApiError::Invalid(
-                "url must begin with https://: registries are asked over TLS".to_owned(),
+                "url must begin with https://, because registries require TLS".to_owned(),
             ));
         }
     }

@@ -30,7 +30,7 @@ const SIGNED_SECONDS_MAX: i64 = 86_400;
 /// at once with the state `pending_build`.
 #[utoipa::path(
     post, path = "/sandbox", operation_id = "createSandbox", tag = "sandbox", security(("bearer" = [])),
-    params(("Idempotency-Key" = Option<String>, Header, description = "the same create with the same key returns the first one's sandbox")),
+    params(("Idempotency-Key" = Option<String>, Header, description = "repeating a request with the same key returns the original sandbox")),
     request_body = CreateSandbox,
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -79,7 +79,7 @@ pub(crate) async fn start(requester: Requester, path: Segments) -> Result<Json<S
     post, path = "/sandbox/{sandboxIdOrName}/stop", operation_id = "stopSandbox", tag = "sandbox", security(("bearer" = [])),
     params(
         ("sandboxIdOrName" = String, Path),
-        ("force" = Option<bool>, Query, description = "accepted, and changes nothing: programs get 5 s to end, and are killed then"),
+        ("force" = Option<bool>, Query, description = "ignored; processes always get 5 s to exit before they are killed"),
     ),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -338,7 +338,7 @@ pub(crate) async fn preview_url(
     get, path = "/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url", operation_id = "getSignedPortPreviewUrl", tag = "sandbox", security(("bearer" = [])),
     params(
         ("sandboxIdOrName" = String, Path), ("port" = u16, Path),
-        ("expiresInSeconds" = Option<u32>, Query, minimum = 1, maximum = 86400, description = "60 when left out"),
+        ("expiresInSeconds" = Option<u32>, Query, minimum = 1, maximum = 86400, description = "default: 60"),
     ),
     responses((status = 200, body = SignedPortPreviewUrl), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -409,7 +409,7 @@ pub(crate) async fn rotate_signing_key(
     post, path = "/sandbox/{sandboxIdOrName}/ssh-access", operation_id = "createSshAccess", tag = "sandbox", security(("bearer" = [])),
     params(
         ("sandboxIdOrName" = String, Path),
-        ("expiresInMinutes" = Option<u32>, Query, minimum = 1, maximum = 43200, description = "60 when left out"),
+        ("expiresInMinutes" = Option<u32>, Query, minimum = 1, maximum = 43200, description = "default: 60"),
     ),
     responses((status = 200, body = SshAccessDto), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -439,7 +439,7 @@ pub(crate) async fn issue_ssh(
     delete, path = "/sandbox/{sandboxIdOrName}/ssh-access", operation_id = "revokeSshAccess", tag = "sandbox", security(("bearer" = [])),
     params(
         ("sandboxIdOrName" = String, Path),
-        ("token" = Option<String>, Query, description = "all when left out"),
+        ("token" = Option<String>, Query, description = "default: all history"),
     ),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]

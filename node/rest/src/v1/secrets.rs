@@ -144,7 +144,7 @@ pub(crate) fn by_variable(
             )));
         }
         if secrets.insert(variable.clone(), name).is_some() {
-            return Err(ApiError::Invalid(format!("secrets: {variable} is there twice")));
+            return Err(ApiError::Invalid(format!("secrets: {variable} is listed twice")));
         }
     }
     if secrets.len() > SECRETS_PER_SANDBOX_MAX {
@@ -210,7 +210,7 @@ fn read_cursor(cursor: &str) -> Result<(String, uuid::Uuid), ApiError> {
         let (id, key) = text.split_at_checked(ID_CHARS)?;
         Some((key.to_owned(), id.parse().ok()?))
     };
-    read().ok_or_else(|| ApiError::Invalid("cursor must be nextCursor of the page before".to_owned()))
+    read().ok_or_else(|| ApiError::Invalid("cursor must be nextCursor of the previous page".to_owned()))
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const ENTRYPOINT_BYTES_MAX: usize = 8 * 1024;
 #[utoipa::path(
     post, path = "/snapshots", operation_id = "createSnapshot", tag = "snapshots", security(("bearer" = [])),
     request_body = Asked,
-    responses((status = 200, body = SnapshotDto, description = "It is being made ready: look again until its state is active, error or build_failed"),
+    responses((status = 200, body = SnapshotDto, description = "The snapshot is being prepared. Poll until its state is active, error or build_failed"),
         (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(crate) async fn create(
@@ -39,12 +39,12 @@ pub(crate) async fn create(
 #[utoipa::path(
     get, path = "/snapshots", operation_id = "getAllSnapshots", tag = "snapshots", security(("bearer" = [])),
     params(
-        ("page" = Option<u32>, Query, minimum = 1, description = "1 when left out"),
-        ("limit" = Option<u32>, Query, minimum = 1, maximum = 200, description = "100 when left out"),
+        ("page" = Option<u32>, Query, minimum = 1, description = "default: 1"),
+        ("limit" = Option<u32>, Query, minimum = 1, maximum = 200, description = "default: 100"),
         ("name" = Option<String>, Query, description = "part of the name"),
-        ("sourceSandboxId" = Option<String>, Query, description = "made of this sandbox"),
-        ("sort" = Option<String>, Query, description = "name, state, lastUsedAt or createdAt; lastUsedAt when left out"),
-        ("order" = Option<String>, Query, description = "asc or desc; desc when left out"),
+        ("sourceSandboxId" = Option<String>, Query, description = "only snapshots of this sandbox"),
+        ("sort" = Option<String>, Query, description = "name, state, lastUsedAt or createdAt; default: lastUsedAt"),
+        ("order" = Option<String>, Query, description = "asc or desc; default: desc"),
     ),
     responses((status = 200, body = PaginatedSnapshots), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]

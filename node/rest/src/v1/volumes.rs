@@ -34,7 +34,9 @@ pub(crate) async fn make(
     let name = given(Some(name)).ok_or_else(|| ApiError::Invalid("name is required".to_owned()))?;
     if let Some(bucket) = bucket {
         if size.is_some() || labels.is_some() {
-            return Err(ApiError::Invalid("bucket: size and labels are for volumes on a node".to_owned()));
+            return Err(ApiError::Invalid(
+                "bucket: size and labels do not apply to bucket volumes".to_owned(),
+            ));
         }
         let made = requester.ask(ask::CreateBucket(buckets::parse_spec(name, bucket)?)).await?;
         return Ok(Json(present::any_volume(made)));

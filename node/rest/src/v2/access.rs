@@ -103,7 +103,7 @@ fn operation(name: &str) -> Result<Operation, ApiError> {
     match Operation::parse(name) {
         Some(operation) => Ok(operation),
         None if name == SSH => {
-            Err(ApiError::Invalid("operations: ssh needs a token of its own: ask for it alone".to_owned()))
+            Err(ApiError::Invalid("operations: ssh cannot be combined with other operations".to_owned()))
         }
         None => {
             let known: Vec<&str> = Operation::ALL.into_iter().map(Operation::name).collect();

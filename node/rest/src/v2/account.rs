@@ -62,7 +62,7 @@ pub(crate) async fn exchange(
     Body(request): Body<ExchangeToken>,
 ) -> Result<Json<ExchangedToken>, ApiError> {
     if !is_login(&requester.caller) {
-        return Err(ApiError::Forbidden("only a login is exchanged: use the API key itself"));
+        return Err(ApiError::Forbidden("only an ID token can be exchanged; use the API key directly"));
     }
     for (name, value, only) in [
         ("grant_type", &request.grant_type, EXCHANGE),
@@ -77,9 +77,7 @@ pub(crate) async fn exchange(
     }
     let shown = Shown::parse(&request.subject_token, Some(&request.project_id))?;
     let Shown::Login(login) = &shown else {
-        return Err(ApiError::Invalid(
-            "subject_token must be what the provider of logins has signed".to_owned(),
-        ));
+        return Err(ApiError::Invalid("subject_token must be a token from the identity provider".to_owned()));
     };
     auth::caller(&state, &shown).await?;
     let expires_at = atoll_oidc::expires_at(login.reveal()).unwrap_or_default();

@@ -104,7 +104,7 @@ pub(crate) async fn url_of_sandbox(
     get, path = "/build-logs/{kind}/{id}", operation_id = "readBuildLogs", tag = "images", security(("bearer" = [])),
     params(
         ("kind" = String, Path, description = "images or sandboxes"), ("id" = String, Path),
-        ("follow" = Option<bool>, Query, description = "to the end of the build"),
+        ("follow" = Option<bool>, Query, description = "stream until the build finishes"),
         ("format" = Option<String>, Query, description = "text or sse"),
         ("cursor" = Option<String>, Query, description = "the id of the last event that was read"),
     ),
@@ -122,7 +122,7 @@ pub(crate) async fn read(
             let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
             view.build.map(|build| build.snapshot_id.to_string())
         }
-        _ => return Err(ApiError::NotFound("there are build logs of images and of sandboxes".to_owned())),
+        _ => return Err(ApiError::NotFound("build logs exist only for images and sandboxes".to_owned())),
     };
     let built = match image {
         None => None,

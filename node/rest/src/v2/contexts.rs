@@ -52,9 +52,7 @@ impl FromStr for UploadId {
             let dockerfile = Some(dockerfile).filter(|path| (1..=PATH_BYTES_MAX).contains(&path.len()))?;
             Some(UploadId { sha256: sha256.parse().ok()?, dockerfile: dockerfile.to_owned() })
         });
-        id.ok_or_else(|| {
-            ApiError::Invalid("the id of an upload is what POST /build-contexts has given".to_owned())
-        })
+        id.ok_or_else(|| ApiError::Invalid("the upload id must come from POST /build-contexts".to_owned()))
     }
 }
 
@@ -143,7 +141,7 @@ fn not_there() -> ApiError {
     ApiError::Coded {
         status: StatusCode::CONFLICT,
         code: "CONFLICT",
-        message: "no tar with this sha256 has arrived: put it to the address of its part first".to_owned(),
+        message: "no tar with this sha256 was uploaded; PUT it to its part URL first".to_owned(),
     }
 }
 
@@ -152,7 +150,7 @@ fn stored(error: StoreError) -> ApiError {
         StoreError::NotFound(message) => ApiError::NotFound(message),
         StoreError::Bad(message) => ApiError::Invalid(message),
         error => {
-            let message = format!("the store of build contexts does not answer: {error}");
+            let message = format!("the store of build contexts does not respond: {error}");
             ApiError::Op(OpError::Unavailable { message, retry_after_s: RETRY_AFTER_S })
         }
     }

@@ -146,9 +146,9 @@ impl Ended {
         match self {
             Ended::Left => None,
             Ended::TooSlow => Some((close_code::AGAIN, "too slow")),
-            Ended::Idle => Some((close_code::NORMAL, "nothing is waited for")),
-            Ended::Old => Some((close_code::AWAY, "come again with a new ticket")),
-            Ended::Closing => Some((close_code::AWAY, "the node stops")),
+            Ended::Idle => Some((close_code::NORMAL, "no active subscriptions")),
+            Ended::Old => Some((close_code::AWAY, "reconnect with a new ticket")),
+            Ended::Closing => Some((close_code::AWAY, "the node is stopping")),
         }
     }
 }

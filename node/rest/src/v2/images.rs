@@ -124,7 +124,10 @@ pub(super) fn name_of_new(name: String) -> Result<String, ApiError> {
         return Err(ApiError::Coded {
             status: StatusCode::BAD_REQUEST,
             code: "IMAGE_NAME_RESERVED",
-            message: format!("name must not begin with {}, which mark ids", RESERVED_PREFIXES.join(", ")),
+            message: format!(
+                "name must not begin with {}, which are reserved for ids",
+                RESERVED_PREFIXES.join(", ")
+            ),
         });
     }
     snapshot_name(name)
@@ -157,7 +160,7 @@ pub(crate) async fn list(
     get, path = "/images/search", operation_id = "searchImages", tag = "images", security(("bearer" = [])),
     params(
         ("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query), ("q" = Option<String>, Query, description = "part of the name"),
-        ("name" = Option<String>, Query), ("name_prefix" = Option<String>, Query), ("sandbox_id" = Option<String>, Query, description = "made of this sandbox"),
+        ("name" = Option<String>, Query), ("name_prefix" = Option<String>, Query), ("sandbox_id" = Option<String>, Query, description = "only snapshots of this sandbox"),
         ("platform" = Option<String>, Query, description = "true: for every organization, false: the caller's own, any"),
     ),
     responses((status = 200, body = ImagePage), (status = "4XX"), (status = "5XX"))

@@ -129,7 +129,7 @@ pub(super) fn expect(headers: &HeaderMap, revision: u32, stale: &'static str) ->
         Some(_) => Err(ApiError::Coded {
             status: StatusCode::PRECONDITION_FAILED,
             code: stale,
-            message: "somebody has changed it since: read it again".to_owned(),
+            message: "the resource was modified concurrently; read it again".to_owned(),
         }),
     }
 }

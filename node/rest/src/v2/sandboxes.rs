@@ -119,7 +119,7 @@ pub(crate) async fn list(
     get, path = "/sandboxes/{id}", operation_id = "getSandbox", tag = "sandboxes", security(("bearer" = [])),
     params(
         ("id" = String, Path), ("wait" = Option<String>, Query), ("wait_exact" = Option<String>, Query),
-        ("timeout_ms" = Option<u32>, Query, description = "30000 when left out"),
+        ("timeout_ms" = Option<u32>, Query, description = "default: 30000"),
     ),
     responses((status = 200, body = Sandbox), (status = "4XX"), (status = "5XX"))
 )]
@@ -190,7 +190,7 @@ pub(crate) async fn restart(requester: Requester, path: Segments) -> Accepted {
     const EPHEMERAL: i32 = 0;
     let view = requester.ask(ask::Get { sandbox: named(&path)? }).await?;
     if present::status(&view) != "running" || view.record.intervals.auto_delete_minutes == EPHEMERAL {
-        let message = "only a running sandbox that is not deleted when it stops can be restarted".to_owned();
+        let message = "only a running, non-ephemeral sandbox can be restarted".to_owned();
         return Err(ApiError::Coded { status: StatusCode::CONFLICT, code: "CONFLICT", message });
     }
     let sandbox: SandboxReference = view.sandbox_id.into();
@@ -200,10 +200,10 @@ pub(crate) async fn restart(requester: Requester, path: Segments) -> Accepted {
         let _ = told.send(change(&requester, ask::Stop { sandbox: sandbox.clone(), force: false }).await);
         tokio::time::sleep(STOPPED_FOR).await;
         if let Err(error) = requester.ask(ask::Start { sandbox }).await {
-            tracing::warn!(sandbox_id = %view.sandbox_id, %error, "a sandbox that was to be restarted does not start");
+            tracing::warn!(sandbox_id = %view.sandbox_id, %error, "a sandbox failed to start during a restart");
         }
     });
-    stopped.await.unwrap_or_else(|_| Err(ApiError::Bug("a restart has ended without an answer".to_owned())))
+    stopped.await.unwrap_or_else(|_| Err(ApiError::Bug("a restart has ended without a response".to_owned())))
 }
 
 /// Creates a sandbox with a copy of this one's files, which goes on from its memory if it runs, or is paused, on gVisor.
@@ -269,7 +269,7 @@ pub(crate) async fn logs(requester: Requester, path: Segments) -> Result<String,
     said.ok_or_else(|| ApiError::Coded {
         status: StatusCode::CONFLICT,
         code: "CONFLICT",
-        message: "the sandbox does not run, and only there is its log: start it first".to_owned(),
+        message: "the log is available only while the sandbox is running; start it first".to_owned(),
     })
 }
 

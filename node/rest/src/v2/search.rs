@@ -26,8 +26,8 @@ const NONE: &str = "unknown";
         ("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query, minimum = 1, maximum = 200),
         ("q" = Option<String>, Query, description = "part of the name"),
         ("name_prefix" = Option<String>, Query), ("id_prefix" = Option<String>, Query),
-        ("labels" = Option<String>, Query, description = "a JSON object; every pair must be there. `name` is the sandbox's name"),
-        ("status" = Option<String>, Query, description = "any of them, separated by commas"),
+        ("labels" = Option<String>, Query, description = "a JSON object; all pairs must match. `name` matches the sandbox's name"),
+        ("status" = Option<String>, Query, description = "comma-separated; matches any of the values"),
         ("class" = Option<String>, Query), ("region_ids" = Option<String>, Query), ("image_ref" = Option<String>, Query),
         ("persistent" = Option<bool>, Query), ("spot" = Option<bool>, Query),
         ("min_cores" = Option<u32>, Query), ("max_cores" = Option<u32>, Query),
@@ -91,7 +91,9 @@ fn asked(queries: &Queries) -> Result<ListSandboxes, ApiError> {
     let regions: Result<_, _> = listed("region_ids")?.iter().map(|region| region.parse()).collect();
     let cursor = queries.text("cursor")?;
     if cursor.is_some_and(|cursor| !cursor.bytes().all(|b| b.is_ascii_graphic())) {
-        return Err(ApiError::Invalid("cursor is malformed: send next_cursor of the page before".to_owned()));
+        return Err(ApiError::Invalid(
+            "cursor is malformed: send next_cursor of the previous page".to_owned(),
+        ));
     }
     let limit = queries.number("limit", 1..=LIMIT_MAX)?.and_then(|limit| u32::try_from(limit).ok());
     Ok(ListSandboxes {

@@ -72,7 +72,7 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Se
 /// Creates or replaces a secret. Its value holds for the next request of every sandbox that has it.
 #[utoipa::path(
     put, path = "/secrets/{name}", operation_id = "setSecret", tag = "secrets", security(("bearer" = [])),
-    params(("name" = String, Path), ("If-None-Match" = Option<String>, Header, description = "*: only if there is none of this name")),
+    params(("name" = String, Path), ("If-None-Match" = Option<String>, Header, description = "* creates the secret only if it does not exist")),
     request_body = PutSecret,
     responses((status = 200, body = Secret), (status = 201, body = Secret), (status = "4XX"), (status = "5XX"))
 )]
@@ -87,7 +87,7 @@ pub(crate) async fn put(
     let hosts = allowed_domains.unwrap_or_default();
     if hosts.is_empty() {
         return Err(ApiError::Invalid(
-            "allowed_domains must name who may get the value, or \"*\"".to_owned(),
+            "allowed_domains must list the hosts that may receive the value, or \"*\"".to_owned(),
         ));
     }
     let hosts = if hosts == [ANY] { Vec::new() } else { hosts };
@@ -98,7 +98,7 @@ pub(crate) async fn put(
         return Err(ApiError::Coded {
             status: StatusCode::PRECONDITION_FAILED,
             code: "SECRET_ALREADY_EXISTS",
-            message: format!("there is a secret {name} already"),
+            message: format!("a secret named {name} already exists"),
         });
     }
     let (status, (_, record)) = match before {

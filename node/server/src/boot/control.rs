@@ -120,7 +120,7 @@ impl Control {
             let modernized =
                 stop.run_until_cancelled(storing.modernize_storage(Feature::Journal.since())).await;
             if let Some(Err(error)) = modernized {
-                error!(%error, "the Raft log goes on without a journal");
+                error!(%error, "the Raft log continues without a journal");
             }
         });
         Ok(control)
@@ -399,7 +399,7 @@ async fn watch_members(mesh: MeshEndpoint, cluster: ClusterGroup, cancel: Cancel
         changes.borrow_and_update();
         let now = cluster.read(members);
         if now != known {
-            info!(nodes = now.0.len(), removed = now.1, "members have changed, looking over the connections");
+            info!(nodes = now.0.len(), removed = now.1, "membership changed; rechecking connections");
             known = now;
             mesh.recheck();
         }

@@ -163,7 +163,7 @@ async fn bootstrap_if_pending(config: &Config, consensus: &Consensus) -> Result<
             // An earlier process crashed after this proposal, before it removed the file.
             ClusterOutcome::Rejected(ClusterRejection::AlreadyFounded)
                 if matches!(command, ClusterCommand::Found { .. }) => {}
-            ClusterOutcome::Rejected(rejection) => bail!("founding was refused: {rejection}"),
+            ClusterOutcome::Rejected(rejection) => bail!("cluster initialization was rejected: {rejection}"),
         }
     }
     bootstrap::done(config)
@@ -184,7 +184,7 @@ async fn replica_arrives(
             match cluster_ca(&identity, &secret) {
                 Ok(_) => return Ok((identity, secret)),
                 Err(error) if !has_complained => {
-                    warn!("this node's secret does not open the cluster's state yet: {error:#}");
+                    warn!("this node's secret cannot decrypt the cluster's state yet: {error:#}");
                     has_complained = true;
                 }
                 Err(_) => {}

@@ -65,7 +65,7 @@ impl Sandboxes {
             tokio::task::spawn_blocking(WorldRoots::load).await.context("read the system's authorities")?;
         let runner = Runner::start(runner_config(config, &roots, daemon), runtime, source, reports_out)
             .await
-            .context("open the folder of this node's sandboxes")?;
+            .context("open the directory of this node's sandboxes")?;
         let looked = cancel.run_until_cancelled(runner.until_looked());
         if tokio::time::timeout(RUNNER_PATIENCE, looked).await.is_err() {
             warn!("no sandbox can run here yet; everything else is served");

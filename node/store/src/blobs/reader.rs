@@ -96,17 +96,17 @@ impl Reading {
                 }
                 Ok(Ok(_)) => self.lost(peer, &"it ended too early")?,
                 Ok(Err(error)) => self.lost(peer, &error)?,
-                Err(_) => self.lost(peer, &"it fell silent")?,
+                Err(_) => self.lost(peer, &"it timed out")?,
             }
         }
     }
 
     fn lost(&mut self, peer: NodeId, cause: &dyn std::fmt::Display) -> io::Result<()> {
-        info!(digest = %self.digest, %peer, at = self.at, %cause, "a blob broke off, asking another node");
+        info!(digest = %self.digest, %peer, at = self.at, %cause, "blob transfer failed; trying another node");
         self.peers.forget(&self.digest, peer);
         self.breaks += 1;
         match self.breaks > BREAKS_MAX {
-            true => Err(io::Error::other(format!("{peer} and others before broke off: {cause}"))),
+            true => Err(io::Error::other(format!("transfers from {peer} and other nodes failed: {cause}"))),
             false => Ok(()),
         }
     }

@@ -75,7 +75,7 @@ impl BlobServer {
             };
             timeout(STALL_MAX, answer(&mut stream, &said))
                 .await
-                .context("a peer does not take the answer")??;
+                .context("a peer is not reading the response")??;
             Ok(())
         })
     }

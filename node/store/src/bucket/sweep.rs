@@ -61,8 +61,8 @@ impl Sweep {
                 }
                 match cancel.run_until_cancelled(sweep.round()).await {
                     Some(Ok(0)) | None => {}
-                    Some(Ok(blobs)) => info!(blobs, "removed from the bucket what no sandbox needs"),
-                    Some(Err(error)) => warn!(%error, "the bucket is not cleaned up now"),
+                    Some(Ok(blobs)) => info!(blobs, "removed unreferenced objects from the bucket"),
+                    Some(Err(error)) => warn!(%error, "cannot clean up the bucket"),
                 }
             }
         })

@@ -46,9 +46,7 @@ impl Builder {
         context_hashes: &[String],
     ) -> SnapshotReport {
         let Some(builds) = &self.builds else {
-            return failed(
-                "this node makes sandboxes by Docker: images are built for the embedded runtime only",
-            );
+            return failed("this node uses the Docker runtime; builds require the embedded runtime");
         };
         let id = BuildId { snapshot_id: key.id, attempt }.to_string();
         let request = match self.request(organization_id, dockerfile, context_hashes).await {
@@ -114,7 +112,7 @@ impl Builder {
         self.store.set_name(&name, digest, Origin::Given)?;
         let pinned = name.to_string();
         if self.copies.copy(&pinned, 1).await.is_empty() {
-            warn!(image = pinned, "what was built is on this node only");
+            warn!(image = pinned, "a built image has no replica on another node");
         }
         let ImageConfig { entrypoint, cmd, user, .. } = image.config.clone();
         Ok(SnapshotReport::Ready {

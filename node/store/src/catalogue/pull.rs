@@ -30,7 +30,7 @@ impl Puller {
         match tokio::time::timeout(deadline, self.try_often(organization_id, image)).await {
             Ok(Ok(pulled)) => ready(pulled),
             Ok(Err(error)) => failed(&error.to_string()),
-            Err(_) => failed(&format!("{image} was not here after {} minutes", deadline.as_secs() / 60)),
+            Err(_) => failed(&format!("pulling {image} timed out after {} minutes", deadline.as_secs() / 60)),
         }
     }
 
@@ -47,7 +47,7 @@ impl Puller {
         };
         for _ in 1..TRIES_MAX {
             match pull().await {
-                Err(StoreError::Unreachable(why)) => info!(image, why, "a registry is asked again"),
+                Err(StoreError::Unreachable(why)) => info!(image, why, "retrying a registry request"),
                 ended => return ended,
             }
             tokio::time::sleep(pause).await;

@@ -31,7 +31,7 @@ fn api_key(headers: &HeaderMap) -> Result<ApiKey, RegistryError> {
         _ => return Err(WANTED),
     };
     key.parse().map_err(|_| {
-        RegistryError::Unauthorized("the password is no API key: expected dtn_ and 64 hex digits")
+        RegistryError::Unauthorized("the password is not an API key: expected dtn_ and 64 hex digits")
     })
 }
 

@@ -37,7 +37,7 @@ pub enum RegistryError {
     #[error("{0}")]
     ManifestInvalid(String),
     /// The push is incomplete.
-    #[error("the manifest speaks of {what}, which was not pushed")]
+    #[error("the manifest references {what}, which was not pushed")]
     ManifestBlobUnknown { what: String, silent: Silent },
     #[error("the repository has no blob {what}")]
     BlobUnknown { what: String, silent: Silent },
@@ -49,7 +49,7 @@ pub enum RegistryError {
     #[error("another request is writing to this upload")]
     BlobUploadBusy,
     /// The chunk does not begin where the last one ended.
-    #[error("the upload goes on at byte {written}")]
+    #[error("the upload continues at byte {written}")]
     OutOfOrder { written: u64, location: String },
     #[error("{0}")]
     DigestInvalid(String),
@@ -61,7 +61,7 @@ pub enum RegistryError {
     RangeInvalid { bytes: u64 },
     #[error("too many uploads at once: finish or cancel some, or wait")]
     TooManyUploads,
-    #[error("the body broke off or did not arrive in time")]
+    #[error("the request body was interrupted or timed out")]
     BodyBroken,
     #[error("this node's disk is nearly full: push to another node, or remove what is not needed")]
     Full,
@@ -128,7 +128,7 @@ impl RegistryError {
     fn outside(&self) -> String {
         match self {
             RegistryError::Bug(_) => {
-                "internal error; the node's log has it under this request's X-Request-Id".to_owned()
+                "internal error; search the node's log for this request's X-Request-Id".to_owned()
             }
             told => told.to_string(),
         }
@@ -139,7 +139,7 @@ impl RegistryError {
         if status == StatusCode::INTERNAL_SERVER_ERROR {
             tracing::error!(error = %self, "registry request failed");
         } else if status.is_server_error() {
-            tracing::warn!(error = %self, silent = ?self.silent(), "registry request not carried out");
+            tracing::warn!(error = %self, silent = ?self.silent(), "registry request failed temporarily");
         } else {
             tracing::debug!(error = %self, "registry request refused");
         }

@@ -73,11 +73,11 @@ impl Registry {
             Parsed::read(&json).map_err(|error| RegistryError::ManifestInvalid(error.to_string()))?;
         check_type(asked, &parsed)?;
         timeout(GATHER_DEADLINE, self.gather(repository, &parsed)).await.map_err(|_| {
-            RegistryError::Unavailable("the image's blobs are at other nodes, and do not arrive".to_owned())
+            RegistryError::Unavailable("cannot fetch the image's blobs from other nodes".to_owned())
         })??;
         self.store.put_manifest(&json).await.map_err(|error| match error {
             StoreError::NotFound(_) => {
-                RegistryError::Unavailable("a blob of the image was removed in this moment".to_owned())
+                RegistryError::Unavailable("a blob of the image was removed concurrently".to_owned())
             }
             error => error.into(),
         })?;

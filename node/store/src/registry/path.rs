@@ -146,7 +146,7 @@ fn decoded(text: &str) -> Result<String, RegistryError> {
 }
 
 fn no_such_path(path: &str) -> RegistryError {
-    RegistryError::NoSuchPath(format!("{:?} is no path of a registry", short(path)))
+    RegistryError::NoSuchPath(format!("{:?} is not a registry path", short(path)))
 }
 
 /// Truncates text of the client for error messages.

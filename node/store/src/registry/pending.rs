@@ -118,7 +118,7 @@ impl Uploads {
         let id: UploadId = id.parse()?;
         if id.node_id != self.node_id {
             return Err(RegistryError::BlobUploadUnknown(format!(
-                "this upload was begun at node {} and cannot go on at node {}: begin it again, and keep to one node",
+                "this upload started on node {} and cannot continue on node {}; restart it and use a single node",
                 id.node_id, self.node_id
             )));
         }
@@ -127,7 +127,7 @@ impl Uploads {
         });
         found.ok_or_else(|| {
             RegistryError::BlobUploadUnknown(
-                "there is no such upload, or it was given up: begin it again".to_owned(),
+                "the upload does not exist or has expired; restart it".to_owned(),
             )
         })
     }

@@ -81,7 +81,7 @@ impl Registry {
     ) -> Result<Response, RegistryError> {
         let upload = self.uploads.find(repository, id)?;
         let digest = asked.query("digest").ok_or_else(|| {
-            RegistryError::DigestInvalid("an upload is finished with ?digest=sha256:…".to_owned())
+            RegistryError::DigestInvalid("finishing an upload requires ?digest=sha256:…".to_owned())
         })?;
         let digest = path::digest(digest)?;
         let from = self.check_chunk(repository, &upload, asked)?;
@@ -123,7 +123,7 @@ impl Registry {
         }
         match content_length(asked) {
             Some(length) if length != part.bytes() => Err(RegistryError::SizeInvalid(format!(
-                "Content-Length is {length}, and Content-Range speaks of {} bytes",
+                "Content-Length is {length}, but Content-Range covers {} bytes",
                 part.bytes()
             ))),
             _ => Ok(written),

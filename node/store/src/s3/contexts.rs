@@ -34,7 +34,7 @@ const MEDIA_TYPE: &str = "application/x-tar";
 pub struct ContextHash(String);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a context's hash is 32 to 64 digits of 0-9a-f")]
+#[error("a context hash must be 32 to 64 digits of 0-9a-f")]
 pub struct NotAHash;
 
 impl FromStr for ContextHash {
@@ -174,7 +174,9 @@ impl Contexts {
                     Ok(Ok(0)) => {}
                     Ok(Ok(expired)) => tracing::info!(expired, "build contexts have expired"),
                     Ok(Err(error)) => tracing::warn!(%error, "cannot look for expired build contexts"),
-                    Err(error) => tracing::error!(%error, "looking for expired build contexts broke off"),
+                    Err(error) => {
+                        tracing::error!(%error, "looking for expired build contexts was interrupted")
+                    }
                 }
                 tokio::select! {
                     () = cancel.cancelled() => return,
@@ -186,7 +188,7 @@ impl Contexts {
 }
 
 fn text_in(tar: File, path: &str) -> Result<Option<String>, StoreError> {
-    let bad = |error: LayerError| StoreError::Bad(format!("the build context is no tar: {error}"));
+    let bad = |error: LayerError| StoreError::Bad(format!("the build context is not a tar: {error}"));
     let mut tar = TarReader::new(BufReader::new(tar));
     let path = plain(path);
     let mut text = None;
@@ -198,7 +200,7 @@ fn text_in(tar: File, path: &str) -> Result<Option<String>, StoreError> {
             // One byte more, so that whoever judges its length sees that it is too long.
             let read = (&mut tar).take(TEXT_BYTES_MAX + 1).read_to_string(&mut found);
             read.map_err(|error| match error.kind() {
-                io::ErrorKind::InvalidData => StoreError::Bad(format!("{path} is no text")),
+                io::ErrorKind::InvalidData => StoreError::Bad(format!("{path} is not text")),
                 _ => StoreError::Io(error),
             })?;
             text = Some(found);

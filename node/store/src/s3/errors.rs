@@ -13,17 +13,13 @@ use super::xml;
 pub(super) enum S3Error {
     #[error("{0}")]
     AccessDenied(&'static str),
-    #[error("the access key is not the one that the session token was given with")]
+    #[error("the access key does not match the session token")]
     InvalidAccessKeyId,
-    #[error(
-        "the session token is none of this cluster: ask GET /api/object-storage/push-access for new credentials"
-    )]
+    #[error("invalid session token; get new credentials from GET /api/object-storage/push-access")]
     InvalidToken,
     #[error("the session token has expired: ask GET /api/object-storage/push-access for new credentials")]
     ExpiredToken,
-    #[error(
-        "the signature is not that of this request: check the secret, and that no proxy changes Host or the path"
-    )]
+    #[error("the signature does not match; check the secret, and that no proxy changes Host or the path")]
     SignatureDoesNotMatch,
     #[error("the request's time differs too much from this node's clock")]
     RequestTimeTooSkewed,
@@ -37,7 +33,7 @@ pub(super) enum S3Error {
     NoSuchBucket,
     #[error("there is no such context")]
     NoSuchKey,
-    #[error("there is no such upload, or it was begun too long ago: begin another one")]
+    #[error("the upload does not exist or has expired; restart it")]
     NoSuchUpload,
     #[error("part {0} was not uploaded for this upload with this tag, or is gone: upload it again")]
     InvalidPart(u32),
@@ -45,15 +41,15 @@ pub(super) enum S3Error {
     InvalidPartOrder,
     #[error("the object is larger than {} bytes", super::contexts::CONTEXT_BYTES_MAX)]
     EntityTooLarge,
-    #[error("the body ended early or went on after its end")]
+    #[error("the body does not match its declared length")]
     IncompleteBody,
-    #[error("the checksum is not that of the body")]
+    #[error("the checksum does not match the body")]
     BadDigest,
-    #[error("x-amz-content-sha256 is not that of the body")]
+    #[error("x-amz-content-sha256 does not match the body")]
     XAmzContentSHA256Mismatch,
     #[error("x-amz-decoded-content-length is required with a body in chunks")]
     MissingContentLength,
-    #[error("the body is not the XML that it should be")]
+    #[error("the body is not valid XML for this operation")]
     MalformedXML,
     #[error("the range is not within the object")]
     InvalidRange,
@@ -111,12 +107,12 @@ impl S3Error {
     pub(super) fn into_response(self, method: &Method, path: &str, request_id: &str) -> Response {
         let (status, code) = self.refusal();
         match status.is_server_error() {
-            true => tracing::warn!(path, request_id, error = %self, "S3 request not carried out"),
+            true => tracing::warn!(path, request_id, error = %self, "S3 request failed"),
             false => tracing::debug!(path, request_id, error = %self, code, "S3 request refused"),
         }
         let message = match &self {
             S3Error::InternalError(_) => {
-                "internal error; the node's log has it under this request's id".to_owned()
+                "internal error; search the node's log for this request's id".to_owned()
             }
             told => told.to_string(),
         };

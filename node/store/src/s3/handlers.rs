@@ -217,7 +217,7 @@ impl ObjectStorage {
     /// Receives a body into the store.
     async fn receive(&self, signed: Signed<'_>, body: &mut Incoming) -> Result<(Digest, u64), S3Error> {
         if signed.head.headers.contains_key("x-amz-copy-source") {
-            return Err(S3Error::NotImplemented("nothing can be copied".to_owned()));
+            return Err(S3Error::NotImplemented("copying objects is not supported".to_owned()));
         }
         let mut intake = Intake::of_object(&signed.head, signed.payload, signed.chain, CONTEXT_BYTES_MAX)?;
         let _room = self.room(signed.known.organization_id)?;
@@ -251,7 +251,7 @@ impl ObjectStorage {
     pub(super) fn check_space(&self, bytes: u64) -> Result<(), S3Error> {
         match self.contexts.free_bytes()? >= bytes.saturating_add(FREE_BYTES_MIN) {
             true => Ok(()),
-            false => Err(S3Error::ServiceUnavailable("this node's disk has no room for it".to_owned())),
+            false => Err(S3Error::ServiceUnavailable("this node has insufficient disk space".to_owned())),
         }
     }
 
@@ -386,7 +386,7 @@ fn part_of(range: &str, bytes: u64) -> Ranged {
 /// Conditions on uploads are not supported, and ignoring one would be worse than an error.
 pub(super) fn refuse_conditions(headers: &HeaderMap) -> Result<(), S3Error> {
     match ["if-match", "if-none-match"].into_iter().find(|name| headers.contains_key(*name)) {
-        Some(name) => Err(S3Error::NotImplemented(format!("no upload has the condition {name}"))),
+        Some(name) => Err(S3Error::NotImplemented(format!("the upload condition {name} is not supported"))),
         None => Ok(()),
     }
 }

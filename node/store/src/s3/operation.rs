@@ -168,7 +168,7 @@ impl Operation {
         query: &Query,
     ) -> Result<Operation, S3Error> {
         if let Some(name) = query.other_than(&[]) {
-            return Err(S3Error::NotImplemented(format!("no operation on a folder has {name}")));
+            return Err(S3Error::NotImplemented(format!("{name} is not supported for prefixes")));
         }
         match *method {
             Method::PUT => Ok(Operation::MakeFolder(organization_id)),
@@ -180,7 +180,7 @@ impl Operation {
 
     fn of_bucket(method: &Method, query: &Query) -> Result<Operation, S3Error> {
         let known = |names: &[&str]| match query.other_than(names) {
-            Some(name) => Err(S3Error::NotImplemented(format!("no operation on the bucket has {name}"))),
+            Some(name) => Err(S3Error::NotImplemented(format!("{name} is not supported for the bucket"))),
             None => Ok(()),
         };
         match *method {
@@ -201,14 +201,14 @@ impl Operation {
                 ])?;
                 List::parse(query).map(Operation::List)
             }
-            Method::GET => Err(S3Error::NotImplemented("a bucket is listed with list-type=2".to_owned())),
+            Method::GET => Err(S3Error::NotImplemented("listing the bucket requires list-type=2".to_owned())),
             _ => Err(S3Error::MethodNotAllowed(method.clone())),
         }
     }
 
     fn of_key(method: &Method, key: Key, query: &Query) -> Result<Operation, S3Error> {
         let known = |names: &[&str]| match query.other_than(names) {
-            Some(name) => Err(S3Error::NotImplemented(format!("no operation on a context has {name}"))),
+            Some(name) => Err(S3Error::NotImplemented(format!("{name} is not supported for objects"))),
             None => Ok(()),
         };
         let upload = || query.get("uploadId").map(str::to_owned).ok_or(S3Error::NoSuchUpload);

@@ -122,7 +122,7 @@ impl ObjectStorage {
         of_whole: &mut Option<(Running, String)>,
     ) -> Result<(), S3Error> {
         let (file, bytes) = self.contexts.part(digest).await.map_err(|error| {
-            tracing::info!(%error, number, "a part of an upload cannot be had");
+            tracing::info!(%error, number, "cannot fetch a part of an upload");
             S3Error::InvalidPart(number)
         })?;
         if writer.written() + bytes > CONTEXT_BYTES_MAX {

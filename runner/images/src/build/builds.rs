@@ -54,7 +54,7 @@ impl BuildState {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
-    #[error("too many builds wait already; try again later")]
+    #[error("too many builds are queued; try again later")]
     Overloaded,
     /// An id has 1 to 128 ASCII letters, digits and `-`.
     #[error("not a build's id")]

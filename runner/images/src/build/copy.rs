@@ -186,7 +186,7 @@ pub fn write_copy(
         let target = if dest_is_dir { join(&dest, &name) } else { dest.clone() };
         let node = inline
             .get(&name)
-            .ok_or_else(|| BuildError::at(line, "a file without a name: end the destination with one"))?;
+            .ok_or_else(|| BuildError::at(line, "the source has no file name; add one to the destination"))?;
         copying.file(&inline, node, &target)?;
     }
     copying.write(out)
@@ -198,7 +198,7 @@ pub fn write_dir(path: &str, line: usize, image: &Tree, out: &mut File) -> Resul
     let dir = image.resolve(path.trim_start_matches('/').as_bytes())?;
     match image.get(&dir) {
         Some(node) if node.is_dir() => return Ok(false),
-        Some(_) => return Err(BuildError::at(line, format!("{path} is there and is no folder"))),
+        Some(_) => return Err(BuildError::at(line, format!("{path} exists and is not a directory"))),
         None => copying.parents(&join(&dir, b"x"))?,
     }
     copying.write(out)
@@ -279,7 +279,7 @@ impl<'a> Copying<'a> {
         let target = join(&self.image.resolve(dir)?, name);
         let here = self.planned.get(&target).map(|planned| &planned.node).or(self.image.get(&target));
         if target.is_empty() || here.is_some_and(Node::is_dir) {
-            return Err(self.refused(format!("/{} is a folder and cannot become a file", show(&target))));
+            return Err(self.refused(format!("/{} is a directory and cannot become a file", show(&target))));
         }
         if matches!(node.kind, Kind::Device) {
             return Err(self.refused(format!("/{} would be a device", show(&target))));
@@ -315,7 +315,7 @@ impl<'a> Copying<'a> {
         let here = self.planned.get(path).map(|planned| &planned.node).or(self.image.get(path));
         match here {
             Some(node) if !node.is_dir() => {
-                Err(self.refused(format!("/{} is there and is no folder", show(path))))
+                Err(self.refused(format!("/{} exists and is not a directory", show(path))))
             }
             _ => Ok(()),
         }

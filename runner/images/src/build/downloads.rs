@@ -32,9 +32,9 @@ impl Downloads {
             if !permitted.permits_host(&host) {
                 attempt.error(permitted.refusal(&host))
             } else if attempt.previous().len() > REDIRECTS_MAX {
-                attempt.error("too many redirections")
+                attempt.error("too many redirects")
             } else if leaves_tls {
-                attempt.error("a redirection away from TLS")
+                attempt.error("refusing a redirect from HTTPS to HTTP")
             } else {
                 attempt.follow()
             }
@@ -52,7 +52,7 @@ impl Downloads {
 
     /// Writes the whole response body to `out`. Returns `Last-Modified` in Unix seconds, or 0 if the server sends none.
     pub async fn fetch(&self, url: &str, out: &mut (dyn Write + Send)) -> Result<i64, String> {
-        let url: Url = url.parse().map_err(|error| format!("{url} is no URL: {error}"))?;
+        let url: Url = url.parse().map_err(|error| format!("{url} is not a URL: {error}"))?;
         let host = url.host_str().unwrap_or_default();
         if !self.reach.permits_host(host) {
             return Err(self.reach.refusal(host));
@@ -173,6 +173,6 @@ mod tests {
             fetch(&["127.0.0.1"], format!("http://me:secret@127.0.0.1:{port}/none")).await.unwrap_err();
 
         assert_eq!(refused, format!("http://127.0.0.1:{port}/none answers 404 Not Found"));
-        assert!(fetch(&[], "http://".into()).await.unwrap_err().contains("is no URL"));
+        assert!(fetch(&[], "http://".into()).await.unwrap_err().contains("is not a URL"));
     }
 }

@@ -390,7 +390,7 @@ impl Executor<'_> {
         self.host.remember(key, &made).await;
         match made {
             Some(_) => Ok(()),
-            None => Err(BuildError::Host("it has grown too large and begins anew".into())),
+            None => Err(BuildError::Host("it exceeded its size limit and was reset".into())),
         }
     }
 
@@ -576,7 +576,7 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, BuildError> {
     tokio::task::spawn_blocking(work)
         .await
-        .unwrap_or_else(|error| Err(BuildError::Host(format!("a disk task broke off: {error}"))))
+        .unwrap_or_else(|error| Err(BuildError::Host(format!("a disk task was interrupted: {error}"))))
 }
 
 #[cfg(test)]

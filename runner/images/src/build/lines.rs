@@ -129,7 +129,7 @@ fn lift(
         let mut body = String::new();
         loop {
             let Some(line) = lines.get(at) else {
-                return Err(BuildError::at(first + 1, format!("the here-document {name} has no end")));
+                return Err(BuildError::at(first + 1, format!("the here-document {name} is not terminated")));
             };
             at += 1;
             let line = if chomp { line.trim_start_matches('\t') } else { line };
@@ -208,7 +208,10 @@ mod tests {
     fn a_here_document_without_end_and_control_characters_are_refused_with_their_line() {
         let refused = |text: &str| join(text).unwrap_err().to_string();
 
-        assert_eq!(refused("FROM a\nRUN <<EOF\nhi"), "Dockerfile line 2: the here-document EOF has no end");
+        assert_eq!(
+            refused("FROM a\nRUN <<EOF\nhi"),
+            "Dockerfile line 2: the here-document EOF is not terminated"
+        );
         assert_eq!(refused("FROM a\n\u{1}"), "Dockerfile line 2: a control character in the text");
     }
 }

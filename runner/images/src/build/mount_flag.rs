@@ -69,7 +69,7 @@ impl Mount {
                 "secret" | "ssh" => return not_given(kind, &fields),
                 other => {
                     return refused(format!(
-                        "there is no mount of type {other}: bind, cache, tmpfs, secret and ssh are"
+                        "unknown mount type {other}; expected bind, cache, tmpfs, secret or ssh"
                     ));
                 }
             },
@@ -99,7 +99,7 @@ impl Mount {
                         "locked" => Sharing::Locked,
                         other => {
                             return refused(format!(
-                                "--mount: sharing is shared, private or locked, not {other}"
+                                "--mount: sharing must be shared, private or locked, not {other}"
                             ));
                         }
                     }
@@ -143,9 +143,9 @@ fn not_given<E>(kind: &str, fields: &[(String, Option<&str>)]) -> Result<Asked, 
     let id = fields.iter().find(|(name, _)| name == "id").and_then(|(_, value)| *value).unwrap_or("default");
     match is_required {
         true => refused(format!(
-            "the {kind} {id} is required, and a build here is given none: copy what it takes with the context, into a stage that is not the last"
+            "the {kind} {id} is required, but builds do not support it; copy the files from the context into an earlier stage instead"
         )),
-        false => Ok(Asked::NotGiven(format!("the {kind} {id} is not given to this build, and left out"))),
+        false => Ok(Asked::NotGiven(format!("the {kind} {id} is unavailable and was skipped"))),
     }
 }
 

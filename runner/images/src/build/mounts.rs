@@ -69,7 +69,7 @@ pub fn write_mounts(
     for shown in mounts {
         let target = image.resolve(shown.mount.target.trim_start_matches('/').as_bytes())?;
         if target.is_empty() {
-            return Err(BuildError::at(line, "--mount: nothing can take the place of /"));
+            return Err(BuildError::at(line, "--mount: the target cannot be /"));
         }
         copying.hide(&target);
         let empty;
@@ -91,7 +91,9 @@ pub fn write_mounts(
                 }
             }
             (Some(node), Some(tree)) => copying.file(tree, node, &target)?,
-            _ => return Err(BuildError::at(line, format!("--mount: nothing to see at /{}", show(&target)))),
+            _ => {
+                return Err(BuildError::at(line, format!("--mount: nothing to mount at /{}", show(&target))));
+            }
         }
         targets.push(target);
     }

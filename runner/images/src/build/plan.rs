@@ -172,7 +172,7 @@ impl Scope<'_> {
             Verb::User(user) => {
                 let user = self.expand(user)?;
                 if user.is_empty() {
-                    return Err("USER names nobody".into());
+                    return Err("USER requires a name".into());
                 }
                 self.config.image.user = Some(user);
             }
@@ -198,7 +198,7 @@ impl Scope<'_> {
             Verb::Volume(paths) => {
                 for path in self.expand_all(paths)? {
                     if path.is_empty() {
-                        return Err("VOLUME names nothing".into());
+                        return Err("VOLUME requires a path".into());
                     }
                     self.config.volumes.insert(path);
                 }
@@ -225,7 +225,7 @@ impl Scope<'_> {
 
     fn set_env(&mut self, name: &str, value: &str) -> Result<(), String> {
         if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
-            return Err(format!("{name:?} is no name for a variable"));
+            return Err(format!("{name:?} is not a valid variable name"));
         }
         let pair = format!("{name}={value}");
         let env = &mut self.config.image.env;
@@ -321,7 +321,7 @@ impl Scope<'_> {
         mount.target = self.absolute(&self.expand(&written.target)?);
         mount.source = clean(&self.expand(&written.source)?);
         if mount.target == "/" {
-            return Err("--mount: nothing can take the place of /".into());
+            return Err("--mount: the target cannot be /".into());
         }
         if let MountKind::Cache { id, .. } = &mut mount.kind {
             *id = self.expand(id)?;
@@ -406,7 +406,7 @@ fn port_of(text: &str) -> Result<String, String> {
     let protocol = protocol.to_ascii_lowercase();
     match (is_port(port) || is_range) && matches!(protocol.as_str(), "tcp" | "udp" | "sctp") {
         true => Ok(format!("{port}/{protocol}")),
-        false => Err(format!("{text} is no port")),
+        false => Err(format!("{text} is not a port")),
     }
 }
 

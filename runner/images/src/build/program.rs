@@ -247,7 +247,7 @@ impl Reader<'_> {
             if !is_name {
                 return Err(BuildError::at(
                     line,
-                    format!("{name} is no name for a stage: [a-z][a-z0-9-_.]*"),
+                    format!("{name} is not a valid stage name: [a-z][a-z0-9-_.]*"),
                 ));
             }
         }
@@ -302,7 +302,9 @@ impl Reader<'_> {
             }
             Instruction::Stopsignal(signal) => Verb::StopSignal(signal.arguments.value.to_string()),
             Instruction::Healthcheck(_) => {
-                remarks.push("HEALTHCHECK is ignored: a sandbox says itself when it is ready".to_owned());
+                remarks.push(
+                    "HEALTHCHECK is ignored, because the sandbox's daemon reports readiness".to_owned(),
+                );
                 Verb::Ignored
             }
             Instruction::Maintainer(_) => {
@@ -321,7 +323,7 @@ impl Reader<'_> {
                 Verb::OnBuild(text["ONBUILD".len()..].trim().to_owned())
             }
             Instruction::From(_) => return Err(refused("FROM within a stage")),
-            _ => return Err(refused("an instruction that is not known here")),
+            _ => return Err(refused("unknown instruction")),
         };
         let text = self.joined.text.lines().nth(line - 1).unwrap_or_default();
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ").replace(LIFTED, "<<");
@@ -447,7 +449,7 @@ impl Reader<'_> {
         let mut docs = self.here_docs(line);
         for source in written.src {
             let parse::Source::Path(path) = source else {
-                return Err(refused("a here-document that was not understood".into()));
+                return Err(refused("invalid here-document".into()));
             };
             let path = path.value.to_string();
             if path.contains(LIFTED) {

@@ -206,7 +206,7 @@ impl BlobWriter {
         if expected.is_some_and(|expected| *expected != digest) {
             self.keep = false;
             let expected = expected.map(Digest::to_string).unwrap_or_default();
-            return Err(StoreError::Bad(format!("what should be {expected} is {digest}")));
+            return Err(StoreError::Bad(format!("expected digest {expected}, but got {digest}")));
         }
         let Some(mut file) = self.file.take() else {
             return Err(StoreError::Bad("the blob is finished".to_owned()));

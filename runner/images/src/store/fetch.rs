@@ -237,7 +237,7 @@ impl Store {
         let parsed = Parsed::read(json)?;
         if let Some(missing) = parsed.references().iter().find(|digest| self.open_here(digest).is_none()) {
             return Err(StoreError::NotFound(format!(
-                "the manifest speaks of {missing}, which was not pushed"
+                "the manifest references {missing}, which was not pushed"
             )));
         }
         Ok((self.put_bytes(json).await?, parsed))
@@ -270,7 +270,7 @@ impl Store {
         if identities.is_empty() {
             return self.pull(reference, None, progress).await;
         }
-        let mut refused = StoreError::Denied(format!("nobody may pull {reference}"));
+        let mut refused = StoreError::Denied(format!("pulling {reference} is not allowed"));
         for identity in identities {
             match self.pull(reference, Some(identity), progress.clone()).await {
                 Err(error @ StoreError::Denied(_)) => refused = error,
@@ -496,14 +496,13 @@ impl Store {
         if from != writer.written() {
             writer.restart().await?;
             if from != 0 {
-                return Err(StoreError::Unreachable("another node goes on elsewhere than asked".to_owned()));
+                return Err(StoreError::Unreachable("another node resumed at the wrong offset".to_owned()));
             }
         }
         let mut chunk = vec![0; 128 * 1024];
         loop {
             let read = tokio::time::timeout(PEER_SILENCE_MAX, content.read(&mut chunk)).await;
-            let count =
-                read.map_err(|_| StoreError::Unreachable("another node fell silent".to_owned()))??;
+            let count = read.map_err(|_| StoreError::Unreachable("another node timed out".to_owned()))??;
             if count == 0 {
                 break;
             }
@@ -513,7 +512,7 @@ impl Store {
         if writer.written() < bytes {
             // Buffered bytes would otherwise reach the file while somebody else continues the download.
             writer.flush().await?;
-            return Err(StoreError::Unreachable("another node broke off".to_owned()));
+            return Err(StoreError::Unreachable("another node was interrupted".to_owned()));
         }
         writer.finish(Some(&digest)).await.map(|_| ())
     }

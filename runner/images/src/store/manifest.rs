@@ -73,9 +73,7 @@ impl Parsed {
     pub fn read(json: &[u8]) -> Result<Parsed, StoreError> {
         let value: serde_json::Value = serde_json::from_slice(json).map_err(malformed)?;
         if value["schemaVersion"] == 1 {
-            return Err(StoreError::Bad(
-                "the image has a manifest of schema 1, which nobody uses any more".into(),
-            ));
+            return Err(StoreError::Bad("the image uses the obsolete manifest schema 1".into()));
         }
         if value.get("manifests").is_some() {
             let index: Index = serde_json::from_value(value).map_err(malformed)?;
@@ -176,7 +174,7 @@ struct RootFs {
 pub fn image(reference: &str, manifest: &Manifest, config_json: &[u8]) -> Result<Image, StoreError> {
     if !matches!(manifest.config.media_type.as_str(), OCI_CONFIG | DOCKER_CONFIG | "") {
         return Err(StoreError::Bad(format!(
-            "{reference} is no image to run: its configuration is {}",
+            "{reference} is not a runnable image: its configuration is {}",
             manifest.config.media_type.escape_debug()
         )));
     }
@@ -191,7 +189,7 @@ pub fn image(reference: &str, manifest: &Manifest, config_json: &[u8]) -> Result
     let diff_ids = file.rootfs.diff_ids.unwrap_or_default();
     if diff_ids.len() != manifest.layers.len() {
         return Err(StoreError::Bad(format!(
-            "{reference} has {} layers, and its configuration speaks of {}",
+            "{reference} has {} layers, and its configuration references {}",
             manifest.layers.len(),
             diff_ids.len()
         )));

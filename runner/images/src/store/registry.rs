@@ -87,9 +87,9 @@ impl Way {
             if !permitted.permits_host(&host) {
                 attempt.error(permitted.refusal(&host))
             } else if attempt.previous().len() > REDIRECTS_MAX {
-                attempt.error("too many redirections")
+                attempt.error("too many redirects")
             } else if attempt.url().scheme() != "https" && (was_tls || !insecure.is_insecure(&host)) {
-                attempt.error("a redirection away from TLS")
+                attempt.error("refusing a redirect from HTTPS to HTTP")
             } else {
                 attempt.follow()
             }
@@ -171,10 +171,10 @@ impl RegistryClient {
 
     /// Fetches the JSON of a manifest or an index.
     pub async fn manifest(&self, place: &Place, version: &Version) -> Result<Vec<u8>, StoreError> {
-        let mut refused = place.unreachable("it has no mirror, and must not be asked itself");
+        let mut refused = place.unreachable("mirrors_only is set, but it has no mirror");
         for source in self.sources(place) {
             let fetched = tokio::time::timeout(SMALL_DEADLINE, self.try_manifest(&source, version)).await;
-            match fetched.unwrap_or_else(|_| Err(source.unreachable("it took too long to answer"))) {
+            match fetched.unwrap_or_else(|_| Err(source.unreachable("the request timed out"))) {
                 Err(error) => refused = source.passed_over(error),
                 fetched => return fetched,
             }
@@ -198,9 +198,10 @@ impl RegistryClient {
         }
         let json = read_bounded(response, MANIFEST_BYTES_MAX, place).await?;
         match version {
-            Version::Digest(digest) if Digest::of(&json) != *digest => {
-                Err(StoreError::Bad(format!("{} answers with another manifest than {digest}", place.host)))
-            }
+            Version::Digest(digest) if Digest::of(&json) != *digest => Err(StoreError::Bad(format!(
+                "{} returned a manifest that does not match {digest}",
+                place.host
+            ))),
             _ => Ok(json),
         }
     }
@@ -226,7 +227,7 @@ impl RegistryClient {
         writer: &mut BlobWriter,
         progress: &Progress,
     ) -> Result<(), StoreError> {
-        let mut refused = place.unreachable("it has no mirror, and must not be asked itself");
+        let mut refused = place.unreachable("mirrors_only is set, but it has no mirror");
         let sources = self.sources(place);
         for (number, source) in sources.iter().enumerate() {
             let attempts_max = if number + 1 < sources.len() { 1 } else { ATTEMPTS_MAX };
@@ -267,7 +268,7 @@ impl RegistryClient {
             if attempt == attempts_max || matches!(error, StoreError::Bad(_)) {
                 return Err(error);
             }
-            tracing::info!(%digest, host = %place.host, written = writer.written(), %error, "a download goes on");
+            tracing::info!(%digest, host = %place.host, written = writer.written(), %error, "resuming a download");
             tokio::time::sleep(pause).await;
             pause *= 2;
         }
@@ -307,7 +308,7 @@ impl RegistryClient {
                     place.host, place.repository
                 )));
             }
-            status => return Err(place.unreachable(&format!("it answers {status} to a part of a blob"))),
+            status => return Err(place.unreachable(&format!("it returned {status} for a range request"))),
         }
         let mut body = response.bytes_stream();
         while let Some(chunk) = body.next().await {
@@ -323,7 +324,7 @@ impl RegistryClient {
         }
         match writer.written() == bytes {
             true => Ok(()),
-            false => Err(place.unreachable("it broke off")),
+            false => Err(place.unreachable("the connection was interrupted")),
         }
     }
 
@@ -368,13 +369,13 @@ impl RegistryClient {
                 }
                 StatusCode::FORBIDDEN => return Err(place.denied(key.2.as_ref())),
                 StatusCode::TOO_MANY_REQUESTS => {
-                    return Err(place.unreachable("it answers 429 (too many pulls): log in or wait"));
+                    return Err(place.unreachable("it returned 429 (too many pulls): log in or wait"));
                 }
                 status if status.is_server_error() => {
-                    return Err(place.unreachable(&format!("it answers {status}")));
+                    return Err(place.unreachable(&format!("it returned {status}")));
                 }
                 status if status.is_success() || status == StatusCode::NOT_FOUND => return Ok(response),
-                status => return Err(place.unreachable(&format!("it answers {status}"))),
+                status => return Err(place.unreachable(&format!("it returned {status}"))),
             }
         }
         Err(place.denied(key.2.as_ref()))
@@ -449,7 +450,7 @@ impl RegistryClient {
         }
         let json = read_bounded(response, TOKEN_BYTES_MAX, place).await?;
         let answer: Answer = serde_json::from_slice(&json)
-            .map_err(|_| place.unreachable("its token service answers nonsense"))?;
+            .map_err(|_| place.unreachable("its token service returned an invalid response"))?;
         let token = answer.token.or(answer.access_token).ok_or_else(|| place.denied(credentials))?;
         // 60 seconds is the specification's default.
         Ok((token, Duration::from_secs(answer.expires_in.unwrap_or(60).min(3600))))
@@ -479,7 +480,7 @@ impl Place {
 
     fn passed_over(&self, error: StoreError) -> StoreError {
         if self.is_mirror {
-            tracing::info!(mirror = %self.host, repository = %self.repository, %error, "a mirror does not help");
+            tracing::info!(mirror = %self.host, repository = %self.repository, %error, "mirror request failed");
         }
         error
     }
@@ -507,14 +508,17 @@ impl Place {
 
 async fn read_bounded(response: Response, bytes_max: u64, place: &Place) -> Result<Vec<u8>, StoreError> {
     if !response.status().is_success() {
-        return Err(place.unreachable(&format!("it answers {}", response.status())));
+        return Err(place.unreachable(&format!("it returned {}", response.status())));
     }
     let mut bytes = Vec::new();
     let mut body = response.bytes_stream();
     while let Some(chunk) = body.next().await {
         bytes.extend_from_slice(&chunk.map_err(|error| place.unreachable(&error.to_string()))?);
         if bytes.len() as u64 > bytes_max {
-            return Err(StoreError::Bad(format!("{} answers with more than {bytes_max} bytes", place.host)));
+            return Err(StoreError::Bad(format!(
+                "the response from {} exceeds {bytes_max} bytes",
+                place.host
+            )));
         }
     }
     Ok(bytes)

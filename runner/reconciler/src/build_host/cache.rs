@@ -118,7 +118,7 @@ impl StepCache {
         entries.remove(key);
         match fs::remove_file(self.path(key)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(%key, %error, "cannot forget a step's result");
+                tracing::warn!(%key, %error, "cannot evict a cached build step");
             }
             _ => {}
         }

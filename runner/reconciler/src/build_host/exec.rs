@@ -77,7 +77,7 @@ async fn read_switching_protocols(stream: &mut BufReader<ByteStream>) -> io::Res
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() >= RESPONSE_HEAD_BYTES_MAX {
-            return Err(unexpected("the daemon's answer has no end"));
+            return Err(unexpected("the daemon's response is too long"));
         }
         head.push(stream.read_u8().await?);
     }

@@ -103,7 +103,7 @@ impl Steps {
         let mounted = blocking(move || mounts.list()).await?;
         let running = self.running().clone();
         for incarnation in found.into_iter().chain(mounted).collect::<BTreeSet<_>>().difference(&running) {
-            tracing::info!(sandbox_id = %incarnation.sandbox_id, "removing what a build's step has left");
+            tracing::info!(sandbox_id = %incarnation.sandbox_id, "cleaning up after a build step");
             self.remove(*incarnation).await?;
         }
         Ok(())
@@ -122,7 +122,7 @@ impl Steps {
             match self.remove(incarnation).await {
                 Ok(()) => break,
                 Err(error) if attempt == REMOVE_TRIES => {
-                    tracing::error!(sandbox_id = %incarnation.sandbox_id, %error, "a build's sandbox stays");
+                    tracing::error!(sandbox_id = %incarnation.sandbox_id, %error, "cannot remove a build sandbox");
                     self.untidy.store(true, Ordering::SeqCst);
                 }
                 Err(error) => {
@@ -164,7 +164,7 @@ impl Step {
         if self.steps.untidy.load(Ordering::SeqCst)
             && let Err(error) = self.steps.tidy().await
         {
-            tracing::warn!(%error, "cannot remove what earlier steps have left");
+            tracing::warn!(%error, "cannot clean up after earlier build steps");
         }
         let mut random = [0; 14];
         rand::RngCore::fill_bytes(&mut rand::rng(), &mut random);
@@ -264,7 +264,7 @@ async fn execute(
     let stream = match tokio::time::timeout(DIAL_DEADLINE, dialled).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return Err(BuildError::Host(format!("reach the step's sandbox: {error}"))),
-        Err(_) => return Err(BuildError::Host("the step's sandbox takes no connection in time".into())),
+        Err(_) => return Err(BuildError::Host("connecting to the step's sandbox timed out".into())),
     };
     let RunStep { argv, env, user, work_dir, network: _, mounts: _ } = run;
     match run_program(stream, RunProgram { argv, env, user, work_dir }, output).await {
@@ -273,7 +273,7 @@ async fn execute(
             let ended = tokio::time::timeout(EXIT_NOTICE_DEADLINE, runtime.wait(incarnation)).await;
             Err(BuildError::Host(match ended {
                 Ok(Ok(exit)) => format!("in the middle of the step {}", exit_words(&exit)),
-                _ => format!("the step's sandbox broke off the conversation: {error}"),
+                _ => format!("lost the connection to the step's sandbox: {error}"),
             }))
         }
     }

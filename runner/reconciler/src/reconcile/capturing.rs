@@ -167,7 +167,7 @@ impl Reconciler {
             if idle && slot.container == Container::Absent {
                 slot.capturing.fail(DISK_GONE);
             } else if idle && over {
-                slot.capturing.fail("the sandbox was not at rest for long enough to copy its disk");
+                slot.capturing.fail("the sandbox changed state before its disk could be copied");
             }
             let Some(Answer { number, result }) = slot.capturing.answer.clone() else { continue };
             let said = self.said_captured.get(&assignment.sandbox_id);

@@ -19,11 +19,11 @@ pub(super) const IMAGE_GONE: &str = "the image was removed from the node while t
 pub(super) const RESTARTED: &str =
     "the machine that runs this sandbox was restarted; its files are kept, start it again";
 pub(super) const MEMORY_LOST: &str =
-    "the paused sandbox has ended, so what was in its memory is lost; its files are kept, start it again";
+    "the paused sandbox was terminated and its memory is lost; its files are kept, start it again";
 
 /// Begins the reason why a sandbox's programs were started anew.
 pub(super) const MEMORY_GONE: &str =
-    "the sandbox was started anew from its files, as what was in memory cannot be brought back";
+    "the sandbox was restarted from its files, because its memory could not be restored";
 
 #[derive(Debug)]
 pub(super) struct Slot {
@@ -383,7 +383,7 @@ pub(crate) fn exit_words(exit: &Exit) -> String {
     match exit {
         Exit { out_of_memory: true, .. } => "the sandbox ran out of memory".to_owned(),
         Exit { code: Some(137), .. } => "the sandbox was killed (exit code 137)".to_owned(),
-        Exit { code: Some(code), .. } => format!("the sandbox ended by itself (exit code {code})"),
-        Exit { code: None, .. } => "the sandbox ended by itself".to_owned(),
+        Exit { code: Some(code), .. } => format!("the sandbox exited unexpectedly (exit code {code})"),
+        Exit { code: None, .. } => "the sandbox exited unexpectedly".to_owned(),
     }
 }

@@ -318,7 +318,7 @@ fn a_container_that_ended_while_nobody_watched_has_failed() {
     world.wanted(1, 1, Desired::Running, Phase::Running);
 
     assert_eq!(world.operations(), Vec::<String>::new());
-    assert_eq!(world.reports(), [ReportKind::Phase(failed("the sandbox ended by itself (exit code 1)"))]);
+    assert_eq!(world.reports(), [ReportKind::Phase(failed("the sandbox exited unexpectedly (exit code 1)"))]);
 }
 
 #[test]
@@ -347,10 +347,10 @@ fn a_sandbox_whose_container_is_lost_has_failed_and_starts_anew_only_when_asked(
 #[test]
 fn an_exit_while_running_is_a_failure_with_words_and_no_restart() {
     for (exit, words) in [
-        (Exit { code: Some(2), out_of_memory: false }, "the sandbox ended by itself (exit code 2)"),
+        (Exit { code: Some(2), out_of_memory: false }, "the sandbox exited unexpectedly (exit code 2)"),
         (Exit { code: Some(137), out_of_memory: true }, "the sandbox ran out of memory"),
         (Exit { code: Some(137), out_of_memory: false }, "the sandbox was killed (exit code 137)"),
-        (Exit { code: None, out_of_memory: false }, "the sandbox ended by itself"),
+        (Exit { code: None, out_of_memory: false }, "the sandbox exited unexpectedly"),
     ] {
         let mut world = World::new();
         world.running(1);
@@ -547,7 +547,7 @@ fn a_list_finds_what_no_watch_has_told() {
     world.handle(Event::Listed(Some(vec![found(1, 1, EXITED), found(3, 1, EXITED)])));
 
     let expected = [
-        ReportKind::Phase(failed("the sandbox ended by itself (exit code 1)")),
+        ReportKind::Phase(failed("the sandbox exited unexpectedly (exit code 1)")),
         ReportKind::Phase(failed(DISK_GONE)),
     ];
     assert_eq!(world.reports(), expected);

@@ -17,7 +17,7 @@ pub(super) fn refuse_lists(egress: &Egress) -> Result<(), RuntimeError> {
         return Ok(());
     }
     Err(RuntimeError::Spec(
-        "the docker runtime cannot hold allow lists: use networkBlockAll, or nodes with the embedded runtime"
+        "the docker runtime cannot enforce allow lists: use networkBlockAll, or nodes with the embedded runtime"
             .into(),
     ))
 }

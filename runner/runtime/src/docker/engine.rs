@@ -83,7 +83,7 @@ impl Engine {
                 _ => RequestError::Refused(message),
             },
             Error::RequestTimeoutError => {
-                RequestError::Unreachable(RuntimeError::TimedOut("the Docker engine does not answer".into()))
+                RequestError::Unreachable(RuntimeError::TimedOut("the Docker engine does not respond".into()))
             }
             error => {
                 self.cached().take();

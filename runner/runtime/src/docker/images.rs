@@ -80,7 +80,7 @@ pub(crate) async fn load(
     match (written, loaded) {
         // If the image is invalid, the writer's error says more; otherwise the engine's does.
         (Err(error), _) if error.kind() == io::ErrorKind::InvalidData => {
-            Err(RuntimeError::Spec(format!("{what} is no image for Docker: {error}")))
+            Err(RuntimeError::Spec(format!("{what} is not an image for Docker: {error}")))
         }
         (_, Err(error)) => Err(error),
         (Err(error), Ok(())) => Err(RuntimeError::Host(format!("cannot read {what} for Docker: {error}"))),
@@ -197,7 +197,7 @@ pub(crate) async fn remove_ours(engine: &Engine, node_id: &str) {
         }
     }
     if !left.is_empty() {
-        tracing::info!(images = left.len(), "images that others still need stay in Docker's engine");
+        tracing::info!(images = left.len(), "keeping Docker images that are still in use");
     }
 }
 
@@ -221,7 +221,7 @@ async fn named_by(engine: &Engine, filter: &str, value: &str) -> Vec<String> {
             .flat_map(|image| if image.repo_tags.is_empty() { vec![image.id] } else { image.repo_tags })
             .collect(),
         Err(error) => {
-            tracing::warn!(error = %error.on_host("list images"), "images stay in Docker's engine");
+            tracing::warn!(error = %error.on_host("list images"), "cannot remove images from Docker Engine");
             Vec::new()
         }
     }

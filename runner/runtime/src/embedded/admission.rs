@@ -28,7 +28,7 @@ pub(crate) fn disk_room_bytes(state_dir: &Path) -> io::Result<u64> {
 pub(crate) fn ensure_disk_for(state_dir: &Path, bytes: u64) -> io::Result<()> {
     match disk_room_bytes(state_dir)? >= bytes {
         true => Ok(()),
-        false => Err(io::Error::other(format!("the node's disk has no room for {} MiB", bytes >> 20))),
+        false => Err(io::Error::other(format!("the node's disk has no space for {} MiB", bytes >> 20))),
     }
 }
 

@@ -75,7 +75,7 @@ pub fn run(words: &[String]) -> io::Result<()> {
         Some(("serve", _)) => client::run(),
         Some(("mount", _)) => mount::run(),
         Some(("fusermount", words)) => client::be_fusermount(words),
-        _ => Err(io::Error::other("the runner starts this by itself")),
+        _ => Err(io::Error::other("this command is internal to the runner")),
     }
 }
 
@@ -142,9 +142,10 @@ impl Buckets {
         let why = || self.why(bucket_id);
         match mounted {
             Ok((Mounted { outcome: Ok(()) }, Some(mount))) => Ok(mount),
-            Ok((Mounted { outcome: Err(Failure::NoFolder) }, _)) => {
-                Err(RuntimeError::Spec(format!("{} is no folder of the volume {name}", request.sub_path)))
-            }
+            Ok((Mounted { outcome: Err(Failure::NoFolder) }, _)) => Err(RuntimeError::Spec(format!(
+                "{} is not a directory of the volume {name}",
+                request.sub_path
+            ))),
             Ok((Mounted { outcome: Err(Failure::Unreadable(error)) }, _)) => Err(RuntimeError::Host(
                 format!("the bucket of volume {name} cannot be read ({error}): {}", why()),
             )),
@@ -152,7 +153,7 @@ impl Buckets {
                 Err(RuntimeError::Host(format!("cannot mount the bucket of volume {name}: {error}")))
             }
             Ok((Mounted { outcome: Ok(()) }, None)) | Err(_) => {
-                Err(RuntimeError::Host(format!("the bucket of volume {name} does not answer: {}", why())))
+                Err(RuntimeError::Host(format!("the bucket of volume {name} does not respond: {}", why())))
             }
         }
     }
@@ -178,7 +179,7 @@ impl Buckets {
         }
         let rclone = rclone().filter(|_| Path::new(DEVICE).exists());
         let rclone =
-            rclone.ok_or_else(|| io::Error::other(format!("this node lacks something: {INSTALL}")))?;
+            rclone.ok_or_else(|| io::Error::other(format!("this node cannot mount buckets: {INSTALL}")))?;
         if fs_dir(&dir).join("upper").exists() || dir.join("disk.img").exists() {
             self.disks.mount(&dir)?;
         } else {
@@ -244,7 +245,8 @@ impl Buckets {
         };
         let promised: u64 = self.all()?.into_iter().filter_map(growth).sum();
         let room = admission::disk_room_bytes(&self.state_dir)?.saturating_sub(promised);
-        share_gib(room).ok_or_else(|| io::Error::other("the node's disk has no room for a bucket's files"))
+        share_gib(room)
+            .ok_or_else(|| io::Error::other("the node has no disk space for the bucket's write cache"))
     }
 
     /// Removes what clients that have ended left on this host, the oldest first.
@@ -281,7 +283,7 @@ impl Buckets {
                 std::thread::sleep(Duration::from_millis(50));
             }
             if has_unsaved(&fs_dir(&dir).join("upper")) {
-                tracing::error!(%bucket_id, "files were lost that the bucket's service did not take");
+                tracing::error!(%bucket_id, "pending uploads to the bucket were lost");
             }
             self.disks.destroy(&dir)?;
         }
@@ -296,7 +298,7 @@ impl Buckets {
         let age = self.noted_at(dir).map(|noted| SystemTime::now().duration_since(noted).unwrap_or_default());
         let is_kept = age.is_some_and(|age| age < UNSAVED_KEPT_FOR) && self.next_cache_gib().is_ok();
         if !is_kept {
-            tracing::error!(dir = %dir.display(), "files are lost that the bucket's service did not take");
+            tracing::error!(dir = %dir.display(), "discarding pending uploads that the bucket did not accept");
         }
         is_kept
     }

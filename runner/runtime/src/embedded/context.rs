@@ -74,7 +74,10 @@ impl HostContext {
     pub(crate) fn open(config: EmbeddedConfig) -> io::Result<HostContext> {
         let state = &config.state_dir;
         if !state.is_absolute() {
-            return Err(io::Error::other(format!("the folder {} must be an absolute path", state.display())));
+            return Err(io::Error::other(format!(
+                "the directory {} must be an absolute path",
+                state.display()
+            )));
         }
         ensure_private_dir(state)?;
         own_mount(state)?;
@@ -226,7 +229,7 @@ impl HostContext {
         let live = sandbox.live();
         let grows = resources.disk_gib > spec.resources.disk_gib;
         if grows && live.is_some() {
-            return Err(RuntimeError::Spec("stop the sandbox first: its disk grows only then".into()));
+            return Err(RuntimeError::Spec("stop the sandbox before you grow its disk".into()));
         }
         if grows {
             self.disks.grow(&sandbox.dir, resources.disk_gib).map_err(host("grow a sandbox's disk"))?;
@@ -325,7 +328,7 @@ impl HostContext {
 /// Makes the folder a mount of its own, with private propagation.
 fn own_mount(dir: &Path) -> io::Result<()> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    let path = dir.to_str().ok_or_else(|| io::Error::other("the state folder's path is not UTF-8"))?;
+    let path = dir.to_str().ok_or_else(|| io::Error::other("the state directory's path is not UTF-8"))?;
     if !mounts.lines().any(|line| line.split(' ').nth(4) == Some(path)) {
         mount_bind(dir, dir)?;
     }

@@ -131,7 +131,7 @@ impl Network {
         let routes = match route_watcher::RouteWatcher::watch() {
             Ok(routes) => routes,
             Err(error) => {
-                tracing::warn!(%error, "new ways beyond this host will be noticed late");
+                tracing::warn!(%error, "cannot watch the host's routes; changes will be noticed late");
                 return;
             }
         };
@@ -139,7 +139,7 @@ impl Network {
             // Routes usually change several at a time.
             tokio::time::sleep(ROUTE_DEBOUNCE).await;
             if let Err(error) = self.prepare().await {
-                tracing::warn!(%error, "the sandboxes' network does not follow the host's");
+                tracing::warn!(%error, "cannot update the sandbox network after a host change");
             }
         }
     }
@@ -154,8 +154,8 @@ impl Network {
             let gateway = self.layout.gateway();
             let started = Resolver::start(self.layout.gateway(), self.nameservers.clone(), self.restrictions.clone()).await.map_err(|error| {
                 RuntimeError::Host(format!(
-                    "cannot answer the sandboxes' names on {gateway} port 53: {error}; another nameserver of this host \
-                     that listens on every address must leave this one out"
+                    "cannot serve DNS for sandboxes on {gateway} port 53: {error}; configure any other nameserver on this \
+                     host to exclude that address"
                 ))
             });
             *resolver = Some(started?);
@@ -258,7 +258,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, LinkError> + Send + 'static,
 ) -> Result<T, RuntimeError> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| RuntimeError::Host(format!("setting up the network broke off: {error}")))?
+    done.map_err(|error| RuntimeError::Host(format!("setting up the network was interrupted: {error}")))?
         .map_err(host_error)
 }
 
@@ -271,7 +271,9 @@ async fn on_own_thread<T: Send + 'static>(
         .name("attach".into())
         .spawn(move || drop(answer.send(work())))
         .map_err(|error| RuntimeError::Host(format!("cannot start a thread: {error}")))?;
-    done.await.map_err(|_| RuntimeError::Host("attaching a sandbox broke off".into()))?.map_err(host_error)
+    done.await
+        .map_err(|_| RuntimeError::Host("attaching a sandbox was interrupted".into()))?
+        .map_err(host_error)
 }
 
 fn host_error(error: LinkError) -> RuntimeError {

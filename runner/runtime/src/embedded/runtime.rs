@@ -173,7 +173,8 @@ impl EmbeddedRuntime {
         let users: Vec<Arc<Live>> =
             self.sandboxes().values().filter(mounts).filter_map(|user| user.live()).collect();
         let hold = move || users.into_iter().map(Live::hold).collect::<io::Result<Vec<_>>>();
-        let users = blocking(move || hold().map_err(host("freeze what mounts a volume"))).await?;
+        let users =
+            blocking(move || hold().map_err(host("freeze the sandboxes that mount a volume"))).await?;
         *sandbox.holding() = Some(Holding { _users: users, _steady: steady });
         Ok(())
     }
@@ -285,10 +286,9 @@ impl Runtime for EmbeddedRuntime {
         }
         drop(settled);
         let context = self.shared.context.clone();
-        let swept =
-            blocking(move || context.buckets.sweep().map_err(host("remove what clients of buckets left")));
+        let swept = blocking(move || context.buckets.sweep().map_err(host("clean up after bucket clients")));
         if let Err(error) = swept.await {
-            tracing::error!(%error, "this takes room on the disk");
+            tracing::error!(%error, "cleanup failed; disk space was not reclaimed");
         }
         self.collect_layers().await
     }
@@ -305,7 +305,7 @@ impl Runtime for EmbeddedRuntime {
                 let mut layers = image.layers.iter().filter(|layer| layer.blob == blob).peekable();
                 layers
                     .peek()
-                    .ok_or_else(|| RuntimeError::Spec(format!("{blob} is no layer of the image")))?;
+                    .ok_or_else(|| RuntimeError::Spec(format!("{blob} is not a layer of the image")))?;
                 for layer in layers {
                     context.layers.add(layer, file.try_clone().map_err(crate::layer_tar::LayerError::Io)?)?;
                 }
@@ -329,7 +329,7 @@ impl Runtime for EmbeddedRuntime {
         let record = Record {
             spec: spec.clone(),
             image: image.clone(),
-            mount_dir: MountPlace::of(mount_dir).map_err(host("find the node's folder"))?,
+            mount_dir: MountPlace::of(mount_dir).map_err(host("find the node's directory"))?,
             run: None,
             last_exit: None,
             programs: None,
@@ -370,7 +370,9 @@ impl Runtime for EmbeddedRuntime {
             forget(&sandbox).await?;
             shared.begin(&sandbox, incarnation, StartMode::Fresh).await.map(drop)
         });
-        starting.await.unwrap_or_else(|error| Err(RuntimeError::Host(format!("a start broke off: {error}"))))
+        starting
+            .await
+            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a start was interrupted: {error}"))))
     }
 
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
@@ -389,7 +391,9 @@ impl Runtime for EmbeddedRuntime {
                 Volumes::None | Volumes::Mounted(_) => Ok(()),
             }
         });
-        pausing.await.unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause broke off: {error}"))))
+        pausing
+            .await
+            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause was interrupted: {error}"))))
     }
 
     async fn suspend(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
@@ -416,7 +420,8 @@ impl Runtime for EmbeddedRuntime {
             }
         });
         let suspended = suspending.await;
-        match suspended.unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause broke off: {error}"))))
+        match suspended
+            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a pause was interrupted: {error}"))))
         {
             Ok(false) => self.pause(incarnation).await,
             Err(kept @ RuntimeError::MemoryKept(_)) => self.pause(incarnation).await.and(Err(kept)),
@@ -441,7 +446,9 @@ impl Runtime for EmbeddedRuntime {
             })
             .await
         });
-        resuming.await.unwrap_or_else(|error| Err(RuntimeError::Host(format!("a resume broke off: {error}"))))
+        resuming
+            .await
+            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a resume was interrupted: {error}"))))
     }
 
     async fn memory(&self, incarnation: Incarnation) -> Result<Option<LayerTar>, RuntimeError> {
@@ -471,7 +478,9 @@ impl Runtime for EmbeddedRuntime {
             let _steady = steady(&volumes).await;
             blocking(move || memory::copy_of(&context, &held, &live).map_err(cannot())).await.map(Some)
         });
-        copying.await.unwrap_or_else(|error| Err(RuntimeError::Host(format!("a copy broke off: {error}"))))
+        copying
+            .await
+            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a copy was interrupted: {error}"))))
     }
 
     async fn recall(&self, incarnation: Incarnation, memory: &Image) -> Result<(), RuntimeError> {
@@ -485,7 +494,7 @@ impl Runtime for EmbeddedRuntime {
         });
         recalling
             .await
-            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a recall broke off: {error}"))))
+            .unwrap_or_else(|error| Err(RuntimeError::Host(format!("a recall was interrupted: {error}"))))
     }
 
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError> {
@@ -549,7 +558,7 @@ impl Runtime for EmbeddedRuntime {
             let (context, held) = (self.shared.context.clone(), sandbox.clone());
             let let_go = move || live.cgroup.thaw().and_then(|()| memory::let_go(&context, &held, &live));
             if let Err(error) = blocking(move || let_go().map_err(host("let its programs go on"))).await {
-                tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "they end at once");
+                tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot stop the processes gracefully; killing them");
             }
         }
         // Its programs may write while they end. One that is gone needs no such care.
@@ -654,9 +663,10 @@ impl Runtime for EmbeddedRuntime {
         context.pool.drain().await;
         // No sandbox is left, so what one of these cannot remove does not keep the other from its work.
         let network = context.network.teardown().await;
-        let rest =
-            blocking(move || context.teardown().map_err(host("remove what the runtime made on this host")))
-                .await;
+        let rest = blocking(move || {
+            context.teardown().map_err(host("remove the runtime's resources from this host"))
+        })
+        .await;
         network.and(rest)
     }
 }

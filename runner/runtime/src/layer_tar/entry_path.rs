@@ -63,7 +63,7 @@ impl<'a> EntryPath<'a> {
         if above.iter().any(|name| is_marker(name)) {
             return match above.iter().any(|name| is_marker(name) && name.starts_with(b".wh..wh.")) {
                 true => Ok(Meaning::Ignored),
-                false => Err(self.bad("lies below a deleted folder's mark")),
+                false => Err(self.bad("lies below a deleted directory's mark")),
             };
         }
         if *name == OPAQUE_NAME {

@@ -121,7 +121,7 @@ impl RemoteRuntime {
             Ok(Reply::Failed(said)) => Err(Failure::Said(runtime_error(said))),
             Ok(reply) => Ok(Answer { reply, fds: frame.fds, stream }),
             Err(error) => Err(Failure::Said(RuntimeError::Host(format!(
-                "the runner answers what this node does not understand ({error}): run one version of atoll for both"
+                "cannot parse the runner's response ({error}): run one version of atoll for both"
             )))),
         }
     }
@@ -151,7 +151,7 @@ impl RemoteRuntime {
 
     fn away(&self, error: &io::Error) -> RuntimeError {
         RuntimeError::Host(format!(
-            "no runner answers at {} ({error}): start `atoll runner` with this node's configuration, as root \
+            "no runner is listening at {} ({error}): start `atoll runner` with this node's configuration, as root \
              (`systemctl start atoll-runner`)",
             self.config.socket.display()
         ))
@@ -215,7 +215,7 @@ fn stream_of(socket: OwnedFd) -> Result<TcpStream, RuntimeError> {
 }
 
 fn unexpected(reply: &Reply) -> RuntimeError {
-    RuntimeError::Host(format!("the runner answered something else than was asked: {reply:?}"))
+    RuntimeError::Host(format!("unexpected response from the runner: {reply:?}"))
 }
 
 #[async_trait]
@@ -258,7 +258,7 @@ impl Runtime for RemoteRuntime {
         let (path, root) = (mount_dir.path(), &self.config.data_dir);
         let mount_dir = path.strip_prefix(root).map_err(|_| {
             RuntimeError::Host(format!(
-                "{} is not below the node's folder {}",
+                "{} is not below the node's directory {}",
                 path.display(),
                 root.display()
             ))

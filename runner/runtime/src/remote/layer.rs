@@ -100,7 +100,7 @@ async fn last_word(stream: UnixStream) -> io::Result<()> {
         Ok(Reply::Failed(said)) => Err(io::Error::other(runtime_error(said))),
         Ok(_) => Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "the runner said something else than how a layer ended",
+            "unexpected message from the runner at the end of a layer",
         )),
         Err(error) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
     }

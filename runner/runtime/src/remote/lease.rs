@@ -144,7 +144,7 @@ impl Lease {
             true => std::fs::write(note, ""),
             false => std::fs::remove_file(note),
         };
-        written.map_err(|error| RuntimeError::Host(format!("cannot note that there are leases: {error}")))
+        written.map_err(|error| RuntimeError::Host(format!("cannot record the lease: {error}")))
     }
 
     fn spared(&self) -> MutexGuard<'_, BTreeSet<Incarnation>> {

@@ -77,7 +77,7 @@ pub async fn serve(
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "cannot take a connection");
+                tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_AGAIN_AFTER).await;
                 continue;
             }
@@ -135,7 +135,7 @@ impl Server {
                 let mut last = self.refused_at.lock().unwrap_or_else(PoisonError::into_inner);
                 if last.is_none_or(|last| last.elapsed() > REFUSALS_LOGGED_EVERY) {
                     *last = Some(Instant::now());
-                    tracing::warn!(?uid, served, "somebody who is not the node's user was refused");
+                    tracing::warn!(?uid, served, "rejected a connection from an unauthorized user");
                 }
                 Err(RuntimeError::Host(format!(
                     "the runner serves uid {served} and root only: run the node as that user, or let `runtime.node_user` \
@@ -188,7 +188,7 @@ impl Server {
     async fn perform(&self, call: Call, fds: Vec<OwnedFd>) -> Result<Given, RuntimeError> {
         let runtime = &self.runtime;
         if !fds.is_empty() && !matches!(call, Call::Import { .. }) {
-            return Err(RuntimeError::Host("a call brought files that it has no use for".into()));
+            return Err(RuntimeError::Host("a call included unexpected file descriptors".into()));
         }
         let _turn = match changed(&call) {
             Some(incarnation) => Some(self.order.turn(incarnation).await),
@@ -361,7 +361,9 @@ async fn send(stream: &UnixStream, reply: &Reply, fd: Option<OwnedFd>) -> io::Re
 async fn send_layer(stream: &UnixStream, reply: &Reply, tar: LayerTar) -> io::Result<()> {
     let (read, write) = match layer::pipe() {
         Ok(ends) => ends,
-        Err(error) => return send(stream, &Reply::Failed(cannot("make a pipe", &error).into()), None).await,
+        Err(error) => {
+            return send(stream, &Reply::Failed(cannot("create a pipe", &error).into()), None).await;
+        }
     };
     send(stream, reply, Some(read)).await?;
     let pumped = tokio::select! {
@@ -371,7 +373,7 @@ async fn send_layer(stream: &UnixStream, reply: &Reply, tar: LayerTar) -> io::Re
     };
     let last_word = match pumped {
         Ok(()) => Reply::Done,
-        Err(error) => Reply::Failed(RuntimeError::Host(format!("the layer broke off: {error}")).into()),
+        Err(error) => Reply::Failed(RuntimeError::Host(format!("the layer was interrupted: {error}")).into()),
     };
     send(stream, &last_word, None).await
 }

@@ -85,7 +85,7 @@ async fn a_runner_that_stays_away_is_named_and_says_nothing_about_sandboxes() {
     }
     let status = world.runner.status();
     assert_eq!((status.counts.serving, status.counts.failed), (1, 0), "{status:?}");
-    assert!(status.host_problem.is_some_and(|problem| problem.contains("no runner answers")));
+    assert!(status.host_problem.is_some_and(|problem| problem.contains("no runner is listening")));
     let _server = host.server();
     eventually("all is well again", async || {
         tokio::time::sleep(Duration::from_secs(5)).await;

@@ -145,7 +145,7 @@ impl Member {
         let Some(Ok(Some(status))) = self.runner.as_mut().map(Child::try_wait) else { return };
         self.runner = None;
         eprintln!(
-            "the runner of {} ended with {status}; its sandboxes go on. Start it again with: {} runner --config {}",
+            "the runner of {} exited with {status}; its sandboxes keep running. Restart it with: {} runner --config {}",
             self.config.name,
             own_program().unwrap_or_else(|_| "atoll".into()).display(),
             self.config_path.display()

@@ -126,15 +126,13 @@ async fn answers(
 ) -> Result<Vec<(String, KeyAuthorization)>> {
     let (mut answers, mut authorizations) = (Vec::new(), order.authorizations());
     while let Some(authorization) = authorizations.next().await {
-        let mut authorization = authorization.context("ask what is to be proved")?;
+        let mut authorization = authorization.context("fetch the ACME challenges")?;
         if authorization.status == AuthorizationStatus::Pending {
             let challenge = authorization.challenge(kind.clone());
-            let challenge = challenge.ok_or_else(|| anyhow!("the authority takes no proof by {kind:?}"))?;
+            let challenge =
+                challenge.ok_or_else(|| anyhow!("the CA does not offer the challenge {kind:?}"))?;
             let name = challenge.identifier().to_string();
-            ensure!(
-                is_ordered(&name, names),
-                "the authority wants a proof for {name:?}, which was not ordered"
-            );
+            ensure!(is_ordered(&name, names), "the CA sent a challenge for {name:?}, which was not ordered");
             answers.push((name, challenge.key_authorization()));
         }
     }
@@ -145,16 +143,16 @@ async fn answers(
 async fn validate(order: &mut Order, kind: ChallengeType) -> Result<()> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
-        let mut authorization = authorization.context("ask what is to be proved")?;
+        let mut authorization = authorization.context("fetch the ACME challenges")?;
         if authorization.status == AuthorizationStatus::Pending {
             let challenge = authorization.challenge(kind.clone());
             let mut challenge =
-                challenge.ok_or_else(|| anyhow!("the authority takes no proof by {kind:?}"))?;
+                challenge.ok_or_else(|| anyhow!("the CA does not offer the challenge {kind:?}"))?;
             challenge.set_ready().await.context("have the authority look at a proof")?;
         }
     }
-    match order.poll_ready(&WAITING).await.context("wait for the authority to look at the proofs")? {
-        OrderStatus::Invalid => bail!("the authority does not accept the proofs: {}", why(order).await),
+    match order.poll_ready(&WAITING).await.context("wait for the CA to validate the challenges")? {
+        OrderStatus::Invalid => bail!("ACME validation failed: {}", why(order).await),
         _ => Ok(()),
     }
 }
@@ -176,7 +174,7 @@ async fn why(order: &mut Order) -> String {
         let errors = state.challenges.iter().filter_map(|challenge| challenge.error.as_ref());
         reasons.extend(errors.map(|error| format!("{name}: {error}")));
     }
-    if reasons.is_empty() { "it does not say why".to_owned() } else { reasons.join("; ") }
+    if reasons.is_empty() { "no reason given".to_owned() } else { reasons.join("; ") }
 }
 
 fn builder(config: &AcmeConfig) -> Result<AccountBuilder> {
@@ -207,7 +205,7 @@ impl HttpClient for Http {
             let mut answer = BytesMut::new();
             while let Some(part) = response.chunk().await.map_err(other)? {
                 if answer.len() + part.len() > ANSWER_BYTES_MAX {
-                    return Err(Error::Other("the authority's answer is too long".into()));
+                    return Err(Error::Other("the authority's response is too long".into()));
                 }
                 answer.extend_from_slice(&part);
             }

@@ -36,7 +36,7 @@ impl DnsHook {
     pub async fn remove_all(self) {
         for record in &self.records {
             if let Err(error) = self.run("remove", record).await {
-                warn!(error = format!("{error:#}"), "a record stays in the DNS that nobody needs any more");
+                warn!(error = format!("{error:#}"), "cannot remove an ACME challenge record from DNS");
             }
         }
     }

@@ -58,7 +58,7 @@ impl Renewal {
         orders.rest(name.clone(), if outcome.is_ok() { 0 } else { failures + 1 });
         let certify = ClusterCommand::Domain(Box::new(DomainCommand::Certify { name, outcome }));
         if let Err(error) = self.cluster.propose(certify).await {
-            warn!(%error, "the certificate of a domain is not noted");
+            warn!(%error, "cannot record a domain's certificate");
         }
     }
 

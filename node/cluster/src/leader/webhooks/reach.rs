@@ -29,7 +29,7 @@ impl Reach {
     /// The address of an endpoint. That of a name is judged whenever it is resolved.
     pub fn url(&self, text: &str) -> Result<Url, String> {
         let url: Url = text.trim().parse().map_err(|error| {
-            format!("url must be a whole address, such as https://example.org/hook: {error}")
+            format!("url must be an absolute URL, such as https://example.org/hook: {error}")
         })?;
         if !matches!(url.scheme(), "http" | "https") || url.as_str().len() > URL_CHARS_MAX {
             return Err(format!(
@@ -37,9 +37,7 @@ impl Reach {
             ));
         }
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(
-                "url must have no name and password: receivers know messages by their signature".to_owned()
-            );
+            return Err("url must not contain credentials; verify the message signature instead".to_owned());
         }
         let host = url.host_str().unwrap_or_default();
         match literal_address(host).is_none_or(|address| self.permits(address)) {
@@ -121,7 +119,7 @@ mod tests {
             ("", "https://example.org"),
             ("example.org/hook", "https://example.org"),
             ("ftp://example.org", "https://"),
-            ("https://me:secret@example.org", "password"),
+            ("https://me:secret@example.org", "credentials"),
             (&format!("https://example.org/{}", "a".repeat(URL_CHARS_MAX)), "at most"),
         ] {
             assert!(reach.url(wrong).unwrap_err().contains(word), "{wrong}");

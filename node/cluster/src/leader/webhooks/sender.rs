@@ -69,7 +69,7 @@ impl Sender {
                     StatusCode::GONE => Verdict::Gone,
                     _ => Verdict::Failed { wait_ms },
                 };
-                let error = (verdict != Verdict::Accepted).then(|| format!("the endpoint answered {status}"));
+                let error = (verdict != Verdict::Accepted).then(|| format!("the endpoint returned {status}"));
                 (Some(status.as_u16()), verdict, error)
             }
             Err(error) => (None, Verdict::Failed { wait_ms: None }, Some(error)),
@@ -128,7 +128,7 @@ fn asked_wait(response: &Response, now_ms: u64) -> Option<u64> {
 /// What it came from: the outer ones repeat the URL.
 fn innermost(error: &reqwest::Error) -> String {
     if error.is_timeout() {
-        return format!("no answer within {} s", ANSWERED_WITHIN.as_secs());
+        return format!("no response within {} s", ANSWERED_WITHIN.as_secs());
     }
     let mut cause: &dyn std::error::Error = error;
     while let Some(inner) = cause.source() {

@@ -34,8 +34,9 @@ impl Moves {
         companions: Vec<Member>,
         to: Option<NodeId>,
     ) -> Result<MovedSandbox, String> {
-        let to =
-            to.or_else(|| self.choose_target(&record, &companions)).ok_or("no other node has room for it")?;
+        let to = to
+            .or_else(|| self.choose_target(&record, &companions))
+            .ok_or("no other node has capacity for it")?;
         let can_remember =
             self.owner.cluster.supports(Feature::SuspendToDisk) && record.spec.volumes.is_none();
         let carried = match can_remember && !self.heavy().remove(&sandbox_id) {
@@ -56,10 +57,10 @@ impl Moves {
         let began = Instant::now();
         let committed =
             tokio::time::timeout(HANDED_WITHIN, self.freeze_and_commit(&group, to, carried)).await;
-        if let Err(reason) = committed.unwrap_or_else(|_| Err("it takes too long".to_owned()))
+        if let Err(reason) = committed.unwrap_or_else(|_| Err("the move timed out".to_owned()))
             && self.resume_unmoved(&group).await
         {
-            warn!(%sandbox_id, reason, "not handed over");
+            warn!(%sandbox_id, reason, "sandbox move failed");
             if carried == Carried::DiskAndMemory {
                 self.heavy().insert(sandbox_id);
             }
@@ -119,7 +120,7 @@ impl Moves {
         let spec = self
             .owner
             .wanted_checkpoint(sandbox_id, record)
-            .ok_or("some nodes do not know checkpoints yet")?;
+            .ok_or("some nodes do not support checkpoints yet")?;
         let incarnation = Incarnation { sandbox_id, generation: from.generation };
         let Released { disk, memory } = self.owner.runner.release(incarnation, &spec, carried).await?;
         let memory = match memory {
@@ -140,9 +141,11 @@ impl Moves {
                 }
             }
             // The disk has not changed since the last checkpoint.
-            None => {
-                record.storage.checkpoint.clone().ok_or("there is no checkpoint of it: Docker makes none")?
-            }
+            None => record
+                .storage
+                .checkpoint
+                .clone()
+                .ok_or("it has no checkpoint; the Docker runtime does not take any")?,
         };
         checkpoint.holders.insert(to);
         let placement =
@@ -173,10 +176,10 @@ impl Moves {
     /// Returns the image's name if the next owner has it in time.
     async fn send_memory(&self, sandbox_id: SandboxId, to: NodeId, memory: Kept) -> Option<String> {
         let sent = tokio::time::timeout(REMEMBERED_WITHIN, self.copies.prepare(to, &memory.reference)).await;
-        match sent.unwrap_or_else(|_| Err("it takes too long".to_owned())) {
+        match sent.unwrap_or_else(|_| Err("the move timed out".to_owned())) {
             Ok(()) => Some(memory.reference),
             Err(reason) => {
-                warn!(%sandbox_id, bytes = memory.bytes, reason, "what it has in memory stays behind");
+                warn!(%sandbox_id, bytes = memory.bytes, reason, "moving the sandbox without its memory");
                 None
             }
         }
@@ -198,7 +201,7 @@ impl Moves {
                 match phase {
                     Some(Phase::Running) => return Ok(()),
                     Some(Phase::Failed { reason }) => {
-                        return Err(format!("it does not start there: {reason}"));
+                        return Err(format!("it failed to start on the new node: {reason}"));
                     }
                     // Somebody has deleted it, or moved it on.
                     None => return Ok(()),
@@ -211,6 +214,6 @@ impl Moves {
         };
         tokio::time::timeout(STARTED_WITHIN, running)
             .await
-            .unwrap_or_else(|_| Err("it starts slowly there".into()))
+            .unwrap_or_else(|_| Err("it has not started on the new node yet".into()))
     }
 }

@@ -62,7 +62,7 @@ pub(super) async fn check(reach: &Arc<Reach>, access: &BucketAccess, detail: Det
     };
     match tokio::time::timeout(CHECK_DEADLINE, checked).await {
         Ok(checked) => checked,
-        Err(_) => Err(about(&format!("{} does not answer", access.endpoint))),
+        Err(_) => Err(about(&format!("{} does not respond", access.endpoint))),
     }
 }
 

@@ -42,7 +42,9 @@ pub(super) fn mounts(asked: Vec<SandboxVolume>) -> Result<Vec<MountSpec>, ApiErr
             ))
         })?;
         if let Some(system) = SYSTEM.into_iter().find(|system| is_within(&path, system)) {
-            return Err(invalid(format!("mountPath cannot be {path}, as {system} is the system's")));
+            return Err(invalid(format!(
+                "mountPath cannot be {path}, because {system} is a system directory"
+            )));
         }
         let given = subpath.unwrap_or_default();
         let sub_path = plain(&given).ok_or_else(|| {

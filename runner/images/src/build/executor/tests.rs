@@ -447,8 +447,8 @@ async fn a_failure_names_its_line_and_what_came_before_stays_cached() {
         ("FROM base\nCOPY *.none /", "Dockerfile line 2: /*.none is not in the build context"),
         ("FROM base\nCOPY --from=base missing /", "Dockerfile line 2: /missing is not there"),
         ("FROM base\nCOPY --chown=who a.txt /", "Dockerfile line 2: the image has no user who"),
-        ("FROM base\nCOPY a.txt /srv/x/y", "Dockerfile line 2: /srv/x is there and is no folder"),
-        ("FROM base\nWORKDIR /srv/x", "Dockerfile line 2: /srv/x is there and is no folder"),
+        ("FROM base\nCOPY a.txt /srv/x/y", "Dockerfile line 2: /srv/x exists and is not a directory"),
+        ("FROM base\nWORKDIR /srv/x", "Dockerfile line 2: /srv/x exists and is not a directory"),
     ] {
         assert_eq!(world.build(text, &CONTEXT).await.0.unwrap_err().to_string(), reason);
     }

@@ -193,7 +193,7 @@ fn mounts_are_planned_with_their_places_and_names() {
         ("/srv/w", "a", &Some(Base::Stage(0)))
     );
     assert!(matches!(&cache.kind, MountKind::Cache { id, .. } if id == "/c"), "{cache:?}");
-    assert_eq!(plan.steps[2].remarks, ["the secret none is not given to this build, and left out"]);
+    assert_eq!(plan.steps[2].remarks, ["the secret none is unavailable and was skipped"]);
 }
 
 #[test]
@@ -219,9 +219,9 @@ fn what_is_not_supported_is_refused_with_its_line() {
         ("FROM a\nONBUILD ONBUILD RUN x", "2: "),
         ("FROM a\nONBUILD FROM x", "2: "),
         ("FROM a\nRUN --mount=type=secret,id=x,required=true y", "2: the secret x is required"),
-        ("FROM a\nRUN --mount=type=nfs,target=/x y", "2: there is no mount of type nfs"),
+        ("FROM a\nRUN --mount=type=nfs,target=/x y", "2: unknown mount type nfs"),
         ("FROM a\nRUN --mount=from=7,target=/x y", "2: there is no earlier stage 7"),
-        ("FROM a\nRUN --mount=target=/x/.. y", "2: --mount: nothing can take the place of /"),
+        ("FROM a\nRUN --mount=target=/x/.. y", "2: --mount: the target cannot be /"),
         ("FROM a\nRUN --security=insecure y", "2: RUN --security=insecure is not supported"),
         ("FROM a\nRUN --network=host y", "2: RUN --network=host is not supported"),
         ("FROM a\nRUN x \\\n y\nADD https://x/y.git#main /", "4: ADD of a git repository is not supported"),
@@ -235,10 +235,10 @@ fn what_is_not_supported_is_refused_with_its_line() {
         ("FROM a\nENV x", "2: ENV needs a name and a value"),
         ("FROM a\nENV x=1 y", "2: ENV takes name=value, which y is not"),
         ("FROM a\nENV x=\"${y:?is needed}\"", "2: y: is needed"),
-        ("FROM a\nEXPOSE 99999", "2: 99999 is no port"),
+        ("FROM a\nEXPOSE 99999", "2: 99999 is not a port"),
         ("FROM ${X}", "1: FROM ${X} names no image"),
         ("FROM --platform=linux/s390x a", "1: platform linux/s390x: this node builds for linux/amd64"),
-        ("FROM a AS 1x", "1: 1x is no name for a stage: [a-z][a-z0-9-_.]*"),
+        ("FROM a AS 1x", "1: 1x is not a valid stage name: [a-z][a-z0-9-_.]*"),
     ] {
         let said = refused(text);
         assert!(said.starts_with(reason), "{text}\n  said {said}\n  not  {reason}");

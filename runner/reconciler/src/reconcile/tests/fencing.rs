@@ -54,7 +54,7 @@ fn one_that_was_frozen_before_this_process_had_reached_it_goes_on() {
 
 #[test]
 fn what_a_fence_broke_off_is_done_again_and_is_no_failure() {
-    let silent = || OperationError::Passing("the sandbox's daemon did not answer in time".into());
+    let silent = || OperationError::Passing("the sandbox's daemon did not respond in time".into());
     let mut world = World::new();
     world.running(1).handle(Event::Fenced(false)).ok(1);
     assert_eq!(world.operations(), ["Resume g1", "Adopt g1"]);

@@ -51,7 +51,7 @@ fn a_sandbox_that_cannot_go_on_from_its_memory_starts_anew_and_says_why() {
     world.fails(1, OperationError::MemoryLost("another gVisor".into())).ok(1);
 
     assert_eq!(world.operations(), ["Resume g1", "Start g1"]);
-    let Some(ReportKind::BeganAnew { reason }) = world.reports().pop() else { panic!("it does not say why") };
+    let Some(ReportKind::BeganAnew { reason }) = world.reports().pop() else { panic!("no reason given") };
     assert!(reason.ends_with(": another gVisor"), "{reason}");
     assert_eq!(world.recorded(1, Phase::Running).reports(), [ReportKind::Phase(Phase::Running)]);
     assert!(world.core.reachable().all(|reachable| reachable.serving));

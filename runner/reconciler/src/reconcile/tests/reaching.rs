@@ -82,7 +82,7 @@ fn an_end_during_a_change_is_heard() {
 
     world.fails(1, OperationError::Passing("the sandbox stopped running".into()));
 
-    let ended = failed("the sandbox ended by itself (exit code 1)");
+    let ended = failed("the sandbox exited unexpectedly (exit code 1)");
     assert_eq!(world.reports(), [ReportKind::Phase(ended)]);
     assert_eq!(world.later(BACKOFF_MAX).operations(), ["SetEgress g1"]);
 }

@@ -344,7 +344,7 @@ impl Shared {
                 true
             }
             Err(_) => {
-                self.last_error.set_connect_error(Some("rclone has stopped answering"));
+                self.last_error.set_connect_error(Some("rclone has stopped responding"));
                 false
             }
         }

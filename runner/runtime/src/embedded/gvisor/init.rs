@@ -36,11 +36,11 @@ pub(crate) fn move_in(
     let proc = new_mount("proc", &[], MountAttrFlags::empty()).step("mount /proc for gVisor")?;
     let plain = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
     let world = new_mount("tmpfs", &[("size", WORLD_BYTES), ("mode", "755")], plain)
-        .step("make a root for gVisor")?;
+        .step("create a root for gVisor")?;
     // Over a folder that this process does not need any more.
     attach(&world, "/sys").step("attach a root for gVisor")?;
     for name in TRUSTED {
-        mkdirat(&world, name, Mode::from_raw_mode(0o755)).step("make a folder for gVisor")?;
+        mkdirat(&world, name, Mode::from_raw_mode(0o755)).step("create a directory for gVisor")?;
     }
     for (mount, name) in [
         (&proc, "proc"),
@@ -49,7 +49,7 @@ pub(crate) fn move_in(
         (programs, PROGRAMS),
         (machine, MACHINE),
     ] {
-        attach_at(mount, &world, name).step("attach a folder for gVisor")?;
+        attach_at(mount, &world, name).step("attach a directory for gVisor")?;
     }
     root::pivot_into(&world)?;
     // On a full disk, only a sandbox that needs the folder fails.

@@ -100,9 +100,9 @@ pub(crate) fn write(context: &HostContext, sandbox: &Sandbox, live: &Live) -> io
 fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -> io::Result<()> {
     let record = sandbox.record();
     let gvisor = context.kernels.gvisor().filter(|_| live.run.kernel == Kernel::Gvisor);
-    let gvisor = gvisor.ok_or_else(|| io::Error::other("it has no kernel of its own"))?;
+    let gvisor = gvisor.ok_or_else(|| io::Error::other("it does not run on gVisor"))?;
     if live.run.own_network_stack {
-        return Err(io::Error::other("gVisor cannot write down the networks of Docker"));
+        return Err(io::Error::other("gVisor cannot save the networks of Docker"));
     }
     ensure_fits(gvisor, record.programs.as_ref())?;
     admission::ensure_disk_for(&context.config.state_dir, live.cgroup.memory_bytes()?)?;
@@ -119,12 +119,14 @@ fn write_to(dir: &Path, context: &HostContext, sandbox: &Sandbox, live: &Live) -
     let mut in_time = within(WRITTEN_WITHIN);
     let go_on = || {
         if live.is_unwanted.is_cancelled() {
-            return Err(io::Error::other("it is to end"));
+            return Err(io::Error::other("it is being stopped"));
         }
         // Only somebody who has broken out of gVisor writes more than there is.
         if bytes_in(dir)? > roomier + SPARE_BYTES {
             live.cgroup.kill()?;
-            return Err(io::Error::other("it writes more than its memory, and was ended"));
+            return Err(io::Error::other(
+                "it was terminated, because its saved state exceeded its memory limit",
+            ));
         }
         in_time()
     };
@@ -152,7 +154,7 @@ struct Passing(PathBuf);
 impl Drop for Passing {
     fn drop(&mut self) {
         if let Err(error) = remove(&self.0) {
-            tracing::error!(dir = %self.0.display(), %error, "a copy of a sandbox's memory stays until the runner starts again");
+            tracing::error!(dir = %self.0.display(), %error, "cannot remove a memory image; will retry when the runner restarts");
         }
     }
 }
@@ -179,7 +181,7 @@ fn ensure_can_fork(programs: Option<Programs>) -> io::Result<Programs> {
 fn sync_record(sandbox: &Sandbox) {
     for path in [&sandbox.dir.join("record.json"), &sandbox.dir] {
         if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
-            tracing::warn!(path = %path.display(), %error, "a crash of the host may cost a sandbox its memory");
+            tracing::warn!(path = %path.display(), %error, "cannot sync a sandbox's saved memory; a host crash may lose it");
         }
     }
 }
@@ -199,7 +201,7 @@ pub(crate) fn restore_obstacle(
 fn ensure_fits(gvisor: &Gvisor, programs: Option<&Programs>) -> io::Result<()> {
     let release = gvisor.release()?;
     if !release.brings_back {
-        return Err(io::Error::other("this release of gVisor cannot bring back memory from disk"));
+        return Err(io::Error::other("this release of gVisor cannot restore memory from disk"));
     }
     match programs {
         Some(programs) if programs.gvisor == release.id => Ok(()),
@@ -243,7 +245,7 @@ pub(crate) fn read(context: &HostContext, sandbox: &Sandbox) -> io::Result<Optio
     let record = sandbox.record();
     let Some(programs) = record.programs.filter(|_| record.is_suspended) else { return Ok(None) };
     if sandbox.live().is_some() {
-        return Err(io::Error::other("what has written it is still ending"));
+        return Err(io::Error::other("the process that saved it has not exited yet"));
     }
     let dir = dir(&sandbox.dir);
     context.disks.mount(&sandbox.dir)?;
@@ -281,7 +283,7 @@ pub(crate) fn recall(context: &HostContext, sandbox: &Sandbox, memory: &Image) -
     if !matches!(recalled, Err(RuntimeError::Host(_)))
         && let Err(error) = context.layers.discard(&layer.diff_id)
     {
-        tracing::warn!(%error, "a copy of a sandbox's memory stays until layers are collected");
+        tracing::warn!(%error, "cannot remove a memory image; garbage collection will remove it");
     }
     recalled
 }
@@ -425,7 +427,7 @@ fn files_in(dir: &Path) -> io::Result<Vec<PathBuf>> {
         let entry = entry?;
         match entry.file_type()?.is_file() {
             true => Ok(entry.path()),
-            false => Err(io::Error::other(format!("{} is no file", entry.path().display()))),
+            false => Err(io::Error::other(format!("{} is not a file", entry.path().display()))),
         }
     };
     fs::read_dir(dir)?.map(file).collect()
@@ -437,7 +439,7 @@ fn open_file(path: &Path) -> io::Result<File> {
     let file = File::options().read(true).custom_flags(flags).open(path)?;
     match file.metadata()?.is_file() {
         true => Ok(file),
-        false => Err(io::Error::other(format!("{} is no file", path.display()))),
+        false => Err(io::Error::other(format!("{} is not a file", path.display()))),
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) fn ensure(layout: &Layout) -> Result<(), LinkError> {
     let index = match index_of(&name) {
         Ok(index) => index,
         Err(Errno::NODEV) => {
-            step("make the sandboxes' gateway device", host.perform(vec![bridge(&name)]))?;
+            step("create the sandboxes' gateway device", host.perform(vec![bridge(&name)]))?;
             step("find the sandboxes' gateway device", index_of(&name))?
         }
         Err(error) => return Err(LinkError::Kernel("find the sandboxes' gateway device", error.into())),

@@ -56,7 +56,7 @@ impl Interception {
         })?;
         loop {
             let (stream, from) = listener.accept().await.map_err(|error| {
-                RuntimeError::Host(format!("cannot accept what a sandbox has opened: {error}"))
+                RuntimeError::Host(format!("cannot accept an intercepted connection: {error}"))
             })?;
             // Somebody on this host who came here without the firewall has wanted to go nowhere else.
             if let (SocketAddr::V4(from), Ok(to)) = (from, ip_original_dst(&stream)) {

@@ -70,10 +70,10 @@ pub fn attach(layout: &Layout, slot: u16, netns: BorrowedFd<'_>) -> Result<Lease
     let mut host = step("open a netlink socket", Rtnetlink::open())?;
     if let Err(error) = host.perform(vec![cable(&device, address, netns)]) {
         if Errno::from_io_error(&error) != Some(Errno::EXIST) {
-            return Err(LinkError::Kernel("make a veth pair", error));
+            return Err(LinkError::Kernel("create a veth pair", error));
         }
         step("remove an old veth pair", remove(&mut host, &device))?;
-        step("make a veth pair", host.perform(vec![cable(&device, address, netns)]))?;
+        step("create a veth pair", host.perform(vec![cable(&device, address, netns)]))?;
     }
     let done = connect(layout, &mut host, &device, address, netns);
     if done.is_err() {

@@ -35,9 +35,7 @@ pub(super) async fn list(what: &[&str]) -> Result<Option<Value>, RuntimeError> {
         };
     }
     let parsed = serde_json::from_slice(&output.stdout);
-    parsed
-        .map(Some)
-        .map_err(|error| RuntimeError::Host(format!("nft answers something that is no JSON: {error}")))
+    parsed.map(Some).map_err(|error| RuntimeError::Host(format!("nft returned invalid JSON: {error}")))
 }
 
 async fn call(arguments: &[&str], script: &str) -> Result<Output, RuntimeError> {

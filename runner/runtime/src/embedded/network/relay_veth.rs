@@ -52,7 +52,7 @@ pub(super) fn create() -> Result<(), LinkError> {
         runners_address(),
         route_to_gvisor(),
     ];
-    step("lay the runner's cable in a sandbox", here.perform(requests))?;
+    step("create the relay veth pair in a sandbox", here.perform(requests))?;
     step("wait for a veth pair", carrier::settle(RUNNERS.name)).map(drop)
 }
 

@@ -194,7 +194,7 @@ async fn resolve(admitted: &Admitted, question: &Question) -> Result<Message, Re
     if !opens.is_empty() {
         // Never return an address before it is open: the client would be refused, and might remember it as unreachable.
         restrictions.pin(admitted.sandbox, &question.name, &opens).await.map_err(|error| {
-            tracing::warn!(%error, sandbox = %admitted.sandbox, "cannot open the addresses of an allowed name");
+            tracing::warn!(%error, sandbox = %admitted.sandbox, "cannot allow the addresses of an allowlisted domain");
             ResponseCode::ServFail
         })?;
     }

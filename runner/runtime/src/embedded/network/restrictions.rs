@@ -102,8 +102,8 @@ impl Restrictions {
                 self.change(rules, changes).await
             }
             (_, Table::Gone) => Err(RuntimeError::Host(
-                "the rules that keep sandboxes away from the host are not in place; they come back by themselves, or \
-                 the log says why not"
+                "the sandbox firewall rules are not in place; they are restored automatically, so check the runner's \
+                 log if this persists"
                     .into(),
             )),
         }
@@ -246,7 +246,7 @@ impl Restrictions {
         match changes.len() <= CHANGES_AT_ONCE_MAX {
             true => {
                 blocking(move || {
-                    link::step("change what a sandbox may reach", elements::apply(&layout, &changes))
+                    link::step("change a sandbox's network policy", elements::apply(&layout, &changes))
                 })
                 .await?;
             }

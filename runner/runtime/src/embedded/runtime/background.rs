@@ -21,7 +21,7 @@ pub(super) async fn watch_disk_pressure(shared: Weak<Shared>) {
             monitor.look(&context.config.state_dir, &all).map_err(host("see how full the disk is"))
         });
         let pause = looked.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "sandboxes that write are not held when it is full");
+            tracing::error!(%error, "cannot monitor free disk space; writers will not be frozen when it runs out");
             AFTER_FAILURE
         });
         tokio::time::sleep(pause).await;

@@ -145,7 +145,7 @@ pub(super) async fn watch(context: Arc<HostContext>, sandbox: Arc<Sandbox>, live
         tracing::error!(%error, "the record of a sandbox that has ended is out of date");
     }
     if let Err(error) = release(&volume).await {
-        tracing::error!(%error, "sandboxes may stand still, as the volume that they mount has ended");
+        tracing::error!(%error, "sandboxes may stay frozen, because their volume has stopped");
     }
     context.pool.release(live.run.slot).await;
     live.ended.send_replace(Some(exit));
@@ -168,7 +168,7 @@ pub(super) async fn forget(sandbox: &Arc<Sandbox>) -> Result<(), RuntimeError> {
         return Ok(());
     }
     let sandbox = sandbox.clone();
-    blocking(move || memory::forget(&sandbox).map_err(host("remove what a sandbox had in memory"))).await
+    blocking(move || memory::forget(&sandbox).map_err(host("remove a sandbox's saved memory"))).await
 }
 
 /// Lets those that mount this volume go on.

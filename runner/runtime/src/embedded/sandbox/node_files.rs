@@ -27,7 +27,7 @@ pub(crate) struct NodeFiles {
 impl NodeFiles {
     /// The node must have prepared the folder for this start: see `Mounts::arm` in the crate `atoll-reconciler`.
     pub(crate) fn open(mount_dir: &MountPlace) -> Result<NodeFiles, RuntimeError> {
-        NodeFiles::try_open(mount_dir).map_err(host("read what the node has prepared for the daemon"))
+        NodeFiles::try_open(mount_dir).map_err(host("read the daemon's configuration files"))
     }
 
     fn try_open(mount_dir: &MountPlace) -> io::Result<NodeFiles> {

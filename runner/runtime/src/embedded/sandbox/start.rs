@@ -229,7 +229,7 @@ fn begun(
     if let Err(error) = noted {
         // No later process could adopt it. Its watcher releases what it holds.
         live.signal(rustix::process::Signal::KILL);
-        tracing::error!(%error, "cannot note that a sandbox runs");
+        tracing::error!(%error, "cannot record that a sandbox is running");
     }
     Ok(live)
 }

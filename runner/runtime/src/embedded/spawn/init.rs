@@ -99,8 +99,8 @@ fn close(number: RawFd) {
 
 /// Prepares everything that does not depend on which sandbox this will be.
 fn settle_in(signal: &OwnedFd, park: &Park) -> Result<PseudoMounts, Fault> {
-    let Some((Settle {}, _)) = channel::receive(signal).step("hear from the zygote")? else {
-        return Err(io::Error::from(io::ErrorKind::UnexpectedEof)).step("hear from the zygote");
+    let Some((Settle {}, _)) = channel::receive(signal).step("receive from the zygote")? else {
+        return Err(io::Error::from(io::ErrorKind::UnexpectedEof)).step("receive from the zygote");
     };
     set_thread_groups(&[]).step("leave the host's groups")?;
     set_thread_res_gid(Gid::ROOT, Gid::ROOT, Gid::ROOT).step("become the sandbox's root group")?;
@@ -108,7 +108,7 @@ fn settle_in(signal: &OwnedFd, park: &Park) -> Result<PseudoMounts, Fault> {
     rustix::process::setsid().step("start a session")?;
     sys::join_new_session_keyring().step("leave the host's keyring")?;
     // After entering the control groups, because they become the root that this process sees.
-    sys::unshare(libc::CLONE_NEWCGROUP).step("make a cgroup namespace")?;
+    sys::unshare(libc::CLONE_NEWCGROUP).step("create a cgroup namespace")?;
     let staging = root::own_staging()?;
     // The kernel lets a user namespace mount /proc and /sys only while it has the host's.
     let pseudo_mounts = pseudo_fs::furnish(park)?;
@@ -173,7 +173,7 @@ pub(crate) fn exec_daemon(request: &Become, filters: &Filters) -> Result<std::co
         set_no_new_privs(true).step("forbid new privileges")?;
     }
     filters.install().step("install the seccomp filters")?;
-    capabilities::shed().step("give capabilities up")?;
+    capabilities::shed().step("drop capabilities")?;
     if let Some(work_dir) = &request.work_dir {
         // Resolved within the new root, so a link cannot lead outside. An image may name a folder that it lacks.
         let _ = rustix::process::chdir(work_dir.as_str());
@@ -189,7 +189,7 @@ pub(crate) fn c_strings(words: &[String]) -> Result<Vec<CString>, Fault> {
         .iter()
         .map(|word| CString::new(word.as_str()))
         .collect::<Result<_, _>>()
-        .step("pass a word with a zero byte")
+        .step("pass an argument with a NUL byte")
 }
 
 /// Moves all descriptors out of the way first, so that none overwrites another.

@@ -120,7 +120,7 @@ impl Pool {
         match removed.and(detached) {
             Ok(()) => drop(self.slots().used.remove(&slot)),
             // The slot stays taken.
-            Err(error) => tracing::error!(slot, %error, "cannot take back what a sandbox held"),
+            Err(error) => tracing::error!(slot, %error, "cannot release a sandbox's resources"),
         }
     }
 

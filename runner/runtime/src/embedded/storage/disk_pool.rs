@@ -82,7 +82,7 @@ impl DiskPool {
                 match made.unwrap_or_else(|error| Err(io::Error::other(error))) {
                     Ok(dir) => self.ready().push_back(SpareDisk { dir, gib }),
                     Err(error) => {
-                        tracing::warn!(%error, "cannot make a disk ahead of time");
+                        tracing::warn!(%error, "cannot create a disk ahead of time");
                         let _ = tokio::time::timeout(REFILL_RETRY, closing.cancelled()).await;
                     }
                 }

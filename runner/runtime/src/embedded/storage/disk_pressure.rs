@@ -68,7 +68,7 @@ impl DiskPressureMonitor {
                 if let Some(live) = sandbox.live().filter(|_| writes(*incarnation, sandbox, &grown))
                     && let Err(error) = self.hold(sandbox, live, *incarnation, left)
                 {
-                    tracing::error!(sandbox_id = %incarnation.sandbox_id, %error, "cannot hold a sandbox that writes");
+                    tracing::error!(sandbox_id = %incarnation.sandbox_id, %error, "cannot freeze a sandbox that writes");
                 }
             }
         }
@@ -113,7 +113,7 @@ impl DiskPressureMonitor {
         tracing::error!(
             sandbox_id = %incarnation.sandbox_id,
             left_mib = left >> 20,
-            "the disk is nearly full: a sandbox that writes stands still until there is room"
+            "the disk is nearly full; freezing a sandbox that writes until space is available"
         );
         self.held.push((sandbox.clone(), live));
         held
@@ -121,14 +121,14 @@ impl DiskPressureMonitor {
 
     fn let_go(&mut self) {
         if !self.held.is_empty() {
-            tracing::info!(sandboxes = self.held.len(), "the disk has room again: sandboxes go on");
+            tracing::info!(sandboxes = self.held.len(), "disk space is available again; resuming sandboxes");
         }
         for (sandbox, live) in self.held.drain(..) {
             // The control group of one that has ended may be another's by now.
             if sandbox.live().is_some_and(|now| Arc::ptr_eq(&now, &live))
                 && let Err(error) = live.wait_for_room(false)
             {
-                tracing::error!(%error, "cannot thaw a sandbox that has waited for room on the disk");
+                tracing::error!(%error, "cannot thaw a sandbox that was waiting for disk space");
             }
         }
     }

@@ -84,10 +84,10 @@ pub(crate) fn mounts(
             .and_then(|volume| part(volume, &wanted.sub_path, wanted.read_only))
             .map_err(|error| match error {
                 Errno::LOOP | Errno::NOTDIR | Errno::XDEV | Errno::NOENT => RuntimeError::Spec(format!(
-                    "{} is no folder of the volume {}",
+                    "{} is not a directory of the volume {}",
                     wanted.sub_path, wanted.name
                 )),
-                error => RuntimeError::Host(format!("cannot open a folder of a volume: {error}")),
+                error => RuntimeError::Host(format!("cannot open a directory of a volume: {error}")),
             })?;
         shifted(&folder, ids.as_fd(), wanted.read_only).map_err(host("mount a volume"))
     });

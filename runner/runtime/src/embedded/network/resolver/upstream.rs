@@ -82,7 +82,7 @@ async fn by_tcp(nameserver: SocketAddr, question: &Question) -> io::Result<Messa
     stream.write_all(&[&length.to_be_bytes()[..], &bytes].concat()).await?;
     let mut answer = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut answer).await?;
-    fitting(&answer, id, question).ok_or_else(|| io::Error::other("it answers another question"))
+    fitting(&answer, id, question).ok_or_else(|| io::Error::other("its response does not match the query"))
 }
 
 fn fitting(bytes: &[u8], id: u16, question: &Question) -> Option<Message> {

@@ -65,9 +65,9 @@ const PLAIN: MountAttrFlags = MountAttrFlags::MOUNT_ATTR_NOSUID
 pub(crate) fn furnish(park: &Park) -> Result<PseudoMounts, Fault> {
     let dev = devices()?;
     let attributes = PLAIN | MountAttrFlags::MOUNT_ATTR_RDONLY;
-    let empty =
-        new_mount("tmpfs", &[("size", "4k"), ("mode", "555")], attributes).step("make an empty folder")?;
-    attach(&empty, "empty").step("attach an empty folder")?;
+    let empty = new_mount("tmpfs", &[("size", "4k"), ("mode", "555")], attributes)
+        .step("create an empty directory")?;
+    attach(&empty, "empty").step("attach an empty directory")?;
     let covers = Covers { dev: &dev, empty: &empty };
 
     let proc_mount = new_mount("proc", &[], PLAIN).step("mount /proc")?;

@@ -27,9 +27,9 @@ const ONTO: MoveMountFlags =
 
 /// Moves from the zygote's staging folder, the working directory, to a copy of it. What came from the zygote cannot become the root.
 pub(crate) fn own_staging() -> Result<OwnedFd, Fault> {
-    let copy = open_tree(CWD, ".", CLONE | OpenTreeFlags::AT_RECURSIVE).step("copy the staging folder")?;
-    pseudo_fs::attach(&copy, "root").step("attach the staging folder")?;
-    fchdir(&copy).step("enter the staging folder")?;
+    let copy = open_tree(CWD, ".", CLONE | OpenTreeFlags::AT_RECURSIVE).step("copy the staging directory")?;
+    pseudo_fs::attach(&copy, "root").step("attach the staging directory")?;
+    fchdir(&copy).step("enter the staging directory")?;
     Ok(copy)
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn move_in(
 /// Puts `root` over the staging folder, which is the whole of this mount namespace. No path leads below a mount on the root, not after
 /// another `chroot` either.
 fn cover_with(root: &OwnedFd) -> Result<(), Fault> {
-    pseudo_fs::attach(root, "/").step("make the root ours")?;
+    pseudo_fs::attach(root, "/").step("create the root ours")?;
     fchdir(root).step("enter the root")?;
     chroot(".").step("enter the root")
 }
@@ -96,7 +96,7 @@ fn cover_with(root: &OwnedFd) -> Result<(), Fault> {
 /// Leaves all other file systems behind. The kernel visits every thread of the host for it, so it is done before anybody waits for the init.
 pub(crate) fn pivot_into(root: &OwnedFd) -> Result<(), Fault> {
     fchdir(root).step("enter the root")?;
-    pivot_root(".", ".").step("make the root ours")?;
+    pivot_root(".", ".").step("create the root ours")?;
     unmount(".", UnmountFlags::DETACH).step("leave the old root")?;
     chdir("/").step("enter the root")
 }
@@ -141,7 +141,7 @@ fn folder(parent: &OwnedFd, name: &str, path: &str) -> Result<OwnedFd, Fault> {
     );
     opened.map_err(|error| match error {
         Errno::LOOP | Errno::NOTDIR | Errno::XDEV => {
-            Fault::of_image(format!("{path} of the image is not a folder"))
+            Fault::of_image(format!("{path} of the image is not a directory"))
         }
         error => Fault { image: false, reason: format!("cannot open {path}: {error}") },
     })
@@ -157,10 +157,10 @@ fn file(dir: &OwnedFd, name: &str) -> Result<OwnedFd, Fault> {
     match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(found) if FileType::from_raw_mode(found.st_mode).is_symlink() => {
             unlinkat(dir, name, AtFlags::empty()).step("replace a symlink in /etc")?;
-            make().step("make a file in /etc")?;
+            make().step("create a file in /etc")?;
         }
         Ok(_) => {}
-        Err(Errno::NOENT) => make().step("make a file in /etc")?,
+        Err(Errno::NOENT) => make().step("create a file in /etc")?,
         Err(error) => return Err(error).step("look at a file in /etc"),
     }
     let place =

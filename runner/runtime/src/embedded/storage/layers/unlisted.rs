@@ -120,7 +120,7 @@ impl<'a> Looks<'a> {
         let mut above = 0;
         for layer in self.layers.iter().rev() {
             self.left = self.left.checked_sub(1).ok_or_else(|| {
-                LayerError::Bad("too many folders are missing in the lists of its layers".to_owned())
+                LayerError::Bad("too many directories are missing in the lists of its layers".to_owned())
             })?;
             let seen = look(&layer.root, &names)?;
             match seen.stat {

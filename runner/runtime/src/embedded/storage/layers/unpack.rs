@@ -104,7 +104,7 @@ impl Tree<'_> {
                 self.dress(root.as_fd(), entry, owner, &path)?;
                 self.remember_dir(&path, entry)
             }
-            Meaning::Root => Err(path.bad("is the root and not a folder")),
+            Meaning::Root => Err(path.bad("is the root and not a directory")),
             Meaning::Ignored => Ok(()),
             Meaning::Opaque => self.set_opaque(&path),
             Meaning::Whiteout(name) => self.whiteout(&path, name),
@@ -238,13 +238,13 @@ impl Tree<'_> {
     fn hard_link(&mut self, entry: &Entry, path: &EntryPath<'_>, name: &[u8]) -> Result<(), LayerError> {
         let target = EntryPath::parse(&entry.link)?;
         let Meaning::Entry(target_name) = target.meaning()? else {
-            return Err(path.bad("is a hard link to something that is no file"));
+            return Err(path.bad("is a hard link to something that is not a file"));
         };
         let missing = || path.bad("is a hard link to something that is not in the same layer");
         let target_parent = open_beneath(self.root, &target.parent(), &target)?.ok_or_else(missing)?;
         match kind_at(&target_parent, target_name) {
             Ok(FileType::RegularFile | FileType::Symlink | FileType::Fifo) => {}
-            Ok(_) => return Err(path.bad("is a hard link to something that is no file")),
+            Ok(_) => return Err(path.bad("is a hard link to something that is not a file")),
             Err(Errno::NOENT) => return Err(missing()),
             Err(error) => return Err(error.into()),
         }
@@ -318,7 +318,9 @@ impl Tree<'_> {
             _ => AtFlags::empty(),
         };
         match unlinkat(parent, name, flags) {
-            Err(Errno::NOTEMPTY) => return Err(path.bad("is a folder with content and then something else")),
+            Err(Errno::NOTEMPTY) => {
+                return Err(path.bad("is a directory with content and then something else"));
+            }
             done => done?,
         }
         Ok(make(parent, name)?)
@@ -340,7 +342,7 @@ impl Tree<'_> {
             let split = dir.iter().rposition(|byte| *byte == b'/');
             let (above, name) = split.map_or((&b"."[..], dir), |at| (&dir[..at], &dir[at + 1..]));
             let above = open_beneath(self.root, above, path)?
-                .ok_or_else(|| path.bad("lies in a folder that vanished"))?;
+                .ok_or_else(|| path.bad("lies in a directory that vanished"))?;
             match mkdirat(&above, name, Mode::RWXU) {
                 Ok(()) => {
                     // It keeps this mode unless a lower layer has the folder.
@@ -359,7 +361,7 @@ impl Tree<'_> {
                 Err(Errno::EXIST) => match kind_at(&above, name)? {
                     FileType::Directory => {}
                     FileType::CharacterDevice => replace_whiteout(&above, name)?,
-                    _ => return Err(path.bad("leads through something that is no folder")),
+                    _ => return Err(path.bad("leads through something that is not a directory")),
                 },
                 Err(error) => return Err(error.into()),
             }
@@ -412,7 +414,7 @@ impl Tree<'_> {
     fn count_path(&mut self, bytes: usize) -> Result<(), LayerError> {
         self.dir_path_bytes += bytes;
         match self.dir_path_bytes > DIR_PATH_BYTES_MAX {
-            true => Err(LayerError::Bad("the paths of its folders are too long together".to_owned())),
+            true => Err(LayerError::Bad("the paths of its directories are too long together".to_owned())),
             false => Ok(()),
         }
     }
