@@ -10,7 +10,7 @@ pub const DOCKER: &str = "atoll/docker";
 /// Where Docker keeps images and containers in such a sandbox.
 pub const DOCKER_DATA: &str = "/var/lib/docker";
 
-/// Ordered: the later ones keep more apart.
+/// An isolation level, ordered from weakest to strongest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]

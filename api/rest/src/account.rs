@@ -13,11 +13,11 @@ use crate::Timestamp;
 #[serde(rename_all = "camelCase")]
 pub struct ApiKeyList {
     pub name: String,
-    /// Its first and last characters only.
+    /// The key, masked except for its first and last characters.
     pub value: String,
     pub created_at: Timestamp,
     pub permissions: Vec<String>,
-    /// To the minute; null: never, or not since nodes note it.
+    /// The last use, to the minute. Null if no use is recorded.
     #[schema(required = true)]
     pub last_used_at: Option<Timestamp>,
     #[schema(required = true)]
@@ -33,16 +33,17 @@ pub struct ApiKeyList {
 pub struct CreateApiKey {
     /// Unique among the user's keys.
     pub name: String,
-    /// Absent: everything that the caller's own key may do.
+    /// Defaults to the permissions of the caller's key.
     #[serde(default)]
     pub permissions: Option<Vec<String>>,
     /// Absent: the key never expires.
     #[serde(default)]
     pub expires_at: Option<Timestamp>,
-    /// Whether it may administer the cluster, as the caller's own key then must.
+    /// Whether the key can administer the cluster. Only an administrator can set this.
     #[serde(default)]
     pub administrator: bool,
-    /// Another organization. Who is no member of it must be an administrator, and the key is a new user's there.
+    /// Creates the key in another organization. For an administrator who is not a member, this creates a new user
+    /// there.
     #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub organization_id: Option<OrganizationId>,
@@ -83,7 +84,7 @@ pub struct UserPublicKey {
 #[serde(rename_all = "camelCase")]
 pub struct CreateOrganization {
     pub name: String,
-    /// Where its sandboxes are made that name no region. Absent: in the region of the node that is asked.
+    /// The default region for sandboxes. Defaults to the region of the receiving node.
     #[serde(default)]
     pub default_region_id: Option<String>,
 }
@@ -100,7 +101,7 @@ pub struct Organization {
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
     pub suspended: bool,
-    /// 1970 while it never was: clients' models don't admit null.
+    /// The Unix epoch if the organization was never suspended, because clients reject null.
     pub suspended_at: Timestamp,
     pub suspension_reason: String,
     pub suspended_until: Timestamp,
@@ -129,13 +130,13 @@ pub struct Organization {
     pub experimental_config: BTreeMap<String, serde_json::Value>,
     #[schema(required = true)]
     pub otel_config: Option<OtelConfig>,
-    /// Atoll's own: these names, and those below them, may lead to its sandboxes.
+    /// The domains, including subdomains, that the organization may route to its sandboxes. An Atoll extension.
     #[serde(default)]
     pub domains: Vec<String>,
-    /// Atoll's own: public keys whose certificates open its sandboxes by SSH.
+    /// The public keys of the trusted SSH CAs. An Atoll extension.
     #[serde(default)]
     pub ssh_authorities: Vec<String>,
-    /// Atoll's own: the least that its new sandboxes and its builds get.
+    /// The minimum isolation of new sandboxes and builds. An Atoll extension.
     #[serde(default)]
     pub isolation: Isolation,
     #[schema(required = true)]
@@ -148,7 +149,7 @@ pub struct Organization {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OtelConfig {
-    /// Of OTLP over HTTP, such as `https://collector.example.org:4318`.
+    /// An OTLP/HTTP URL, such as `https://collector.example.org:4318`.
     pub endpoint: String,
     /// Sent with each request, and never shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -159,7 +160,7 @@ pub struct OtelConfig {
 #[serde(rename_all = "camelCase")]
 pub struct CreateUser {
     pub name: String,
-    /// Invitations to it are theirs.
+    /// The address at which the user receives invitations.
     pub email: String,
 }
 
@@ -168,10 +169,10 @@ pub struct CreateUser {
 pub struct NewUser {
     #[schema(value_type = String)]
     pub id: UserId,
-    /// Their own.
+    /// The user's personal organization.
     #[schema(value_type = String)]
     pub organization_id: OrganizationId,
-    /// Shown only now.
+    /// The user's first key, which is never shown again.
     pub api_key: String,
 }
 

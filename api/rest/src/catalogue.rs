@@ -10,7 +10,7 @@ use crate::{CreateBuildInfo, Timestamp};
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotDto {
     pub id: uuid::Uuid,
-    /// Whose it is; absent when it is everybody's.
+    /// The owner. Absent if all organizations share the snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub organization_id: Option<OrganizationId>,
@@ -35,7 +35,7 @@ pub struct SnapshotDto {
     pub error_reason: Option<String>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
-    /// Not more exact than an hour.
+    /// The last use, to the hour.
     #[schema(required = true)]
     pub last_used_at: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -68,7 +68,7 @@ pub enum SnapshotState {
     Removing,
 }
 
-/// What an image is or was built from.
+/// The inputs of an image build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct BuildInfo {
@@ -80,7 +80,7 @@ pub struct BuildInfo {
     pub snapshot_ref: String,
 }
 
-/// Where a build's log is read, as text: with `?follow=true` to the end of the build.
+/// The URL of a build log. Add `?follow=true` to stream it until the build finishes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BuildLogsUrl {
     pub url: String,
@@ -96,7 +96,7 @@ pub struct PaginatedSnapshots {
     pub total_pages: u64,
 }
 
-/// With what, and to where, an image can be pushed for a while.
+/// Temporary credentials for pushing images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RegistryPushAccessDto {
@@ -105,21 +105,21 @@ pub struct RegistryPushAccessDto {
     /// `host:port`, as an image's name begins.
     pub registry_url: String,
     pub registry_id: String,
-    /// What stands between the registry and the image in the image's name.
+    /// The path between the registry host and the image name.
     pub project: String,
     pub expires_at: Timestamp,
 }
 
-/// The wish for a snapshot: of an image, or of a Dockerfile.
+/// A request to create a snapshot from an image or a Dockerfile.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateSnapshot {
     #[schema(required = true)]
     pub name: String,
-    /// With a tag that stays, or a digest: not `latest`.
+    /// An image with a fixed tag or a digest. `latest` is rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_name: Option<String>,
-    /// The image's own when left out.
+    /// Defaults to the image's entrypoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub entrypoint: Option<Vec<String>>,
     /// Whole CPUs.
@@ -140,10 +140,10 @@ pub struct CreateSnapshot {
     pub disk: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub build_info: Option<CreateBuildInfo>,
-    /// Where it may be used; everywhere when left out.
+    /// Restricts the snapshot to one region.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region_id: Option<String>,
-    /// Only `container`.
+    /// `container`, or `linux-vm` to run sandboxes on gVisor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sandbox_class: Option<String>,
 }
@@ -192,7 +192,7 @@ pub struct UpdateDockerRegistry {
     pub url: String,
     #[schema(required = true)]
     pub username: String,
-    /// The one that is known stays when this is left out, as long as the registry is the same.
+    /// If omitted, the stored password is kept, provided that the URL is unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]

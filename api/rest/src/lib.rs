@@ -68,7 +68,7 @@ pub use webhook::{
     WebhookMessage, WebhookMessages, WebhookSecret, WebhookTest,
 };
 
-/// The body of every refusal.
+/// The body of every error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ErrorBody {
@@ -79,12 +79,12 @@ pub struct ErrorBody {
     /// The HTTP reason phrase.
     pub error: String,
     pub message: String,
-    /// What went wrong, for programs: `NOT_FOUND`, `CONFLICT`, …
+    /// A machine-readable code, such as `NOT_FOUND` or `CONFLICT`.
     pub code: String,
     pub source: ErrorSource,
 }
 
-/// Which of the system's programs refused.
+/// The component that produced an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ErrorSource {

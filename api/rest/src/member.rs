@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::Timestamp;
 
-/// Somebody who belongs to an organization, or has a key of it.
+/// A member of an organization, or a user who has one of its keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct OrganizationUser {
@@ -21,7 +21,7 @@ pub struct OrganizationUser {
     pub name: String,
     /// Empty: no address is known.
     pub email: String,
-    /// `owner` may do everything, `member` what the assigned roles say.
+    /// An `owner` has all permissions, and a `member` has those of the assigned roles.
     pub role: String,
     pub assigned_roles: Vec<OrganizationRole>,
     pub created_at: Timestamp,
@@ -80,7 +80,7 @@ pub struct OrganizationInvitation {
 pub struct NewOrganizationInvitation {
     #[serde(flatten)]
     pub invitation: OrganizationInvitation,
-    /// Opens the invitation in the dashboard, for whoever has it. It is never shown again.
+    /// The invitation link. Anyone who has it can accept, and it is never shown again.
     pub link: String,
     /// Whether the link was also sent by e-mail.
     pub mailed: bool,
@@ -94,7 +94,7 @@ pub struct CreateOrganizationInvitation {
     pub role: MemberRole,
     #[serde(default)]
     pub assigned_role_ids: BTreeSet<Uuid>,
-    /// Absent: in a week.
+    /// Defaults to a week from now.
     #[serde(default)]
     pub expires_at: Option<Timestamp>,
 }
@@ -121,7 +121,7 @@ pub struct InvitationToken {
 pub struct RedeemInvitation {
     /// From the link of an invitation.
     pub token: String,
-    /// Of a new user. Ignored when the request has a credential.
+    /// The new user's name. Ignored if the request has a credential.
     #[serde(default)]
     pub name: Option<String>,
 }
@@ -146,7 +146,7 @@ pub struct UpdateOrganizationDefaultRegion {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct UpdateOrganizationDefaultQueueTimeout {
-    /// Minutes; null: creates that name no `queueTimeout` do not wait.
+    /// Minutes. If null, requests without `queueTimeout` do not wait.
     #[schema(required = true)]
     pub default_queue_timeout: Option<i64>,
 }
@@ -155,7 +155,7 @@ pub struct UpdateOrganizationDefaultQueueTimeout {
 #[serde(rename_all = "camelCase")]
 pub struct OrganizationSuspension {
     pub reason: String,
-    /// Absent: until it is ended.
+    /// If absent, the suspension lasts until it is lifted.
     #[serde(default)]
     pub until: Option<Timestamp>,
     /// After this the sandboxes that still run are stopped.
@@ -166,7 +166,7 @@ pub struct OrganizationSuspension {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct OrganizationUsageOverview {
-    /// A region that does not answer is left out.
+    /// Unreachable regions are omitted.
     pub region_usage: Vec<RegionUsageOverview>,
     pub total_snapshot_quota: u32,
     pub current_snapshot_usage: u32,
@@ -204,7 +204,7 @@ pub struct RegionUsageOverview {
     pub max_disk_per_gpu: Option<u32>,
 }
 
-/// What the organization's sandboxes and volumes have used in a region on a day (UTC): amounts times hours.
+/// An organization's resource-hours in one region on one day (UTC).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DayOfUse {
@@ -216,7 +216,7 @@ pub struct DayOfUse {
     pub disk_gib_hours: f64,
 }
 
-/// What is null or absent stays as it is; 0 is no limit.
+/// New quota values. Null or omitted fields stay unchanged, and 0 means unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct UpdateOrganizationRegionQuota {
@@ -228,7 +228,7 @@ pub struct UpdateOrganizationRegionQuota {
     pub max_disk_per_sandbox: Option<u32>,
 }
 
-/// What is null or absent stays as it is; 0 is no limit.
+/// New quota values. Null or omitted fields stay unchanged, and 0 means unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct UpdateOrganizationQuota {
@@ -249,13 +249,13 @@ pub struct AvailableSandboxClass {
     pub gpu_available: bool,
 }
 
-/// One change, and who has made it.
+/// An audit log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AuditLog {
     pub id: Uuid,
     pub actor_id: String,
-    /// Their name, or that of their key.
+    /// The name of the user or of the API key.
     pub actor_email: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub actor_api_key_prefix: Option<String>,
@@ -267,7 +267,7 @@ pub struct AuditLog {
     pub target_type: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target_id: Option<String>,
-    /// Absent for calls into a sandbox.
+    /// Absent for toolbox calls.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status_code: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]

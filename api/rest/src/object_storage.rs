@@ -4,7 +4,7 @@ use atoll_api::ids::OrganizationId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Of S3, for the organization's own keys only and not for long.
+/// Temporary S3 credentials, limited to the organization's prefix.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct StorageAccessDto {

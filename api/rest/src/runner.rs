@@ -12,14 +12,14 @@ pub struct Runner {
     pub name: String,
     pub region: String,
     pub state: RunnerState,
-    /// It is cordoned.
+    /// Whether the node is cordoned.
     pub unschedulable: bool,
     pub api_url: String,
-    /// What it offers; memory and disk in GiB.
+    /// The node's capacity. Memory and disk are in GiB.
     pub cpu: u32,
     pub memory: u32,
     pub disk: u32,
-    /// These four are null when its region cannot be asked.
+    /// The usage fields are null if the node's region is unreachable.
     pub current_cpu_usage_percentage: Option<u32>,
     pub current_allocated_cpu: Option<u64>,
     #[serde(rename = "currentAllocatedMemoryGiB")]
@@ -28,10 +28,10 @@ pub struct Runner {
     pub current_allocated_disk_gib: Option<u64>,
     /// Its zone, if it has one.
     pub tags: Vec<String>,
-    /// Both are when it joined.
+    /// When the node joined. `updatedAt` has the same value.
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
-    /// Both are the `version` of a node of `/cluster`.
+    /// The node's feature version, as in `/cluster`.
     pub version: String,
     pub api_version: String,
     /// Always `container`.

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 use crate::Failover;
 use crate::{BuildInfo, Timestamp};
 
-/// A sandbox, as every answer about a single one shows it.
+/// The full description of a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Sandbox {
@@ -62,7 +62,7 @@ pub struct Sandbox {
     /// How many nodes hold the last backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_copies: Option<u32>,
-    /// How much the last backup holds of what the sandbox has written.
+    /// The size of the changes in the last checkpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_bytes: Option<u64>,
     /// Why checkpoints are failing. The other backup fields then describe the last successful checkpoint.
@@ -81,7 +81,7 @@ pub struct Sandbox {
     pub linked_sandbox_id: Option<SandboxId>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<SandboxVolume>,
-    /// What its image was made from, if it was made for it.
+    /// The build inputs, if the image was built for this sandbox.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub build_info: Option<BuildInfo>,
     /// Minutes; 0: never.
@@ -92,7 +92,7 @@ pub struct Sandbox {
     pub auto_archive_interval: u32,
     /// Minutes; −1: never, 0: as soon as it stops.
     pub auto_delete_interval: i32,
-    /// When it is deleted, whatever it does; absent: never.
+    /// When the sandbox's TTL expires. Absent if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_destroy_at: Option<Timestamp>,
     pub created_at: Timestamp,
@@ -102,10 +102,10 @@ pub struct Sandbox {
     /// The node that owns it; absent while it waits for one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runner_id: Option<String>,
-    /// Minutes; present if it waits for a node with room, or has done so in vain.
+    /// Minutes. Present if the sandbox is queued or has timed out in the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue_timeout: Option<u32>,
-    /// No node had room in time, so it is `destroyed`.
+    /// When the sandbox was destroyed because its queue timeout expired.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue_timed_out_at: Option<Timestamp>,
     /// Toolbox requests go to `{toolboxProxyUrl}/{id}/…`.
@@ -124,7 +124,7 @@ pub struct SandboxListItem {
     pub target: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runner_id: Option<String>,
-    /// Minutes; present while it waits for a node with room.
+    /// Minutes. Present while the sandbox is queued.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue_timeout: Option<u32>,
     pub sandbox_class: String,
@@ -156,7 +156,7 @@ pub struct SandboxListItem {
     pub auto_pause_interval: u32,
     pub auto_archive_interval: u32,
     pub auto_delete_interval: i32,
-    /// When it is deleted, whatever it does; absent: never.
+    /// When the sandbox's TTL expires. Absent if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_destroy_at: Option<Timestamp>,
     pub created_at: Timestamp,
@@ -262,7 +262,7 @@ pub struct ListSandboxesResponse {
     pub next_cursor: Option<String>,
 }
 
-/// Numbered pages, as clients before cursors have them.
+/// A numbered page, for clients that predate cursors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PaginatedSandboxes {
@@ -272,11 +272,11 @@ pub struct PaginatedSandboxes {
     pub total_pages: u64,
 }
 
-/// What a sandbox shall have from now on. A field that is left out stays as it is.
+/// A sandbox's new resources. Omitted fields stay unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ResizeSandbox {
-    /// Whole CPUs. Fewer than before only while the sandbox is stopped, as of memory.
+    /// Whole CPUs. Reducing CPUs or memory requires a stopped sandbox.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu: Option<i64>,
     /// GiB.
@@ -461,14 +461,14 @@ impl From<Desired> for SandboxDesiredState {
     }
 }
 
-/// The body of a create. Numbers are wide and fields are optional so that the door can say itself what is wrong.
+/// A request to create a sandbox. The types are permissive, so that validation can report precise errors.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateSandbox {
-    /// Unique within the organization; the sandbox's id when left out.
+    /// Unique within the organization. Defaults to the sandbox's ID.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Name or id of the snapshot; the default snapshot when left out.
+    /// The snapshot's name or ID. Defaults to the cluster's default snapshot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -481,19 +481,19 @@ pub struct CreateSandbox {
     pub public: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network_block_all: Option<bool>,
-    /// IPv4 networks, comma separated, ten at the most; empty allows none.
+    /// Up to ten comma-separated IPv4 networks. An empty string allows none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network_allow_list: Option<String>,
-    /// Host names, `*.` before one for all below it, comma separated, ten at the most; empty allows none.
+    /// Up to ten comma-separated host names or `*.` wildcards. An empty string allows none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub domain_allow_list: Option<String>,
-    /// Programs are told to send their web requests there, by `HTTPS_PROXY` and its like. Not with an allow list or secrets.
+    /// Sets `HTTPS_PROXY` and related variables. Cannot be combined with an allow list or secrets.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outbound_proxy_url: Option<String>,
     /// Not supported yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub otel_endpoint_override: Option<String>,
-    /// The region; that of the node asked when left out.
+    /// The region. Defaults to the region of the receiving node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
     /// Not supported yet.
@@ -518,13 +518,13 @@ pub struct CreateSandbox {
     /// GiB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk: Option<i64>,
-    /// Instead of `cpu`: a list of one, as a sandbox is one machine.
+    /// An alternative to `cpu`. The list must have one element.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_per_node: Option<Vec<i64>>,
-    /// Instead of `memory`, in the same way.
+    /// An alternative to `memory`. The list must have one element.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_per_node: Option<Vec<i64>>,
-    /// Instead of `disk`, in the same way.
+    /// An alternative to `disk`. The list must have one element.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_per_node: Option<Vec<i64>>,
     /// Minutes; 0: never.
@@ -533,26 +533,26 @@ pub struct CreateSandbox {
     /// Minutes; 0: never.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_pause_interval: Option<i64>,
-    /// Minutes; 0: the longest there is.
+    /// Minutes. 0 selects the maximum.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_archive_interval: Option<i64>,
     /// Minutes; negative: never, 0: as soon as it stops.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_delete_interval: Option<i64>,
-    /// Minutes from its creation until it is deleted, whatever it does; 0: never.
+    /// Minutes from creation until the sandbox is deleted, regardless of activity. 0 disables this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_minutes: Option<i64>,
-    /// Minutes for which it may wait if no node has room; that of the organization when left out. Not with `linkedSandbox`.
+    /// Minutes to wait for capacity. Defaults to the organization's setting. Cannot be combined with `linkedSandbox`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue_timeout: Option<i64>,
-    /// The sandbox is placed on the node that has them.
+    /// The volumes to mount. The sandbox is placed on their node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub volumes: Option<Vec<SandboxVolume>>,
-    /// Instead of a snapshot: an image that is built for it, unless it was built before.
+    /// An image to build instead of using a snapshot. An identical earlier build is reused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub build_info: Option<CreateBuildInfo>,
-    /// Id or name of a running sandbox. The new one is made on its node, shares a private network with it and with all others that
-    /// are linked to it, where each is reached by name and by id, and is deleted when it stops. Only with `autoDeleteInterval` 0.
+    /// The ID or name of a running sandbox with which to share a node and a private network. Linked sandboxes reach
+    /// each other by name or ID, and are deleted when that sandbox stops. Requires `autoDeleteInterval` 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub linked_sandbox: Option<String>,
     /// Each maps a variable to the name of a secret.
@@ -595,7 +595,7 @@ pub struct CreateBuildInfo {
     pub context_hashes: Option<Vec<String>>,
 }
 
-/// What a sandbox may reach from now on. A field that is left out stays as it is.
+/// A sandbox's new egress rules. Omitted fields stay unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct UpdateSandboxNetworkSettings {
@@ -612,7 +612,7 @@ pub struct UpdateSandboxNetworkSettings {
     pub outbound_proxy_url: Option<String>,
 }
 
-/// The disk of a sandbox becomes a snapshot of this name.
+/// A request to save a sandbox's disk as a snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateSandboxSnapshot {
@@ -625,19 +625,19 @@ pub struct CreateSandboxSnapshot {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ForkSandbox {
-    /// Unique within the organization; the fork's id when left out.
+    /// Unique within the organization. Defaults to the fork's ID.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
 }
 
-/// All that the sandbox has from now on.
+/// The complete set of a sandbox's secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UpdateSandboxSecrets {
     /// As in a create.
     pub secrets: Vec<BTreeMap<String, String>>,
 }
 
-/// Both the body and the answer of a change of labels: the whole set.
+/// The complete set of a sandbox's labels.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SandboxLabels {
     pub labels: BTreeMap<String, String>,
@@ -660,7 +660,7 @@ pub struct SignedPortPreviewUrl {
     pub sandbox_id: SandboxId,
     pub port: u16,
     pub token: String,
-    /// Opens the port for whoever has it, until it expires.
+    /// Grants access to the port until it expires.
     pub url: String,
 }
 
@@ -686,7 +686,7 @@ pub struct SshAccessValidationDto {
     pub sandbox_id: String,
 }
 
-/// What a sandbox has used, one series for each kind.
+/// A sandbox's resource usage, with one series per metric.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct MetricsResponse {
     pub series: Vec<MetricSeries>,

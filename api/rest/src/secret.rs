@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 
 use crate::Timestamp;
 
-/// Its value is never shown.
+/// A secret, without its value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Secret {
@@ -13,9 +13,9 @@ pub struct Secret {
     pub name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
-    /// What a sandbox's variable holds instead of the value.
+    /// The text that a sandbox sees instead of the value.
     pub placeholder: String,
-    /// Who may get the value; empty: any host.
+    /// The hosts that may receive the value. An empty list allows any host.
     pub hosts: Vec<String>,
     /// Whether the value is also put into the path, query and body of requests.
     pub everywhere: bool,
@@ -35,12 +35,12 @@ pub struct CreateSecret {
     /// `api.example.org`, `*.example.org`, or one of these with a port. Left out or empty: any host, on port 443.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hosts: Option<Vec<String>>,
-    /// Put the value also into the path, query and body of requests, and not only into their headers.
+    /// Also substitute the value in the path, query and body of requests.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub everywhere: Option<bool>,
 }
 
-/// A field that is left out stays as it is.
+/// Changes to a secret. Omitted fields stay unchanged.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct UpdateSecret {
@@ -58,7 +58,7 @@ pub struct UpdateSecret {
 #[serde(rename_all = "camelCase")]
 pub struct ListSecretsResponse {
     pub items: Vec<Secret>,
-    /// On all pages together.
+    /// The total across all pages.
     pub total: u64,
     /// `null` on the last page.
     #[schema(required = true)]

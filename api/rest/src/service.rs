@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 
 use crate::Timestamp;
 
-/// What a client may know before it has a key.
+/// The configuration that clients can read without a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DaytonaConfiguration {
@@ -37,7 +37,7 @@ pub struct DaytonaConfiguration {
     pub ssh_gateway_host_key_fingerprints: Vec<String>,
 }
 
-/// Empty: signing in through an identity provider is not served yet.
+/// The identity provider. The fields are empty if the cluster has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct OidcConfig {
@@ -45,7 +45,7 @@ pub struct OidcConfig {
     pub client_id: String,
     pub audience: String,
     pub provider: String,
-    /// What the dashboard asks the provider for.
+    /// The scopes that the dashboard requests.
     pub scope: String,
 }
 
@@ -54,7 +54,7 @@ pub struct Announcement {
     pub text: String,
 }
 
-/// Health, with one entry per component in `details` and in either `info` (well) or `error` (unwell).
+/// The node's health. Each component appears in `details`, and in `info` if it is up or `error` if it is down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Health {
     /// `ok` or `error`.
@@ -72,16 +72,16 @@ pub struct HealthIndicator {
     pub message: Option<String>,
 }
 
-/// Every node and every Raft group that the asked node can see.
+/// The nodes and Raft groups that the responding node knows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Cluster {
     pub cluster_id: uuid::Uuid,
     pub nodes: Vec<ClusterNode>,
     pub groups: Vec<ClusterGroup>,
-    /// What the cluster uses: as much as every node knows, unless it is held back.
+    /// The feature version in use: the lowest of all nodes, or the held version.
     pub version: u32,
-    /// Whether nodes can still go back to the release from before an upgrade.
+    /// Whether an upgrade hold is active, so that nodes can be downgraded.
     pub held: bool,
     /// Names of the nodes that a new CA waits for. Empty unless the CA is being replaced.
     #[serde(default)]
@@ -97,16 +97,16 @@ pub struct ClusterNode {
     pub region: String,
     #[schema(required = true)]
     pub zone: Option<String>,
-    /// `ready`, `cordoned`, `down`, or `unknown` when its region cannot be asked.
+    /// `ready`, `cordoned`, `down`, or `unknown` if its region is unreachable.
     pub health: String,
-    /// How much it knows; grows with some releases.
+    /// The highest feature version that the node supports.
     pub version: u32,
     /// How many sandboxes are placed on it.
     pub sandboxes: u32,
-    /// The most that it can give a sandbox. Absent when its region cannot be asked.
+    /// The strongest isolation that the node offers. Absent if its region is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<atoll_api::isolation::Isolation>,
-    /// For administrators. Absent when its region cannot be asked.
+    /// Shown only to administrators. Absent if the node's region is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<NodeLoad>,
     /// Base URLs as clients see them.
@@ -117,7 +117,7 @@ pub struct ClusterNode {
     pub ssh: String,
     /// `host:port`, UDP.
     pub mesh: String,
-    /// Whether it is the node that answers.
+    /// Whether this node sent the response.
     #[serde(rename = "self")]
     pub is_self: bool,
 }
@@ -135,7 +135,7 @@ pub struct NodeLoad {
     pub fault: Option<String>,
 }
 
-/// How much of what a node offers is promised to sandboxes.
+/// A node's allocated and total capacity for one resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Allocation {
     pub allocated: u64,
@@ -157,14 +157,14 @@ pub struct ClusterGroup {
     pub last_applied: Option<u64>,
 }
 
-/// The wish for a token that admits nodes to the cluster.
+/// A request for a join token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateJoinToken {
-    /// 1 to 604800; an hour when left out.
+    /// The lifetime, from 1 to 604800. Defaults to an hour.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_seconds: Option<i64>,
-    /// How many nodes it may admit: 1 to 1000; one when left out.
+    /// The number of nodes that can join, from 1 to 1000. Defaults to 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uses: Option<i64>,
 }
@@ -172,7 +172,7 @@ pub struct CreateJoinToken {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DrainNode {
-    /// Only count.
+    /// Counts the sandboxes without moving any.
     pub dry_run: bool,
 }
 
@@ -180,7 +180,7 @@ pub struct DrainNode {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DrainStep {
-    /// The sandbox that has another node now. Absent when none is left to move.
+    /// The sandbox that was moved. Absent if none was left.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moved: Option<MovedSandbox>,
     /// Running sandboxes that can still be moved.
@@ -203,7 +203,7 @@ pub struct MovedSandbox {
     pub name: String,
     /// The id of its new node.
     pub runner_id: String,
-    /// For how long it stood still.
+    /// How long the sandbox was unavailable.
     pub interruption_ms: u64,
 }
 

@@ -11,15 +11,15 @@ use crate::Timestamp;
 #[serde(rename_all = "camelCase")]
 pub struct UsagePeriod {
     pub start_at: Timestamp,
-    /// Now, if it still lasts.
+    /// The current time, if the period has not ended.
     pub end_at: Timestamp,
-    /// 0 while the sandbox was stopped or paused. Of a sandbox that has changed very often, periods are joined, and have the average.
+    /// 0 while the sandbox was stopped or paused. Merged periods have the average.
     pub cpu: u64,
     #[serde(rename = "ramGB")]
     pub ram_gb: u64,
     #[serde(rename = "diskGB")]
     pub disk_gb: u64,
-    /// There are none.
+    /// Always 0, because GPUs are not supported.
     pub gpu: u64,
 }
 
@@ -37,17 +37,17 @@ pub struct SandboxUsage {
     pub total_ram_gb_seconds: u64,
     #[serde(rename = "totalDiskGBSeconds")]
     pub total_disk_gb_seconds: u64,
-    /// There are none.
+    /// Always 0, because GPUs are not supported.
     #[serde(rename = "totalGPUSeconds")]
     pub total_gpu_seconds: u64,
 }
 
-/// All sandboxes and volumes of an organization that have used something.
+/// The total usage of an organization's sandboxes and volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct AggregatedUsage {
     pub sandbox_count: u64,
-    /// Left out when nothing was used, like the next one.
+    /// The start of the first period. Absent if there was no usage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_start: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -58,7 +58,7 @@ pub struct AggregatedUsage {
     pub total_ram_gb_seconds: u64,
     #[serde(rename = "totalDiskGBSeconds")]
     pub total_disk_gb_seconds: u64,
-    /// There are none.
+    /// Always 0, because GPUs are not supported.
     #[serde(rename = "totalGPUSeconds")]
     pub total_gpu_seconds: u64,
 }

@@ -13,13 +13,13 @@ use crate::Timestamp;
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateVolume {
     pub name: String,
-    /// How much it can hold, in GiB. An addition of Atoll.
+    /// The capacity in GiB. An Atoll extension.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size: Option<i64>,
-    /// Those that say how it outlives its node, as for a sandbox. An addition of Atoll.
+    /// Failover labels, as for a sandbox. An Atoll extension.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub labels: Option<BTreeMap<String, String>>,
-    /// Mount this bucket instead of a folder of a node. An addition of Atoll.
+    /// Backs the volume with this bucket. An Atoll extension.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bucket: Option<VolumeBucket>,
 }
@@ -39,7 +39,7 @@ pub struct VolumeBucket {
     pub prefix: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_only: Option<bool>,
-    /// Never shown again, like the other.
+    /// The API never returns the key ID or the secret key.
     pub access_key_id: String,
     pub secret_access_key: String,
 }
@@ -50,7 +50,7 @@ impl fmt::Debug for VolumeBucket {
     }
 }
 
-/// The bucket that a volume stands for.
+/// The bucket that backs a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct BucketOfVolume {
@@ -76,9 +76,9 @@ pub struct VolumeDto {
     pub last_used_at: Option<Timestamp>,
     #[schema(required)]
     pub error_reason: Option<String>,
-    /// How much it can hold, in GiB; 0 for a bucket. An addition of Atoll, like all below.
+    /// The capacity in GiB, or 0 for a bucket. This and the following fields are Atoll extensions.
     pub size: u32,
-    /// Absent while its node does not answer.
+    /// Absent while the volume's node is unreachable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub used_bytes: Option<u64>,
     /// Its region; empty for a bucket, which is on no node.

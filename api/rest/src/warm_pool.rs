@@ -18,7 +18,7 @@ pub struct WarmPool {
     pub snapshot: String,
     /// The region.
     pub target: String,
-    /// How many sandboxes are to be ready.
+    /// The target number of ready sandboxes.
     pub pool: u32,
     /// How many are ready.
     pub current_size: u32,
@@ -29,20 +29,20 @@ pub struct WarmPool {
     pub disk: u32,
     pub os_user: String,
     pub env: BTreeMap<String, String>,
-    /// Why there are fewer than there are to be; null: nothing is known to be wrong.
+    /// Why the pool is below its target size, if known.
     pub error_reason: Option<String>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
 }
 
-/// Numbers may be written with a fraction of zero, as clients of the public API do.
+/// A request to create a warm pool. Whole numbers may be written as floats, as some clients do.
 #[derive(Debug, Clone, PartialEq, Deserialize, ToSchema)]
 pub struct CreateWarmPool {
     /// Id or name. A pool serves creates from this snapshot with its own resources, whatever their environment, user, labels
     /// and name.
     pub snapshot: String,
     pub pool: f64,
-    /// The region; left out: that of the node that is asked.
+    /// The region. Defaults to the region of the receiving node.
     pub target: Option<String>,
 }
 

@@ -10,21 +10,21 @@ use uuid::Uuid;
 
 use crate::{SandboxState, SnapshotState, Timestamp, VolumeState};
 
-/// Where people look after an organization's webhooks.
+/// The dashboard page that manages an organization's webhooks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WebhookAppPortalAccess {
-    /// Always empty: people log in there as they always do.
+    /// Always empty, because the dashboard uses its normal login.
     pub token: String,
     pub url: String,
 }
 
-/// Every organization can have webhooks at once.
+/// The webhook status of an organization. Webhooks need no initialization.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct WebhookInitializationStatus {
     #[schema(value_type = String)]
     pub organization_id: OrganizationId,
-    /// The organization's own id, as no other service takes part.
+    /// The organization's ID, because Atoll does not use Svix.
     #[schema(required)]
     pub svix_application_id: Option<String>,
     #[schema(required)]
@@ -42,10 +42,10 @@ pub struct WebhookEndpoint {
     pub organization_id: OrganizationId,
     pub url: String,
     pub description: String,
-    /// What it hears of; empty: everything.
+    /// The events to deliver. An empty list selects all events.
     pub events: BTreeSet<WebhookEvent>,
     pub enabled: bool,
-    /// Why it was disabled, if nobody has asked for that.
+    /// The reason, if the endpoint was disabled automatically.
     #[schema(required)]
     pub disabled_reason: Option<String>,
     pub created_at: Timestamp,
@@ -56,25 +56,25 @@ pub struct WebhookEndpoint {
 pub struct NewWebhookEndpoint {
     #[serde(flatten)]
     pub endpoint: WebhookEndpoint,
-    /// What its messages are signed with.
+    /// The signing secret.
     pub secret: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct CreateWebhookEndpoint {
-    /// `https://` or `http://`, without a name and password.
+    /// An HTTPS or HTTP URL without credentials.
     #[schema(required = true)]
     pub url: String,
     pub description: String,
-    /// What it hears of; empty: everything.
+    /// The events to deliver. An empty list selects all events.
     pub events: BTreeSet<WebhookEvent>,
-    /// Absent: it is.
+    /// Defaults to true.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub enabled: Option<bool>,
 }
 
-/// A field that is left out stays as it is.
+/// Changes to a secret. Omitted fields stay unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct UpdateWebhookEndpoint {
@@ -92,7 +92,7 @@ pub struct UpdateWebhookEndpoint {
 #[serde(rename_all = "camelCase")]
 pub struct WebhookSecret {
     pub secret: String,
-    /// Until then, messages are also signed with the secret before.
+    /// Until this time, messages are also signed with the previous secret.
     #[schema(required)]
     pub previous_signs_until: Option<Timestamp>,
 }
@@ -101,7 +101,7 @@ pub struct WebhookSecret {
 pub struct WebhookMessages {
     /// The newest first.
     pub items: Vec<WebhookMessage>,
-    /// How many events no endpoint has heard of, ever, because too many messages were waiting.
+    /// The total number of events dropped because the queue was full.
     pub dropped: u64,
 }
 
@@ -147,7 +147,7 @@ pub enum WebhookDeliveryState {
 pub struct WebhookAttempt {
     pub at: Timestamp,
     pub duration_ms: u64,
-    /// `null`: no answer came.
+    /// Null if there was no response.
     #[schema(required)]
     pub status_code: Option<u16>,
     #[schema(required)]
@@ -157,7 +157,7 @@ pub struct WebhookAttempt {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ResendWebhookMessage {
-    /// Absent: to every endpoint that has not got it.
+    /// Defaults to every endpoint that has not received the message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoint_id: Option<Uuid>,
 }
@@ -165,11 +165,11 @@ pub struct ResendWebhookMessage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct WebhookTest {
-    /// By which the list of messages tells what became of it.
+    /// The ID of the test message in the list of messages.
     pub message_id: String,
 }
 
-/// What is sent for `sandbox.created`.
+/// The payload of `sandbox.created`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SandboxCreatedWebhook {
@@ -184,7 +184,7 @@ pub struct SandboxCreatedWebhook {
     pub created_at: Timestamp,
 }
 
-/// What is sent for `sandbox.state.updated`.
+/// The payload of `sandbox.state.updated`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SandboxStateUpdatedWebhook {
@@ -202,7 +202,7 @@ pub struct SandboxStateUpdatedWebhook {
     pub updated_at: Timestamp,
 }
 
-/// What is sent for `snapshot.created`.
+/// The payload of `snapshot.created`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotCreatedWebhook {
@@ -216,7 +216,7 @@ pub struct SnapshotCreatedWebhook {
     pub created_at: Timestamp,
 }
 
-/// What is sent for `snapshot.state.updated`.
+/// The payload of `snapshot.state.updated`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotStateUpdatedWebhook {
@@ -231,7 +231,7 @@ pub struct SnapshotStateUpdatedWebhook {
     pub updated_at: Timestamp,
 }
 
-/// What is sent for `snapshot.removed`.
+/// The payload of `snapshot.removed`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SnapshotRemovedWebhook {
@@ -244,7 +244,7 @@ pub struct SnapshotRemovedWebhook {
     pub removed_at: Timestamp,
 }
 
-/// What is sent for `volume.created`.
+/// The payload of `volume.created`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeCreatedWebhook {
@@ -259,7 +259,7 @@ pub struct VolumeCreatedWebhook {
     pub created_at: Timestamp,
 }
 
-/// What is sent for `volume.state.updated`.
+/// The payload of `volume.state.updated`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct VolumeStateUpdatedWebhook {

@@ -190,7 +190,7 @@ fn subject(method: &Method, route: &str) -> (String, String) {
     (target.to_owned(), action)
 }
 
-/// Lists what was changed in the organization, the newest first. What a node has noted that is down now is missing until it is back.
+/// Lists audit entries, newest first. Entries stored on a node that is down are missing until it returns.
 #[utoipa::path(
     get, path = "/audit/organizations/{organizationId}", operation_id = "getOrganizationAuditLogs", tag = "audit", security(("bearer" = [])),
     params(
@@ -267,7 +267,7 @@ fn shown(entry: AuditEntry) -> AuditLog {
     }
 }
 
-/// What can appear in the log, by kind of target. Calls into sandboxes come on top, as `toolbox_…`.
+/// Lists the audited actions by resource type. Toolbox actions, named `toolbox_…`, are not included.
 #[utoipa::path(
     get, path = "/audit/scenarios", operation_id = "getAuditScenarios", tag = "audit", security(("bearer" = [])),
     responses((status = 200, body = AuditScenarios), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))

@@ -19,7 +19,7 @@ use crate::prometheus::administrator;
 const CHUNK_BYTES: usize = 128 * 1024;
 const BINARY: &str = "application/octet-stream";
 
-/// Returns everything that the cluster knows, its secret included, in a form for `atoll cluster restore`. For administrators.
+/// Returns all cluster state, including the cluster secret, for `atoll cluster restore`. For administrators.
 #[utoipa::path(
     get, path = "/cluster/backup", operation_id = "backUpCluster", tag = "cluster", security(("bearer" = [])),
     responses((status = 200, content_type = "application/octet-stream"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
@@ -30,7 +30,7 @@ pub(crate) async fn state(requester: Requester) -> Result<Response, ApiError> {
     Ok(([(CONTENT_TYPE, BINARY)], bytes).into_response())
 }
 
-/// Returns a part of an image, whichever node has it. For administrators.
+/// Returns an image blob from any node. For administrators.
 #[utoipa::path(
     get, path = "/cluster/blobs/{digest}", operation_id = "readBlob", tag = "cluster", security(("bearer" = [])),
     params(("digest" = String, Path)),

@@ -116,8 +116,7 @@ pub(crate) async fn uncordon_node(requester: Requester, path: Segments) -> Resul
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lets the cluster use nothing new before the hold ends, so that nodes can go back to the release that they have now. For
-/// administrators.
+/// Keeps new features disabled, so that nodes can be downgraded to their current release. For administrators.
 #[utoipa::path(
     put, path = "/cluster/hold", operation_id = "holdCluster", tag = "cluster", security(("bearer" = [])),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
@@ -127,7 +126,7 @@ pub(crate) async fn hold(requester: Requester) -> Result<StatusCode, ApiError> {
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lets the cluster use all that its nodes know. For administrators.
+/// Releases the upgrade hold and enables new features. For administrators.
 #[utoipa::path(
     delete, path = "/cluster/hold", operation_id = "releaseCluster", tag = "cluster", security(("bearer" = [])),
     responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
@@ -137,8 +136,8 @@ pub(crate) async fn end_hold(requester: Requester) -> Result<StatusCode, ApiErro
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Replaces what the nodes know each other by: `secret`, `ca` or `ssh-host-key`. A new CA is in use when `caAwaits` of the cluster is empty. For
-/// administrators.
+/// Rotates the cluster's `secret`, `ca` or `ssh-host-key`. A CA rotation is complete when the cluster's `caAwaits` is
+/// empty. For administrators.
 #[utoipa::path(
     post, path = "/cluster/rotate/{what}", operation_id = "rotateClusterKey", tag = "cluster", security(("bearer" = [])),
     params(("what" = String, Path)),

@@ -125,7 +125,7 @@ pub(crate) async fn archive(requester: Requester, path: Segments) -> Result<Json
     change(&requester, ask::Archive { sandbox: path.sandbox()? }).await
 }
 
-/// Saves the sandbox's disk now instead of at the next checkpoint, for the case that its node is lost.
+/// Takes a checkpoint now, and returns when it is replicated.
 #[utoipa::path(
     post, path = "/sandbox/{sandboxIdOrName}/backup", operation_id = "createBackup", tag = "sandbox", security(("bearer" = [])),
     params(("sandboxIdOrName" = String, Path)),

@@ -29,7 +29,7 @@ pub(crate) async fn list(State(state): State<RestState>, requester: Requester) -
     Json(state.facts.domains(requester.caller.organization_id).into_iter().map(shown).collect())
 }
 
-/// Has a name lead to a port of a sandbox, instead of where it has led before.
+/// Routes a custom domain to a sandbox port, replacing any previous target.
 #[utoipa::path(
     put, path = "/domains/{name}", operation_id = "pointDomain", tag = "domains", security(("bearer" = [])),
     params(("name" = String, Path)), request_body = PointDomain,

@@ -29,7 +29,7 @@ pub(crate) async fn list(
     Ok(Json(invitations.into_iter().map(pending).collect()))
 }
 
-/// Invites somebody by e-mail, for owners. The answer has the link, too.
+/// Invites a user by email and returns the link. For owners.
 #[utoipa::path(
     post, path = "/organizations/{organizationId}/invitations", operation_id = "createOrganizationInvitation", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)), request_body = CreateOrganizationInvitation,
@@ -57,7 +57,7 @@ pub(crate) async fn create(
     Ok((StatusCode::CREATED, Json(answer)))
 }
 
-/// Changes what the invited will be, for owners.
+/// Changes the roles of a pending invitation. For owners.
 #[utoipa::path(
     put, path = "/organizations/{organizationId}/invitations/{invitationId}", operation_id = "updateOrganizationInvitation", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path), ("invitationId" = String, Path)), request_body = UpdateOrganizationInvitation,
@@ -78,7 +78,7 @@ pub(crate) async fn update(
     Ok(Json(pending(requester.ask(op).await?)))
 }
 
-/// Ends an invitation that nobody has taken, for owners.
+/// Cancels a pending invitation. For owners.
 #[utoipa::path(
     post, path = "/organizations/{organizationId}/invitations/{invitationId}/cancel", operation_id = "cancelOrganizationInvitation", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path), ("invitationId" = String, Path)),
@@ -131,7 +131,7 @@ pub(crate) async fn decline(requester: Requester, path: Segments) -> Result<Stat
     Ok(StatusCode::OK)
 }
 
-/// Says what the link of an invitation is for. Needs no credential but its token.
+/// Describes an invitation. Requires only its token.
 #[utoipa::path(
     post, path = "/invitations/read", operation_id = "readInvitation", tag = "organizations", request_body = InvitationToken,
     responses((status = 200, body = OrganizationInvitation), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
@@ -143,7 +143,7 @@ pub(crate) async fn read(
     Ok(Json(pending(requester.ask(ask::ReadInvitation { token: Password(asked.token) }).await?)))
 }
 
-/// Takes an invitation by the token of its link. Whoever shows no credential becomes a new user.
+/// Accepts an invitation by its token. A request without a credential creates a new user.
 #[utoipa::path(
     post, path = "/invitations/redeem", operation_id = "redeemInvitation", tag = "organizations", security((), ("bearer" = [])),
     request_body = RedeemInvitation,

@@ -11,7 +11,7 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Queries, Segments};
 
-/// When the sandbox or volume had how many resources: from its creation until 35 days after it is deleted.
+/// Lists the usage periods of a sandbox or volume. They are kept for 35 days after its deletion.
 #[utoipa::path(
     get, path = "/organization/{organizationId}/sandbox/{sandboxId}/usage", operation_id = "getSandboxUsage", tag = "usage", security(("bearer" = [])),
     params(
@@ -33,7 +33,7 @@ pub(crate) async fn of_sandbox(
     Ok(Json(spans.into_iter().map(period).collect()))
 }
 
-/// What each sandbox and volume of the organization has used, also those that were deleted in the last 35 days. Names the 10000 that have used most.
+/// Lists the usage of the top 10000 sandboxes and volumes, including those deleted in the last 35 days.
 #[utoipa::path(
     get, path = "/organization/{organizationId}/usage/sandbox", operation_id = "listSandboxUsage", tag = "usage", security(("bearer" = [])),
     params(
@@ -64,7 +64,7 @@ pub(crate) async fn by_sandbox(
     Ok(Json(used.most.into_iter().map(shown).collect()))
 }
 
-/// What all these have used together.
+/// Returns the total usage of all sandboxes and volumes.
 #[utoipa::path(
     get, path = "/organization/{organizationId}/usage/aggregated", operation_id = "getAggregatedUsage", tag = "usage", security(("bearer" = [])),
     params(

@@ -19,8 +19,8 @@ const RESOURCE_MAX: i64 = 1 << 32;
 
 /// Lists the organization's sandboxes in every region.
 ///
-/// A sandbox that exists throughout is on exactly one page, even if it changes between requests. Regions that do not
-/// answer are listed in the header `X-Atoll-Unreachable-Regions`.
+/// A sandbox that exists throughout is on exactly one page, even if it changes between requests. The header
+/// `X-Atoll-Unreachable-Regions` lists the regions that are missing.
 #[utoipa::path(
     get, path = "/sandbox", operation_id = "listSandboxes", tag = "sandbox", security(("bearer" = [])),
     params(

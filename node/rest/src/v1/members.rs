@@ -20,7 +20,7 @@ use crate::common::input::{Body, Segments};
 
 const DESCRIPTION_CHARS_MAX: usize = 1_000;
 
-/// Lists the members, and who else has a key of the organization.
+/// Lists the members and other key holders of the organization.
 #[utoipa::path(
     get, path = "/organizations/{organizationId}/users", operation_id = "listOrganizationMembers", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)),
@@ -34,7 +34,7 @@ pub(crate) async fn list(
     Ok(Json(members.into_iter().map(member).collect()))
 }
 
-/// Changes what a member may do, for owners.
+/// Changes a member's roles. For owners.
 #[utoipa::path(
     post, path = "/organizations/{organizationId}/users/{userId}/access", operation_id = "updateAccessForOrganizationMember", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path), ("userId" = String, Path)), request_body = UpdateOrganizationMemberAccess,
@@ -77,7 +77,7 @@ pub(crate) async fn leave(requester: Requester, path: Segments) -> Result<Status
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lists the roles that members can have: those of every organization, and its own.
+/// Lists the built-in and custom roles.
 #[utoipa::path(
     get, path = "/organizations/{organizationId}/roles", operation_id = "listOrganizationRoles", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)),
@@ -118,7 +118,7 @@ pub(crate) async fn update_role(
     Ok(Json(put_role(&requester, &path, role_id, asked).await?))
 }
 
-/// Members that have the role lose what it lets them do.
+/// Deletes a role. Its members lose its permissions.
 #[utoipa::path(
     delete, path = "/organizations/{organizationId}/roles/{roleId}", operation_id = "deleteOrganizationRole", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path), ("roleId" = String, Path)),

@@ -26,7 +26,7 @@ use crate::common::input::{Body, Segments};
 
 const REASON_CHARS_MAX: usize = 1_000;
 
-/// Lists the one that the key belongs to, or for an administrator's key all. Who has logged in sees those of which they are a member.
+/// Lists the caller's organizations. An administrator's key lists all organizations.
 #[utoipa::path(
     get, path = "/organizations", operation_id = "listOrganizations", tag = "organizations", security(("bearer" = [])),
     responses((status = 200, body = [Organization]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
@@ -81,7 +81,7 @@ pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<Statu
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Sets the region in which sandboxes are created that name none, for owners.
+/// Sets the default region for sandboxes. For owners.
 #[utoipa::path(
     patch, path = "/organizations/{organizationId}/default-region", operation_id = "setOrganizationDefaultRegion", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)), request_body = UpdateOrganizationDefaultRegion,
@@ -98,7 +98,7 @@ pub(crate) async fn set_default_region(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Sets for how long creates wait for a node with room that name no `queueTimeout`, for owners.
+/// Sets the default `queueTimeout`. For owners.
 #[utoipa::path(
     patch, path = "/organizations/{organizationId}/default-queue-timeout", operation_id = "updateOrganizationDefaultQueueTimeout", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)), request_body = UpdateOrganizationDefaultQueueTimeout,
@@ -115,7 +115,7 @@ pub(crate) async fn set_default_queue_timeout(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Keeps an organization from creating and starting anything, for administrators.
+/// Suspends an organization, so that it cannot create or start anything. For administrators.
 #[utoipa::path(
     post, path = "/organizations/{organizationId}/suspend", operation_id = "suspendOrganization", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)), request_body = OrganizationSuspension,

@@ -20,7 +20,7 @@ use crate::common::input::{Body, Segments};
 
 const CLASS: &str = "container";
 
-/// What the organization uses now, by region.
+/// Returns the organization's current usage by region.
 #[utoipa::path(
     get, path = "/organizations/{organizationId}/usage", operation_id = "getOrganizationUsageOverview", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)),
@@ -43,7 +43,7 @@ pub(crate) async fn usage(
     }))
 }
 
-/// What the organization has used by day, for 100 days, the newest first. Running sandboxes use CPUs, memory and disk, stopped ones their disk.
+/// Lists daily usage for the last 100 days, newest first. Stopped sandboxes use only disk space.
 #[utoipa::path(
     get, path = "/organizations/{organizationId}/usage/days", operation_id = "listDaysOfUse", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)),
@@ -74,7 +74,7 @@ fn day_of_use(day: u64, region_id: String, Used(cpu, memory, disk): Used) -> Day
     }
 }
 
-/// Sets how large a sandbox of the organization may be in every region, for administrators.
+/// Sets the maximum size of a sandbox in every region. For administrators.
 #[utoipa::path(
     patch, path = "/organizations/{organizationId}/quota", operation_id = "updateOrganizationQuota", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)), request_body = UpdateOrganizationQuota,
@@ -102,7 +102,7 @@ pub(crate) async fn set_everywhere(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Sets what the organization may use in one region, for administrators.
+/// Sets the organization's quota in one region. For administrators.
 #[utoipa::path(
     patch, path = "/organizations/{organizationId}/quota/{regionId}", operation_id = "updateOrganizationRegionQuota", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path), ("regionId" = String, Path)), request_body = UpdateOrganizationRegionQuota,
@@ -131,8 +131,7 @@ fn change_of(asked: &UpdateOrganizationRegionQuota) -> QuotaChange {
     }
 }
 
-/// Sets what organizations may use in each region where they have no quota of their own, for administrators. Answers what that is from now on, also if
-/// nothing is changed.
+/// Updates and returns the default quota per organization and region. For administrators.
 #[utoipa::path(
     patch, path = "/cluster/quota", operation_id = "updateDefaultQuota", tag = "cluster", security(("bearer" = [])),
     request_body = UpdateOrganizationRegionQuota,

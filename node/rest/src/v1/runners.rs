@@ -35,7 +35,7 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Ru
     find(&requester, node_id(&path)?).await.map(Json)
 }
 
-/// Cordons a node, or ends that. For administrators.
+/// Cordons or uncordons a node. For administrators.
 #[utoipa::path(
     patch, path = "/runners/{id}/scheduling", operation_id = "updateRunnerScheduling", tag = "runners", security(("bearer" = [])),
     params(("id" = String, Path)),

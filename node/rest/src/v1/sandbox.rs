@@ -161,7 +161,7 @@ pub(crate) async fn set_ttl(requester: Requester, path: Segments) -> Result<Json
     change(&requester, ask::SetTtl { sandbox: path.sandbox()?, minutes }).await
 }
 
-/// Changes what a sandbox may reach, also while it runs.
+/// Changes a sandbox's egress rules, even while it is running.
 #[utoipa::path(
     post, path = "/sandbox/{sandboxIdOrName}/network-settings", operation_id = "updateNetworkSettings", tag = "sandbox", security(("bearer" = [])),
     params(("sandboxIdOrName" = String, Path)),
@@ -222,7 +222,7 @@ pub(crate) async fn replace_labels(
     Ok(Json(SandboxLabels { labels: view.record.labels }))
 }
 
-/// Sets whether anybody can open the sandbox's previews, without a token.
+/// Sets whether the sandbox's preview URLs work without a token.
 #[utoipa::path(
     post, path = "/sandbox/{sandboxIdOrName}/public/{isPublic}", operation_id = "updatePublicStatus", tag = "sandbox", security(("bearer" = [])),
     params(("sandboxIdOrName" = String, Path), ("isPublic" = bool, Path)),
@@ -333,7 +333,7 @@ pub(crate) async fn preview_url(
     Ok(Json(PortPreviewUrl { sandbox_id, url, token }))
 }
 
-/// Returns a URL that gives anybody access to a port of the sandbox until it expires.
+/// Returns a signed URL that grants access to a port until it expires.
 #[utoipa::path(
     get, path = "/sandbox/{sandboxIdOrName}/ports/{port}/signed-preview-url", operation_id = "getSignedPortPreviewUrl", tag = "sandbox", security(("bearer" = [])),
     params(

@@ -103,7 +103,7 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Se
     Ok(Json(shown(requester.ask(ask::GetSecret { secret_id: secret_id(&path)? }).await?)))
 }
 
-/// Holds for the next request of every sandbox that has it.
+/// Updates a secret. The change applies from each sandbox's next request.
 #[utoipa::path(
     patch, path = "/secret/{secretId}", operation_id = "updateSecret", tag = "secret", security(("bearer" = [])),
     params(("secretId" = String, Path)), request_body = UpdateSecret,
@@ -118,7 +118,7 @@ pub(crate) async fn update(
     Ok(Json(shown(requester.ask(op).await?)))
 }
 
-/// Programs that start from then on in sandboxes that have it lack its variable. The placeholder means nothing any more.
+/// Deletes a secret. Its placeholder stops working, and new processes no longer get its variable.
 #[utoipa::path(
     delete, path = "/secret/{secretId}", operation_id = "deleteSecret", tag = "secret", security(("bearer" = [])),
     params(("secretId" = String, Path)),

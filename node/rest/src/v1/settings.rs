@@ -13,7 +13,7 @@ use crate::common::input::{Body, Segments};
 const SSH_AUTHORITIES_MAX: usize = 8;
 const DOMAINS_MAX: usize = 100;
 
-/// Has the metrics of the organization's sandboxes sent to an OpenTelemetry collector, for owners.
+/// Exports sandbox metrics to an OpenTelemetry collector. For owners.
 #[utoipa::path(
     put, path = "/organizations/{organizationId}/otel-config", operation_id = "updateOrganizationOtelConfig", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)), request_body = OtelConfig,
@@ -31,7 +31,7 @@ pub(crate) async fn set_collector(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Has them sent nowhere, for owners.
+/// Stops the export of sandbox metrics. For owners.
 #[utoipa::path(
     delete, path = "/organizations/{organizationId}/otel-config", operation_id = "deleteOrganizationOtelConfig", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)),
@@ -48,7 +48,7 @@ pub(crate) async fn remove_collector(requester: Requester, path: Segments) -> Re
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Sets the least isolation of the organization's new sandboxes and its builds, for administrators.
+/// Sets the minimum isolation of new sandboxes and builds. For administrators.
 #[utoipa::path(
     put, path = "/organizations/{organizationId}/isolation", operation_id = "requireIsolation", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)), request_body = RequiredIsolation,
@@ -65,7 +65,7 @@ pub(crate) async fn require_isolation(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Replaces the authorities whose certificates open the organization's sandboxes by SSH, for owners.
+/// Replaces the trusted SSH certificate authorities. For owners.
 #[utoipa::path(
     put, path = "/organizations/{organizationId}/ssh-authorities", operation_id = "setSshAuthorities", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)), request_body = SshAuthorities,
@@ -87,7 +87,7 @@ pub(crate) async fn set_ssh_authorities(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Replaces the domains within which the organization may have names lead to sandboxes, for administrators.
+/// Replaces the domains that the organization may route to its sandboxes. For administrators.
 #[utoipa::path(
     put, path = "/organizations/{organizationId}/domains", operation_id = "giveDomains", tag = "organizations", security(("bearer" = [])),
     params(("organizationId" = String, Path)), request_body = GivenDomains,

@@ -20,7 +20,7 @@ pub(crate) async fn list(requester: Requester) -> Result<Json<Vec<VolumeDto>>, A
     Ok(Json(requester.ask(ask::ListVolumes {}).await?.into_iter().map(present::any_volume).collect()))
 }
 
-/// Returns when it can be mounted.
+/// Creates a volume, and returns when it can be mounted.
 #[utoipa::path(
     post, path = "/volumes", operation_id = "createVolume", tag = "volumes", security(("bearer" = [])),
     request_body = CreateVolume,

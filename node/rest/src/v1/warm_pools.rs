@@ -16,8 +16,7 @@ use crate::common::present;
 
 /// Lists the organization's warm pools.
 ///
-/// Regions that do not answer are listed in the header `X-Atoll-Unreachable-Regions`, and their pools are shown as
-/// empty.
+/// The header `X-Atoll-Unreachable-Regions` lists unreachable regions, whose pools are shown as empty.
 #[utoipa::path(
     get, path = "/warm-pools", operation_id = "listWarmPools", tag = "warm-pools", security(("bearer" = [])),
     responses((status = 200, body = [WarmPool]), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
@@ -68,7 +67,7 @@ pub(crate) async fn resize(
     Ok(Json(present::warm_pool(requester.ask(op).await?)))
 }
 
-/// Deletes a warm pool and those of its sandboxes that nobody has claimed.
+/// Deletes a warm pool and its unclaimed sandboxes.
 #[utoipa::path(
     delete, path = "/warm-pools/{id}", operation_id = "deleteWarmPool", tag = "warm-pools", security(("bearer" = [])),
     params(("id" = String, Path)),

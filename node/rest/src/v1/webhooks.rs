@@ -28,7 +28,7 @@ use crate::common::present::with_unreachable_regions;
 const DESCRIPTION_CHARS_MAX: usize = 1_000;
 const MESSAGES_MAX: i64 = 200;
 
-/// Returns where people look after the organization's webhooks: a page of the dashboard. They log in there as they always do.
+/// Returns the URL of the dashboard's webhook page.
 #[utoipa::path(
     post, path = "/webhooks/organizations/{organizationId}/app-portal-access", operation_id = "WebhookController_getAppPortalAccess", tag = "webhooks", security(("bearer" = [])),
     params(("organizationId" = String, Path)),
@@ -71,7 +71,7 @@ pub(crate) async fn initialize(
     Ok((StatusCode::CREATED, Json(initialized(&state, &requester, &path)?)))
 }
 
-/// Makes every region look now whether the organization has endpoints.
+/// Makes every region reload the organization's endpoints.
 #[utoipa::path(
     post, path = "/webhooks/organizations/{organizationId}/refresh-endpoints", operation_id = "WebhookController_refreshEndpoints", tag = "webhooks", security(("bearer" = [])),
     params(("organizationId" = String, Path)),
@@ -95,7 +95,7 @@ pub(crate) async fn list(
     Ok(Json(all.into_iter().map(endpoint).collect()))
 }
 
-/// Creates an endpoint. It hears of what happens from then on.
+/// Creates an endpoint, which receives future events.
 #[utoipa::path(
     post, path = "/webhooks/organizations/{organizationId}/endpoints", operation_id = "createWebhookEndpoint", tag = "webhooks", security(("bearer" = [])),
     params(("organizationId" = String, Path)), request_body = CreateWebhookEndpoint,
@@ -148,7 +148,7 @@ pub(crate) async fn update(
     Ok(Json(endpoint(requester.ask(ask::ReviseWebhook { organization_id, webhook_id, change }).await?)))
 }
 
-/// Deletes an endpoint. What it has not got yet is not sent any more.
+/// Deletes an endpoint and cancels its pending deliveries.
 #[utoipa::path(
     delete, path = "/webhooks/organizations/{organizationId}/endpoints/{endpointId}", operation_id = "deleteWebhookEndpoint", tag = "webhooks", security(("bearer" = [])),
     params(("organizationId" = String, Path), ("endpointId" = String, Path)),
@@ -160,7 +160,7 @@ pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<Statu
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Returns what the endpoint's messages are signed with.
+/// Returns the endpoint's signing secret.
 #[utoipa::path(
     get, path = "/webhooks/organizations/{organizationId}/endpoints/{endpointId}/secret", operation_id = "getWebhookEndpointSecret", tag = "webhooks", security(("bearer" = [])),
     params(("organizationId" = String, Path), ("endpointId" = String, Path)),
@@ -171,7 +171,7 @@ pub(crate) async fn secret(requester: Requester, path: Segments) -> Result<Json<
     Ok(Json(signing(requester.ask(ask::RevealSecret { organization_id, webhook_id }).await?)))
 }
 
-/// Replaces that secret. For a day, messages are signed with the old one, too.
+/// Rotates the signing secret. Messages are signed with both secrets for a day.
 #[utoipa::path(
     post, path = "/webhooks/organizations/{organizationId}/endpoints/{endpointId}/secret/rotate", operation_id = "rotateWebhookEndpointSecret", tag = "webhooks", security(("bearer" = [])),
     params(("organizationId" = String, Path), ("endpointId" = String, Path)),
@@ -214,7 +214,7 @@ pub(crate) async fn messages(
     listed(&requester, &path, &queries, MessageFilter::All).await
 }
 
-/// Lists those that some endpoint has not got, and that nobody tries any more. They are forgotten after a week.
+/// Lists messages whose delivery has failed permanently. They are kept for a week.
 #[utoipa::path(
     get, path = "/webhooks/organizations/{organizationId}/dead-letters", operation_id = "listWebhookDeadLetters", tag = "webhooks", security(("bearer" = [])),
     params(("organizationId" = String, Path), ("limit" = Option<u32>, Query)),
