@@ -57,6 +57,7 @@ pub struct Sandbox {
     pub id: String,
     pub owner: usize,
     pub state: String,
+    pub error_reason: String,
 }
 
 impl World {
@@ -243,6 +244,7 @@ impl World {
             id: text("id")?.to_owned(),
             owner,
             state: text("state")?.to_owned(),
+            error_reason: text("errorReason").unwrap_or_default().to_owned(),
         };
         locked(&self.names).insert(name.to_owned(), Some(sandbox.id.clone()));
         Ok(sandbox)
@@ -433,6 +435,12 @@ impl World {
                 found.extend(self.read_surely(0, &name).await.ok()?);
             }
             last.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&found);
+            // A create that coincides with a full disk fails visibly, and the user must start the sandbox again.
+            for sandbox in found.iter().filter(|sandbox| {
+                sandbox.state == "error" && sandbox.error_reason.contains("the disk is full")
+            }) {
+                self.api(0, Method::POST, &format!("/sandbox/{}/recover", sandbox.id), None).await.ok()?;
+            }
             found.iter().all(|sandbox| sandbox.state == "started").then_some(found)
         };
         let within = eventually(HEALED_WITHIN, "every sandbox is started", look).await;
