@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct LoginConfig {
     /// The provider's exact issuer URL, such as `https://login.example.org/realms/team`.
     pub issuer: String,
-    /// The ID of a public client with the redirect URI `https://NODE/dashboard/`.
+    /// The ID of a public client with the redirect URI `https://NODE:9101/dashboard/`.
     pub client_id: String,
     /// The scopes to request. `domains` and invitations need `email`. With `offline_access`, the dashboard renews a
     /// login without reloading.
