@@ -79,7 +79,7 @@ container() {
   cat >"$work/trial.yml" <<EOF
 services:
   atoll:
-    environment: { ATOLL_BASE_PORT: $port }
+    environment: { ATOLL_BASE_PORT: $port, ATOLL_DENIED_NETWORKS: "private, 198.51.100.0/24" }
     ports: !override ["127.0.0.1:$port-$((port + 2)):$port-$((port + 2))"]
 EOF
   with_fewer_privileges >>"$work/trial.yml"
@@ -93,6 +93,7 @@ EOF
   atoll sandbox create --name first >/dev/null
   same "$(atoll sandbox exec first 'python3 -c "print(6 * 7)" | tee note')" 42 "a command in a sandbox"
   same "$(atoll sandbox exec first 'ls /usr/share/doc/bash')" copyright "what the snapshot has of a package's documents"
+  [[ $(inside nft list ruleset) = *192.168.0.0/16*198.51.100.0/24* ]] || die "ATOLL_DENIED_NETWORKS has no effect"
   # As in an upgrade: another container on the same volumes.
   atoll sandbox stop first >/dev/null
   up --force-recreate

@@ -13,6 +13,8 @@ pub struct ExtraNode {
     atoll: PathBuf,
     dir: tempfile::TempDir,
     base_port: u16,
+    /// The standard output of the command that created the node.
+    pub output: String,
     node: Option<Child>,
     /// A shell that exits when its standard input closes. The runner then removes its sandboxes.
     runner_parent: Option<Child>,
@@ -30,7 +32,8 @@ impl ExtraNode {
             .arg(dir.path().join("data"))
             .output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let mut extra = ExtraNode { atoll, dir, base_port, node: None, runner_parent: None };
+        let output = String::from_utf8(output.stdout)?;
+        let mut extra = ExtraNode { atoll, dir, base_port, output, node: None, runner_parent: None };
         share_layers(cluster, &extra.config())?;
         let script = r#""$0" runner --config "$1" --parent $$ --remove-with-parent & read -r _"#;
         let mut shell = Command::new("sh");
@@ -64,7 +67,7 @@ impl ExtraNode {
         }
     }
 
-    fn config(&self) -> PathBuf {
+    pub fn config(&self) -> PathBuf {
         self.dir.path().join("data/node.toml")
     }
 

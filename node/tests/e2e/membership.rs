@@ -6,9 +6,11 @@ use std::process::{Child, Command, Output};
 use std::time::Duration;
 
 use atoll_api::ids::NodeId;
+use atoll_common::config::Config;
 use atoll_runtime::Runtime;
 use atoll_runtime::docker::{DockerConfig, DockerRuntime};
 use atoll_testkit::dev;
+use atoll_testkit::extra_node::ExtraNode;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -20,6 +22,8 @@ pub const RULES: &[Rule] = &[
     ("a_token_for_another_cluster_is_refused_by_its_pin", wrong_pin),
     ("a_node_that_is_stopped_while_it_starts_has_not_failed", stopped_early),
 ];
+
+pub const EMBEDDED: &[Rule] = &[("only_new_clusters_deny_private_networks_by_default", private_networks)];
 
 /// Its node would be given the sandboxes of other trials.
 pub const ALONE: &[Rule] = &[("the_ready_file_joins_another_node_and_a_removed_one_is_out", join_and_remove)];
@@ -224,6 +228,28 @@ fn stopped_early(world: &World) {
     dev::signal(node.id(), "TERM").unwrap();
 
     assert_eq!(node.wait().unwrap().code(), Some(0));
+}
+
+fn private_networks(world: &World) {
+    let denied = |config: &Path| Config::load(config).unwrap().denied().unwrap().networks.len();
+    let first = ExtraNode::create(&world.cluster, "first", &["cluster", "init", "--region", "eu"]).unwrap();
+    let token = world.eventually(Duration::from_secs(60), || {
+        let request = world.http.post(format!("{}/api/cluster/tokens", first.http()));
+        let response = world.try_send(request.bearer_auth(first.output.trim()).json(&json!({})));
+        let token = response.ok().filter(|response| response.status == 201).map(|response| response.json());
+        (token.is_some(), token.unwrap_or_default())
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let joined = Command::new(env!("CARGO_BIN_EXE_atoll"))
+        .args(["node", "join", "--no-start", "--region", "eu", "--peer", &first.mesh()])
+        .args(["--name", "second", "--token", token["token"].as_str().unwrap(), "--data-dir"])
+        .arg(dir.path())
+        .output()
+        .unwrap();
+
+    assert!(joined.status.success(), "{}", complaint(&joined));
+    assert_eq!([denied(&first.config()), denied(&dir.path().join("node.toml"))], [4, 4]);
+    assert_eq!(denied(Path::new(world.cluster.node(0).restart_command.last().unwrap())), 0, "atoll dev");
 }
 
 /// Removes the network and rules of a node of the embedded runtime that is not going to start again.

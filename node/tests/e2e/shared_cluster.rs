@@ -94,7 +94,7 @@ const OF_ANY_RUNTIME: [&[Rule]; 8] = [
 ];
 
 /// Features that the Docker runtime lacks, and clients that cannot tell the runtimes apart.
-const ONLY_ON_EMBEDDED: [&[Rule]; 19] = [
+const ONLY_ON_EMBEDDED: [&[Rule]; 20] = [
     bad_input::RULES,
     buckets::RULES,
     builds::RULES,
@@ -104,6 +104,7 @@ const ONLY_ON_EMBEDDED: [&[Rule]; 19] = [
     catalogue::BUILT,
     links::RULES,
     manual::RULES,
+    membership::EMBEDDED,
     monitoring::RULES,
     names::RULES,
     ssh_certificates::RULES,

@@ -180,3 +180,24 @@ fn base_image(config: &RuntimeConfig) -> Option<Finding> {
         ))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn open_private_networks_and_public_plain_http_cause_warnings() {
+        let dir = tempfile::tempdir().unwrap();
+        let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/systemd/node.toml");
+        let mut config = Config::load(example.as_ref()).unwrap();
+        config.data_dir = dir.path().into();
+        std::fs::create_dir(config.layout().identity_dir()).unwrap();
+        let warnings = |config: &Config| format!("{:?}", exposure(config).unwrap());
+
+        assert!(warnings(&config).contains("runtime.denied_networks"));
+        config.deny_private_networks_by_default().unwrap();
+        assert_eq!(warnings(&config), "[]");
+        config.listen.http = "0.0.0.0:9100".parse().unwrap();
+        assert!(warnings(&config).contains("listen.http"));
+    }
+}

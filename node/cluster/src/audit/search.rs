@@ -126,4 +126,11 @@ mod tests {
         assert_eq!(files.search(&query(1)).entries[0].at_ms, 59);
         assert_eq!(files.search(&AuditQuery { organization_id: quiet, ..query(1) }).total, 1);
     }
+
+    #[test]
+    fn a_long_toolbox_path_is_truncated() {
+        let long = entry(1, OrganizationId(Uuid::nil()), &format!("toolbox_{}", "é".repeat(8000)));
+
+        assert_eq!(long.shortened().action.chars().count(), 256);
+    }
 }

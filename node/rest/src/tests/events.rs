@@ -280,6 +280,9 @@ async fn who_waits_for_sandboxes_is_told_what_they_are_and_what_they_become() {
         heard
     };
 
+    let oversized = asked(json!({"type": "subscribe", "ids": [{"id": "x".repeat(2000)}]}), 1).await;
+    assert_eq!(oversized[0]["code"], "LIMIT");
+
     let wanted = json!([{"id": "nobody", "known": false}, {"id": "nobody", "known": true}, {"id": NAME}]);
     let heard = asked(json!({"type": "subscribe", "ids": wanted}), 3).await;
     assert_eq!((&heard[0]["code"], &heard[0]["id"]), (&json!("NOT_FOUND"), &json!("nobody")));

@@ -1,5 +1,6 @@
 //! What receivers of webhooks read, and how messages are shown.
 
+use atoll_consensus::state::region::Failover;
 use atoll_ops::webhook_payload::Payload;
 
 use super::*;
@@ -118,4 +119,24 @@ async fn messages_are_shown_with_their_attempts() {
         assert!(refused(&answer, 400, "BAD_REQUEST").contains(word), "{}", answer.body);
     }
     refused(&world.ask("POST", &format!("{of}/messages/msg_1/resend"), json!({})).await, 404, "NOT_FOUND");
+}
+
+#[test]
+fn a_failover_event_names_its_checkpoint() {
+    let stage = Some(sandbox(|record| record.phase = Phase::Pending).stage());
+    let failover = Failover { at_ms: NOW_MS, checkpoint_image: "image".into(), checkpoint_taken_at_ms: 0 };
+    let change = SandboxChange {
+        failover: Some(Box::new(failover)),
+        isolation: Default::default(),
+        sandbox_id: sandbox_id(),
+        volume: None,
+        created_at_ms: NOW_MS,
+        before: stage.clone(),
+        after: stage,
+    };
+
+    let body = payload(OutboxEvent::Sandbox(change)).unwrap();
+
+    assert_eq!(body["failover"]["checkpoint"], "image");
+    assert_eq!(body["failover"]["checkpointCreatedAt"], "1970-01-01T00:00:00.000Z");
 }

@@ -427,3 +427,19 @@ fn an_interrupted_archive_completes_from_the_final_checkpoint_only() {
     assert!(saved.record(1).is_archived() && !saved.record(1).is_archive_awaited());
     assert_eq!(saved.state.interrupted_archives().count(), 0);
 }
+
+#[test]
+fn a_failover_emits_one_event_with_its_checkpoint() {
+    let mut world = World::with_nodes(3).running(1, 1);
+    world.accept(super::events::watch(1));
+    world.accept(promise(1));
+    world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
+
+    world.accept(judge(1, NodeHealth::Down));
+    world.accept(place(1, at(2, 2)));
+    world.accept(world.report(1, Phase::Running));
+
+    let events = super::events::events(&world.state, 1).into_iter();
+    let images: Vec<_> = events.filter_map(|(_, change)| Some(change.failover?.checkpoint_image)).collect();
+    assert_eq!(images, [held_by(&[1, 2]).image]);
+}
