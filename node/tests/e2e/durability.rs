@@ -18,6 +18,7 @@ pub fn trials() -> Vec<Trial> {
         test(Suite::Faults, "many_random_operations_match_the_model", || model::run(6, 300)),
         test(Suite::Default, "checkpoints_succeed_or_fail_visibly", scenarios::checkpoint_failures),
         test(Suite::Default, "volumes_and_pushed_images_outlive_their_nodes", scenarios::volumes_and_images),
+        test(Suite::Faults, "a_stop_that_loses_its_node_is_not_acknowledged", scenarios::interrupted_stop),
         test(Suite::Faults, "a_backup_restores_every_region", scenarios::restore_regions),
         test(Suite::Faults, "lost_replicas_are_reported_and_repaired", scenarios::repair),
     ]

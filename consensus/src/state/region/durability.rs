@@ -7,7 +7,9 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 
 use super::apply::Judged;
-use super::{CapturePurpose, Checkpoint, Disk, NodeHealth, RegionRejection, RegionState, SandboxRecord};
+use super::{
+    CapturePurpose, Checkpoint, Disk, Failover, NodeHealth, RegionRejection, RegionState, SandboxRecord,
+};
 
 impl SandboxRecord {
     /// Its labels say so. Wrong ones were refused before they came here; one from an earlier release counts as absent.
@@ -88,6 +90,7 @@ impl RegionState {
         self.revise(sandbox_id, |record| {
             (record.desired, record.phase) = (Desired::Archived, Phase::Archived);
             record.desired_version = record.desired_version.saturating_add(1);
+            record.storage.failover = Some(Failover::from_checkpoint(&last, now_ms));
             (record.storage.disk, record.storage.checkpoint) = (Disk::Checkpoint(last), None);
             (record.storage.memory, record.resize.previous, record.storage.archive_failure) =
                 (None, None, None);

@@ -191,11 +191,7 @@ impl RegionState {
                 record.storage.checkpoint = Some(checkpoint);
             }
             if let Some(checkpoint) = record.restore_point().filter(|_| record.phase != Phase::Pending) {
-                record.storage.failover = Some(Failover {
-                    at_ms: now_ms,
-                    checkpoint_image: checkpoint.image.clone(),
-                    checkpoint_taken_at_ms: checkpoint.taken_at_ms,
-                });
+                record.storage.failover = Some(Failover::from_checkpoint(checkpoint, now_ms));
             }
             record.storage.checkpoint_failure = None;
             record.storage.is_unsaved = false;

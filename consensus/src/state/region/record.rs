@@ -107,6 +107,16 @@ pub struct Failover {
     pub checkpoint_taken_at_ms: u64,
 }
 
+impl Failover {
+    pub(super) fn from_checkpoint(checkpoint: &Checkpoint, at_ms: u64) -> Failover {
+        Failover {
+            at_ms,
+            checkpoint_image: checkpoint.image.clone(),
+            checkpoint_taken_at_ms: checkpoint.taken_at_ms,
+        }
+    }
+}
+
 /// How a sandbox was created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Origin {

@@ -77,6 +77,15 @@ impl RegionHandler {
                     || matches!(record.phase, Phase::Failed { .. } | Phase::Lost)
             })
             .await?;
+        let is_interrupted =
+            |now: &SandboxView| now.record.phase == Phase::Lost && now.record.desired == Desired::Stopped;
+        if !matches!(view.record.phase, Phase::Stopped | Phase::Lost)
+            && settled.as_ref().is_some_and(is_interrupted)
+        {
+            let message = "the sandbox's node was lost before its final checkpoint; start the sandbox after the node \
+                   returns to keep its latest changes";
+            return Err(OpError::Unavailable { message: message.into(), retry_after_s: 5 });
+        }
         // An ephemeral sandbox is deleted when it stops. Return its last record, marked as deleted.
         Ok(settled.unwrap_or_else(|| deleted(view)))
     }

@@ -199,3 +199,22 @@ pub fn restore_regions() {
         assert_eq!(cluster.exec(&id, "cat file"), format!("{region}\n"));
     }
 }
+
+pub fn interrupted_stop() {
+    let mut cluster = Cluster::start("eu,eu,eu");
+    let id = cluster.create(json!({}));
+    cluster.act(&id, "backup");
+    cluster.exec(&id, "echo kept > file");
+    let node = cluster.kill(&cluster.owner(&id).unwrap());
+
+    // The first requests may fail because the killed node was the leader.
+    cluster.world.eventually(TIMEOUT, || {
+        let response = cluster.try_post(&format!("/api/sandbox/{id}/stop"), &json!({})).expect(503);
+        (response.body.contains("before its final checkpoint"), response.body)
+    });
+
+    cluster.restart(node);
+    cluster.act(&id, "start");
+    cluster.wait_for(&id, "started");
+    assert_eq!(cluster.exec(&id, "cat file"), "kept\n");
+}
