@@ -24,6 +24,7 @@ use tracing::{debug, info, warn};
 
 /// A failure reason can quote a path in the sandbox, and every replica stores it.
 const REASON_CHARS_MAX: usize = 500;
+const NO_REPLICA: &str = "no other node accepted a replica; check their logs and free disk space";
 
 pub struct Captures {
     me: NodeId,
@@ -91,18 +92,20 @@ impl Captures {
         let old = last.as_ref().map(|last| last.image.clone());
         let mut holders = self.copies.copy_unnamed(&reference, &near, copies, old.as_deref()).await;
         // Replacing a replicated checkpoint with a local one would leave nothing to fail over to.
-        let is_last_replicated =
-            || self.region.read(|state| last.iter().any(|last| state.is_held_beside(self.me, last)));
-        if holders.is_empty() && !self.has_bucket && is_last_replicated() {
-            let reason = "no other node accepted a replica; check their logs and free disk space";
-            warn!(%sandbox_id, reason, "checkpoint failed");
-            return self.report_failure(sandbox_id, generation, reason.to_owned()).await;
+        if holders.is_empty() && !self.has_bucket && self.is_replicated(last.as_ref()) {
+            warn!(%sandbox_id, reason = NO_REPLICA, "checkpoint failed");
+            return self.report_failure(sandbox_id, generation, NO_REPLICA.to_owned()).await;
         }
         holders.insert(self.me);
         supersede(&self.store, old.as_deref());
         // The region remembers which one the bucket has.
         let checkpoint = Checkpoint { image: reference, bytes, taken_at_ms, holders, mark, in_bucket: None };
         self.report_checkpoint(sandbox_id, generation, checkpoint).await;
+    }
+
+    fn is_replicated(&self, checkpoint: Option<&Checkpoint>) -> bool {
+        checkpoint
+            .is_some_and(|checkpoint| self.region.read(|state| state.is_held_beside(self.me, checkpoint)))
     }
 
     /// Records the checkpoint of a stopped sandbox. Returns whether the sandbox can and must now be marked as saved.
@@ -126,7 +129,14 @@ impl Captures {
             let is_unmarked = storage.is_unsaved
                 || storage.checkpoint_failure.is_some()
                 || matches!(phase, Phase::Stopping | Phase::Lost);
-            is_recorded && is_unmarked
+            // If the peers have refused the replica, a failover would use the bucket's older copy until the upload is done.
+            let awaits_upload = |last: &Checkpoint| {
+                state.nodes.len() > 2
+                    && last.in_bucket.is_some()
+                    && !last.is_in_bucket()
+                    && !state.is_held_beside(self.me, last)
+            };
+            is_recorded && is_unmarked && !storage.checkpoint.as_ref().is_some_and(awaits_upload)
         })
     }
 
@@ -225,6 +235,10 @@ impl Captures {
                 if is_to_last {
                     holders.extend(self.copies.copy(&reference, record.durability().copies).await);
                 }
+                // An archive replaces the last checkpoint.
+                let loses_replica = holders.len() == 1
+                    && asked.contains(&&CapturePurpose::Archive)
+                    && self.is_replicated(record.storage.checkpoint.as_ref());
                 let taken_at_ms = now_ms();
                 let checkpoint =
                     Checkpoint { image: reference, bytes, taken_at_ms, holders, mark: 0, in_bucket: None };
@@ -244,7 +258,11 @@ impl Captures {
                         }
                     }
                 }
-                CaptureOutcome::Taken(checkpoint)
+                if loses_replica {
+                    CaptureOutcome::Failed { reason: NO_REPLICA.to_owned() }
+                } else {
+                    CaptureOutcome::Taken(checkpoint)
+                }
             }
         };
         let placement = Placement { node_id: self.me, generation };

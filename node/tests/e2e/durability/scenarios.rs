@@ -52,6 +52,8 @@ pub fn checkpoint_failures() {
     cluster.exec(&id, "touch later");
     fails_with("no other node accepted");
     assert_eq!(cluster.act(&id, "stop")["backupState"], "Error");
+    let archive = cluster.try_post(&format!("/api/sandbox/{id}/archive"), &json!({})).expect(503);
+    assert!(archive.body.contains("no other node accepted"), "{}", archive.body);
     cluster.world.cluster.set_store_writable(1, true).unwrap();
 
     assert_eq!(cluster.act(&id, "archive")["backupState"], "Completed");
