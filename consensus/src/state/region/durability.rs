@@ -152,6 +152,15 @@ impl RegionState {
         };
         let node = self.nodes.get(&owner);
         let is_given_up = node.is_some_and(|node| node.is_given_up);
+        let can_restore = match (&record.storage.checkpoint, &record.storage.disk) {
+            (Some(checkpoint), _) => has_copy(checkpoint),
+            // A restored archive fails over to its archive. A new fork waits for its node, like any new sandbox.
+            (None, Disk::Checkpoint(source)) => {
+                (is_given_up || record.storage.restored_version > 0)
+                    && (self.is_held_beside(owner, source) || source.is_in_bucket())
+            }
+            (None, Disk::Image | Disk::Awaited) => false,
+        };
         let is_let_go = || {
             node.is_some_and(|node| node.fences)
                 && !self.is_mostly_down()
@@ -160,7 +169,7 @@ impl RegionState {
         };
         record.spec.link.is_none()
             && record.member_of().is_none()
-            && record.restore_point().is_some_and(has_copy)
+            && can_restore
             && (is_given_up || is_let_go())
     }
 

@@ -390,6 +390,8 @@ fn a_restored_archive_fails_over_before_its_first_checkpoint() {
 
     world.accept(judge(1, NodeHealth::Down));
 
+    assert!(!world.state.may_restart(world.record(1)), "a fork waits for its node");
+    world.state.sandboxes.get_mut(&sandbox_id(1)).unwrap().storage.restored_version = 1;
     assert!(world.state.may_restart(world.record(1)));
     world.accept(place(1, at(2, 2)));
     assert_eq!(world.record(1).storage.failover.as_ref().unwrap().checkpoint_image, archive.image);
