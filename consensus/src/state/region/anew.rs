@@ -19,11 +19,7 @@ impl RegionState {
     ) -> RegionState {
         self.pause_meters(saved_at_ms, now_ms);
         let has = |checkpoint: &Checkpoint| images.contains(&checkpoint.image);
-        let is_kept = |record: &SandboxRecord| match (&record.storage.checkpoint, &record.storage.disk) {
-            (Some(checkpoint), _) => has(checkpoint),
-            (None, Disk::Checkpoint(checkpoint)) => record.is_archived() && has(checkpoint),
-            (None, Disk::Image | Disk::Awaited) => false,
-        };
+        let is_kept = |record: &SandboxRecord| record.restore_point().is_some_and(has);
         let lost = self.sandboxes.iter().filter(|(_, record)| !is_kept(record));
         let mut lost: Vec<SandboxId> = lost.map(|(sandbox_id, _)| *sandbox_id).collect();
         // A volume goes after whoever mounts it.
