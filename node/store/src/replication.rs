@@ -214,7 +214,12 @@ impl Replication {
             // An unreachable node may return with its replica.
             holders.extend(checkpoint.holders.iter().filter(|node_id| !candidates.contains(node_id)));
         }
-        if holders == checkpoint.holders {
+        // A node that is rolled back during an upgrade hold would misread the report for an archive or a fork.
+        let has_checkpoint = self.copies.region.read(|state| {
+            state.sandboxes.get(&sandbox_id).is_some_and(|record| record.storage.checkpoint.is_some())
+        });
+        let can_report = has_checkpoint || self.copies.cluster.supports(Feature::Inventories);
+        if holders == checkpoint.holders || !can_report {
             return;
         }
         // The state machine ignores this report if the sandbox has a newer checkpoint or owner by now.
