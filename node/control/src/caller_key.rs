@@ -40,6 +40,15 @@ impl CallerKey {
         find().ok_or_else(|| OpError::Forbidden("your API key has been deleted".into()))
     }
 
+    /// Fails for an expiring key while invitations cannot record it, because the invited user's key would never expire.
+    pub(crate) async fn of_inviter(cluster: &ClusterGroup, caller: &Caller) -> Result<CallerKey, OpError> {
+        let key = CallerKey::of(cluster, caller).await?;
+        if key.expires_at_ms.is_some() {
+            cluster.require(Feature::KeyBoundTokens, "cannot bind an invitation to an expiring key")?;
+        }
+        Ok(key)
+    }
+
     /// Limits an expiry time to the key's.
     pub(crate) fn cap(self, expires_at_ms: u64) -> u64 {
         expires_at_ms.min(self.expires_at_ms.unwrap_or(u64::MAX))

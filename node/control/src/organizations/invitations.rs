@@ -50,7 +50,7 @@ impl MemberHandler {
         self.owns(caller, organization_id)?;
         let email = address(&email).map_err(OpError::BadRequest)?;
         let now_ms = now_ms();
-        let key = CallerKey::of(&self.cluster, caller).await?;
+        let key = CallerKey::of_inviter(&self.cluster, caller).await?;
         let expires_at_ms = key.cap(ends(expires_at_ms, now_ms)?.unwrap_or(now_ms + VALID_FOR_MS));
         let token = hex::encode(rand::random::<[u8; 32]>());
         let invitation_id = Uuid::new_v4();
@@ -92,7 +92,7 @@ impl MemberHandler {
         self.owns(caller, organization_id)?;
         let now_ms = now_ms();
         let known = self.record(invitation_id, |known| known.organization_id == organization_id)?;
-        let key = CallerKey::of(&self.cluster, caller).await?;
+        let key = CallerKey::of_inviter(&self.cluster, caller).await?;
         let expires_at_ms = key.cap(ends(expires_at_ms, now_ms)?.unwrap_or(known.expires_at_ms));
         let invitation = InvitationRecord {
             role,
