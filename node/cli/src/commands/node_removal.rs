@@ -82,7 +82,7 @@ pub async fn remove(args: &NodeArgs, force: bool) -> Result<()> {
     if !listed.is_empty() {
         eprintln!("warning: no other reachable node has these objects:{listed}");
     }
-    if !force && (health != "down" || sandboxes > 0 || lost.unavailable > 0) {
+    if !force && (health != "down" || sandboxes > 0 || !listed.is_empty()) {
         bail!(
             "{name} is {health} and has {sandboxes} sandboxes. Use `atoll node leave` while it runs, or --force to \
              remove it now and lose the data that has no other replica"
