@@ -169,6 +169,11 @@ fn members(world: &World) {
     let access = format!("{of}/users/{}/access", new["userId"].as_str().unwrap());
     member.ask(EU[0], Method::POST, &access, Some(escalated)).expect(403);
 
+    let is_valid = |node| tenant.ask(node, Method::GET, &ssh, None).expect(200).json()["valid"] == true;
+    let preview = |node| world.send(world.preview(node, &signed, Method::GET, "/")).status;
+    assert!(is_valid(US) && is_valid(EU[0]));
+    assert_eq!([preview(US), preview(EU[0])], [502, 502], "nothing listens there");
+
     let auditor = json!({ "role": "member", "assignedRoleIds": ["00000000-0000-0000-0000-000000000007"] });
     tenant.ask(EU[0], Method::POST, &access, Some(auditor)).expect(200);
     for node in [EU[1], US] {
@@ -185,20 +190,16 @@ fn members(world: &World) {
         let used = |key: &Value| key["lastUsedAt"].is_string();
         (keys.as_array().is_some_and(|keys| keys.len() >= 2 && keys.iter().all(used)), keys)
     });
-    // What they have made for sandboxes lasts as long as they belong to the organization, and works in every region.
-    let is_valid = |node| tenant.ask(node, Method::GET, &ssh, None).expect(200).json()["valid"] == true;
-    let preview = |node| world.send(world.preview(node, &signed, Method::GET, "/")).status;
-    assert!(is_valid(US) && is_valid(EU[0]));
-    assert_eq!([preview(US), preview(EU[0])], [502, 502], "nothing listens there");
-    tenant
-        .ask(EU[1], Method::DELETE, &format!("{of}/users/{}", new["userId"].as_str().unwrap()), None)
-        .expect(204);
+    // Their tokens end with the role that allowed them to enter sandboxes.
     for node in [EU[0], US] {
         world.eventually(REVOKED_WITHIN, || {
             let seen = (is_valid(node), preview(node));
             (!seen.0 && seen.1 != 502, seen)
         });
     }
+    tenant
+        .ask(EU[1], Method::DELETE, &format!("{of}/users/{}", new["userId"].as_str().unwrap()), None)
+        .expect(204);
     for node in [EU[0], EU[2], US] {
         world.eventually(REVOKED_WITHIN, || {
             let status = member.ask(node, Method::GET, "/sandbox", None).status;
