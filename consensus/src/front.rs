@@ -93,7 +93,7 @@ enum Question {
 }
 
 #[derive(Serialize, Deserialize)]
-enum Answer {
+enum ForwardResponse {
     Outcomes {
         outcomes: Vec<Bytes>,
         /// A replica that has applied so far has applied all of them.
@@ -193,11 +193,11 @@ impl Front {
             let leader = self.leadership.now();
             match tokio::time::timeout_at(deadline, enqueue(queue, question(), Asker::Here)).await {
                 Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(NotAnswered::QueueFull)) => return refused,
-                Ok(Err(NotAnswered::NotDecided(NotDecided::Stopped(cause)))) => {
+                Ok(Err(RequestFailure::QueueFull)) => return refused,
+                Ok(Err(RequestFailure::NotDecided(NotDecided::Stopped(cause)))) => {
                     return Err(GroupError::Stopped { group: self.name.clone(), cause });
                 }
-                Ok(Err(NotAnswered::NotDecided(cause))) => {
+                Ok(Err(RequestFailure::NotDecided(cause))) => {
                     tracing::debug!(group = self.name, ?cause, "the group did not decide; trying again");
                     // From here on something may have been proposed.
                     refused = Err(self.no_leader());
@@ -265,7 +265,9 @@ impl Front {
                 return self.replica.write(batch).await;
             }
             match self.ask_leader(leader.node, Question::Propose(batch)).await? {
-                Answer::Outcomes { outcomes, index } if outcomes.len() == ids.len() => Ok((outcomes, index)),
+                ForwardResponse::Outcomes { outcomes, index } if outcomes.len() == ids.len() => {
+                    Ok((outcomes, index))
+                }
                 other => Err(other.not_decided()),
             }
         };
@@ -298,7 +300,7 @@ impl Front {
                     return self.replica.read_index().await;
                 }
                 match self.ask_leader(leader.node, Question::ReadIndex).await? {
-                    Answer::ReadIndex(index) => Ok(index),
+                    ForwardResponse::ReadIndex(index) => Ok(index),
                     other => Err(other.not_decided()),
                 }
             };
@@ -325,7 +327,11 @@ impl Front {
         }
     }
 
-    async fn ask_leader(&self, leader: Option<NodeId>, question: Question) -> Result<Answer, NotDecided> {
+    async fn ask_leader(
+        &self,
+        leader: Option<NodeId>,
+        question: Question,
+    ) -> Result<ForwardResponse, NotDecided> {
         let Some(leader) = leader else { return Err(NotDecided::NotLeader { leader: None }) };
         self.caller.ask(leader, &question).await.map_err(|error| NotDecided::Unknown(error.to_string()))
     }
@@ -335,10 +341,10 @@ impl Front {
         answer_all(stream, |question| self.answer(question)).await
     }
 
-    async fn answer(&self, question: Question) -> Answer {
+    async fn answer(&self, question: Question) -> ForwardResponse {
         match question {
             Question::ReadIndex => match enqueue(&self.readers, (), Asker::Peer).await {
-                Ok(index) => Answer::ReadIndex(index),
+                Ok(index) => ForwardResponse::ReadIndex(index),
                 Err(cause) => cause.into_answer(),
             },
             Question::Propose(batch) => {
@@ -346,14 +352,14 @@ impl Front {
                     proposal.version == Proposal::VERSION && (self.is_command)(&proposal.command.0)
                 };
                 if !batch.proposals.iter().all(known) {
-                    return Answer::NotDecided("a command is unknown to this version".to_owned());
+                    return ForwardResponse::NotDecided("a command is unknown to this version".to_owned());
                 }
                 let answers = batch
                     .proposals
                     .into_iter()
                     .map(|proposal| enqueue(&self.proposals, proposal, Asker::Peer));
                 match futures_util::future::try_join_all(answers).await {
-                    Ok(decided) => Answer::Outcomes {
+                    Ok(decided) => ForwardResponse::Outcomes {
                         index: decided.iter().map(|decided| decided.index).max().unwrap_or(0),
                         outcomes: decided.into_iter().map(|decided| decided.outcome).collect(),
                     },
@@ -380,7 +386,7 @@ fn reply_all(replies: Vec<Reply<Decided>>, decided: Result<(Vec<Bytes>, u64), No
     }
 }
 
-enum NotAnswered {
+enum RequestFailure {
     QueueFull,
     NotDecided(NotDecided),
 }
@@ -389,12 +395,12 @@ async fn enqueue<Q, A>(
     queue: &mpsc::Sender<Waiting<Q, A>>,
     question: Q,
     asker: Asker,
-) -> Result<A, NotAnswered> {
+) -> Result<A, RequestFailure> {
     let (reply, answer) = oneshot::channel();
-    let ended = || NotAnswered::NotDecided(NotDecided::Stopped("this node is shutting down".to_owned()));
+    let ended = || RequestFailure::NotDecided(NotDecided::Stopped("this node is shutting down".to_owned()));
     match queue.try_send(Waiting { question, asker, reply }) {
-        Ok(()) => answer.await.map_err(|_| ended())?.map_err(NotAnswered::NotDecided),
-        Err(TrySendError::Full(_)) => Err(NotAnswered::QueueFull),
+        Ok(()) => answer.await.map_err(|_| ended())?.map_err(RequestFailure::NotDecided),
+        Err(TrySendError::Full(_)) => Err(RequestFailure::QueueFull),
         Err(TrySendError::Closed(_)) => Err(ended()),
     }
 }
@@ -414,24 +420,26 @@ impl<Q, A> Waiting<Q, A> {
     }
 }
 
-impl NotAnswered {
-    fn into_answer(self) -> Answer {
+impl RequestFailure {
+    fn into_answer(self) -> ForwardResponse {
         match self {
-            NotAnswered::QueueFull => Answer::NotDecided("the leader is overloaded".to_owned()),
-            NotAnswered::NotDecided(NotDecided::NotLeader { leader }) => Answer::NotLeader { leader },
-            NotAnswered::NotDecided(NotDecided::Unknown(cause) | NotDecided::Stopped(cause)) => {
-                Answer::NotDecided(cause)
+            RequestFailure::QueueFull => ForwardResponse::NotDecided("the leader is overloaded".to_owned()),
+            RequestFailure::NotDecided(NotDecided::NotLeader { leader }) => {
+                ForwardResponse::NotLeader { leader }
+            }
+            RequestFailure::NotDecided(NotDecided::Unknown(cause) | NotDecided::Stopped(cause)) => {
+                ForwardResponse::NotDecided(cause)
             }
         }
     }
 }
 
-impl Answer {
+impl ForwardResponse {
     fn not_decided(self) -> NotDecided {
         match self {
-            Answer::NotLeader { leader } => NotDecided::NotLeader { leader },
-            Answer::NotDecided(cause) => NotDecided::Unknown(cause),
-            Answer::Outcomes { .. } | Answer::ReadIndex(_) => {
+            ForwardResponse::NotLeader { leader } => NotDecided::NotLeader { leader },
+            ForwardResponse::NotDecided(cause) => NotDecided::Unknown(cause),
+            ForwardResponse::Outcomes { .. } | ForwardResponse::ReadIndex(_) => {
                 NotDecided::Unknown("unexpected response from the leader".to_owned())
             }
         }

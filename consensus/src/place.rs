@@ -104,7 +104,7 @@ pub struct PlaceRequest<'a> {
 
 /// Why each node of the region was passed over. `Display` gives the message for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WhyNot {
+pub struct Unschedulable {
     /// Sorted by name.
     pub nodes: Vec<PassedOver>,
 }
@@ -135,7 +135,7 @@ pub enum Reason {
     Full { sandboxes_max: u32 },
 }
 
-impl WhyNot {
+impl Unschedulable {
     /// Whether a node was passed over for what is usually over within seconds: the asking node has only just started, or that one has.
     pub fn is_brief(&self) -> bool {
         self.nodes.iter().any(|node| matches!(node.reason, Reason::NeverHeardFrom | Reason::Returning))
@@ -148,7 +148,7 @@ pub fn place(
     region: &RegionState,
     loads: &BTreeMap<NodeId, NodeLoadView>,
     request: &PlaceRequest<'_>,
-) -> Result<NodeId, WhyNot> {
+) -> Result<NodeId, Unschedulable> {
     let placed = place_well(cluster, region, loads, request);
     if placed.is_ok() {
         return placed;
@@ -178,7 +178,7 @@ fn place_well(
     region: &RegionState,
     loads: &BTreeMap<NodeId, NodeLoadView>,
     request: &PlaceRequest<'_>,
-) -> Result<NodeId, WhyNot> {
+) -> Result<NodeId, Unschedulable> {
     let mut able = Vec::new();
     let mut passed_over = Vec::new();
     for (node_id, node) in &region.nodes {
@@ -194,7 +194,7 @@ fn place_well(
     }
     let Some((first, second)) = two_of(&able, request) else {
         passed_over.sort_by(|a, b| (&a.name, a.node_id).cmp(&(&b.name, b.node_id)));
-        return Err(WhyNot { nodes: passed_over });
+        return Err(Unschedulable { nodes: passed_over });
     };
     let handicap = |node_id| if node_id == request.asking_node_id { 0 } else { LOCAL_BONUS };
     let weight = |(node_id, burden): (NodeId, u64)| burden + handicap(node_id);
@@ -277,7 +277,7 @@ pub(crate) fn burden(node: &RegionNode, usage: NodeUsage, load: &NodeLoadView, r
     )
 }
 
-impl fmt::Display for WhyNot {
+impl fmt::Display for Unschedulable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("no node can take this sandbox: ")?;
         if self.nodes.is_empty() {
@@ -291,7 +291,7 @@ impl fmt::Display for WhyNot {
     }
 }
 
-impl std::error::Error for WhyNot {}
+impl std::error::Error for Unschedulable {}
 
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

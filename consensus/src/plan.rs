@@ -9,7 +9,7 @@ use atoll_api::sandbox::{Desired, Phase, Placement};
 use crate::place::{self, Needs, NodeLoadView};
 use crate::queue::Barred;
 use crate::state::region::{
-    NodeHealth, NodeUsage, RegionCommand, RegionNode, RegionState, SandboxRecord, Tie,
+    NodeHealth, NodeUsage, RegionCommand, RegionNode, RegionState, SandboxRecord, VolumeAffinity,
 };
 
 /// Milliseconds since the last heartbeat of each node; `None` or no entry: none received yet. The leader itself is
@@ -121,9 +121,9 @@ fn place_again(
         let tie = state.tie(sandbox_id, record);
         let may_go = |node_id: &NodeId| {
             let is_tied = match tie {
-                Tie::Free => true,
-                Tie::To(home) => *node_id == home,
-                Tie::Waits => false,
+                VolumeAffinity::Free => true,
+                VolumeAffinity::To(home) => *node_id == home,
+                VolumeAffinity::Waits => false,
             };
             is_tied && barred.can_run(node_id, &record.spec)
         };

@@ -8,7 +8,7 @@ use atoll_api::ids::{Generation, NodeId, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement, SandboxSpec};
 
 use crate::place::{Needs, NodeLoadView, burden, given_a_chance, why_not};
-use crate::state::region::{NodeUsage, RegionNode, RegionState, SandboxRecord, Tie};
+use crate::state::region::{NodeUsage, RegionNode, RegionState, SandboxRecord, VolumeAffinity};
 use crate::warm::make_room;
 
 /// Maximum sandboxes placed per plan; the rest follow on the next tick.
@@ -79,9 +79,9 @@ fn turns_on_good_nodes(
         }
         let may_go = |node_id: &NodeId| {
             let is_tied = match tie {
-                Tie::Free => true,
-                Tie::To(home) => *node_id == home,
-                Tie::Waits => false,
+                VolumeAffinity::Free => true,
+                VolumeAffinity::To(home) => *node_id == home,
+                VolumeAffinity::Waits => false,
             };
             is_tied && barred.can_run(node_id, &record.spec)
         };

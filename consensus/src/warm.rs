@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::ids::{NodeId, OrganizationId, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase, Resources, SandboxSpec};
 
-use crate::place::{LOCAL_BONUS, Needs, NodeLoadView, PassedOver, SILENT_AFTER_MS, WhyNot, burden, why_not};
+use crate::place::{
+    LOCAL_BONUS, Needs, NodeLoadView, PassedOver, SILENT_AFTER_MS, Unschedulable, burden, why_not,
+};
 use crate::state::cluster::ClusterState;
 use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, SandboxRecord, is_claimable_as};
 
@@ -224,7 +226,7 @@ fn place_member(
     let least = able.into_iter().min();
     least.map(|(_, node_id)| node_id).ok_or_else(|| {
         nodes.sort_by(|a, b| (&a.name, a.node_id).cmp(&(&b.name, b.node_id)));
-        format!("part of each node is reserved for other sandboxes; in the rest, {}", WhyNot { nodes })
+        format!("part of each node is reserved for other sandboxes; in the rest, {}", Unschedulable { nodes })
     })
 }
 

@@ -14,7 +14,7 @@
 
 mod answer;
 mod body;
-mod first_words;
+mod client_hello;
 mod mask;
 mod needles;
 mod placeholders;

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::first_words::{self, Hello, Rewound};
+use crate::client_hello::{self, Hello, Rewound};
 use crate::relay::{self, Version, Whom};
 use crate::tls::{HTTP_1, HTTP_2, Tls};
 use crate::{Guest, Secret};
@@ -37,7 +37,7 @@ impl Proxy {
             stream.set_nodelay(true)?;
             keep_alive(stream)?;
         }
-        let heard = first_words::listen(client, server.as_ref().ok());
+        let heard = client_hello::listen(client, server.as_ref().ok());
         let (client, hello) = match server.is_ok() {
             true => heard.await?,
             false => in_time(HANDSHAKE_DEADLINE, heard).await?,

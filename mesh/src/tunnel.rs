@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::dial::DialError;
 
-/// Room for one [`TunnelAnswer`].
+/// Room for one [`TunnelResponse`].
 pub const TUNNEL_ANSWER_BYTES_MAX: usize = 16 * 1024;
 
 /// The one message of a `Tunnel` stream, from its receiver. Raw bytes follow `Connected`, nothing follows the others.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TunnelAnswer {
+pub enum TunnelResponse {
     Connected,
     Refused(DialFault),
     /// The receiver does not own this generation. Where it believes the sandbox is, if it knows: look again, dial once more.
@@ -76,14 +76,14 @@ mod tests {
             DialError::TimedOut,
             DialError::Internal("y".into()),
         ] {
-            let sent = TunnelAnswer::Refused(error.clone().into());
-            let got: TunnelAnswer = wire::decode(&wire::encode(&sent).unwrap()).unwrap();
-            let TunnelAnswer::Refused(fault) = got else { panic!("{got:?}") };
+            let sent = TunnelResponse::Refused(error.clone().into());
+            let got: TunnelResponse = wire::decode(&wire::encode(&sent).unwrap()).unwrap();
+            let TunnelResponse::Refused(fault) = got else { panic!("{got:?}") };
             assert_eq!(DialError::from(fault), error);
         }
         let placement = Placement { node_id: NodeId(1), generation: Generation(2) };
-        for sent in [TunnelAnswer::Connected, TunnelAnswer::Moved { current: Some(placement) }] {
-            assert_eq!(wire::decode::<TunnelAnswer>(&wire::encode(&sent).unwrap()).unwrap(), sent);
+        for sent in [TunnelResponse::Connected, TunnelResponse::Moved { current: Some(placement) }] {
+            assert_eq!(wire::decode::<TunnelResponse>(&wire::encode(&sent).unwrap()).unwrap(), sent);
         }
     }
 }

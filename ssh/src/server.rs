@@ -64,7 +64,7 @@ impl SshServer {
             .with_context(|| format!("listen for SSH on {}", config.listen))?;
         let local_addr = listener.local_addr().context("ask for the SSH address")?;
         let (closing, cut, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
-        let door = Arc::new(Door {
+        let door = Arc::new(Gateway {
             host_key: host_key.clone(),
             memory: Memory::new(config.limits.input_bytes_max),
             limits: config.limits,
@@ -105,7 +105,7 @@ impl Drop for SshHandle {
     }
 }
 
-struct Door {
+struct Gateway {
     host_key: HostKey,
     limits: SshLimits,
     /// For the unread input of all connections.
@@ -117,7 +117,7 @@ struct Door {
     cut: CancellationToken,
 }
 
-async fn accept(listener: TcpListener, door: Arc<Door>, tasks: TaskTracker) {
+async fn accept(listener: TcpListener, door: Arc<Gateway>, tasks: TaskTracker) {
     let admission = Admission::new(door.limits.connections_max, door.limits.connections_per_address_max);
     loop {
         let accepted = tokio::select! {
@@ -156,7 +156,7 @@ fn turn_away(tcp: &TcpStream, full: Full) {
     let _ = tcp.try_write(format!("{full}\r\n").as_bytes());
 }
 
-impl Door {
+impl Gateway {
     async fn serve(&self, tcp: TcpStream, traced: Span) {
         if let Err(error) = tcp.set_nodelay(true) {
             debug!(%error, "cannot set TCP_NODELAY");

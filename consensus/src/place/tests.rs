@@ -48,7 +48,7 @@ impl Scene {
         self
     }
 
-    fn place(&self, random: u64) -> Result<NodeId, WhyNot> {
+    fn place(&self, random: u64) -> Result<NodeId, Unschedulable> {
         let request = PlaceRequest {
             needs: self.resources.into(),
             asking_node_id: NodeId(self.asking),

@@ -40,7 +40,7 @@ enum Question {
 }
 
 #[derive(Serialize, Deserialize)]
-enum Answer {
+enum RaftResponse {
     Append(AppendEntriesResponse<u64>),
     Vote(VoteResponse<u64>),
     Stopped(String),
@@ -131,13 +131,13 @@ pub struct Peer {
 struct Append {
     last: LogId,
     /// Never locked: openraft wants a peer to be `Sync`.
-    answer: Mutex<BoxFuture<'static, Result<Answer, LinkError>>>,
+    answer: Mutex<BoxFuture<'static, Result<RaftResponse, LinkError>>>,
 }
 
 type PeerError<E = std::convert::Infallible> = RPCError<u64, openraft::EmptyNode, E>;
 
 impl Peer {
-    async fn ask<E: std::error::Error>(&self, question: Question) -> Result<Answer, PeerError<E>> {
+    async fn ask<E: std::error::Error>(&self, question: Question) -> Result<RaftResponse, PeerError<E>> {
         self.shared.caller.ask(self.target, &question).await.map_err(peer_error)
     }
 
@@ -153,7 +153,7 @@ impl Peer {
     }
 
     /// Can be dropped without losing anything.
-    async fn finish_append(&mut self) -> Option<(LogId, Result<Answer, LinkError>)> {
+    async fn finish_append(&mut self) -> Option<(LogId, Result<RaftResponse, LinkError>)> {
         let answer = self.late.as_mut()?.answer.get_mut().unwrap_or_else(PoisonError::into_inner).await;
         Some((self.late.take()?.last, answer))
     }
@@ -187,7 +187,9 @@ impl RaftNetwork<TypeConfig> for Peer {
         let synced = self.shared.overlap.until_synced(rpc.leader_commit).await;
         synced.map_err(|error| Unreachable::new(&error))?;
         self.shared.may_speak(&rpc.vote)?;
-        if let Some((last, Ok(Answer::Append(AppendEntriesResponse::Success)))) = self.finish_append().await {
+        if let Some((last, Ok(RaftResponse::Append(AppendEntriesResponse::Success)))) =
+            self.finish_append().await
+        {
             self.arrived = Some(last);
         }
         let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
@@ -204,7 +206,7 @@ impl RaftNetwork<TypeConfig> for Peer {
             };
             let answer = self.ask(Question::Append(probe)).await?;
             self.arrived = None;
-            if matches!(answer, Answer::Append(AppendEntriesResponse::Success)) {
+            if matches!(answer, RaftResponse::Append(AppendEntriesResponse::Success)) {
                 return Ok(AppendEntriesResponse::PartialSuccess(Some(arrived)));
             }
         }
@@ -219,7 +221,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<VoteResponse<u64>, PeerError<RaftError<u64>>> {
         match self.ask(Question::Vote(rpc)).await? {
-            Answer::Vote(answer) => Ok(answer),
+            RaftResponse::Vote(answer) => Ok(answer),
             other => Err(other.unexpected()),
         }
     }
@@ -261,19 +263,19 @@ fn peer_error<E: std::error::Error>(error: LinkError) -> PeerError<E> {
     }
 }
 
-impl Answer {
+impl RaftResponse {
     #[allow(clippy::result_large_err, reason = "openraft asks for this type")]
     fn of_append<E: std::error::Error>(self) -> Result<AppendEntriesResponse<u64>, PeerError<E>> {
         match self {
-            Answer::Append(answer) => Ok(answer),
+            RaftResponse::Append(answer) => Ok(answer),
             other => Err(other.unexpected()),
         }
     }
 
     fn unexpected<E: std::error::Error>(self) -> PeerError<E> {
         let cause = match self {
-            Answer::Stopped(cause) => format!("the peer's replica has stopped: {cause}"),
-            Answer::Append(_) | Answer::Vote(_) => "unexpected response from the peer".to_owned(),
+            RaftResponse::Stopped(cause) => format!("the peer's replica has stopped: {cause}"),
+            RaftResponse::Append(_) | RaftResponse::Vote(_) => "unexpected response from the peer".to_owned(),
         };
         RPCError::Network(NetworkError::new(&AnyError::error(cause)))
     }
@@ -292,17 +294,17 @@ pub async fn serve_rpcs(
                     if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                         candidacy.heard_leader();
                     }
-                    Answer::Append(answer)
+                    RaftResponse::Append(answer)
                 }
-                Err(error) => Answer::Stopped(error.to_string()),
+                Err(error) => RaftResponse::Stopped(error.to_string()),
             }
         }
         Question::Vote(rpc) => match raft.vote(rpc.clone()).await {
             Ok(answer) => {
                 candidacy.has_voted(&rpc, &answer);
-                Answer::Vote(answer)
+                RaftResponse::Vote(answer)
             }
-            Err(error) => Answer::Stopped(error.to_string()),
+            Err(error) => RaftResponse::Stopped(error.to_string()),
         },
     })
     .await

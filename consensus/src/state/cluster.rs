@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use super::outbox::Outbox;
 use super::region::{DefaultQuota, QuotaChange};
 
-mod anew;
 mod apply;
 mod buckets;
 mod domains;
@@ -23,6 +22,7 @@ mod organizations;
 mod public_certificate;
 mod query;
 mod registries;
+mod restore;
 mod secrets;
 mod snapshots;
 mod trust;
@@ -32,8 +32,8 @@ mod webhooks;
 #[cfg(test)]
 mod tests;
 
+use apply::ApplyResult;
 pub use apply::JOIN_TOKEN_REMEMBERED_MS;
-use apply::Judged;
 pub use buckets::{BUCKETS_PER_ORGANIZATION_MAX, BucketRecord};
 pub use domains::{DomainCommand, DomainRecord, is_within};
 pub use invitations::{InvitationRecord, Joining};

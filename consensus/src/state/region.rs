@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use super::outbox::Outbox;
 
-mod anew;
 mod apply;
 mod bucket;
 mod build;
@@ -32,6 +31,7 @@ mod quota;
 mod recent;
 mod record;
 mod resize;
+mod restore;
 mod stage;
 mod tokens;
 mod volumes;
@@ -41,10 +41,11 @@ mod warm;
 pub(crate) mod tests;
 
 pub use atoll_api::access::Issuer;
-pub use bucket::{BUCKET_LAG_MS_MAX, BucketCopy, BucketNews};
+pub use bucket::{BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate};
 pub use build::BuildOutcome;
 pub use capture::{
-    CAPTURES_MAX, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryWish, SnapshotTaken,
+    CAPTURES_MAX, CaptureOutcome, CapturePurpose, Checkpoint, Disk, MemoryOutcome, MemoryPolicy,
+    SnapshotTaken,
 };
 pub use command::{FencePromise, Intervals, NewSandbox, RegionCommand};
 pub use footprint::Footprint;
@@ -61,7 +62,7 @@ pub use recent::Seen;
 pub use record::{Access, CheckpointFailure, Failover, Origin, RecordKind, Resize, SandboxRecord, Storage};
 pub use stage::{Beginning, Stage, Work};
 pub use tokens::PREVIEW_TOKENS_PER_SANDBOX_MAX;
-pub use volumes::{Tie, VOLUMES_MAX, some_of};
+pub use volumes::{VOLUMES_MAX, VolumeAffinity, some_of};
 
 /// One replica of a region's state. The same commands in the same order give equal states, byte for byte.
 /// Only [`RegionState::apply`] changes it; the fields are public for reading.

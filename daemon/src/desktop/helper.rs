@@ -51,7 +51,7 @@ struct Child {
 /// What a line of it says.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Answer {
+enum HelperResponse {
     Ok(Box<RawValue>),
     Refused(String),
     Unknown(String),
@@ -79,14 +79,14 @@ impl Helper {
                 // It had ended since the last question; not asked twice, as it may have died of this one.
                 Err(error) => return Err(HelperError::Unavailable(format!("the helper ended: {error}"))),
             };
-            if !matches!(answer, Answer::Unavailable(_)) {
+            if !matches!(answer, HelperResponse::Unavailable(_)) {
                 *place = Some(child);
             }
             match answer {
-                Answer::Ok(value) => Ok(value),
-                Answer::Refused(why) => Err(HelperError::Refused(why)),
-                Answer::Unknown(why) => Err(HelperError::Unknown(why)),
-                Answer::Unavailable(why) => Err(HelperError::Unavailable(why)),
+                HelperResponse::Ok(value) => Ok(value),
+                HelperResponse::Refused(why) => Err(HelperError::Refused(why)),
+                HelperResponse::Unknown(why) => Err(HelperError::Unknown(why)),
+                HelperResponse::Unavailable(why) => Err(HelperError::Unavailable(why)),
             }
         };
         tokio::time::timeout(deadline, exchange).await.unwrap_or_else(|_| {
@@ -113,7 +113,7 @@ impl Child {
         Ok(Child { leader: running.pid, reaper: launcher.reaper.clone(), stdin, stdout })
     }
 
-    async fn exchange(&mut self, question: &Value) -> std::io::Result<Answer> {
+    async fn exchange(&mut self, question: &Value) -> std::io::Result<HelperResponse> {
         let mut line = question.to_string().into_bytes();
         line.push(b'\n');
         self.stdin.write_all(&line).await?;

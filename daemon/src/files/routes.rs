@@ -103,14 +103,14 @@ pub async fn info(
 }
 
 #[derive(Deserialize)]
-pub struct FolderQuery {
+pub struct DirectoryQuery {
     path: String,
     mode: Option<String>,
 }
 
 pub async fn make_folder(
     State(daemon): State<Arc<Daemon>>,
-    Params(query): Params<FolderQuery>,
+    Params(query): Params<DirectoryQuery>,
 ) -> Reply<StatusCode> {
     let mode = parse_mode(query.mode.as_deref().filter(|mode| !mode.is_empty()).unwrap_or("0755"))?;
     let path = parse_path(&daemon, &query.path)?;

@@ -45,7 +45,7 @@ pub enum CallError {
     Ended,
 }
 
-type Answer = Result<Box<RawValue>, CallError>;
+type RpcResult = Result<Box<RawValue>, CallError>;
 
 /// Our side. Dropping the last one ends the conversation, and with it the server.
 pub struct Connection {
@@ -65,7 +65,7 @@ pub struct Wire {
 
 #[derive(Default)]
 struct Pending {
-    waiting: HashMap<u64, oneshot::Sender<Answer>>,
+    waiting: HashMap<u64, oneshot::Sender<RpcResult>>,
     is_closed: bool,
 }
 

@@ -76,7 +76,7 @@ impl Accepted {
 
 /// What every accepted connection needs.
 #[derive(Clone)]
-struct Door {
+struct Acceptor {
     shared: Arc<Shared>,
     handler: Arc<dyn StreamHandler>,
     joins: Arc<dyn JoinHandler>,
@@ -94,7 +94,7 @@ pub(super) async fn serve(
     joins: Arc<dyn JoinHandler>,
     cancel: CancellationToken,
 ) {
-    let door = Door {
+    let door = Acceptor {
         shared: shared.clone(),
         handler,
         joins,
@@ -122,7 +122,7 @@ pub(super) async fn serve(
     }
 }
 
-impl Door {
+impl Acceptor {
     /// The only way a task starts here: owned by `tasks`, ended by `cancel`.
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let cancel = self.cancel.clone();

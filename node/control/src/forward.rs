@@ -1,7 +1,7 @@
 //! Serves the operations and status requests that nodes of other regions forward to this node.
 
 use atoll_api::trace::{SPANS, TraceParent};
-use atoll_cluster::routing::forward::{FORWARD_BYTES_MAX, ForwardAnswer, ForwardRequest};
+use atoll_cluster::routing::forward::{FORWARD_BYTES_MAX, ForwardRequest, ForwardResponse};
 use atoll_common::traces;
 use atoll_mesh::dial::ByteStream;
 use atoll_mesh::stream::{answer, read_message};
@@ -22,7 +22,7 @@ pub fn serve_forward(
             trace,
             || info_span!(target: SPANS, "verb", "otel.name" = op.name(), "otel.kind" = "server"),
         );
-        let outcome: ForwardAnswer = control.perform_forwarded(&caller, op).instrument(span).await;
+        let outcome: ForwardResponse = control.perform_forwarded(&caller, op).instrument(span).await;
         Ok(answer(&mut stream, &outcome).await?)
     })
 }

@@ -13,7 +13,7 @@ use atoll_cluster::owner::moves::move_volume;
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::place::{Needs, can_take};
-use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, Tie};
+use atoll_consensus::state::region::{Intervals, NewSandbox, RegionCommand, VolumeAffinity};
 use atoll_ops::regional::{CreateVolume, Volume, VolumesOfRegion};
 use atoll_ops::spec::spec_of_default;
 use atoll_ops::volume_names::{PREFIX, volume_name};
@@ -266,11 +266,11 @@ impl RegionHandler {
     /// Where a sandbox that exists may go: beside its volumes, or preferably to `near`.
     pub(crate) fn beside_volumes(&self, view: &SandboxView, near: NodeId) -> Result<Where, OpError> {
         match self.group.read(|state| state.tie(view.sandbox_id, &view.record)) {
-            Tie::Free if !view.record.spec.buckets.is_empty() => Ok(Where::WithBuckets(near)),
-            Tie::Free if !view.record.spec.secrets.is_empty() => Ok(Where::WithSecrets(near)),
-            Tie::Free => Ok(Where::Near(near)),
-            Tie::To(home) => Ok(Where::Beside(home, BESIDE_VOLUMES)),
-            Tie::Waits => Err(OpError::Unavailable {
+            VolumeAffinity::Free if !view.record.spec.buckets.is_empty() => Ok(Where::WithBuckets(near)),
+            VolumeAffinity::Free if !view.record.spec.secrets.is_empty() => Ok(Where::WithSecrets(near)),
+            VolumeAffinity::Free => Ok(Where::Near(near)),
+            VolumeAffinity::To(home) => Ok(Where::Beside(home, BESIDE_VOLUMES)),
+            VolumeAffinity::Waits => Err(OpError::Unavailable {
                 message: "a volume of the sandbox has no node now".into(),
                 retry_after_s: 5,
             }),

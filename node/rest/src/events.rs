@@ -24,7 +24,7 @@ use crate::{Event, SandboxEvent, SnapshotEvent, snapshot_state};
 
 /// The sandboxes as last published.
 #[derive(Default)]
-struct SaidOfSandboxes {
+struct PublishedSandboxes {
     views: HashMap<SandboxId, Arc<SandboxView>>,
     /// Those whose image is being built.
     unbuilt: BTreeSet<SandboxId>,
@@ -32,7 +32,7 @@ struct SaidOfSandboxes {
 }
 
 /// The snapshots as last published, by id, with their names.
-type SaidOfSnapshots = HashMap<uuid::Uuid, Arc<(String, SnapshotRecord)>>;
+type PublishedSnapshots = HashMap<uuid::Uuid, Arc<(String, SnapshotRecord)>>;
 
 const LOOK_FOR_LISTENERS_EVERY: Duration = Duration::from_millis(200);
 /// After the last listener has gone. Clients come and go, and a new beginning looks at everything.
@@ -59,7 +59,7 @@ pub fn publish_snapshots(
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        publish([cluster.changes()], events, cancel, |said: Option<SaidOfSnapshots>| {
+        publish([cluster.changes()], events, cancel, |said: Option<PublishedSnapshots>| {
             compare_snapshots(&cluster, said.as_ref())
         })
         .await;
@@ -107,12 +107,12 @@ fn compare(
     home: &RegionName,
     region: &RegionGroup,
     cluster: &ClusterGroup,
-    said: Option<SaidOfSandboxes>,
-) -> (SaidOfSandboxes, Vec<Event>) {
+    said: Option<PublishedSandboxes>,
+) -> (PublishedSandboxes, Vec<Event>) {
     cluster.read(|catalogue| {
         region.read(|state| {
             let is_first = said.is_none();
-            let SaidOfSandboxes { mut views, mut unbuilt, seen } = said.unwrap_or_default();
+            let PublishedSandboxes { mut views, mut unbuilt, seen } = said.unwrap_or_default();
             // Without a change of the record, only the progress of its build can change.
             let ids: BTreeSet<SandboxId> = match state.changed_since(&seen) {
                 Some(changed) => changed.chain(unbuilt.iter().copied()).collect(),
@@ -142,7 +142,7 @@ fn compare(
                 happened.extend(difference(before, now, last_seen));
             }
             let happened = if is_first { Vec::new() } else { happened };
-            let said = SaidOfSandboxes { views, unbuilt, seen: state.seen() };
+            let said = PublishedSandboxes { views, unbuilt, seen: state.seen() };
             (said, happened.into_iter().map(Event::Sandbox).collect())
         })
     })
@@ -195,9 +195,9 @@ fn difference(
 /// Unlisted snapshots are not published.
 fn compare_snapshots(
     cluster: &ClusterGroup,
-    said: Option<&SaidOfSnapshots>,
-) -> (SaidOfSnapshots, Vec<Event>) {
-    let now: SaidOfSnapshots = cluster.read(|state| {
+    said: Option<&PublishedSnapshots>,
+) -> (PublishedSnapshots, Vec<Event>) {
+    let now: PublishedSnapshots = cluster.read(|state| {
         let listed = state.all_snapshots().filter(|(_, snapshot)| snapshot.listing == Listing::Listed);
         let known = |name: &str, snapshot: &SnapshotRecord| {
             let said = said.and_then(|said| said.get(&snapshot.id));
@@ -213,7 +213,7 @@ fn compare_snapshots(
     (now, happened.into_iter().map(Event::Snapshot).collect())
 }
 
-fn differences_of_snapshots(before: &SaidOfSnapshots, now: &SaidOfSnapshots) -> Vec<SnapshotEvent> {
+fn differences_of_snapshots(before: &PublishedSnapshots, now: &PublishedSnapshots) -> Vec<SnapshotEvent> {
     let mut happened = Vec::new();
     for (id, snapshot) in now {
         match before.get(id).map(|said| snapshot_state(&said.1.state)) {
@@ -244,9 +244,9 @@ mod tests {
             let given = SnapshotRecord::given(uuid::Uuid::nil(), "a".into(), resources, 1);
             Arc::new(("s".to_owned(), SnapshotRecord { state, ..given }))
         };
-        let none = SaidOfSnapshots::new();
-        let pulling = SaidOfSnapshots::from([(uuid::Uuid::nil(), snapshot(State::Pulling))]);
-        let active = SaidOfSnapshots::from([(uuid::Uuid::nil(), snapshot(State::Active))]);
+        let none = PublishedSnapshots::new();
+        let pulling = PublishedSnapshots::from([(uuid::Uuid::nil(), snapshot(State::Pulling))]);
+        let active = PublishedSnapshots::from([(uuid::Uuid::nil(), snapshot(State::Active))]);
 
         let of = |before, now| differences_of_snapshots(before, now);
         assert!(matches!(of(&none, &pulling)[..], [SnapshotEvent::Created(_)]));

@@ -27,11 +27,11 @@ pub struct Waking {
     dial: Arc<dyn Dial>,
     directory: Arc<dyn Directory>,
     control: Arc<dyn Control>,
-    turns: Mutex<HashMap<SandboxId, Arc<Turn>>>,
+    turns: Mutex<HashMap<SandboxId, Arc<WakeGuard>>>,
 }
 
 /// Who has it starts the sandbox; the others then find it running. Holds when that has failed.
-type Turn = tokio::sync::Mutex<Option<Instant>>;
+type WakeGuard = tokio::sync::Mutex<Option<Instant>>;
 
 #[async_trait]
 impl Dial for Waking {
@@ -121,9 +121,9 @@ impl Waking {
         A::read(self.control.perform(caller, request_id, op.into()).await?)
     }
 
-    fn turn(&self, sandbox_id: SandboxId) -> Arc<Turn> {
+    fn turn(&self, sandbox_id: SandboxId) -> Arc<WakeGuard> {
         let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
-        let has_failed = |turn: &Turn| {
+        let has_failed = |turn: &WakeGuard| {
             turn.try_lock().is_ok_and(|failed_at| failed_at.is_some_and(|at| at.elapsed() < REST))
         };
         turns.retain(|id, turn| *id == sandbox_id || Arc::strong_count(turn) > 1 || has_failed(turn));

@@ -69,7 +69,7 @@ struct Question {
 /// `Known` is followed by pieces of the log, each as `len: u32 big endian` and `len` bytes. An empty piece marks the
 /// end; a stream that ends without one was interrupted.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Answer {
+enum LogResponse {
     Known,
     Unknown,
 }
@@ -111,9 +111,9 @@ impl BuildLogs {
             let question = timeout(ANSWER_DEADLINE, read_message(&mut stream, MESSAGE_BYTES_MAX));
             let Question { build, from, reading } = question.await.context("no question came")??;
             let Some(mut chunks) = self.here(build, from, reading) else {
-                return Ok(atoll_mesh::stream::answer(&mut stream, &Answer::Unknown).await?);
+                return Ok(atoll_mesh::stream::answer(&mut stream, &LogResponse::Unknown).await?);
             };
-            write_message(&mut stream, &Answer::Known).await?;
+            write_message(&mut stream, &LogResponse::Known).await?;
             loop {
                 let chunk = tokio::select! {
                     chunk = chunks.next() => chunk,
@@ -146,12 +146,12 @@ impl BuildLogs {
         let asked = async {
             let mut stream = self.link.open(node_id, StreamHeader::BuildLog, CONNECT_DEADLINE).await.ok()?;
             write_message(&mut stream, &question).await.ok()?;
-            let answer = read_message::<_, Answer>(&mut stream, MESSAGE_BYTES_MAX).await.ok()?;
+            let answer = read_message::<_, LogResponse>(&mut stream, MESSAGE_BYTES_MAX).await.ok()?;
             Some((answer, stream))
         };
         match timeout(ANSWER_DEADLINE, asked).await {
-            Ok(Some((Answer::Known, stream))) => Ok(received(stream)),
-            Ok(Some((Answer::Unknown, _))) => Err(NoLog::Unknown),
+            Ok(Some((LogResponse::Known, stream))) => Ok(received(stream)),
+            Ok(Some((LogResponse::Unknown, _))) => Err(NoLog::Unknown),
             Ok(None) | Err(_) => Err(NoLog::Unreachable),
         }
     }

@@ -168,7 +168,7 @@ impl Copies {
                 .map_err(|error| error.to_string())?;
             write_message(&mut stream, request).await.map_err(|error| error.to_string())?;
             stream.shutdown().await.map_err(|error| error.to_string())?;
-            read_message::<_, HoldAnswer>(&mut stream, MESSAGE_BYTES_MAX)
+            read_message::<_, HoldResponse>(&mut stream, MESSAGE_BYTES_MAX)
                 .await
                 .map_err(|error| error.to_string())?
         };
@@ -193,7 +193,7 @@ struct HoldRequest {
     replica_names: Option<Vec<Named>>,
 }
 
-type HoldAnswer = Result<(), String>;
+type HoldResponse = Result<(), String>;
 
 /// Fetches an image that a peer wants copied to this node, from any node that has it.
 pub fn serve_hold<'a>(
@@ -212,7 +212,7 @@ pub fn serve_hold<'a>(
             }
             Ok(())
         };
-        let held: HoldAnswer = match tokio::time::timeout(COPY_DEADLINE, holding).await {
+        let held: HoldResponse = match tokio::time::timeout(COPY_DEADLINE, holding).await {
             Ok(held) => held,
             Err(_) => Err("took too long".to_owned()),
         };
@@ -245,7 +245,7 @@ async fn hold(
     reference: &str,
     is_unnamed: bool,
     replica_names: Option<Vec<Named>>,
-) -> HoldAnswer {
+) -> HoldResponse {
     let name: Reference = reference.parse().map_err(|error| format!("{error}"))?;
     let Some(digest) = name.digest().filter(|_| name.is_local()) else {
         return Err("only internal images with a digest are replicated".to_owned());

@@ -73,13 +73,13 @@ pub struct Registry {
 }
 
 /// The parts of a request other than its path and body.
-struct Asked<'a> {
+struct RequestParts<'a> {
     method: &'a Method,
     headers: &'a HeaderMap,
     query: Vec<(String, String)>,
 }
 
-impl Asked<'_> {
+impl RequestParts<'_> {
     fn query(&self, name: &str) -> Option<&str> {
         let last = self.query.iter().rev().find(|(key, _)| key == name);
         last.map(|(_, value)| value.as_str())
@@ -154,7 +154,7 @@ impl Registry {
             return Err(RegistryError::Denied(format!("the API key needs the permission {first}")));
         }
         let query = path::query(parts.uri.query().unwrap_or_default())?;
-        let asked = Asked { method, headers: &parts.headers, query };
+        let asked = RequestParts { method, headers: &parts.headers, query };
         let owner = caller.organization_id;
         match (method.as_str(), &target) {
             ("GET" | "HEAD", Target::Base) => Ok(json(StatusCode::OK, b"{}".to_vec())),

@@ -29,8 +29,8 @@ mod pattern;
 mod tree;
 
 mod builds;
+mod cache_locks;
 mod executor;
-mod folders;
 mod host;
 mod key;
 mod log;
@@ -49,10 +49,10 @@ pub fn uses_context(dockerfile: &str) -> Result<bool, BuildError> {
 }
 
 pub use builds::{BuildLimits, BuildState, Builds, StartError};
+pub use cache_locks::Folders;
 pub use downloads::Downloads;
 pub use error::BuildError;
 pub use executor::{BuildRequest, build};
-pub use folders::Folders;
 pub use host::{Admitted, AnonymousAccess, BaseAccess, BaseImage, BuildHost, Made, Ran};
 pub use log::BuildLog;
 pub use mounts::CACHE_FOLDER_BYTES_MAX;

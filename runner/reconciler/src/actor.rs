@@ -62,12 +62,12 @@ pub(crate) struct Actor {
     running: HashMap<OperationId, CancellationToken>,
     /// One per sandbox that serves; replaced (and so ended) by the watch of its next run.
     watches: HashMap<Incarnation, tokio_util::sync::DropGuard>,
-    events: mpsc::Sender<Heard>,
-    heard: mpsc::Receiver<Heard>,
+    events: mpsc::Sender<Wakeup>,
+    heard: mpsc::Receiver<Wakeup>,
 }
 
 /// What wakes the actor.
-enum Heard {
+enum Wakeup {
     Core(Event),
     /// The check every half minute: what the host lacks, then the list of sandboxes.
     Looked {
@@ -116,8 +116,8 @@ impl Actor {
         self.status.send_modify(|status| status.has_looked = true);
         while let Some(heard) = self.next_heard().await {
             let event = match heard {
-                Heard::Core(event) => event,
-                Heard::Looked { host_problem, listed } => {
+                Wakeup::Core(event) => event,
+                Wakeup::Looked { host_problem, listed } => {
                     self.status.send_modify(|status| status.host_problem = host_problem);
                     listed
                 }
@@ -186,7 +186,7 @@ impl Actor {
     }
 
     /// `None` when the runner must stop.
-    async fn next_heard(&mut self) -> Option<Heard> {
+    async fn next_heard(&mut self) -> Option<Wakeup> {
         let wake = self.core.next_wake(Instant::now().into_std());
         tokio::select! {
             biased;
@@ -195,7 +195,7 @@ impl Actor {
             changed = self.orders.wanted.changed() => {
                 changed.ok()?;
                 let wanted = self.orders.wanted.borrow_and_update().clone();
-                Some(Heard::Core(match wanted {
+                Some(Wakeup::Core(match wanted {
                     Some(wanted) => Event::Wanted(wanted.to_vec()),
                     None => Event::Tick,
                 }))
@@ -203,22 +203,22 @@ impl Actor {
             // After the list, so that nothing resumes that has moved on.
             changed = self.orders.fenced.changed() => {
                 changed.ok()?;
-                Some(Heard::Core(Event::Fenced(*self.orders.fenced.borrow_and_update())))
+                Some(Wakeup::Core(Event::Fenced(*self.orders.fenced.borrow_and_update())))
             }
             Some(Leave { incarnation, leaves, is_at_rest }) = self.orders.leaving.recv() => {
                 let at_rest = self.core.is_at_rest(incarnation);
                 let _ = is_at_rest.send(at_rest);
-                Some(Heard::Core(Event::Leaving { incarnation, leaves: leaves && at_rest }))
+                Some(Wakeup::Core(Event::Leaving { incarnation, leaves: leaves && at_rest }))
             }
-            Some(incarnation) = self.orders.saving.recv() => Some(Heard::Core(Event::Save(incarnation))),
+            Some(incarnation) = self.orders.saving.recv() => Some(Wakeup::Core(Event::Save(incarnation))),
             Some(first) = self.orders.used.recv() => {
                 let mut used = vec![first];
                 while let Ok(more) = self.orders.used.try_recv() {
                     used.push(more);
                 }
-                Some(Heard::Core(Event::Used(used)))
+                Some(Wakeup::Core(Event::Used(used)))
             }
-            () = tokio::time::sleep_until(wake.into()) => Some(Heard::Core(Event::Tick)),
+            () = tokio::time::sleep_until(wake.into()) => Some(Wakeup::Core(Event::Tick)),
         }
     }
 
@@ -304,7 +304,7 @@ impl Actor {
                 }
             };
             // Fails only when the actor has ended.
-            let _ = events.send(Heard::Core(event)).await;
+            let _ = events.send(Wakeup::Core(event)).await;
         };
         self.tasks.spawn(work.instrument(span).instrument(traced));
     }
@@ -319,7 +319,7 @@ impl Actor {
                 () = cancel.cancelled() => return,
                 ended = operations::watch(&*runtime, watch.incarnation) => ended,
             };
-            let _ = events.send(Heard::Core(Event::Ended { watch, ended })).await;
+            let _ = events.send(Wakeup::Core(Event::Ended { watch, ended })).await;
         });
     }
 
@@ -336,7 +336,7 @@ impl Actor {
                 tracing::warn!(%error, "cannot list sandboxes");
             }
             let host_problem = host_problem.map(|problem| problem.to_string());
-            let _ = events.send(Heard::Looked { host_problem, listed: Event::Listed(listed.ok()) }).await;
+            let _ = events.send(Wakeup::Looked { host_problem, listed: Event::Listed(listed.ok()) }).await;
         };
         self.tasks.spawn(async move {
             tokio::select! {

@@ -23,9 +23,9 @@ pub struct Assignment {
     pub made_by_version: u64,
     /// Set while an image of its disk is requested. An archived sandbox without a request has its checkpoint, so its
     /// disk is removed.
-    pub capture: Option<CaptureWish>,
+    pub capture: Option<CaptureRequest>,
     /// `None` if no checkpoints are to be taken.
-    pub checkpoint: Option<CheckpointWish>,
+    pub checkpoint: Option<CheckpointPolicy>,
     /// The resources in `spec` have changed, and the result of the resize is not recorded yet.
     pub resizing: bool,
     /// The image of what it had in memory on the node before, or its parent when it was forked, from where it goes on here.
@@ -37,7 +37,7 @@ pub struct Assignment {
 
 /// A request for an image of a disk, read no earlier than the request was made.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CaptureWish {
+pub struct CaptureRequest {
     /// Grows with each request. A capture answers its own request and all earlier ones.
     pub number: u64,
     /// The image's name in the node's store.
@@ -46,7 +46,7 @@ pub struct CaptureWish {
     pub with_memory: bool,
 }
 
-/// The answer to a [`CaptureWish`].
+/// The answer to a [`CaptureRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Captured {
     pub disk: Kept,
@@ -56,7 +56,7 @@ pub struct Captured {
 
 /// How the sandbox's disk is kept so that it outlives this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CheckpointWish {
+pub struct CheckpointPolicy {
     /// The image's name in the node's store.
     pub name: String,
     /// While the sandbox runs. `None`: only when it has stopped.
@@ -118,14 +118,14 @@ pub enum ReportKind {
     Interrupted {
         reason: String,
     },
-    /// The result of a [`CaptureWish`], or a reason for the user why there is none.
+    /// The result of a [`CaptureRequest`], or a reason for the user why there is none.
     Captured {
         number: u64,
         result: Result<Captured, String>,
     },
     /// What the disk has changed since the checkpoint in the record is kept on this node.
     Checkpointed(CheckpointTaken),
-    /// The checkpoint in the record has all changes; see [`CheckpointWish::is_behind`].
+    /// The checkpoint in the record has all changes; see [`CheckpointPolicy::is_behind`].
     CheckpointUnchanged,
     /// The sandbox has stopped, and a [`ReportKind::FinalCheckpoint`] will follow.
     StoppedUnsaved,

@@ -18,7 +18,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::handle::RunnerDialError;
 use crate::mount::Secret;
-use crate::reconcile::{Reachable, WishState};
+use crate::reconcile::{Reachable, StartProgress};
 
 /// Why a sandbox did not reach its desired state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -31,46 +31,46 @@ pub enum NotGranted {
     Elsewhere,
 }
 
-pub(crate) struct Doors {
+pub(crate) struct DialTargets {
     connections_max: usize,
     dial_deadline: Duration,
     /// See [`crate::reconcile::Event::Used`].
     used: mpsc::Sender<Incarnation>,
     /// Set when a daemon has said hello or was adopted, before the core reports the sandbox as serving.
     secrets: Mutex<HashMap<SandboxId, BTreeMap<Generation, Secret>>>,
-    doors: RwLock<HashMap<SandboxId, Door>>,
+    doors: RwLock<HashMap<SandboxId, DialTarget>>,
     /// Counts the calls of `update`, to wake those who wait for a change.
     changes: watch::Sender<u64>,
 }
 
 #[derive(Clone)]
-struct Door {
+struct DialTarget {
     incarnation: Incarnation,
     /// `None` while the sandbox does not serve.
-    open: Option<OpenDoor>,
+    open: Option<OpenTarget>,
     is_returning: bool,
     desired_version: u64,
-    state: WishState,
+    state: StartProgress,
 }
 
 #[derive(Clone)]
-struct OpenDoor {
+struct OpenTarget {
     secret: Secret,
     permits: Arc<Semaphore>,
     /// Ends its connections.
     cut: CancellationToken,
-    /// When [`Doors::used`] was last told.
+    /// When [`DialTargets::used`] was last told.
     told_at: Arc<Mutex<Option<Instant>>>,
 }
 
-impl Doors {
+impl DialTargets {
     pub(crate) fn new(
         connections_max: usize,
         dial_deadline: Duration,
         used: mpsc::Sender<Incarnation>,
-    ) -> Doors {
+    ) -> DialTargets {
         let (changes, _) = watch::channel(0);
-        Doors {
+        DialTargets {
             connections_max,
             dial_deadline,
             used,
@@ -107,9 +107,9 @@ impl Doors {
                         if door.incarnation == incarnation && door.desired_version >= desired_version =>
                     {
                         match &door.state {
-                            WishState::Granted => return Ok(()),
-                            WishState::Failed(reason) => return Err(NotGranted::Failed(reason.clone())),
-                            WishState::UnderWay => {}
+                            StartProgress::Granted => return Ok(()),
+                            StartProgress::Failed(reason) => return Err(NotGranted::Failed(reason.clone())),
+                            StartProgress::UnderWay => {}
                         }
                     }
                     Some(door) if door.incarnation.generation > incarnation.generation => {
@@ -147,14 +147,14 @@ impl Doors {
             let open = match (serving, before, secret) {
                 (false, _, _) | (_, _, None) => None,
                 (true, Some(open), Some(secret)) if open.secret == *secret => Some(open),
-                (true, _, Some(secret)) => Some(OpenDoor {
+                (true, _, Some(secret)) => Some(OpenTarget {
                     secret: secret.clone(),
                     permits: Arc::new(Semaphore::new(self.connections_max)),
                     cut: CancellationToken::new(),
                     told_at: Arc::default(),
                 }),
             };
-            doors.insert(sandbox_id, Door { incarnation, open, is_returning, desired_version, state });
+            doors.insert(sandbox_id, DialTarget { incarnation, open, is_returning, desired_version, state });
         }
         drop(doors);
         self.changes.send_modify(|count| *count += 1);
@@ -184,7 +184,7 @@ impl Doors {
             return Err(RunnerDialError::NotHere);
         }
         let closed = if door.is_returning { RunnerDialError::Returning } else { RunnerDialError::NotRunning };
-        let OpenDoor { secret, permits, cut, told_at } = door.open.ok_or(closed)?;
+        let OpenTarget { secret, permits, cut, told_at } = door.open.ok_or(closed)?;
         let permit = permits.try_acquire_owned().map_err(|_| RunnerDialError::Overloaded)?;
         let stream =
             tokio::time::timeout(self.dial_deadline, dial_target(runtime, incarnation, target, &secret))
@@ -199,7 +199,7 @@ impl Doors {
 /// One word of it is enough for all connections of this time.
 const TOLD_EVERY: Duration = Duration::from_secs(1);
 
-impl Doors {
+impl DialTargets {
     fn note_use(&self, incarnation: Incarnation, told_at: &Mutex<Option<Instant>>) {
         let mut told_at = told_at.lock().unwrap_or_else(PoisonError::into_inner);
         if told_at.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {

@@ -14,15 +14,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::actor::{Actor, Leave, Orders, WantedList};
-use crate::assignment::{Assignment, CheckpointTaken, CheckpointWish, Report};
+use crate::assignment::{Assignment, CheckpointPolicy, CheckpointTaken, Report};
 use crate::causes::Causes;
-use crate::dialing::{Doors, NotGranted};
+use crate::dialing::{DialTargets, NotGranted};
 use crate::durations::Durations;
 use crate::last_boot::LastBoot;
 use crate::mount::Mounts;
 use crate::operations::Operations;
 use crate::probe::keep_probing;
-use crate::reconcile::{AfterRestart, Counts, PROVIDE_DEADLINE, Stillness};
+use crate::reconcile::{AfterRestart, Counts, PROVIDE_DEADLINE, Quiesce};
 
 /// For preparing the host (engine, network, firewall rules), and again for listing its sandboxes.
 pub const PREPARE_DEADLINE: Duration = Duration::from_secs(60);
@@ -148,7 +148,8 @@ impl Runner {
             blocking(move || Mounts::open(&data_dir, &binary)).await?.with_roots(config.roots_pem.clone())
         };
         let (used, used_rx) = mpsc::channel(USED_MAX);
-        let doors = Arc::new(Doors::new(config.connections_per_sandbox_max, config.dial_deadline, used));
+        let doors =
+            Arc::new(DialTargets::new(config.connections_per_sandbox_max, config.dial_deadline, used));
         let (wanted, wanted_rx) = watch::channel(None);
         let (fenced, fenced_rx) = watch::channel(false);
         let (leaving, leaving_rx) = mpsc::channel(1);
@@ -200,7 +201,7 @@ pub struct RunnerHandle {
     runtime: Arc<dyn Runtime>,
     operations: Operations,
     mounts: Mounts,
-    doors: Arc<Doors>,
+    doors: Arc<DialTargets>,
     wanted: Arc<watch::Sender<WantedList>>,
     fenced: Arc<watch::Sender<bool>>,
     leaving: mpsc::Sender<Leave>,
@@ -257,7 +258,7 @@ impl RunnerHandle {
     pub async fn release(
         &self,
         incarnation: Incarnation,
-        wish: &CheckpointWish,
+        wish: &CheckpointPolicy,
         with: Carried,
     ) -> Result<Released, String> {
         let began = tokio::time::Instant::now();
@@ -282,7 +283,7 @@ impl RunnerHandle {
                 Err(error) => return Err(text(error)),
             },
         }
-        let taken = self.operations.checkpoint(incarnation, &ahead, Stillness::Already).await;
+        let taken = self.operations.checkpoint(incarnation, &ahead, Quiesce::Already).await;
         let taken = taken.map_err(|error| format!("its disk could not be read: {error:?}"))?;
         // If nothing has changed since, what was read ahead is all.
         let disk = taken.or_else(|| ahead.last.filter(|last| wish.last.as_ref() != Some(last)));

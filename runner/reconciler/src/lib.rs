@@ -24,7 +24,7 @@ mod recall;
 mod reconcile;
 
 pub use assignment::{
-    Assignment, CaptureWish, Captured, CheckpointTaken, CheckpointWish, Origin, Report, ReportKind,
+    Assignment, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Origin, Report, ReportKind,
 };
 pub use causes::{Causes, Noted};
 pub use dialing::NotGranted;

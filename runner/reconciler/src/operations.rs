@@ -14,16 +14,16 @@ use atoll_runtime::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::assignment::{CaptureWish, Captured, CheckpointTaken, CheckpointWish};
+use crate::assignment::{CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken};
 use crate::breaker::Breaker;
 use crate::causes::Causes;
-use crate::dialing::{Doors, dial_target};
+use crate::dialing::{DialTargets, dial_target};
 use crate::durations::Durations;
 use crate::handle::RunnerDialError;
 use crate::identity::{Told, tell_identity, tell_secret};
 use crate::mount::{Mounts, Secret};
 use crate::recall::{self, Heir};
-use crate::reconcile::{Ended, Operation, OperationError, Stillness, exit_words};
+use crate::reconcile::{Ended, Operation, OperationError, Quiesce, describe_exit};
 
 /// How long a sandbox gets between SIGTERM and SIGKILL.
 pub const STOP_GRACE_MS: u64 = 5_000;
@@ -43,7 +43,7 @@ const WATCH_AGAIN_AFTER: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(crate) struct Operations {
     pub(crate) runtime: Arc<dyn Runtime>,
-    pub(crate) doors: Arc<Doors>,
+    pub(crate) doors: Arc<DialTargets>,
     images: Arc<dyn ImageSource>,
     mounts: Mounts,
     dial_deadline: Duration,
@@ -82,7 +82,7 @@ impl Operations {
         runtime: Arc<dyn Runtime>,
         images: Arc<dyn ImageSource>,
         mounts: Mounts,
-        doors: Arc<Doors>,
+        doors: Arc<DialTargets>,
         dial_deadline: Duration,
     ) -> Operations {
         let (durations, breaker, causes) = Default::default();
@@ -244,8 +244,8 @@ impl Operations {
     pub(crate) async fn capture(
         &self,
         incarnation: Incarnation,
-        wish: &CaptureWish,
-        how: Stillness,
+        wish: &CaptureRequest,
+        how: Quiesce,
     ) -> Result<Captured, OperationError> {
         let memory = match wish.with_memory {
             false => None,
@@ -283,16 +283,16 @@ impl Operations {
     pub(crate) async fn checkpoint(
         &self,
         incarnation: Incarnation,
-        wish: &CheckpointWish,
-        how: Stillness,
+        wish: &CheckpointPolicy,
+        how: Quiesce,
     ) -> Result<Option<CheckpointTaken>, OperationError> {
         let since = wish.last.as_ref().map(|last| last.mark);
         if !self.runtime.has_changed(incarnation, since).await.map_err(unreadable)? {
             return Ok(None);
         }
         let ahead = match how {
-            Stillness::Already => wish.clone(),
-            Stillness::ByFreezing => self.read_ahead(incarnation, wish).await,
+            Quiesce::Already => wish.clone(),
+            Quiesce::ByFreezing => self.read_ahead(incarnation, wish).await,
         };
         if let Some(last) = ahead.last.as_ref().filter(|_| ahead.last != wish.last)
             && matches!(self.runtime.has_changed(incarnation, Some(last.mark)).await, Ok(false))
@@ -304,7 +304,11 @@ impl Operations {
 
     /// Saves most of what a sandbox has changed while it runs, if that is much. The next checkpoint goes on from the last one in the answer. Ask
     /// [`Runtime::has_changed`] just before.
-    pub(crate) async fn read_ahead(&self, incarnation: Incarnation, wish: &CheckpointWish) -> CheckpointWish {
+    pub(crate) async fn read_ahead(
+        &self,
+        incarnation: Incarnation,
+        wish: &CheckpointPolicy,
+    ) -> CheckpointPolicy {
         let mut wish = wish.clone();
         for _ in 0..READS_AHEAD_MAX {
             match self.one_ahead(incarnation, &wish).await {
@@ -326,7 +330,7 @@ impl Operations {
     async fn one_ahead(
         &self,
         incarnation: Incarnation,
-        wish: &CheckpointWish,
+        wish: &CheckpointPolicy,
     ) -> Result<Option<CheckpointTaken>, OperationError> {
         let below = self.below(incarnation, wish).await?;
         let changes = match self.runtime.read_ahead(incarnation, below.mark).await? {
@@ -352,15 +356,19 @@ impl Operations {
     async fn last_changes(
         &self,
         incarnation: Incarnation,
-        wish: &CheckpointWish,
-        how: Stillness,
+        wish: &CheckpointPolicy,
+        how: Quiesce,
     ) -> Result<CheckpointTaken, OperationError> {
         let below = self.below(incarnation, wish).await?;
         let read = self.while_still(incarnation, how, self.read_changes(incarnation, below.mark)).await?;
         self.stack(&below, read, &wish.name).await
     }
 
-    async fn below(&self, incarnation: Incarnation, wish: &CheckpointWish) -> Result<Below, OperationError> {
+    async fn below(
+        &self,
+        incarnation: Incarnation,
+        wish: &CheckpointPolicy,
+    ) -> Result<Below, OperationError> {
         let base = self.runtime.base(incarnation).await?;
         let Some(last) = &wish.last else { return Ok(Below { base, layers: Vec::new(), mark: None }) };
         let image = self.images.resolve(&last.kept.reference).await.ok();
@@ -387,10 +395,10 @@ impl Operations {
     async fn while_still<T>(
         &self,
         incarnation: Incarnation,
-        how: Stillness,
+        how: Quiesce,
         read: impl Future<Output = Result<T, RuntimeError>>,
     ) -> Result<T, OperationError> {
-        if how == Stillness::Already {
+        if how == Quiesce::Already {
             return Ok(read.await?);
         }
         self.runtime.pause(incarnation).await?;
@@ -549,7 +557,7 @@ async fn import_missing(
 
 fn ended_unready(exit: Result<Exit, RuntimeError>) -> OperationError {
     match exit {
-        Ok(exit) => OperationError::Final(format!("{} before it was ready", exit_words(&exit))),
+        Ok(exit) => OperationError::Final(format!("{} before it was ready", describe_exit(&exit))),
         Err(error) => error.into(),
     }
 }
@@ -581,7 +589,7 @@ impl From<RuntimeError> for OperationError {
 #[cfg(test)]
 mod tests {
     use atoll_api::ids::{Generation, RegionOrdinal, SandboxId};
-    use atoll_runtime::fake::{FakeRuntime, FakeVerb, Fault};
+    use atoll_runtime::fake::{FakeCall, FakeRuntime, Fault};
 
     use super::*;
 
@@ -591,10 +599,10 @@ mod tests {
         let sandbox_id = SandboxId::new(RegionOrdinal::new(0).unwrap(), [1; 14]);
         let incarnation = Incarnation { sandbox_id, generation: Generation(1) };
         let silent = RuntimeError::Host("the engine does not answer".into());
-        runtime.set_fault(FakeVerb::Wait, Some(Fault::Error(silent)));
+        runtime.set_fault(FakeCall::Wait, Some(Fault::Error(silent)));
         let hour = Duration::from_secs(3600);
         assert!(tokio::time::timeout(hour, watch(&runtime, incarnation)).await.is_err());
-        runtime.set_fault(FakeVerb::Wait, None);
+        runtime.set_fault(FakeCall::Wait, None);
         assert!(matches!(watch(&runtime, incarnation).await, Ended::Vanished));
     }
 }

@@ -27,9 +27,9 @@ mod slot;
 use attention::Attention;
 pub use contract::*;
 use next::{Goal, is_for_another};
-use reports::Said;
+use reports::LastReport;
 pub use slot::DISK_GONE;
-pub(crate) use slot::exit_words;
+pub(crate) use slot::describe_exit;
 use slot::{Container, FailureKind, IMAGE_GONE, ImageHere, Kind, MEMORY_GONE, Ownership, Slot, backoff};
 
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub struct Reconciler {
     wanted: Option<BTreeMap<SandboxId, Arc<Assignment>>>,
     slots: BTreeMap<Incarnation, Slot>,
     attention: Attention,
-    said: BTreeMap<SandboxId, Said>,
+    said: BTreeMap<SandboxId, LastReport>,
     said_captured: BTreeMap<SandboxId, (u64, Instant)>,
     operations: BTreeMap<OperationId, Incarnation>,
     next_operation_id: u64,
@@ -212,12 +212,12 @@ impl Reconciler {
         let failure = slot.and_then(|slot| slot.failed_at(assignment.desired_version));
         let reaches = slot.is_some_and(|slot| slot.egress.as_ref() == Some(&assignment.spec.egress));
         let state = match failure {
-            Some(failure) => WishState::Failed(failure.reason.clone()),
-            None if serving && reaches => WishState::Granted,
-            None => WishState::UnderWay,
+            Some(failure) => StartProgress::Failed(failure.reason.clone()),
+            None if serving && reaches => StartProgress::Granted,
+            None => StartProgress::UnderWay,
         };
         let is_returning = !serving
-            && state == WishState::UnderWay
+            && state == StartProgress::UnderWay
             && assignment.desired == Desired::Running
             && assignment.phase == Phase::Running;
         Reachable { incarnation, serving, is_returning, desired_version: assignment.desired_version, state }
@@ -309,7 +309,7 @@ impl Reconciler {
         slot.capturing.adopt(assignment.capture.as_ref(), now);
         slot.checkpointing.adopt(assignment, slot.container, now);
         slot.resizing.adopt(assignment);
-        self.said.entry(assignment.sandbox_id).or_insert_with(|| Said::as_recorded(assignment));
+        self.said.entry(assignment.sandbox_id).or_insert_with(|| LastReport::as_recorded(assignment));
     }
 
     fn unassign(&mut self, sandbox_id: SandboxId) {
@@ -460,7 +460,7 @@ impl Reconciler {
             Ended::Exited(exit) => {
                 slot.container = Container::Stopped;
                 slot.checkpointing.has_stopped(now);
-                slot.fail(desired_version, &exit_words(&exit));
+                slot.fail(desired_version, &describe_exit(&exit));
             }
             Ended::Vanished => {
                 slot.container = Container::Absent;

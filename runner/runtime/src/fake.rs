@@ -30,7 +30,7 @@ use crate::runtime::{
 pub type Handler = Arc<dyn Fn(Incarnation, TcpStream) -> BoxFuture<'static, ()> + Send + Sync>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum FakeVerb {
+pub enum FakeCall {
     Prepare,
     MissingBlobs,
     Import,
@@ -96,11 +96,11 @@ pub struct FakeRuntime {
 struct Host {
     sandboxes: BTreeMap<Incarnation, FakeSandbox>,
     layers: BTreeSet<Digest>,
-    faults: HashMap<FakeVerb, Fault>,
+    faults: HashMap<FakeCall, Fault>,
     daemon: FakeDaemon,
     handlers: HashMap<u16, Handler>,
     layer: FakeLayer,
-    calls: Vec<(FakeVerb, Option<Incarnation>)>,
+    calls: Vec<(FakeCall, Option<Incarnation>)>,
 }
 
 struct FakeSandbox {
@@ -122,7 +122,7 @@ impl FakeRuntime {
         FakeRuntime::default()
     }
 
-    pub fn set_fault(&self, verb: FakeVerb, fault: Option<Fault>) {
+    pub fn set_fault(&self, verb: FakeCall, fault: Option<Fault>) {
         match fault {
             Some(fault) => self.host().faults.insert(verb, fault),
             None => self.host().faults.remove(&verb),
@@ -188,7 +188,7 @@ impl FakeRuntime {
     }
 
     /// How often a verb was called, failures included.
-    pub fn calls(&self, verb: FakeVerb) -> usize {
+    pub fn calls(&self, verb: FakeCall) -> usize {
         self.host().calls.iter().filter(|(called, _)| *called == verb).count()
     }
 
@@ -230,7 +230,7 @@ impl FakeRuntime {
         self.host.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn enter(&self, verb: FakeVerb, incarnation: Option<Incarnation>) -> Result<(), RuntimeError> {
+    async fn enter(&self, verb: FakeCall, incarnation: Option<Incarnation>) -> Result<(), RuntimeError> {
         let fault = {
             let mut host = self.host();
             host.calls.push((verb, incarnation));
@@ -281,18 +281,18 @@ impl FakeSandbox {
 #[async_trait]
 impl Runtime for FakeRuntime {
     async fn prepare(&self) -> Result<(), RuntimeError> {
-        self.enter(FakeVerb::Prepare, None).await
+        self.enter(FakeCall::Prepare, None).await
     }
 
     async fn missing_blobs(&self, image: &Image) -> Result<Vec<Digest>, RuntimeError> {
-        self.enter(FakeVerb::MissingBlobs, None).await?;
+        self.enter(FakeCall::MissingBlobs, None).await?;
         let host = self.host();
         let missing = image.layers.iter().filter(|layer| !host.layers.contains(&layer.diff_id));
         Ok(missing.map(|layer| layer.blob).collect())
     }
 
     async fn import(&self, image: &Image, blobs: Vec<(Digest, File)>) -> Result<(), RuntimeError> {
-        self.enter(FakeVerb::Import, None).await?;
+        self.enter(FakeCall::Import, None).await?;
         for (digest, file) in &blobs {
             let mut content = Vec::new();
             (&*file)
@@ -315,7 +315,7 @@ impl Runtime for FakeRuntime {
         image: &Image,
         mount_dir: &MountDir,
     ) -> Result<(), RuntimeError> {
-        self.enter(FakeVerb::Create, Some(incarnation)).await?;
+        self.enter(FakeCall::Create, Some(incarnation)).await?;
         let fresh = || FakeSandbox {
             image: image.clone(),
             ..FakeSandbox::new(spec.clone(), mount_dir.path().to_owned())
@@ -325,7 +325,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn start(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.enter(FakeVerb::Start, Some(incarnation)).await?;
+        self.enter(FakeCall::Start, Some(incarnation)).await?;
         let (daemon, config, run) = {
             let mut host = self.host();
             let daemon = host.daemon.clone();
@@ -365,19 +365,19 @@ impl Runtime for FakeRuntime {
     }
 
     async fn pause(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.enter(FakeVerb::Pause, Some(incarnation)).await?;
+        self.enter(FakeCall::Pause, Some(incarnation)).await?;
         self.host().running(incarnation)?.paused = true;
         Ok(())
     }
 
     async fn resume(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.enter(FakeVerb::Resume, Some(incarnation)).await?;
+        self.enter(FakeCall::Resume, Some(incarnation)).await?;
         self.host().running(incarnation)?.paused = false;
         Ok(())
     }
 
     async fn commit(&self, incarnation: Incarnation) -> Result<LayerTar, RuntimeError> {
-        self.enter(FakeVerb::Commit, Some(incarnation)).await?;
+        self.enter(FakeCall::Commit, Some(incarnation)).await?;
         let host = self.host();
         let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
         if sandbox.config.is_some() && !sandbox.paused {
@@ -396,13 +396,13 @@ impl Runtime for FakeRuntime {
     }
 
     async fn has_changed(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
-        self.enter(FakeVerb::HasChanged, Some(incarnation)).await?;
+        self.enter(FakeCall::HasChanged, Some(incarnation)).await?;
         let host = self.host();
         Ok(host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?.writes != since.unwrap_or(0))
     }
 
     async fn changes(&self, incarnation: Incarnation, since: Option<u64>) -> Result<Changes, RuntimeError> {
-        self.enter(FakeVerb::Changes, Some(incarnation)).await?;
+        self.enter(FakeCall::Changes, Some(incarnation)).await?;
         let layer = self.commit(incarnation).await?;
         let host = self.host();
         let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
@@ -415,7 +415,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn set_egress(&self, incarnation: Incarnation, egress: &Egress) -> Result<(), RuntimeError> {
-        self.enter(FakeVerb::SetEgress, Some(incarnation)).await?;
+        self.enter(FakeCall::SetEgress, Some(incarnation)).await?;
         let mut host = self.host();
         let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
         sandbox.spec.egress = egress.clone();
@@ -423,7 +423,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn resize(&self, incarnation: Incarnation, resources: &Resources) -> Result<(), RuntimeError> {
-        self.enter(FakeVerb::Resize, Some(incarnation)).await?;
+        self.enter(FakeCall::Resize, Some(incarnation)).await?;
         let mut host = self.host();
         let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
         sandbox.spec.resources = *resources;
@@ -431,7 +431,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn stop(&self, incarnation: Incarnation, _grace_ms: u64) -> Result<(), RuntimeError> {
-        self.enter(FakeVerb::Stop, Some(incarnation)).await?;
+        self.enter(FakeCall::Stop, Some(incarnation)).await?;
         let mut host = self.host();
         let sandbox = host.sandboxes.get_mut(&incarnation).ok_or(RuntimeError::NotFound)?;
         sandbox.end(Exit { code: Some(143), out_of_memory: false });
@@ -439,13 +439,13 @@ impl Runtime for FakeRuntime {
     }
 
     async fn remove(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
-        self.enter(FakeVerb::Remove, Some(incarnation)).await?;
+        self.enter(FakeCall::Remove, Some(incarnation)).await?;
         self.host().sandboxes.remove(&incarnation);
         Ok(())
     }
 
     async fn list(&self) -> Result<Vec<Found>, RuntimeError> {
-        self.enter(FakeVerb::List, None).await?;
+        self.enter(FakeCall::List, None).await?;
         let state = |sandbox: &FakeSandbox| match (&sandbox.config, &sandbox.last_exit) {
             (Some(_), _) if sandbox.paused => FoundState::Paused,
             (Some(_), _) => FoundState::Running,
@@ -458,7 +458,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn wait(&self, incarnation: Incarnation) -> Result<Exit, RuntimeError> {
-        self.enter(FakeVerb::Wait, Some(incarnation)).await?;
+        self.enter(FakeCall::Wait, Some(incarnation)).await?;
         loop {
             let mut changes = {
                 let host = self.host();
@@ -477,7 +477,7 @@ impl Runtime for FakeRuntime {
     }
 
     async fn dial(&self, incarnation: Incarnation, port: u16) -> Result<TcpStream, RuntimeError> {
-        self.enter(FakeVerb::Dial, Some(incarnation)).await?;
+        self.enter(FakeCall::Dial, Some(incarnation)).await?;
         let (config, handler) = {
             let host = self.host();
             let sandbox = host.sandboxes.get(&incarnation).ok_or(RuntimeError::NotFound)?;
@@ -519,12 +519,12 @@ impl Runtime for FakeRuntime {
     async fn check(&self) -> Result<Vec<Finding>, RuntimeError> {
         let faults = self.host().faults.clone();
         let found =
-            |(verb, fault): (&FakeVerb, &Fault)| Finding::Fault(format!("{verb:?} is set to {fault:?}"));
+            |(verb, fault): (&FakeCall, &Fault)| Finding::Fault(format!("{verb:?} is set to {fault:?}"));
         Ok(faults.iter().map(found).collect())
     }
 
     async fn teardown(&self) -> Result<(), RuntimeError> {
-        self.enter(FakeVerb::Teardown, None).await?;
+        self.enter(FakeCall::Teardown, None).await?;
         self.host().sandboxes.clear();
         Ok(())
     }

@@ -8,7 +8,7 @@ use atoll_api::ids::Generation;
 use atoll_api::sandbox::{Desired, Phase, SandboxSpec};
 use atoll_images::store::{ConfigChange, Registries, Store, StoreConfig};
 use atoll_reconciler::{NotGranted, Origin, ReportKind, RunnerConfig, RunnerDialError};
-use atoll_runtime::fake::{FakeDaemon, FakeLayer, FakeRuntime, FakeVerb, Fault};
+use atoll_runtime::fake::{FakeCall, FakeDaemon, FakeLayer, FakeRuntime, Fault};
 use atoll_runtime::{Exit, RuntimeError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -80,7 +80,7 @@ async fn a_dial_that_hangs_ends_at_its_deadline() {
     world.place(1, a_spec());
     world.until_running(1).await;
 
-    fake.set_fault(FakeVerb::Dial, Some(Fault::Hang));
+    fake.set_fault(FakeCall::Dial, Some(Fault::Hang));
 
     let dialled = world.runner.dial(sandbox(1), Generation(1), Target::Daemon).await.map(drop);
     assert_eq!(dialled, Err(RunnerDialError::TimedOut));
@@ -91,7 +91,7 @@ async fn a_machine_where_nothing_starts_is_failing_until_a_probe_does() {
     let (fake, folder) = (FakeRuntime::new(), Folder::new());
     let config = RunnerConfig { probe_image: "image".into(), ..folder.config(DAEMON) };
     let mut world = World::start(config, through(Arc::new(fake.clone()), &folder)).await.unwrap();
-    fake.set_fault(FakeVerb::Start, Some(Fault::Error(RuntimeError::Host("no loop device".into()))));
+    fake.set_fault(FakeCall::Start, Some(Fault::Error(RuntimeError::Host("no loop device".into()))));
     (1..=3).for_each(|number| world.place(number, a_spec()));
     eventually("it is failing", async || world.runner.is_failing()).await;
     for number in 1..=3 {
@@ -99,15 +99,15 @@ async fn a_machine_where_nothing_starts_is_failing_until_a_probe_does() {
         world.until_deleted(number).await;
     }
     let probed = async || {
-        let starts = fake.calls(FakeVerb::Start);
-        while fake.calls(FakeVerb::Start) == starts || !fake.existing().is_empty() {
+        let starts = fake.calls(FakeCall::Start);
+        while fake.calls(FakeCall::Start) == starts || !fake.existing().is_empty() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
 
     tokio::time::timeout(Duration::from_secs(60), probed()).await.expect("a probe");
     assert!(world.runner.is_failing(), "time alone mends nothing");
-    fake.set_fault(FakeVerb::Start, None);
+    fake.set_fault(FakeCall::Start, None);
     tokio::time::timeout(Duration::from_secs(60), probed()).await.expect("another probe");
 
     eventually("it takes sandboxes again", async || !world.runner.is_failing()).await;
@@ -130,7 +130,7 @@ async fn stop_start_and_delete_leave_nothing() {
 
     world.wish(1, Desired::Running);
     world.until_running(1).await;
-    assert_eq!(fake.calls(FakeVerb::Create), 1, "the disk is kept");
+    assert_eq!(fake.calls(FakeCall::Create), 1, "the disk is kept");
 
     world.wish(1, Desired::Deleted);
     world.until_deleted(1).await;
@@ -209,11 +209,11 @@ async fn a_daemon_that_exits_at_once_fails_the_start_at_once() {
 async fn an_engine_that_is_away_for_a_moment_only_delays() {
     let (fake, folder) = (FakeRuntime::new(), Folder::new());
     let mut world = world(&fake, &folder).await;
-    fake.set_fault(FakeVerb::Create, Some(Fault::Error(RuntimeError::Host("engine down".into()))));
+    fake.set_fault(FakeCall::Create, Some(Fault::Error(RuntimeError::Host("engine down".into()))));
     world.place(1, a_spec());
-    eventually("one try has failed", async || fake.calls(FakeVerb::Create) == 1).await;
+    eventually("one try has failed", async || fake.calls(FakeCall::Create) == 1).await;
 
-    fake.set_fault(FakeVerb::Create, None);
+    fake.set_fault(FakeCall::Create, None);
 
     world.until_running(1).await;
 }
@@ -222,21 +222,21 @@ async fn an_engine_that_is_away_for_a_moment_only_delays() {
 async fn an_engine_that_stays_away_fails_the_sandbox_with_its_words() {
     let (fake, folder) = (FakeRuntime::new(), Folder::new());
     let mut world = world(&fake, &folder).await;
-    fake.set_fault(FakeVerb::Create, Some(Fault::Error(RuntimeError::Host("the disk is full".into()))));
+    fake.set_fault(FakeCall::Create, Some(Fault::Error(RuntimeError::Host("the disk is full".into()))));
 
     world.place(1, a_spec());
 
     assert!(world.until_failed(1).await.contains("the disk is full"));
-    assert_eq!(fake.calls(FakeVerb::Create), 3);
+    assert_eq!(fake.calls(FakeCall::Create), 3);
 }
 
 #[tokio::test]
 async fn delete_wins_over_a_start_that_hangs() {
     let (fake, folder) = (FakeRuntime::new(), Folder::new());
     let mut world = world(&fake, &folder).await;
-    fake.set_fault(FakeVerb::Start, Some(Fault::Hang));
+    fake.set_fault(FakeCall::Start, Some(Fault::Hang));
     world.place(1, a_spec());
-    eventually("the start hangs", async || fake.calls(FakeVerb::Start) == 1).await;
+    eventually("the start hangs", async || fake.calls(FakeCall::Start) == 1).await;
 
     world.wish(1, Desired::Deleted);
 
@@ -261,7 +261,7 @@ async fn a_restarted_runner_adopts_without_a_restart() {
         runner.dial(sandbox(1), Generation(1), Target::Daemon).await.is_ok()
     })
     .await;
-    assert_eq!(fake.calls(FakeVerb::Start), 1);
+    assert_eq!(fake.calls(FakeCall::Start), 1);
     fake.end(incarnation(1, 1), exit(1));
     second.until_failed(1).await;
 }
@@ -284,7 +284,7 @@ async fn a_paused_sandbox_stays_so_over_a_restart_of_the_runner_and_goes_on_when
     second.until_running(1).await;
 
     second.runner.dial(sandbox(1), Generation(1), Target::Daemon).await.unwrap();
-    assert_eq!((fake.calls(FakeVerb::Start), fake.calls(FakeVerb::Resume)), (1, 1));
+    assert_eq!((fake.calls(FakeCall::Start), fake.calls(FakeCall::Resume)), (1, 1));
 }
 
 /// A store with an image of one empty layer in it, and its name.
@@ -341,11 +341,11 @@ async fn whatever_breaks_off_a_capture_the_sandbox_is_not_left_frozen() {
     assert_eq!(first.wanted[&1].phase, Phase::Running);
 
     // The node's process dies while the sandbox is frozen.
-    fake.set_fault(FakeVerb::Commit, Some(Fault::Hang));
+    fake.set_fault(FakeCall::Commit, Some(Fault::Hang));
     first.wants_capture(1, 2);
     eventually("it is frozen", async || fake.is_paused(incarnation(1, 1))).await;
     first.runner.shutdown().await;
-    fake.set_fault(FakeVerb::Commit, None);
+    fake.set_fault(FakeCall::Commit, None);
     fake.set_layer(FakeLayer::default());
     let mut second = World::start_with(folder.config(DAEMON), runtime, Arc::new(store)).await.unwrap();
     second.place_as(1, 1, spec(&image), Desired::Running, Phase::Running);
@@ -353,7 +353,7 @@ async fn whatever_breaks_off_a_capture_the_sandbox_is_not_left_frozen() {
     second.until_captured(1).await.unwrap();
 
     assert!(!fake.is_paused(incarnation(1, 1)));
-    assert_eq!(fake.calls(FakeVerb::Start), 1, "it was never started anew");
+    assert_eq!(fake.calls(FakeCall::Start), 1, "it was never started anew");
 }
 
 #[tokio::test]
@@ -393,7 +393,7 @@ async fn what_a_running_sandbox_may_reach_is_changed_without_a_restart() {
     world.tell();
 
     eventually("the runtime holds it", async || fake.spec(incarnation(1, 1)) == Some(spec.clone())).await;
-    assert_eq!(fake.calls(FakeVerb::Start), 1);
+    assert_eq!(fake.calls(FakeCall::Start), 1);
 }
 
 #[tokio::test]
@@ -443,7 +443,7 @@ async fn destroy_all_leaves_nothing_behind() {
 #[tokio::test]
 async fn a_host_that_cannot_run_sandboxes_yet_is_named_and_looked_at_again() {
     let (fake, folder) = (FakeRuntime::new(), Folder::new());
-    fake.set_fault(FakeVerb::Prepare, Some(Fault::Error(RuntimeError::Host("no iptables".into()))));
+    fake.set_fault(FakeCall::Prepare, Some(Fault::Error(RuntimeError::Host("no iptables".into()))));
     let runtime = through(Arc::new(fake.clone()), &folder);
     let (sender, reports) = tokio::sync::mpsc::channel(1024);
     let images = Arc::new(atoll_images::EngineImages::default());
@@ -460,7 +460,7 @@ async fn a_host_that_cannot_run_sandboxes_yet_is_named_and_looked_at_again() {
     assert_eq!(dialled, Err(RunnerDialError::Host("no iptables".into())));
     assert_eq!(fake.existing(), []);
 
-    fake.set_fault(FakeVerb::Prepare, None);
+    fake.set_fault(FakeCall::Prepare, None);
     world.until_running(1).await;
     assert_eq!(world.runner.status().obstacle(), None);
 }

@@ -10,7 +10,7 @@ use atoll_api::ids::{Generation, RegionOrdinal, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Resources, SandboxSpec};
 use atoll_images::{EngineImages, ImageSource};
 use atoll_reconciler::{
-    Assignment, CaptureWish, Origin, Report, ReportKind, Runner, RunnerConfig, RunnerHandle,
+    Assignment, CaptureRequest, Origin, Report, ReportKind, Runner, RunnerConfig, RunnerHandle,
 };
 use atoll_runtime::{Incarnation, Kept, Runtime, RuntimeError};
 use bytes::Bytes;
@@ -180,7 +180,7 @@ impl World {
     }
 
     pub fn wants_capture(&mut self, number: u8, capture: u64) {
-        let wish = CaptureWish { number: capture, name: "atoll.internal/o/s".into(), with_memory: false };
+        let wish = CaptureRequest { number: capture, name: "atoll.internal/o/s".into(), with_memory: false };
         self.wanted.get_mut(&number).unwrap().capture = Some(wish);
         self.tell();
     }

@@ -10,7 +10,7 @@ use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, SandboxSpec};
 use atoll_images::ImageSource;
 use atoll_images::store::{Store, StoreConfig};
-use atoll_reconciler::{Assignment, CaptureWish, Captured, ReportKind, RunnerHandle};
+use atoll_reconciler::{Assignment, CaptureRequest, Captured, ReportKind, RunnerHandle};
 use atoll_runtime::embedded::gvisor::GvisorConfig;
 use atoll_runtime::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use atoll_runtime::remote::RemoteRuntime;
@@ -300,7 +300,8 @@ fn is_forked(host: &Host) {
         let mut open = world.runner.dial(sandbox(1), Generation(1), Target::Port(3000)).await.unwrap();
 
         let name = "atoll.internal/o/s".to_owned();
-        world.wanted.get_mut(&1).unwrap().capture = Some(CaptureWish { number: 1, name, with_memory: true });
+        world.wanted.get_mut(&1).unwrap().capture =
+            Some(CaptureRequest { number: 1, name, with_memory: true });
         world.tell();
         let taken = world.until(1, |kind| matches!(kind, ReportKind::Captured { .. })).await;
 

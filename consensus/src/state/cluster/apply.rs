@@ -14,7 +14,7 @@ use super::{
 /// How long an expired join token is kept, so that who comes with it learns that it has expired.
 pub const JOIN_TOKEN_REMEMBERED_MS: u64 = 24 * 60 * 60 * 1_000;
 
-pub(super) type Judged = Result<(), ClusterRejection>;
+pub(super) type ApplyResult = Result<(), ClusterRejection>;
 
 impl ClusterState {
     pub fn apply(&mut self, command: ClusterCommand) -> ClusterOutcome {
@@ -145,7 +145,7 @@ impl ClusterState {
         }
     }
 
-    fn found(&mut self, identity: ClusterIdentity) -> Judged {
+    fn found(&mut self, identity: ClusterIdentity) -> ApplyResult {
         match &self.identity {
             Some(founded) if *founded != identity => Err(ClusterRejection::AlreadyFounded),
             Some(_) => Ok(()),
@@ -162,7 +162,7 @@ impl ClusterState {
         uses: u32,
         expires_at_ms: u64,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let remembered =
             |token: &JoinTokenRecord| now_ms < token.expires_at_ms.saturating_add(JOIN_TOKEN_REMEMBERED_MS);
         self.join_tokens.retain(|hash, token| *hash == token_hash || remembered(token));
@@ -176,7 +176,7 @@ impl ClusterState {
         node_id: NodeId,
         node: NodeRecord,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         if self.removed_nodes.contains_key(&node_id) {
             return Err(ClusterRejection::NodeRemoved);
         }
@@ -187,7 +187,7 @@ impl ClusterState {
             };
         }
         // Whoever has no good token learns nothing else about the cluster.
-        self.judge_join_token(token_hash, now_ms)?;
+        self.check_join_token(token_hash, now_ms)?;
         if self.nodes.values().any(|member| member.name == node.name) {
             return Err(ClusterRejection::NodeNameTaken(node.name));
         }
@@ -199,7 +199,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn judge_join_token(&self, token_hash: Option<TokenHash>, now_ms: u64) -> Judged {
+    fn check_join_token(&self, token_hash: Option<TokenHash>, now_ms: u64) -> ApplyResult {
         let Some(token_hash) = token_hash else {
             let is_founding = self.nodes.is_empty() && self.removed_nodes.is_empty();
             return if is_founding { Ok(()) } else { Err(ClusterRejection::JoinTokenUnknown) };
@@ -212,7 +212,7 @@ impl ClusterState {
         }
     }
 
-    fn ensure_region(&mut self, name: &RegionName, founder: NodeId, now_ms: u64) -> Judged {
+    fn ensure_region(&mut self, name: &RegionName, founder: NodeId, now_ms: u64) -> ApplyResult {
         if self.regions.contains_key(name) {
             return Ok(());
         }
@@ -239,7 +239,7 @@ impl ClusterState {
         addresses: NodeAddresses,
         capacity: NodeCapacity,
         command_version: u32,
-    ) -> Judged {
+    ) -> ApplyResult {
         let node = self.member_mut(node_id)?;
         node.addresses = addresses;
         node.capacity = capacity;
@@ -247,7 +247,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn remove_node(&mut self, node_id: NodeId, now_ms: u64) -> Judged {
+    fn remove_node(&mut self, node_id: NodeId, now_ms: u64) -> ApplyResult {
         if self.removed_nodes.contains_key(&node_id) {
             return Ok(());
         }

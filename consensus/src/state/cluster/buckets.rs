@@ -6,7 +6,7 @@ use atoll_api::buckets::Endpoint;
 use atoll_api::ids::{OrganizationId, SandboxId};
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterRejection, ClusterState, Judged};
+use super::{ApplyResult, ClusterRejection, ClusterState};
 use crate::state::outbox::{BucketChange, Event};
 
 pub const BUCKETS_PER_ORGANIZATION_MAX: usize = 100;
@@ -45,7 +45,7 @@ impl fmt::Debug for BucketRecord {
 
 impl ClusterState {
     /// Replaces the one with this id, which stays its organization's.
-    pub(super) fn put_bucket(&mut self, bucket_id: SandboxId, bucket: BucketRecord) -> Judged {
+    pub(super) fn put_bucket(&mut self, bucket_id: SandboxId, bucket: BucketRecord) -> ApplyResult {
         if !self.organizations.contains_key(&bucket.organization_id) {
             return Err(ClusterRejection::NotFound);
         }
@@ -75,7 +75,7 @@ impl ClusterState {
         bucket_id: SandboxId,
         organization_id: OrganizationId,
         now_ms: Option<u64>,
-    ) -> Judged {
+    ) -> ApplyResult {
         if self.buckets.get(&bucket_id).is_some_and(|there| there.organization_id == organization_id)
             && let Some(bucket) = self.buckets.remove(&bucket_id)
         {

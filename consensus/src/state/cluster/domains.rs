@@ -3,7 +3,7 @@
 use atoll_api::ids::{OrganizationId, SandboxId};
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterRejection, ClusterState, Judged, OrganizationRecord, PublicCertificateRecord};
+use super::{ApplyResult, ClusterRejection, ClusterState, OrganizationRecord, PublicCertificateRecord};
 
 const DOMAINS_PER_ORGANIZATION_MAX: usize = 100;
 
@@ -47,10 +47,10 @@ fn is_given(organization: Option<&OrganizationRecord>, name: &str) -> bool {
 }
 
 impl ClusterState {
-    pub(super) fn apply_to_domains(&mut self, command: DomainCommand) -> Judged {
+    pub(super) fn apply_to_domains(&mut self, command: DomainCommand) -> ApplyResult {
         match command {
             DomainCommand::Point { name, organization_id, sandbox_id, port } => {
-                self.judge_domain(&name, organization_id)?;
+                self.check_domain(&name, organization_id)?;
                 let certificate = self.domains.remove(&name).and_then(|before| before.certificate);
                 self.domains.insert(
                     name,
@@ -73,7 +73,7 @@ impl ClusterState {
         Ok(())
     }
 
-    fn judge_domain(&self, name: &str, organization_id: OrganizationId) -> Judged {
+    fn check_domain(&self, name: &str, organization_id: OrganizationId) -> ApplyResult {
         if !is_given(self.organizations.get(&organization_id), name) {
             return Err(ClusterRejection::DomainNotGiven(name.to_owned()));
         }

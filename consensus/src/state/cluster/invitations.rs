@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::members::MEMBERS_PER_ORGANIZATION_MAX;
-use super::{ApiKeyRecord, ClusterRejection, ClusterState, Judged, MemberRecord, UserRecord};
+use super::{ApiKeyRecord, ApplyResult, ClusterRejection, ClusterState, MemberRecord, UserRecord};
 
 pub const INVITATIONS_PER_ORGANIZATION_MAX: usize = 200;
 
@@ -62,7 +62,7 @@ impl ClusterState {
         invitation_id: Uuid,
         invitation: InvitationRecord,
         is_new: bool,
-    ) -> Judged {
+    ) -> ApplyResult {
         if !is_new && !self.invitations.contains_key(&invitation_id) {
             return Err(ClusterRejection::NotFound);
         }
@@ -75,7 +75,7 @@ impl ClusterState {
         {
             return Err(ClusterRejection::NotFound);
         }
-        self.judge_roles(organization_id, &invitation.role_ids)?;
+        self.check_roles(organization_id, &invitation.role_ids)?;
         let is_open = |known: &InvitationRecord| known.expires_at_ms > invitation.updated_at_ms;
         let others: Vec<&InvitationRecord> = self
             .invitations
@@ -96,7 +96,12 @@ impl ClusterState {
     }
 
     /// Said again by the same user, it changes nothing.
-    pub(super) fn accept_invitation(&mut self, invitation_id: Uuid, joining: Joining, now_ms: u64) -> Judged {
+    pub(super) fn accept_invitation(
+        &mut self,
+        invitation_id: Uuid,
+        joining: Joining,
+        now_ms: u64,
+    ) -> ApplyResult {
         let Joining { user_id, user, key } = joining;
         let Some(invitation) = self.invitations.get(&invitation_id) else {
             let mut memberships = self.members.values().filter_map(|members| members.get(&user_id));
@@ -114,7 +119,7 @@ impl ClusterState {
             return Err(ClusterRejection::NotFound);
         }
         if !is_known {
-            self.judge_users()?;
+            self.check_users()?;
         }
         if !is_known && self.has_key(organization_id, user_id) {
             return Err(ClusterRejection::MemberAlready);

@@ -7,7 +7,7 @@ use atoll_api::ids::{OrganizationId, UserId};
 use atoll_api::permissions::{Permission, allow};
 use atoll_api::tokens::TokenHash;
 
-use super::{ApiKeyRecord, ClusterRejection, ClusterState, Judged};
+use super::{ApiKeyRecord, ApplyResult, ClusterRejection, ClusterState};
 
 /// Including those that were made for single pushes of images.
 pub const KEYS_PER_ORGANIZATION_MAX: usize = 2_000;
@@ -23,7 +23,7 @@ impl ApiKeyRecord {
 
 impl ClusterState {
     /// Replaces the key with this hash.
-    pub(super) fn put_api_key(&mut self, key_hash: TokenHash, key: ApiKeyRecord) -> Judged {
+    pub(super) fn put_api_key(&mut self, key_hash: TokenHash, key: ApiKeyRecord) -> ApplyResult {
         if !self.organizations.contains_key(&key.organization_id) {
             return Err(ClusterRejection::NotFound);
         }
@@ -36,7 +36,7 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(super) fn create_api_key(&mut self, key_hash: TokenHash, key: ApiKeyRecord) -> Judged {
+    pub(super) fn create_api_key(&mut self, key_hash: TokenHash, key: ApiKeyRecord) -> ApplyResult {
         if self.api_keys.get(&key_hash) == Some(&key) {
             return Ok(());
         }
@@ -57,7 +57,7 @@ impl ClusterState {
     }
 
     /// Applied also when there is none.
-    pub(super) fn remove_api_key(&mut self, key_hash: TokenHash) -> Judged {
+    pub(super) fn remove_api_key(&mut self, key_hash: TokenHash) -> ApplyResult {
         let Some(key) = self.api_keys.get(&key_hash) else { return Ok(()) };
         let mut others = self.api_keys.iter().filter(|(hash, _)| **hash != key_hash);
         if key.administers_for_ever() && !others.any(|(_, other)| other.administers_for_ever()) {

@@ -9,7 +9,7 @@ use atoll_api::permissions::{MemberRole, Permission, Permissions};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{ApiKeyRecord, ClusterRejection, ClusterState, Judged, OrganizationRecord};
+use super::{ApiKeyRecord, ApplyResult, ClusterRejection, ClusterState, OrganizationRecord};
 
 pub const USERS_MAX: usize = 10_000;
 pub const MEMBERS_PER_ORGANIZATION_MAX: usize = 1_000;
@@ -110,7 +110,7 @@ impl ClusterState {
         user_id: UserId,
         user: UserRecord,
         organization: OrganizationRecord,
-    ) -> Judged {
+    ) -> ApplyResult {
         if let Some(known) = self.users.get_mut(&user_id) {
             known.name = user.name;
             known.email = user.email;
@@ -118,7 +118,7 @@ impl ClusterState {
             return Ok(());
         }
         let Some(organization_id) = user.personal else { return Err(ClusterRejection::NotFound) };
-        self.judge_users()?;
+        self.check_users()?;
         if self.deleted_organizations.contains_key(&organization_id)
             || self.organizations.contains_key(&organization_id)
         {
@@ -133,7 +133,7 @@ impl ClusterState {
     }
 
     /// Those who belong to nothing any more are forgotten when their place is needed.
-    pub(super) fn judge_users(&self) -> Judged {
+    pub(super) fn check_users(&self) -> ApplyResult {
         let is_full = self.users.len() >= USERS_MAX;
         match is_full && self.users.keys().all(|user_id| !self.is_left_over(*user_id)) {
             true => Err(ClusterRejection::TooManyUsers(USERS_MAX as u64)),
@@ -155,7 +155,7 @@ impl ClusterState {
     }
 
     /// Somebody who had only keys becomes a user.
-    pub(super) fn ensure_user(&mut self, user_id: UserId, now_ms: u64) -> Judged {
+    pub(super) fn ensure_user(&mut self, user_id: UserId, now_ms: u64) -> ApplyResult {
         if self.users.contains_key(&user_id) {
             return Ok(());
         }
@@ -187,10 +187,10 @@ impl ClusterState {
         role: MemberRole,
         role_ids: BTreeSet<Uuid>,
         now_ms: u64,
-    ) -> Judged {
-        self.judge_roles(organization_id, &role_ids)?;
+    ) -> ApplyResult {
+        self.check_roles(organization_id, &role_ids)?;
         if role != MemberRole::Owner {
-            self.judge_other_owner(organization_id, user_id)?;
+            self.check_other_owner(organization_id, user_id)?;
         }
         let has_key = self.has_key(organization_id, user_id);
         if !self.users.contains_key(&user_id) && !has_key {
@@ -217,7 +217,7 @@ impl ClusterState {
         organization_id: OrganizationId,
         user_id: UserId,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let has_left = self.member_permissions(organization_id, user_id).is_none();
         if has_left {
             return Ok(());
@@ -225,7 +225,7 @@ impl ClusterState {
         if !self.users.contains_key(&user_id) && !self.has_key(organization_id, user_id) {
             return Err(ClusterRejection::NotFound);
         }
-        self.judge_other_owner(organization_id, user_id)?;
+        self.check_other_owner(organization_id, user_id)?;
         if self.has_last_administrators_key(organization_id, user_id) {
             return Err(ClusterRejection::LastAdministrator);
         }
@@ -261,7 +261,7 @@ impl ClusterState {
     }
 
     /// Somebody must always be able to let others in. A key that may do everything is as good as an owner.
-    fn judge_other_owner(&self, organization_id: OrganizationId, user_id: UserId) -> Judged {
+    fn check_other_owner(&self, organization_id: OrganizationId, user_id: UserId) -> ApplyResult {
         let members = self.members.get(&organization_id);
         let is_owner = |member: &MemberRecord| member.role == MemberRole::Owner;
         let others = members.into_iter().flatten().filter(|(other, _)| **other != user_id);
@@ -278,7 +278,11 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn judge_roles(&self, organization_id: OrganizationId, role_ids: &BTreeSet<Uuid>) -> Judged {
+    pub(super) fn check_roles(
+        &self,
+        organization_id: OrganizationId,
+        role_ids: &BTreeSet<Uuid>,
+    ) -> ApplyResult {
         let is_known = |role_id: &Uuid| {
             built_in_role(*role_id).is_some()
                 || self.roles.get(role_id).is_some_and(|role| role.organization_id == organization_id)
@@ -290,7 +294,7 @@ impl ClusterState {
     }
 
     /// Replaces the one with this id.
-    pub(super) fn put_role(&mut self, role_id: Uuid, role: RoleRecord) -> Judged {
+    pub(super) fn put_role(&mut self, role_id: Uuid, role: RoleRecord) -> ApplyResult {
         if !self.organizations.contains_key(&role.organization_id) || built_in_role(role_id).is_some() {
             return Err(ClusterRejection::NotFound);
         }
@@ -310,7 +314,7 @@ impl ClusterState {
     }
 
     /// Its members lose what it let them do. Applied also when there is none.
-    pub(super) fn delete_role(&mut self, role_id: Uuid, organization_id: OrganizationId) -> Judged {
+    pub(super) fn delete_role(&mut self, role_id: Uuid, organization_id: OrganizationId) -> ApplyResult {
         match self.roles.get(&role_id) {
             None => return Ok(()),
             Some(role) if role.organization_id != organization_id => return Err(ClusterRejection::NotFound),
@@ -338,7 +342,7 @@ impl ClusterState {
             assert!(!members.is_empty(), "{organization_id} has a list with somebody in it");
             for (user_id, member) in members {
                 assert!(self.users.contains_key(user_id), "{user_id} is a user");
-                assert_eq!(self.judge_roles(*organization_id, &member.role_ids), Ok(()), "{user_id}");
+                assert_eq!(self.check_roles(*organization_id, &member.role_ids), Ok(()), "{user_id}");
             }
         }
         for key in self.api_keys.values() {
@@ -362,7 +366,7 @@ impl ClusterState {
                 self.organizations.contains_key(&organization_id),
                 "{invitation_id} is of an organization"
             );
-            assert_eq!(self.judge_roles(organization_id, &invitation.role_ids), Ok(()), "{invitation_id}");
+            assert_eq!(self.check_roles(organization_id, &invitation.role_ids), Ok(()), "{invitation_id}");
         }
     }
 }

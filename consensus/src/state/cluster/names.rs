@@ -4,7 +4,7 @@ use atoll_api::ids::{OrganizationId, RegionName};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{ClusterRejection, ClusterState, Judged};
+use super::{ApplyResult, ClusterRejection, ClusterState};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameReservation {
@@ -17,7 +17,7 @@ pub struct NameReservation {
 }
 
 impl ClusterState {
-    pub(super) fn reserve_name(&mut self, id: Uuid, new: NameReservation, now_ms: u64) -> Judged {
+    pub(super) fn reserve_name(&mut self, id: Uuid, new: NameReservation, now_ms: u64) -> ApplyResult {
         let is_rival = |other: &&NameReservation| {
             (other.organization_id, &other.name) == (new.organization_id, &new.name)
                 && other.region != new.region
@@ -31,7 +31,7 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(super) fn release_name(&mut self, id: Uuid) -> Judged {
+    pub(super) fn release_name(&mut self, id: Uuid) -> ApplyResult {
         self.reserved_names.remove(&id);
         Ok(())
     }

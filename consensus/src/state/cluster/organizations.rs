@@ -6,7 +6,7 @@ use atoll_api::ids::{OrganizationId, RegionName};
 use atoll_api::isolation::Isolation;
 use serde::{Deserialize, Serialize};
 
-use super::{ApiKeyRecord, ClusterRejection, ClusterState, Judged, OrganizationRecord};
+use super::{ApiKeyRecord, ApplyResult, ClusterRejection, ClusterState, OrganizationRecord};
 
 /// Besides the personal ones of users.
 pub const ORGANIZATIONS_MAX: usize = 1_000;
@@ -80,7 +80,7 @@ impl ClusterState {
         &mut self,
         organization_id: OrganizationId,
         organization: OrganizationRecord,
-    ) -> Judged {
+    ) -> ApplyResult {
         if self.deleted_organizations.contains_key(&organization_id) {
             return Err(ClusterRejection::NotFound);
         }
@@ -93,7 +93,7 @@ impl ClusterState {
         &mut self,
         organization_id: OrganizationId,
         organization: OrganizationRecord,
-    ) -> Judged {
+    ) -> ApplyResult {
         if self.organizations.get(&organization_id) == Some(&organization) {
             return Ok(());
         }
@@ -118,7 +118,7 @@ impl ClusterState {
         &mut self,
         organization_id: OrganizationId,
         change: OrganizationChange,
-    ) -> Judged {
+    ) -> ApplyResult {
         let organization = self.organizations.get_mut(&organization_id).ok_or(ClusterRejection::NotFound)?;
         match change {
             OrganizationChange::DefaultRegion(region) => organization.default_region = region,
@@ -138,7 +138,11 @@ impl ClusterState {
     }
 
     /// With all that it has here. Its sandboxes and volumes are deleted by the leaders of their regions, which see that it is gone.
-    pub(super) fn delete_organization(&mut self, organization_id: OrganizationId, now_ms: u64) -> Judged {
+    pub(super) fn delete_organization(
+        &mut self,
+        organization_id: OrganizationId,
+        now_ms: u64,
+    ) -> ApplyResult {
         if self.deleted_organizations.contains_key(&organization_id) {
             return Ok(());
         }

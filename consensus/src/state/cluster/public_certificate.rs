@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterState, Judged};
+use super::{ApplyResult, ClusterState};
 
 /// The cluster as its authority knows it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ pub enum AcmeCommand {
 }
 
 impl ClusterState {
-    pub(super) fn apply_to_acme(&mut self, command: AcmeCommand) -> Judged {
+    pub(super) fn apply_to_acme(&mut self, command: AcmeCommand) -> ApplyResult {
         match command {
             AcmeCommand::PutAccount(account) => self.acme_account = Some(account),
             AcmeCommand::PutProofs(proofs) => self.acme_proofs = proofs,

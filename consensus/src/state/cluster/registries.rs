@@ -6,7 +6,7 @@ use std::fmt;
 use atoll_api::ids::OrganizationId;
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterRejection, ClusterState, Judged};
+use super::{ApplyResult, ClusterRejection, ClusterState};
 
 pub const REGISTRIES_PER_ORGANIZATION_MAX: usize = 100;
 
@@ -38,7 +38,7 @@ impl fmt::Debug for RegistryRecord {
 
 impl ClusterState {
     /// Replaces the one with this id. It stays its organization's.
-    pub(super) fn put_registry(&mut self, registry_id: uuid::Uuid, registry: RegistryRecord) -> Judged {
+    pub(super) fn put_registry(&mut self, registry_id: uuid::Uuid, registry: RegistryRecord) -> ApplyResult {
         if !self.organizations.contains_key(&registry.organization_id) {
             return Err(ClusterRejection::NotFound);
         }
@@ -62,7 +62,7 @@ impl ClusterState {
         &mut self,
         registry_id: uuid::Uuid,
         organization_id: OrganizationId,
-    ) -> Judged {
+    ) -> ApplyResult {
         if self.registries.get(&registry_id).is_some_and(|there| there.organization_id == organization_id) {
             self.registries.remove(&registry_id);
         }

@@ -6,7 +6,7 @@ use atoll_api::ids::OrganizationId;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{ClusterRejection, ClusterState, Judged};
+use super::{ApplyResult, ClusterRejection, ClusterState};
 
 pub const SECRETS_PER_ORGANIZATION_MAX: usize = 500;
 
@@ -46,7 +46,7 @@ impl ClusterState {
         secret_id: Uuid,
         before: Option<&[u8]>,
         secret: SecretRecord,
-    ) -> Judged {
+    ) -> ApplyResult {
         let there = self.secrets.get(&secret_id);
         if there == Some(&secret) {
             return Ok(());
@@ -75,7 +75,7 @@ impl ClusterState {
     }
 
     /// Sandboxes' authorities are derived from it, and programs that run must go on to trust theirs.
-    pub(super) fn put_authority_seed(&mut self, before: Option<&[u8]>, after: Vec<u8>) -> Judged {
+    pub(super) fn put_authority_seed(&mut self, before: Option<&[u8]>, after: Vec<u8>) -> ApplyResult {
         let now = self.authority_seed.as_deref();
         if now != before && now != Some(&after) {
             return Err(ClusterRejection::SealedChanged);
@@ -85,7 +85,7 @@ impl ClusterState {
     }
 
     /// Applied also when there is none.
-    pub(super) fn delete_secret(&mut self, secret_id: Uuid, organization_id: OrganizationId) -> Judged {
+    pub(super) fn delete_secret(&mut self, secret_id: Uuid, organization_id: OrganizationId) -> ApplyResult {
         if self.secrets.get(&secret_id).is_some_and(|there| there.organization_id == organization_id) {
             self.secrets.remove(&secret_id);
         }

@@ -19,7 +19,7 @@ use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::Resources;
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterRejection, ClusterState, Judged};
+use super::{ApplyResult, ClusterRejection, ClusterState};
 
 /// Of one organization, those that were made for a single sandbox's Dockerfile not counted.
 pub const SNAPSHOTS_PER_ORGANIZATION_MAX: usize = 1_000;
@@ -297,7 +297,7 @@ impl SnapshotRecord {
 }
 
 impl ClusterState {
-    pub(super) fn create_snapshot(&mut self, name: String, snapshot: SnapshotRecord) -> Judged {
+    pub(super) fn create_snapshot(&mut self, name: String, snapshot: SnapshotRecord) -> ApplyResult {
         let Some(organization_id) = snapshot.organization_id else {
             return Err(ClusterRejection::NotFound);
         };
@@ -336,7 +336,7 @@ impl ClusterState {
         attempt: u64,
         node_id: NodeId,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         if !self.nodes.contains_key(&node_id) {
             return Err(ClusterRejection::NodeUnknown);
         }
@@ -364,7 +364,7 @@ impl ClusterState {
         attempt: u64,
         report: SnapshotReport,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let snapshot = self.snapshot_mut(key)?;
         if snapshot.attempt != attempt {
             return Err(ClusterRejection::StaleAttempt { current: snapshot.attempt });
@@ -399,7 +399,7 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(super) fn retry_snapshot(&mut self, key: &SnapshotKey, attempt: u64, now_ms: u64) -> Judged {
+    pub(super) fn retry_snapshot(&mut self, key: &SnapshotKey, attempt: u64, now_ms: u64) -> ApplyResult {
         let snapshot = self.snapshot_mut(key)?;
         if snapshot.state == SnapshotState::Pending && snapshot.attempt == attempt {
             return Ok(());
@@ -421,7 +421,7 @@ impl ClusterState {
         key: &SnapshotKey,
         activation: Activation,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let snapshot = self.snapshot_mut(key)?;
         let wanted = match activation {
             Activation::Active => SnapshotState::Active,
@@ -438,7 +438,7 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(super) fn touch_snapshot(&mut self, key: &SnapshotKey, now_ms: u64) -> Judged {
+    pub(super) fn touch_snapshot(&mut self, key: &SnapshotKey, now_ms: u64) -> ApplyResult {
         let snapshot = self.snapshot_mut(key)?;
         if snapshot.is_news(now_ms) {
             snapshot.last_used_at_ms = Some(now_ms);
@@ -447,7 +447,7 @@ impl ClusterState {
     }
 
     /// Applied also when there is none.
-    pub(super) fn remove_snapshot(&mut self, key: &SnapshotKey) -> Judged {
+    pub(super) fn remove_snapshot(&mut self, key: &SnapshotKey) -> ApplyResult {
         if self.snapshot_mut(key).is_ok() {
             match key.organization_id {
                 Some(organization_id) => self.forget_own_snapshot(organization_id, &key.name),

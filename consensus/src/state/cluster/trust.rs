@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use atoll_api::ids::{NodeId, OrganizationId, SandboxId};
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterRejection, ClusterState, Judged};
+use super::{ApplyResult, ClusterRejection, ClusterState};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CaChange {
@@ -129,7 +129,7 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn replace_secret(&mut self, secret: Vec<u8>, resealed: Vec<Resealed>) -> Judged {
+    pub(super) fn replace_secret(&mut self, secret: Vec<u8>, resealed: Vec<Resealed>) -> ApplyResult {
         if self.new_secrets.last() == Some(&secret) {
             return Ok(());
         }
@@ -146,7 +146,7 @@ impl ClusterState {
         Ok(())
     }
 
-    pub(super) fn replace_ssh_host_key(&mut self, before: &[u8], after: Vec<u8>) -> Judged {
+    pub(super) fn replace_ssh_host_key(&mut self, before: &[u8], after: Vec<u8>) -> ApplyResult {
         let key = self.sealed_mut(Sealed::SshHostKey).ok_or(ClusterRejection::NotFound)?;
         if *key != after && *key != before {
             return Err(ClusterRejection::SealedChanged);
@@ -160,7 +160,7 @@ impl ClusterState {
         certificate_pem: String,
         before: &[u8],
         sealed_key: Vec<u8>,
-    ) -> Judged {
+    ) -> ApplyResult {
         let identity = self.identity.as_ref().ok_or(ClusterRejection::NotFound)?;
         match &self.ca_change {
             Some(change) if change.other_pem() == certificate_pem => Ok(()),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use atoll_api::ids::{OrganizationId, RegionName, WarmPoolId};
 use serde::{Deserialize, Serialize};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::{ClusterRejection, ClusterState};
 
 /// Sandboxes that one pool may keep, all pools of an organization, and all pools of a region: each is paid for while nobody
@@ -51,7 +51,7 @@ impl ClusterState {
         found.map(|(pool_id, _)| *pool_id)
     }
 
-    pub(super) fn create_warm_pool(&mut self, pool_id: WarmPoolId, pool: WarmPoolRecord) -> Judged {
+    pub(super) fn create_warm_pool(&mut self, pool_id: WarmPoolId, pool: WarmPoolRecord) -> ApplyResult {
         let there = self.warm_pool_for(pool.organization_id, &pool.snapshot, &pool.region);
         match there {
             Some(same) if same == pool_id => return Ok(()),
@@ -68,17 +68,17 @@ impl ClusterState {
         if !self.regions.contains_key(&pool.region) {
             return Err(ClusterRejection::RegionUnknown(pool.region));
         }
-        self.judge_warm_size(pool_id, &pool, pool.size)?;
+        self.check_warm_size(pool_id, &pool, pool.size)?;
         self.warm_pools.insert(pool_id, pool);
         Ok(())
     }
 
-    pub(super) fn resize_warm_pool(&mut self, pool_id: WarmPoolId, size: u32, now_ms: u64) -> Judged {
+    pub(super) fn resize_warm_pool(&mut self, pool_id: WarmPoolId, size: u32, now_ms: u64) -> ApplyResult {
         let pool = self.warm_pools.get(&pool_id).ok_or(ClusterRejection::NotFound)?;
         if pool.size == size {
             return Ok(());
         }
-        self.judge_warm_size(pool_id, pool, size)?;
+        self.check_warm_size(pool_id, pool, size)?;
         if let Some(pool) = self.warm_pools.get_mut(&pool_id) {
             pool.size = size;
             pool.updated_at_ms = pool.updated_at_ms.max(now_ms);
@@ -93,7 +93,7 @@ impl ClusterState {
     }
 
     /// A pool that shrinks is let shrink, however many there are.
-    fn judge_warm_size(&self, pool_id: WarmPoolId, pool: &WarmPoolRecord, size: u32) -> Judged {
+    fn check_warm_size(&self, pool_id: WarmPoolId, pool: &WarmPoolRecord, size: u32) -> ApplyResult {
         let before = self.warm_pools.get(&pool_id).map_or(0, |pool| pool.size);
         let others = |matches: &dyn Fn(&WarmPoolRecord) -> bool| {
             let others = self.warm_pools.iter().filter(|(other, pool)| **other != pool_id && matches(pool));

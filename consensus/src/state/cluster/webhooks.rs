@@ -8,7 +8,7 @@ use atoll_api::webhooks::WebhookEvent;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{ClusterCommand, ClusterRejection, ClusterState, Judged, Listing, SnapshotKey};
+use super::{ApplyResult, ClusterCommand, ClusterRejection, ClusterState, Listing, SnapshotKey};
 use crate::state::outbox::{Event, OutboxCommand, SnapshotChange};
 
 pub const WEBHOOKS_PER_ORGANIZATION_MAX: usize = 10;
@@ -106,7 +106,7 @@ impl ClusterState {
         self.webhooks.iter().filter(move |(_, webhook)| webhook.organization_id == organization_id)
     }
 
-    pub(super) fn apply_to_webhooks(&mut self, command: WebhookCommand) -> Judged {
+    pub(super) fn apply_to_webhooks(&mut self, command: WebhookCommand) -> ApplyResult {
         match command {
             WebhookCommand::Create { webhook_id, webhook } => self.create_webhook(webhook_id, *webhook),
             WebhookCommand::Revise { webhook_id, organization_id, change, now_ms } => {
@@ -160,7 +160,7 @@ impl ClusterState {
         }
     }
 
-    fn create_webhook(&mut self, webhook_id: Uuid, webhook: WebhookRecord) -> Judged {
+    fn create_webhook(&mut self, webhook_id: Uuid, webhook: WebhookRecord) -> ApplyResult {
         let organization_id = webhook.organization_id;
         if self.webhooks.get(&webhook_id).is_some_and(|there| there.organization_id == organization_id) {
             return Ok(());
@@ -214,7 +214,7 @@ impl WebhookRecord {
 }
 
 /// One of an organization's snapshots as it was before the command that is being applied.
-pub(super) struct SnapshotGlimpse {
+pub(super) struct SnapshotBefore {
     key: SnapshotKey,
     organization_id: OrganizationId,
     /// When it was made, and its state.
@@ -224,7 +224,7 @@ pub(super) struct SnapshotGlimpse {
 
 impl ClusterState {
     /// Of commands that change a snapshot whose organization has endpoints.
-    pub(super) fn glimpse_snapshot(&self, command: &ClusterCommand) -> Option<SnapshotGlimpse> {
+    pub(super) fn glimpse_snapshot(&self, command: &ClusterCommand) -> Option<SnapshotBefore> {
         use ClusterCommand::*;
         let (key, now_ms) = match command {
             CreateSnapshot { name, snapshot } => (snapshot.key(name), snapshot.created_at_ms),
@@ -237,7 +237,7 @@ impl ClusterState {
         };
         let organization_id = key.organization_id.filter(|id| self.outbox.watches(*id))?;
         let before = self.listed(&key);
-        Some(SnapshotGlimpse { key, organization_id, before, now_ms })
+        Some(SnapshotBefore { key, organization_id, before, now_ms })
     }
 
     /// Those that were made for a single sandbox are not worth an event.
@@ -246,8 +246,8 @@ impl ClusterState {
         Some((snapshot.created_at_ms, snapshot.state.name()))
     }
 
-    pub(super) fn note_snapshot(&mut self, glimpse: SnapshotGlimpse) {
-        let SnapshotGlimpse { key, organization_id, before, now_ms } = glimpse;
+    pub(super) fn note_snapshot(&mut self, glimpse: SnapshotBefore) {
+        let SnapshotBefore { key, organization_id, before, now_ms } = glimpse;
         let after = self.listed(&key);
         let Some((created_at_ms, _)) = after.or(before).filter(|_| before != after) else { return };
         let state = |seen: Option<(u64, &str)>| seen.map(|(_, state)| state.to_owned());

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::state::outbox::Unknown;
 
-pub(super) type Judged = Result<(), RegionRejection>;
+pub(super) type ApplyResult = Result<(), RegionRejection>;
 
 impl RegionState {
     pub fn apply(&mut self, command: RegionCommand) -> RegionOutcome {
@@ -159,7 +159,7 @@ impl RegionState {
         sandbox_id: SandboxId,
         now_ms: u64,
         change: impl FnOnce(&mut SandboxRecord),
-    ) -> Judged {
+    ) -> ApplyResult {
         self.live_record(sandbox_id)?;
         self.revise(sandbox_id, |record| {
             change(record);
@@ -168,7 +168,7 @@ impl RegionState {
         Ok(())
     }
 
-    fn set_intervals(&mut self, sandbox_id: SandboxId, intervals: Intervals, now_ms: u64) -> Judged {
+    fn set_intervals(&mut self, sandbox_id: SandboxId, intervals: Intervals, now_ms: u64) -> ApplyResult {
         if self.live_record(sandbox_id)?.spec.link.is_some() && intervals.auto_delete_minutes != 0 {
             return Err(RegionRejection::LinkedOutlives);
         }
@@ -199,7 +199,7 @@ impl RegionState {
 
     /// Changes a record and keeps the index up to date. Required for every field that is indexed.
     pub(super) fn revise(&mut self, sandbox_id: SandboxId, change: impl FnOnce(&mut SandboxRecord)) {
-        self.glimpse(sandbox_id);
+        self.note_before(sandbox_id);
         let Some(mut record) = self.sandboxes.remove(&sandbox_id) else { return };
         let (organization_id, before) = (record.organization_id, NodeUsage::by(&record));
         let used = self.all_used_by(organization_id);

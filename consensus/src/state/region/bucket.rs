@@ -6,7 +6,7 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::Placement;
 use serde::{Deserialize, Serialize};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::{Checkpoint, Disk, RegionState, SandboxRecord};
 
 /// How much of its files a sandbox may lose when it starts from the bucket although a node with newer ones may return.
@@ -22,7 +22,7 @@ pub struct BucketCopy {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BucketNews {
+pub enum BucketUpdate {
     /// All of it is there.
     Has(BucketCopy),
     /// This image is no longer there.
@@ -74,10 +74,10 @@ impl RegionState {
         &mut self,
         sandbox_id: SandboxId,
         placement: Placement,
-        news: BucketNews,
-    ) -> Judged {
+        news: BucketUpdate,
+    ) -> ApplyResult {
         self.reported_record(sandbox_id, placement)?;
-        self.glimpse(sandbox_id);
+        self.note_before(sandbox_id);
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
             let archive = match &mut record.storage.disk {
                 Disk::Checkpoint(archive) if record.storage.checkpoint.is_none() => Some(archive),
@@ -87,15 +87,15 @@ impl RegionState {
                 let known = checkpoint.in_bucket.as_ref();
                 match news {
                     // Uploads may overtake each other.
-                    BucketNews::Has(copy)
+                    BucketUpdate::Has(copy)
                         if known.is_none_or(|known| known.taken_at_ms <= copy.taken_at_ms) =>
                     {
                         checkpoint.in_bucket = Some(copy);
                     }
-                    BucketNews::Lost { image } if known.is_some_and(|known| known.image == image) => {
+                    BucketUpdate::Lost { image } if known.is_some_and(|known| known.image == image) => {
                         checkpoint.in_bucket = None;
                     }
-                    BucketNews::Has(_) | BucketNews::Lost { .. } => {}
+                    BucketUpdate::Has(_) | BucketUpdate::Lost { .. } => {}
                 }
             }
         }

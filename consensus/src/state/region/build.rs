@@ -10,7 +10,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Phase, SandboxSpec};
 use serde::{Deserialize, Serialize};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::queue::Begins;
 use super::{Disk, NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
@@ -35,7 +35,7 @@ impl RegionState {
         sandbox: NewSandbox,
         begins: Begins,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         if let Some(record) = self.sandboxes.get(&sandbox_id) {
             let said_again = record.origin.build == Some(snapshot_id) && record.is_built_from(sandbox);
             return if said_again { Ok(()) } else { Err(RegionRejection::IdTaken) };
@@ -55,7 +55,7 @@ impl RegionState {
         snapshot_id: uuid::Uuid,
         outcome: BuildOutcome,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
         if record.origin.build != Some(snapshot_id) {
             return Err(RegionRejection::OtherBuild);

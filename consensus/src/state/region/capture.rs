@@ -13,7 +13,7 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use serde::{Deserialize, Serialize};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::index::NodeUsage;
 use super::queue::Begins;
 use super::{BucketCopy, CheckpointFailure, NewSandbox, RegionRejection, RegionState, SandboxRecord};
@@ -57,20 +57,20 @@ pub enum CapturePurpose {
     Snapshot {
         id: uuid::Uuid,
         name: String,
-        #[serde(default, skip_serializing_if = "MemoryWish::is_nothing")]
-        memory: MemoryWish,
+        #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
+        memory: MemoryPolicy,
     },
     Fork {
         child: SandboxId,
-        #[serde(default, skip_serializing_if = "MemoryWish::is_nothing")]
-        memory: MemoryWish,
+        #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
+        memory: MemoryPolicy,
     },
     Archive,
 }
 
 /// What a fork or a snapshot is to get of what the sandbox has in memory. Anything but the default is only used if every node supports it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MemoryWish {
+pub enum MemoryPolicy {
     #[default]
     Nothing,
     /// If that cannot be had, it has files only, from which sandboxes start anew.
@@ -110,17 +110,17 @@ pub(super) struct CaptureReport {
 }
 
 impl CapturePurpose {
-    pub fn memory(&self) -> MemoryWish {
+    pub fn memory(&self) -> MemoryPolicy {
         match self {
             CapturePurpose::Snapshot { memory, .. } | CapturePurpose::Fork { memory, .. } => *memory,
-            CapturePurpose::Archive => MemoryWish::Nothing,
+            CapturePurpose::Archive => MemoryPolicy::Nothing,
         }
     }
 }
 
-impl MemoryWish {
+impl MemoryPolicy {
     pub fn is_nothing(&self) -> bool {
-        *self == MemoryWish::Nothing
+        *self == MemoryPolicy::Nothing
     }
 }
 
@@ -189,9 +189,9 @@ impl RegionState {
         parent: SandboxId,
         sandbox_id: SandboxId,
         sandbox: NewSandbox,
-        memory: MemoryWish,
+        memory: MemoryPolicy,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         if let Some(record) = self.sandboxes.get(&sandbox_id) {
             let said_again = record.origin.parent == Some(parent) && record.is_made_of(&sandbox);
             return if said_again { Ok(()) } else { Err(RegionRejection::IdTaken) };
@@ -206,7 +206,7 @@ impl RegionState {
         let archived = match (&source.phase, &source.storage.disk) {
             (Phase::Archived, Disk::Checkpoint(checkpoint)) => Some(checkpoint.clone()),
             _ => {
-                judge_capture(source)?;
+                check_capture(source)?;
                 None
             }
         };
@@ -230,9 +230,9 @@ impl RegionState {
         sandbox_id: SandboxId,
         id: uuid::Uuid,
         name: String,
-        memory: MemoryWish,
+        memory: MemoryPolicy,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
         let purpose = CapturePurpose::Snapshot { id, name, memory };
         let was_last = record.storage.snapshot_taken.as_ref().is_some_and(|taken| taken.id == id);
@@ -245,8 +245,8 @@ impl RegionState {
         if record.member_of().is_some() {
             return Err(RegionRejection::Unclaimed);
         }
-        judge_capture(record)?;
-        self.glimpse(sandbox_id);
+        check_capture(record)?;
+        self.note_before(sandbox_id);
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id) {
             record.ask_capture(purpose);
             record.touch(now_ms);
@@ -260,7 +260,7 @@ impl RegionState {
         placement: Placement,
         report: CaptureReport,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         self.reported_record(sandbox_id, placement)?;
         match report {
             CaptureReport { number: 0, outcome: CaptureOutcome::Taken(checkpoint), .. } => {
@@ -293,7 +293,7 @@ impl RegionState {
         now_ms: u64,
     ) {
         let outcome = &report.outcome;
-        self.glimpse(sandbox_id);
+        self.note_before(sandbox_id);
         let Some(record) = self.sandboxes.get_mut(&sandbox_id) else { return };
         let all = std::mem::take(&mut record.storage.captures);
         let (answered, left): (BTreeMap<_, _>, BTreeMap<_, _>) =
@@ -309,7 +309,7 @@ impl RegionState {
     }
 
     fn note_checkpoint(&mut self, sandbox_id: SandboxId, checkpoint: Checkpoint) {
-        self.glimpse(sandbox_id);
+        self.note_before(sandbox_id);
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id)
             && record.storage.checkpoint.is_none()
         {
@@ -354,8 +354,8 @@ impl RegionState {
         record.touch(now_ms);
     }
 
-    fn give_disk(&mut self, child: SandboxId, wish: MemoryWish, report: &CaptureReport, now_ms: u64) {
-        self.glimpse(child);
+    fn give_disk(&mut self, child: SandboxId, wish: MemoryPolicy, report: &CaptureReport, now_ms: u64) {
+        self.note_before(child);
         // The fork may be gone, and its id may even belong to another sandbox by now.
         let Some(record) = self.sandboxes.get_mut(&child).filter(|record| record.is_disk_awaited()) else {
             return;
@@ -367,14 +367,14 @@ impl RegionState {
             }
             (
                 CaptureOutcome::Taken(checkpoint),
-                MemoryWish::WhatCanBeHad | MemoryWish::Everything,
+                MemoryPolicy::WhatCanBeHad | MemoryPolicy::Everything,
                 Some(MemoryOutcome::Taken { image }),
             ) => {
                 record.storage.disk = Disk::Checkpoint(checkpoint.clone());
                 // Whoever has stopped it meanwhile starts it anew.
                 record.storage.memory = Some(image.clone()).filter(|_| record.desired == Desired::Running);
             }
-            (CaptureOutcome::Taken(_), MemoryWish::Everything, lost) => {
+            (CaptureOutcome::Taken(_), MemoryPolicy::Everything, lost) => {
                 let reason = match lost {
                     Some(MemoryOutcome::Failed { reason }) => reason,
                     _ => SHARES_KERNEL,
@@ -384,7 +384,7 @@ impl RegionState {
             }
             (CaptureOutcome::Taken(checkpoint), wish, lost) => {
                 record.storage.disk = Disk::Checkpoint(checkpoint.clone());
-                if let (MemoryWish::WhatCanBeHad, Some(MemoryOutcome::Failed { reason })) = (wish, lost) {
+                if let (MemoryPolicy::WhatCanBeHad, Some(MemoryOutcome::Failed { reason })) = (wish, lost) {
                     record.stop_reason = Some(format!(
                         "the fork has its parent's files and starts anew, as memory was not copied: {reason}"
                     ));
@@ -421,7 +421,7 @@ impl RegionState {
         sandbox_id: SandboxId,
         placement: Placement,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
         let current = record.placement.generation;
         if !record.is_archived() {
@@ -432,10 +432,10 @@ impl RegionState {
         if placement.generation.0.checked_sub(1) != Some(current.0) {
             return Err(RegionRejection::StaleGeneration { current });
         }
-        self.judge_tie(sandbox_id, record, placement.node_id)?;
+        self.check_affinity(sandbox_id, record, placement.node_id)?;
         let share = NodeUsage::of(record.spec.resources, Desired::Running);
-        self.judge_quota(record.organization_id, share)?;
-        self.judge_room(placement.node_id, share)?;
+        self.check_quota(record.organization_id, share)?;
+        self.check_capacity(placement.node_id, share)?;
         self.revise(sandbox_id, |record| {
             record.placement = placement;
             record.desired = Desired::Running;
@@ -449,7 +449,7 @@ impl RegionState {
 }
 
 /// Whether the disk can be captured now. In a transition its contents would be undefined.
-pub(super) fn judge_capture(record: &SandboxRecord) -> Judged {
+pub(super) fn check_capture(record: &SandboxRecord) -> ApplyResult {
     match (record.desired, &record.phase) {
         (Desired::Running, Phase::Running)
         | (Desired::Stopped, Phase::Stopped)

@@ -9,8 +9,8 @@ use atoll_api::tokens::TokenHash;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    BucketNews, BuildOutcome, CaptureOutcome, Checkpoint, CreateRequest, DefaultQuota, Issuer, MemoryOutcome,
-    MemoryWish, Move, NodeHealth, QuotaChange,
+    BucketUpdate, BuildOutcome, CaptureOutcome, Checkpoint, CreateRequest, DefaultQuota, Issuer,
+    MemoryOutcome, MemoryPolicy, Move, NodeHealth, QuotaChange,
 };
 use crate::state::outbox::OutboxCommand;
 
@@ -219,8 +219,8 @@ pub enum RegionCommand {
         sandbox_id: SandboxId,
         sandbox: Box<NewSandbox>,
         now_ms: u64,
-        #[serde(default, skip_serializing_if = "MemoryWish::is_nothing")]
-        memory: MemoryWish,
+        #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
+        memory: MemoryPolicy,
     },
     /// Creates a sandbox whose image is still being built, as the snapshot `snapshot_id` of the catalogue. It stays
     /// Pending, and no node starts it, until `ReportBuild`. Repetitions are treated as for `CreateSandbox`.
@@ -259,8 +259,8 @@ pub enum RegionCommand {
         id: uuid::Uuid,
         name: String,
         now_ms: u64,
-        #[serde(default, skip_serializing_if = "MemoryWish::is_nothing")]
-        memory: MemoryWish,
+        #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
+        memory: MemoryPolicy,
     },
     /// The owner has captured the disk, or failed to. This completes all captures up to `number`: a fork gets its disk
     /// or fails; an archive gets its checkpoint, or the desired state becomes Stopped again.
@@ -356,7 +356,7 @@ pub enum RegionCommand {
     NoteBucketCopy {
         sandbox_id: SandboxId,
         placement: Placement,
-        news: BucketNews,
+        news: BucketUpdate,
     },
     /// What runs already stays, whatever the new limits are. Proposed only if every node supports it.
     ChangeQuota {

@@ -6,7 +6,7 @@ use atoll_api::durability::{Durability, OnPartition};
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::{
     CapturePurpose, Checkpoint, Disk, Failover, NodeHealth, RegionRejection, RegionState, SandboxRecord,
 };
@@ -46,7 +46,7 @@ impl RegionState {
         sandbox_id: SandboxId,
         labels: BTreeMap<String, String>,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
         let on_partition = Durability::of_labels(&labels).unwrap_or_default().on_partition;
         let runs_alone = record.durability().on_partition == OnPartition::KeepRunning;
@@ -56,7 +56,7 @@ impl RegionState {
         self.set_setting(sandbox_id, now_ms, |record| record.labels = labels)
     }
 
-    pub(super) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) -> Judged {
+    pub(super) fn archive_lost(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let may = record.desired == Desired::Stopped && self.may_restart(record);
         let last = record.storage.checkpoint.as_ref().filter(|_| may).ok_or(RegionRejection::NotStopped)?;
@@ -79,7 +79,7 @@ impl RegionState {
         record.restore_point().filter(|last| is_due && (is_given_up || self.is_held_beside(owner, last)))
     }
 
-    pub(super) fn complete_archive(&mut self, sandbox_id: SandboxId, now_ms: u64) -> Judged {
+    pub(super) fn complete_archive(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let last = self.archive_source(record).ok_or(RegionRejection::InTransition)?;
         self.archive_from(sandbox_id, self.best_without(record.placement.node_id, last), now_ms);

@@ -13,7 +13,7 @@ use super::itemized::DeletedItems;
 use super::query::Cursor;
 use super::queue::expiry_of;
 use super::recent::Recent;
-use super::stage::Glimpse;
+use super::stage::SandboxBefore;
 use super::{Issuer, PreviewTokenRecord, RegionState, SandboxRecord, SshTokenRecord};
 
 /// Resources that are reserved on a node, for one sandbox or for all, or that an organization uses.
@@ -115,7 +115,7 @@ pub(super) struct Index {
     pub(super) requests: BTreeMap<(OrganizationId, TokenHash), SandboxId>,
     pub(super) deleted_items: DeletedItems,
     /// Sandboxes that the command which is being applied has changed. Empty between commands.
-    pub(super) glimpses: BTreeMap<SandboxId, Glimpse>,
+    pub(super) glimpses: BTreeMap<SandboxId, SandboxBefore>,
     pub(super) recent: Recent,
 }
 

@@ -3,7 +3,7 @@
 use atoll_api::ids::{Generation, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::index::{Expiring, NodeUsage};
 use super::queue::Begins;
 use super::{
@@ -33,7 +33,7 @@ impl RegionState {
         sandbox: NewSandbox,
         begins: Begins,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         if self.ordinal != Some(sandbox_id.region()) {
             return Err(RegionRejection::WrongRegion);
         }
@@ -48,24 +48,24 @@ impl RegionState {
             return Err(RegionRejection::Deleting);
         }
         // Checked before the node's room, because another node would not free the name.
-        self.judge_request(&sandbox)?;
+        self.check_request(&sandbox)?;
         if pool_id.is_none() && self.by_name(sandbox.organization_id, &sandbox.name).is_some() {
             return Err(RegionRejection::NameTaken(sandbox.name));
         }
-        self.judge_link(&sandbox, pool_id)?;
-        self.judge_volumes(&sandbox, pool_id)?;
+        self.check_link(&sandbox, pool_id)?;
+        self.check_volumes(&sandbox, pool_id)?;
         let share = NodeUsage::of(sandbox.spec.resources, Desired::Running);
-        self.judge_sandbox_size(sandbox.organization_id, sandbox.spec.resources)?;
+        self.check_sandbox_size(sandbox.organization_id, sandbox.spec.resources)?;
         match pool_id {
-            None => self.judge_quota(sandbox.organization_id, share)?,
-            Some(_) => self.judge_warm_quota(sandbox.organization_id, share)?,
+            None => self.check_quota(sandbox.organization_id, share)?,
+            Some(_) => self.check_warm_quota(sandbox.organization_id, share)?,
         }
         let (generation, waiting) = match begins {
             Begins::OnNode => {
-                self.judge_room(sandbox.node_id, share)?;
+                self.check_capacity(sandbox.node_id, share)?;
                 (Generation::FIRST, None)
             }
-            Begins::InQueue { minutes } => (Generation(0), Some(self.judge_wait(&sandbox, minutes, now_ms)?)),
+            Begins::InQueue { minutes } => (Generation(0), Some(self.check_wait(&sandbox, minutes, now_ms)?)),
         };
 
         let NewSandbox {
@@ -124,7 +124,7 @@ impl RegionState {
         port: u16,
         public: bool,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let known = &self.live_record(sandbox_id)?.access.public_ports;
         if public && known.len() >= PUBLIC_PORTS_MAX && !known.contains(&port) {
             return Err(RegionRejection::TooManyPorts(PUBLIC_PORTS_MAX));
@@ -137,7 +137,7 @@ impl RegionState {
         })
     }
 
-    pub(super) fn judge_request(&self, sandbox: &NewSandbox) -> Judged {
+    pub(super) fn check_request(&self, sandbox: &NewSandbox) -> ApplyResult {
         let earlier =
             sandbox.request.and_then(|request| self.created_by(sandbox.organization_id, request.key));
         earlier.map_or(Ok(()), |sandbox_id| Err(RegionRejection::Repeated(sandbox_id)))
@@ -148,7 +148,7 @@ impl RegionState {
         sandbox_id: SandboxId,
         placement: Placement,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
         let current = record.placement.generation;
         if record.placement == placement {
@@ -166,7 +166,7 @@ impl RegionState {
         if record.spec.link.is_some() {
             return Err(RegionRejection::NotLinkable);
         }
-        self.judge_tie(sandbox_id, record, placement.node_id)?;
+        self.check_affinity(sandbox_id, record, placement.node_id)?;
         let owner = self.nodes.get(&record.placement.node_id);
         let owner_is_down = owner.is_none_or(|node| node.health == NodeHealth::Down);
         if !owner_is_down && record.phase != Phase::Pending {
@@ -176,7 +176,7 @@ impl RegionState {
         // If it stays on its node, its own share does not count against it.
         let is_there = record.placement.node_id == placement.node_id && record.has_node();
         let own = if is_there { share } else { NodeUsage::default() };
-        self.judge_room_beside(placement.node_id, share, own)?;
+        self.check_capacity_beside(placement.node_id, share, own)?;
         let last = record.storage.checkpoint.as_ref().filter(|_| record.phase != Phase::Pending);
         let last = last.map(|checkpoint| self.best_without(record.placement.node_id, checkpoint));
 
@@ -210,7 +210,7 @@ impl RegionState {
         desired: Desired,
         now_ms: u64,
         reason: Option<String>,
-    ) -> Judged {
+    ) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let desired = match desired {
             Desired::Stopped if record.is_ephemeral() => Desired::Deleted,
@@ -223,7 +223,7 @@ impl RegionState {
             return Ok(());
         }
         if desired == Desired::Deleted {
-            self.judge_unused(sandbox_id, record)?;
+            self.check_unused(sandbox_id, record)?;
             self.mark_deleted(sandbox_id, now_ms);
             return Ok(());
         }
@@ -244,11 +244,11 @@ impl RegionState {
             Desired::Running => {
                 let own = NodeUsage::of(record.spec.resources, record.desired);
                 let more = NodeUsage::of(record.spec.resources, desired).less(own);
-                self.judge_quota(record.organization_id, more)?;
-                self.judge_return(record.placement.node_id, record.spec.resources, own)?;
+                self.check_quota(record.organization_id, more)?;
+                self.check_return(record.placement.node_id, record.spec.resources, own)?;
             }
-            Desired::Paused => judge_pause(record)?,
-            Desired::Archived => judge_archive(record)?,
+            Desired::Paused => check_pause(record)?,
+            Desired::Archived => check_archive(record)?,
             Desired::Stopped | Desired::Deleted => {}
         }
         let under_way = under_way(desired, &record.phase);
@@ -279,7 +279,7 @@ impl RegionState {
         desired_version: u64,
         PhaseReport { phase, reason, is_saved }: PhaseReport,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let record = self.reported_record(sandbox_id, placement)?;
         if record.desired_version != desired_version {
             return Err(RegionRejection::StaleReport);
@@ -349,7 +349,7 @@ impl RegionState {
         sandbox_id: SandboxId,
         placement: Placement,
         now_ms: Option<u64>,
-    ) -> Judged {
+    ) -> ApplyResult {
         let Some(record) = self.sandboxes.get(&sandbox_id) else { return Ok(()) };
         if record.placement != placement {
             return Err(RegionRejection::StaleGeneration { current: record.placement.generation });
@@ -358,7 +358,7 @@ impl RegionState {
             return Err(RegionRejection::StaleReport);
         }
         self.forget_sandbox(sandbox_id);
-        self.glimpse_end(sandbox_id, now_ms.unwrap_or_default());
+        self.note_removal(sandbox_id, now_ms.unwrap_or_default());
         Ok(())
     }
 
@@ -394,9 +394,9 @@ impl RegionState {
 
     /// Removes the record of a sandbox that was marked deleted.
     pub(super) fn forget_sandbox(&mut self, sandbox_id: SandboxId) {
-        self.glimpse(sandbox_id);
+        self.note_before(sandbox_id);
         let Some(record) = self.sandboxes.remove(&sandbox_id) else { return };
-        self.glimpse_end(sandbox_id, record.updated_at_ms);
+        self.note_removal(sandbox_id, record.updated_at_ms);
         self.index.drop_sandbox(sandbox_id, &record);
         // If it was deleted later than that, nobody repeats its creation any more.
         let remembered_until_ms = record.created_at_ms.saturating_add(REPEAT_WINDOW_MS);
@@ -440,7 +440,7 @@ fn under_way(desired: Desired, phase: &Phase) -> Phase {
     }
 }
 
-fn judge_pause(record: &SandboxRecord) -> Judged {
+fn check_pause(record: &SandboxRecord) -> ApplyResult {
     match record.phase {
         Phase::Running => Ok(()),
         Phase::Pending
@@ -455,7 +455,7 @@ fn judge_pause(record: &SandboxRecord) -> Judged {
     }
 }
 
-fn judge_archive(record: &SandboxRecord) -> Judged {
+fn check_archive(record: &SandboxRecord) -> ApplyResult {
     if record.is_ephemeral() {
         return Err(RegionRejection::Ephemeral);
     }

@@ -4,7 +4,7 @@
 use atoll_api::ids::{SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
 /// Maximum sandboxes linked to the same one. The node's kernel needs an entry for each pair that may connect.
@@ -19,7 +19,7 @@ impl RegionState {
     }
 
     /// Whether the new sandbox can have the link that it requests, on the node that was chosen for it.
-    pub(super) fn judge_link(&self, sandbox: &NewSandbox, pool_id: Option<WarmPoolId>) -> Judged {
+    pub(super) fn check_link(&self, sandbox: &NewSandbox, pool_id: Option<WarmPoolId>) -> ApplyResult {
         let Some(link) = &sandbox.spec.link else { return Ok(()) };
         if pool_id.is_some() {
             return Err(RegionRejection::NotLinkable);

@@ -6,7 +6,7 @@ use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Desired, Phase, Placement};
 use serde::{Deserialize, Serialize};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::index::NodeUsage;
 use super::{Checkpoint, Disk, RegionRejection, RegionState, SandboxRecord};
 
@@ -64,12 +64,12 @@ impl RegionState {
             && self.linked_to(sandbox_id).next().is_none()
     }
 
-    pub(super) fn move_sandbox(&mut self, single: Move, now_ms: u64) -> Judged {
+    pub(super) fn move_sandbox(&mut self, single: Move, now_ms: u64) -> ApplyResult {
         let is_movable = self.is_movable(single.sandbox_id, self.live_record(single.sandbox_id)?);
         self.apply_moves(vec![single], is_movable.then_some(()).ok_or(RegionRejection::InTransition), now_ms)
     }
 
-    pub(super) fn move_together(&mut self, moves: Vec<Move>, now_ms: u64) -> Judged {
+    pub(super) fn move_together(&mut self, moves: Vec<Move>, now_ms: u64) -> ApplyResult {
         let first = moves.first().ok_or(RegionRejection::NotFound)?;
         // A sandbox that has mounted one of the volumes since the owner froze the group is not in the command.
         let is_complete = self.move_group(first.sandbox_id)
@@ -79,7 +79,7 @@ impl RegionState {
     }
 
     /// Applies all moves or none. `movable` does not matter for a repeated command.
-    fn apply_moves(&mut self, moves: Vec<Move>, movable: Judged, now_ms: u64) -> Judged {
+    fn apply_moves(&mut self, moves: Vec<Move>, movable: ApplyResult, now_ms: u64) -> ApplyResult {
         let first = moves.first().ok_or(RegionRejection::NotFound)?;
         if self.live_record(first.sandbox_id)?.placement == first.placement {
             return Ok(());
@@ -93,7 +93,7 @@ impl RegionState {
             usage = usage.plus(NodeUsage::of(record.spec.resources, Desired::Running));
         }
         movable?;
-        self.judge_room(first.placement.node_id, usage)?;
+        self.check_capacity(first.placement.node_id, usage)?;
         for Move { sandbox_id, placement, checkpoint, memory, .. } in moves {
             self.revise(sandbox_id, |record| {
                 let in_bucket = record.storage.checkpoint.take().and_then(|last| last.in_bucket);

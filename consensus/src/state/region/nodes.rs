@@ -4,7 +4,7 @@ use atoll_api::ids::{NodeId, RegionOrdinal, SandboxId};
 use atoll_api::isolation::Isolation;
 use atoll_api::sandbox::{Desired, Phase, Resources};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::index::NodeUsage;
 use super::{FencePromise, NodeHealth, RegionNode, RegionRejection, RegionState};
 
@@ -14,7 +14,7 @@ impl RegionState {
         ordinal: RegionOrdinal,
         metered_since_ms: Option<u64>,
         itemized_since_ms: Option<u64>,
-    ) -> Judged {
+    ) -> ApplyResult {
         if *self.ordinal.get_or_insert(ordinal) != ordinal {
             return Err(RegionRejection::WrongRegion);
         }
@@ -35,7 +35,7 @@ impl RegionState {
         now_ms: u64,
         fence: Option<FencePromise>,
         isolation: Option<Isolation>,
-    ) -> Judged {
+    ) -> ApplyResult {
         let node = self.nodes.entry(node_id).or_insert(RegionNode {
             total,
             sandboxes_max,
@@ -56,7 +56,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn judge_node(&mut self, node_id: NodeId, health: NodeHealth, now_ms: u64) -> Judged {
+    pub(super) fn judge_node(&mut self, node_id: NodeId, health: NodeHealth, now_ms: u64) -> ApplyResult {
         let node = self.nodes.get_mut(&node_id).ok_or(RegionRejection::NodeUnknown)?;
         match health {
             NodeHealth::Ready => node.cordoned = false,
@@ -101,7 +101,7 @@ impl RegionState {
         }
     }
 
-    pub(super) fn give_up_node(&mut self, node_id: NodeId) -> Judged {
+    pub(super) fn give_up_node(&mut self, node_id: NodeId) -> ApplyResult {
         let node = self.nodes.get_mut(&node_id).ok_or(RegionRejection::NodeUnknown)?;
         if node.health != NodeHealth::Down {
             return Err(RegionRejection::OwnerAlive);
@@ -110,7 +110,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn withdraw_node(&mut self, node_id: NodeId) -> Judged {
+    pub(super) fn withdraw_node(&mut self, node_id: NodeId) -> ApplyResult {
         let Some(node) = self.nodes.get(&node_id) else { return Ok(()) };
         let owner_is_down = node.health == NodeHealth::Down;
         let placed = self.assignments(node_id);
@@ -128,11 +128,16 @@ impl RegionState {
     }
 
     /// Whether the node can take a new sandbox that needs `wanted`.
-    pub(super) fn judge_room(&self, node_id: NodeId, wanted: NodeUsage) -> Judged {
-        self.judge_room_beside(node_id, wanted, NodeUsage::default())
+    pub(super) fn check_capacity(&self, node_id: NodeId, wanted: NodeUsage) -> ApplyResult {
+        self.check_capacity_beside(node_id, wanted, NodeUsage::default())
     }
 
-    pub(super) fn judge_room_beside(&self, node_id: NodeId, wanted: NodeUsage, own: NodeUsage) -> Judged {
+    pub(super) fn check_capacity_beside(
+        &self,
+        node_id: NodeId,
+        wanted: NodeUsage,
+        own: NodeUsage,
+    ) -> ApplyResult {
         let node = self.nodes.get(&node_id).ok_or(RegionRejection::NodeUnknown)?;
         if node.health != NodeHealth::Ready {
             return Err(RegionRejection::NodeNotReady);
@@ -147,7 +152,7 @@ impl RegionState {
 
     /// Whether a sandbox that is on the node already can run again. It has kept its disk and its slot, so only CPU and
     /// memory are checked. A cordoned node accepts it, too.
-    pub(super) fn judge_return(&self, node_id: NodeId, resources: Resources, own: NodeUsage) -> Judged {
+    pub(super) fn check_return(&self, node_id: NodeId, resources: Resources, own: NodeUsage) -> ApplyResult {
         let node = self.nodes.get(&node_id).ok_or(RegionRejection::NodeUnknown)?;
         let wanted = NodeUsage::of(resources, Desired::Running);
         let free = node.free(self.usage(node_id));

@@ -9,7 +9,7 @@ use atoll_api::ids::{OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use serde::{Deserialize, Serialize};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::index::Expiring;
 use super::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
@@ -77,7 +77,7 @@ impl RegionState {
         minutes: u32,
         sandbox: NewSandbox,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let begins = Begins::InQueue { minutes };
         match snapshot_id {
             None => self.create_sandbox(sandbox_id, None, sandbox, begins, now_ms),
@@ -86,7 +86,7 @@ impl RegionState {
     }
 
     /// The place in the queue of a new sandbox, if there may be one.
-    pub(super) fn judge_wait(
+    pub(super) fn check_wait(
         &self,
         sandbox: &NewSandbox,
         minutes: u32,
@@ -108,7 +108,7 @@ impl RegionState {
         })
     }
 
-    pub(super) fn time_out_sandbox(&mut self, sandbox_id: SandboxId, now_ms: u64) -> Judged {
+    pub(super) fn time_out_sandbox(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         if self.timed_out.values().any(|records| records.contains_key(&sandbox_id)) {
             return Ok(());
         }

@@ -4,7 +4,7 @@ use atoll_api::ids::OrganizationId;
 use atoll_api::sandbox::Resources;
 use serde::{Deserialize, Serialize};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::index::NodeUsage;
 use super::{RegionRejection, RegionState};
 
@@ -96,7 +96,11 @@ impl RegionState {
     }
 
     /// Whether the organization may have a sandbox of this size at all.
-    pub(super) fn judge_sandbox_size(&self, organization_id: OrganizationId, wanted: Resources) -> Judged {
+    pub(super) fn check_sandbox_size(
+        &self,
+        organization_id: OrganizationId,
+        wanted: Resources,
+    ) -> ApplyResult {
         let limits = self.quota(organization_id).per_sandbox;
         let all = [
             ("maxCpuPerSandbox", limits.cpu, wanted.cpu),
@@ -112,17 +116,17 @@ impl RegionState {
     }
 
     /// Whether the organization may use this much more.
-    pub(super) fn judge_quota(&self, organization_id: OrganizationId, more: NodeUsage) -> Judged {
-        self.judge_total(organization_id, self.used_by(organization_id), more)
+    pub(super) fn check_quota(&self, organization_id: OrganizationId, more: NodeUsage) -> ApplyResult {
+        self.check_total(organization_id, self.used_by(organization_id), more)
     }
 
     /// Warm pools are made of what is left.
-    pub(super) fn judge_warm_quota(&self, organization_id: OrganizationId, more: NodeUsage) -> Judged {
+    pub(super) fn check_warm_quota(&self, organization_id: OrganizationId, more: NodeUsage) -> ApplyResult {
         let warm = self.index.warm.get(&organization_id).copied().unwrap_or_default();
-        self.judge_total(organization_id, self.used_by(organization_id).plus(warm), more)
+        self.check_total(organization_id, self.used_by(organization_id).plus(warm), more)
     }
 
-    fn judge_total(&self, organization_id: OrganizationId, used: NodeUsage, more: NodeUsage) -> Judged {
+    fn check_total(&self, organization_id: OrganizationId, used: NodeUsage, more: NodeUsage) -> ApplyResult {
         let limits = self.quota(organization_id).total;
         let all = [
             ("totalCpuQuota", limits.cpu, used.cpu, more.cpu),

@@ -3,12 +3,12 @@
 use atoll_api::ids::SandboxId;
 use atoll_api::sandbox::{Phase, Placement, Resources};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::index::NodeUsage;
 use super::{RegionRejection, RegionState, SandboxRecord};
 
 impl RegionState {
-    pub(super) fn resize(&mut self, sandbox_id: SandboxId, resources: Resources, now_ms: u64) -> Judged {
+    pub(super) fn resize(&mut self, sandbox_id: SandboxId, resources: Resources, now_ms: u64) -> ApplyResult {
         let record = self.live_record(sandbox_id)?;
         if record.member_of().is_some() {
             return Err(RegionRejection::Unclaimed);
@@ -16,14 +16,14 @@ impl RegionState {
         if record.spec.resources == resources {
             return Ok(());
         }
-        judge_size(record, resources)?;
-        self.judge_sandbox_size(record.organization_id, resources)?;
+        check_size(record, resources)?;
+        self.check_sandbox_size(record.organization_id, resources)?;
         let has_owner = record.has_node();
         if has_owner {
             let node = self.nodes.get(&record.placement.node_id).ok_or(RegionRejection::NodeUnknown)?;
             let more = NodeUsage::of(resources, record.desired)
                 .less(NodeUsage::of(record.spec.resources, record.desired));
-            self.judge_quota(record.organization_id, more)?;
+            self.check_quota(record.organization_id, more)?;
             let free = node.free(self.usage(record.placement.node_id));
             let fits =
                 more.cpu <= free.cpu && more.memory_gib <= free.memory_gib && more.disk_gib <= free.disk_gib;
@@ -47,7 +47,7 @@ impl RegionState {
         resources: Resources,
         failure: Option<String>,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let record = self.reported_record(sandbox_id, placement)?;
         let Some(before) = record.resize.previous.filter(|_| record.spec.resources == resources) else {
             let is_as_reported = failure.is_some() || record.spec.resources == resources;
@@ -71,7 +71,7 @@ impl RegionState {
         sandbox_id: SandboxId,
         destroy_at_ms: Option<u64>,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         self.live_record(sandbox_id)?;
         self.revise(sandbox_id, |record| {
             record.destroy_at_ms = destroy_at_ms;
@@ -81,7 +81,7 @@ impl RegionState {
     }
 }
 
-fn judge_size(record: &SandboxRecord, resources: Resources) -> Judged {
+fn check_size(record: &SandboxRecord, resources: Resources) -> ApplyResult {
     let Resources { cpu, memory_gib, disk_gib } = record.spec.resources;
     if resources.disk_gib < disk_gib {
         return Err(RegionRejection::DiskShrinks { disk_gib });

@@ -69,7 +69,7 @@ impl SandboxRecord {
 
 /// A sandbox as it was before the command that is being applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Glimpse {
+pub(super) struct SandboxBefore {
     organization_id: OrganizationId,
     volume: Option<String>,
     created_at_ms: u64,
@@ -80,9 +80,9 @@ pub(super) struct Glimpse {
     gone_at_ms: u64,
 }
 
-impl Glimpse {
-    fn of(record: &SandboxRecord) -> Glimpse {
-        Glimpse {
+impl SandboxBefore {
+    fn of(record: &SandboxRecord) -> SandboxBefore {
+        SandboxBefore {
             organization_id: record.organization_id,
             volume: record.is_volume().then(|| record.name.clone()),
             created_at_ms: record.created_at_ms,
@@ -95,11 +95,11 @@ impl Glimpse {
 
 impl RegionState {
     /// To be called before a record changes in what its stage follows from.
-    pub(super) fn glimpse(&mut self, sandbox_id: SandboxId) {
+    pub(super) fn note_before(&mut self, sandbox_id: SandboxId) {
         let Some(record) = self.sandboxes.get(&sandbox_id) else { return };
         self.index.recent.note(sandbox_id);
         if self.outbox.watches(record.organization_id) {
-            self.index.glimpses.entry(sandbox_id).or_insert_with(|| Glimpse::of(record));
+            self.index.glimpses.entry(sandbox_id).or_insert_with(|| SandboxBefore::of(record));
         }
     }
 
@@ -107,13 +107,13 @@ impl RegionState {
     pub(super) fn glimpse_new(&mut self, sandbox_id: SandboxId, record: &SandboxRecord) {
         self.index.recent.note(sandbox_id);
         if self.outbox.watches(record.organization_id) {
-            let glimpse = Glimpse { stage: None, ..Glimpse::of(record) };
+            let glimpse = SandboxBefore { stage: None, ..SandboxBefore::of(record) };
             self.index.glimpses.entry(sandbox_id).or_insert(glimpse);
         }
     }
 
-    /// To be called when a record is gone, after [`RegionState::glimpse`].
-    pub(super) fn glimpse_end(&mut self, sandbox_id: SandboxId, at_ms: u64) {
+    /// To be called when a record is gone, after [`RegionState::note_before`].
+    pub(super) fn note_removal(&mut self, sandbox_id: SandboxId, at_ms: u64) {
         if let Some(glimpse) = self.index.glimpses.get_mut(&sandbox_id) {
             glimpse.gone_at_ms = glimpse.gone_at_ms.max(at_ms);
         }
@@ -122,7 +122,7 @@ impl RegionState {
     /// At the end of each command.
     pub(super) fn note_events(&mut self) {
         for (sandbox_id, glimpse) in std::mem::take(&mut self.index.glimpses) {
-            let Glimpse {
+            let SandboxBefore {
                 organization_id,
                 volume,
                 created_at_ms,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use atoll_api::ids::SandboxId;
 use atoll_api::tokens::TokenHash;
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::index::Expiring;
 use super::{Issuer, PreviewTokenRecord, RegionRejection, RegionState, SshTokenRecord};
 
@@ -22,7 +22,12 @@ impl RegionState {
         }
     }
 
-    pub(super) fn rotate_signing_key(&mut self, sandbox_id: SandboxId, version: u32, now_ms: u64) -> Judged {
+    pub(super) fn rotate_signing_key(
+        &mut self,
+        sandbox_id: SandboxId,
+        version: u32,
+        now_ms: u64,
+    ) -> ApplyResult {
         let current = self.live_record(sandbox_id)?.access.signing_key_version;
         if version == current {
             return Ok(());
@@ -33,7 +38,7 @@ impl RegionState {
         self.set_setting(sandbox_id, now_ms, |record| record.access.signing_key_version = version)
     }
 
-    pub(super) fn issue_ssh_token(&mut self, token_hash: TokenHash, token: SshTokenRecord) -> Judged {
+    pub(super) fn issue_ssh_token(&mut self, token_hash: TokenHash, token: SshTokenRecord) -> ApplyResult {
         let sandbox_id = token.sandbox_id;
         self.live_record(sandbox_id)?;
         match self.ssh_tokens.get(&token_hash) {
@@ -51,7 +56,7 @@ impl RegionState {
         &mut self,
         sandbox_id: SandboxId,
         token_hash: Option<TokenHash>,
-    ) -> Judged {
+    ) -> ApplyResult {
         if !self.sandboxes.contains_key(&sandbox_id) {
             return Err(RegionRejection::NotFound);
         }
@@ -62,7 +67,11 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn issue_preview_token(&mut self, token_hash: TokenHash, token: PreviewTokenRecord) -> Judged {
+    pub(super) fn issue_preview_token(
+        &mut self,
+        token_hash: TokenHash,
+        token: PreviewTokenRecord,
+    ) -> ApplyResult {
         let PreviewTokenRecord { sandbox_id, port, .. } = token;
         self.live_record(sandbox_id)?;
         match self.preview_tokens.get(&token_hash) {
@@ -84,7 +93,7 @@ impl RegionState {
         sandbox_id: SandboxId,
         port: u16,
         token_hash: TokenHash,
-    ) -> Judged {
+    ) -> ApplyResult {
         if !self.sandboxes.contains_key(&sandbox_id) {
             return Err(RegionRejection::NotFound);
         }
@@ -95,7 +104,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn revoke_preview_tokens(&mut self, sandbox_id: SandboxId, now_ms: u64) -> Judged {
+    pub(super) fn revoke_preview_tokens(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         self.live_record(sandbox_id)?;
         self.drop_preview_tokens_of(sandbox_id);
         self.revise(sandbox_id, |record| {
@@ -128,7 +137,7 @@ impl RegionState {
         }
     }
 
-    pub(super) fn expire_tokens(&mut self, now_ms: u64) -> Judged {
+    pub(super) fn expire_tokens(&mut self, now_ms: u64) -> ApplyResult {
         while let Some((expires_at_ms, expiring)) = self.index.expiries.first().copied() {
             if expires_at_ms > now_ms {
                 break;

@@ -4,7 +4,7 @@
 use atoll_api::ids::{NodeId, OrganizationId, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase};
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
 /// Maximum volumes that one sandbox mounts.
@@ -14,7 +14,7 @@ const NAMED_MAX: usize = 5;
 
 /// Where a sandbox may be placed because of volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tie {
+pub enum VolumeAffinity {
     Free,
     To(NodeId),
     /// A volume of it has no live node yet, or two are apart.
@@ -53,7 +53,7 @@ impl RegionState {
         self.sandboxes.values().filter(mounts).map(|record| record.name.as_str())
     }
 
-    pub(super) fn judge_volumes(&self, sandbox: &NewSandbox, pool_id: Option<WarmPoolId>) -> Judged {
+    pub(super) fn check_volumes(&self, sandbox: &NewSandbox, pool_id: Option<WarmPoolId>) -> ApplyResult {
         let mounted = sandbox.spec.volumes.mounted();
         if sandbox.spec.volumes.is_none() {
             return Ok(());
@@ -76,7 +76,7 @@ impl RegionState {
     }
 
     /// A volume cannot be deleted while somebody mounts it.
-    pub(super) fn judge_unused(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Judged {
+    pub(super) fn check_unused(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> ApplyResult {
         if !record.is_volume() {
             return Ok(());
         }
@@ -87,9 +87,9 @@ impl RegionState {
     }
 
     /// A sandbox goes where its volumes are, and a volume to those that one of its users mounts, too.
-    pub fn tie(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> Tie {
+    pub fn tie(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> VolumeAffinity {
         if record.spec.volumes.is_none() {
-            return Tie::Free;
+            return VolumeAffinity::Free;
         }
         let users = self.users_of(sandbox_id).map(|(_, user)| user);
         let beside = users.chain([record]).flat_map(|user| user.spec.volumes.mounted());
@@ -99,26 +99,34 @@ impl RegionState {
             let home = self.sandboxes.get(&volume).map(|volume| volume.placement.node_id);
             match home.filter(|home| self.is_up(home)) {
                 Some(home) if node.is_none_or(|node| node == home) => node = Some(home),
-                Some(_) => return Tie::Waits,
+                Some(_) => return VolumeAffinity::Waits,
                 // A volume does not wait for others that are lost as well: one goes first.
                 None if record.is_volume() => {}
-                None => return Tie::Waits,
+                None => return VolumeAffinity::Waits,
             }
         }
-        node.map_or(Tie::Free, Tie::To)
+        node.map_or(VolumeAffinity::Free, VolumeAffinity::To)
     }
 
     /// Whether its volumes are on another node than its disk, which is on one that is up.
     pub fn is_left_behind(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
         let owner = record.placement.node_id;
-        self.is_up(&owner) && matches!(self.tie(sandbox_id, record), Tie::To(home) if home != owner)
+        self.is_up(&owner)
+            && matches!(self.tie(sandbox_id, record), VolumeAffinity::To(home) if home != owner)
     }
 
-    pub(super) fn judge_tie(&self, sandbox_id: SandboxId, record: &SandboxRecord, node_id: NodeId) -> Judged {
+    pub(super) fn check_affinity(
+        &self,
+        sandbox_id: SandboxId,
+        record: &SandboxRecord,
+        node_id: NodeId,
+    ) -> ApplyResult {
         match self.tie(sandbox_id, record) {
-            Tie::Free => Ok(()),
-            Tie::To(home) if home == node_id => Ok(()),
-            Tie::To(_) | Tie::Waits => Err(RegionRejection::VolumeElsewhere(record.name.clone())),
+            VolumeAffinity::Free => Ok(()),
+            VolumeAffinity::To(home) if home == node_id => Ok(()),
+            VolumeAffinity::To(_) | VolumeAffinity::Waits => {
+                Err(RegionRejection::VolumeElsewhere(record.name.clone()))
+            }
         }
     }
 }

@@ -3,7 +3,7 @@
 use atoll_api::ids::{ClaimId, SandboxId};
 use atoll_api::sandbox::Desired;
 
-use super::apply::Judged;
+use super::apply::ApplyResult;
 use super::index::NodeUsage;
 use super::{NewSandbox, NodeHealth, RegionRejection, RegionState, Warm, is_claimable_as};
 
@@ -14,7 +14,7 @@ impl RegionState {
         claim_id: ClaimId,
         sandbox: NewSandbox,
         now_ms: u64,
-    ) -> Judged {
+    ) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         let warm = record.origin.warm.ok_or(RegionRejection::NotClaimable)?;
         match warm.claim_id {
@@ -34,12 +34,12 @@ impl RegionState {
         if self.nodes.get(&sandbox.node_id).is_none_or(|node| node.health != NodeHealth::Ready) {
             return Err(RegionRejection::NodeNotReady);
         }
-        self.judge_request(&sandbox)?;
+        self.check_request(&sandbox)?;
         if self.by_name(sandbox.organization_id, &sandbox.name).is_some() {
             return Err(RegionRejection::NameTaken(sandbox.name));
         }
-        self.judge_sandbox_size(sandbox.organization_id, sandbox.spec.resources)?;
-        self.judge_quota(sandbox.organization_id, NodeUsage::of(sandbox.spec.resources, Desired::Running))?;
+        self.check_sandbox_size(sandbox.organization_id, sandbox.spec.resources)?;
+        self.check_quota(sandbox.organization_id, NodeUsage::of(sandbox.spec.resources, Desired::Running))?;
 
         self.drop_tokens_of(sandbox_id);
         let names = self.names.entry(sandbox.organization_id).or_default();
@@ -60,7 +60,7 @@ impl RegionState {
         Ok(())
     }
 
-    pub(super) fn retire_warm(&mut self, sandbox_id: SandboxId, now_ms: u64) -> Judged {
+    pub(super) fn retire_warm(&mut self, sandbox_id: SandboxId, now_ms: u64) -> ApplyResult {
         let record = self.sandboxes.get(&sandbox_id).ok_or(RegionRejection::NotFound)?;
         if record.member_of().is_none() {
             return Err(RegionRejection::Claimed);

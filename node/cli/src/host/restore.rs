@@ -131,12 +131,12 @@ impl<R: Read> BackupFile<R> {
             ensure!(read == bytes, "the backup is truncated in {digest}");
             blobs.insert(digest);
         }
-        Ok(region_anew(&mut self.backup, home, NodeId(1), |manifest| blobs.contains(manifest))?.1)
+        Ok(restored_region(&mut self.backup, home, NodeId(1), |manifest| blobs.contains(manifest))?.1)
     }
 }
 
 /// Takes the region out of the backup. An image is whole if its manifest is there.
-fn region_anew(
+fn restored_region(
     backup: &mut Backup,
     home: &RegionName,
     node_id: NodeId,
@@ -146,7 +146,7 @@ fn region_anew(
     let images = backup.images().into_iter().filter(is_whole).map(str::to_owned).collect();
     let region = backup.regions.remove(home).with_context(|| format!("the backup has no region {home}"))?;
     let before = region.sandboxes.len();
-    let region = region.begun_anew_by(node_id, &images, backup.taken_at_ms, now_ms());
+    let region = region.restored_on(node_id, &images, backup.taken_at_ms, now_ms());
     let sandboxes = region.sandboxes.len();
     let regions_left_out = backup.regions.keys().cloned().collect();
     Ok((
@@ -224,7 +224,7 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
     let (now, now_ms, key) = (SystemTime::now(), now_ms(), NodeKey::generate());
     let node_id = key.node_id();
     let (region, outcome) =
-        region_anew(&mut file.backup, home, node_id, |manifest| store.open_here(manifest).is_some())?;
+        restored_region(&mut file.backup, home, node_id, |manifest| store.open_here(manifest).is_some())?;
     let Backup { secret, cluster, .. } = file.backup;
     let cluster_identity = cluster.identity.as_ref().context("the backup has no cluster identity")?;
     if cluster_identity.denies_private_networks {
@@ -236,7 +236,7 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
     secret.save(&layout.cluster_secret()).context("save the cluster secret")?;
     std::fs::write(layout.ca_certificate(), ca.certificate().to_pem()).context("write the CA certificate")?;
 
-    let cluster = cluster.begun_anew_by(node_id, node_record(config, now_ms), now_ms)?;
+    let cluster = cluster.restored_on(node_id, node_record(config, now_ms), now_ms)?;
     let offline = empty_storage(&layout)?;
     offline.begin_with(&GroupName::Cluster, node_id, cluster).context("write the cluster's state")?;
     let group = GroupName::Region(home.clone());
@@ -263,7 +263,7 @@ pub async fn restore_region<R: Read>(
     let identity = request_admission(config, peer, token, Some(cluster_id)).await?;
     let node_id = identity.node_id();
     let (region, outcome) =
-        region_anew(&mut file.backup, home, node_id, |manifest| blobs.contains(manifest))?;
+        restored_region(&mut file.backup, home, node_id, |manifest| blobs.contains(manifest))?;
     let group = GroupName::Region(home.clone());
     empty_storage(&layout)?.begin_with(&group, node_id, region).context("write the region's state")?;
     identity.save(&layout.identity_dir()).context("save the identity")?;

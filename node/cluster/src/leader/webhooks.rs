@@ -8,10 +8,10 @@
 //!    └─ Report ──┘
 //! ```
 
+mod delivery_queue;
 pub mod reach;
 pub mod sender;
 pub mod signature;
-mod under_way;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use uuid::Uuid;
 
+use delivery_queue::{DeliveryQueue, Parcel, Sent};
 use sender::{Sender, Verdict};
-use under_way::{Parcel, Sent, UnderWay};
 
 /// Whether this node leads is no change of the state.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -85,7 +85,7 @@ enum Cause {
 
 /// What a leader has begun. The next one begins with nothing but the state.
 struct Work {
-    under_way: UnderWay,
+    under_way: DeliveryQueue,
     sending: JoinSet<Sent>,
     reporting: Option<BoxFuture<'static, Result<(), GroupError>>>,
     learning: Option<BoxFuture<'static, u64>>,
@@ -95,7 +95,7 @@ struct Work {
 
 impl Work {
     fn new() -> Work {
-        let (under_way, sending, now) = (UnderWay::default(), JoinSet::new(), Instant::now());
+        let (under_way, sending, now) = (DeliveryQueue::default(), JoinSet::new(), Instant::now());
         Work { under_way, sending, reporting: None, learning: None, next_report: now, next_forget: now }
     }
 }

@@ -9,7 +9,7 @@ use atoll_api::durability::OnPartition;
 use atoll_api::ids::{Generation, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_consensus::state::region::{Checkpoint, RegionState, SandboxRecord, Seen, Warm};
-use atoll_reconciler::{Assignment, CaptureWish, CheckpointTaken, CheckpointWish, Origin};
+use atoll_reconciler::{Assignment, CaptureRequest, CheckpointPolicy, CheckpointTaken, Origin};
 use atoll_runtime::Kept;
 use atoll_store::names::image_name;
 use futures_util::future::BoxFuture;
@@ -134,7 +134,7 @@ impl Owner {
             desired_version: record.desired_version,
             phase: record.phase.clone(),
             made_by_version: record.storage.restored_version.max(1),
-            capture: record.capture_wanted().map(|number| CaptureWish {
+            capture: record.capture_wanted().map(|number| CaptureRequest {
                 number,
                 name: image_name(record.organization_id, sandbox_id),
                 with_memory: record.is_memory_wanted(),
@@ -155,7 +155,7 @@ impl Owner {
         &self,
         sandbox_id: SandboxId,
         record: &SandboxRecord,
-    ) -> Option<CheckpointWish> {
+    ) -> Option<CheckpointPolicy> {
         let is_kept = record.member_of().is_none()
             && record.spec.link.is_none()
             && !matches!(record.desired, Desired::Deleted | Desired::Archived)
@@ -165,7 +165,7 @@ impl Owner {
             mark: checkpoint.mark,
         };
         let interval_s = record.durability().checkpoint_interval_s;
-        is_kept.then(|| CheckpointWish {
+        is_kept.then(|| CheckpointPolicy {
             name: image_name(record.organization_id, sandbox_id),
             every: (interval_s > 0).then(|| Duration::from_secs(interval_s.into())),
             last: record.storage.checkpoint.as_ref().filter(|checkpoint| checkpoint.mark != 0).map(last),

@@ -32,7 +32,7 @@ pub struct ClaimQuestion {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ClaimAnswer {
+pub enum ClaimResponse {
     /// The sandbox is what was asked for, and can be reached.
     Granted,
     /// Why the claim cannot be carried out.
@@ -47,13 +47,13 @@ pub struct Claims {
 
 impl Claims {
     /// Asks the owner, which may be this node, and waits at most [`CLAIM_DEADLINE`].
-    pub async fn until_granted(&self, node_id: NodeId, question: ClaimQuestion) -> ClaimAnswer {
+    pub async fn until_granted(&self, node_id: NodeId, question: ClaimQuestion) -> ClaimResponse {
         if node_id == self.link.local_node() {
             return self.here(question).await;
         }
-        let asked: Result<ClaimAnswer, _> =
+        let asked: Result<ClaimResponse, _> =
             call(self.link.as_ref(), node_id, StreamHeader::Claim, &question, CLAIM_DEADLINE).await;
-        asked.unwrap_or_else(|error| ClaimAnswer::Failed(format!("its node was not reached: {error}")))
+        asked.unwrap_or_else(|error| ClaimResponse::Failed(format!("its node was not reached: {error}")))
     }
 
     pub async fn serve(&self, mut stream: ByteStream) -> anyhow::Result<()> {
@@ -61,7 +61,7 @@ impl Claims {
         Ok(answer(&mut stream, &self.here(question).await).await?)
     }
 
-    async fn here(&self, question: ClaimQuestion) -> ClaimAnswer {
+    async fn here(&self, question: ClaimQuestion) -> ClaimResponse {
         let sandbox_id = question.sandbox_id;
         let span = traces::continued(
             question.trace,
@@ -69,10 +69,10 @@ impl Claims {
         );
         let _noted = (!span.is_disabled()).then(|| self.runner.causes().note(sandbox_id, span.clone()));
         let granted = tokio::time::timeout(CLAIM_DEADLINE, self.carried_out(question)).instrument(span).await;
-        granted.unwrap_or_else(|_| ClaimAnswer::Failed("its node did not change it in time".into()))
+        granted.unwrap_or_else(|_| ClaimResponse::Failed("its node did not change it in time".into()))
     }
 
-    async fn carried_out(&self, question: ClaimQuestion) -> ClaimAnswer {
+    async fn carried_out(&self, question: ClaimQuestion) -> ClaimResponse {
         let ClaimQuestion { sandbox_id, claim_id, .. } = question;
         let mut changes = self.region.changes();
         let (generation, desired_version) = loop {
@@ -86,13 +86,13 @@ impl Claims {
                 break claimed;
             }
             if changes.changed().await.is_err() {
-                return ClaimAnswer::Failed("its node is stopping".into());
+                return ClaimResponse::Failed("its node is stopping".into());
             }
         };
         match self.runner.until_granted(sandbox_id, generation, desired_version).await {
-            Ok(()) => ClaimAnswer::Granted,
+            Ok(()) => ClaimResponse::Granted,
             Err(error @ (NotGranted::Failed(_) | NotGranted::Elsewhere)) => {
-                ClaimAnswer::Failed(error.to_string())
+                ClaimResponse::Failed(error.to_string())
             }
         }
     }

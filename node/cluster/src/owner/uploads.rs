@@ -8,7 +8,7 @@ use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Placement};
 use atoll_consensus::Feature;
 use atoll_consensus::group::{ClusterGroup, RegionGroup};
-use atoll_consensus::state::region::{BucketNews, Checkpoint, RegionCommand, RegionOutcome, RegionState};
+use atoll_consensus::state::region::{BucketUpdate, Checkpoint, RegionCommand, RegionOutcome, RegionState};
 use atoll_images::store::Store;
 use atoll_store::bucket::{Bucket, BucketError};
 use futures_util::future::BoxFuture;
@@ -91,7 +91,7 @@ impl Uploads {
         let (began, earlier) = (Instant::now(), disk.in_bucket.as_ref().map(|copy| copy.image.as_str()));
         let kept = tokio::time::timeout(UPLOAD_DEADLINE, bucket.keep(&self.store, &disk.image, earlier));
         kept.await.map_err(|_| BucketError::NotNow(format!("it took longer than {UPLOAD_DEADLINE:?}")))??;
-        self.note(sandbox_id, placement, BucketNews::Has(disk.to_bucket_copy())).await?;
+        self.note(sandbox_id, placement, BucketUpdate::Has(disk.to_bucket_copy())).await?;
         debug!(%sandbox_id, image = disk.image, ms = began.elapsed().as_millis() as u64, "the bucket has it");
         bucket.retract(&disk.image).await
     }
@@ -122,7 +122,7 @@ impl Uploads {
             };
             if !is_there {
                 warn!(%sandbox_id, image, "a replica is missing from the bucket");
-                self.note(sandbox_id, placement, BucketNews::Lost { image }).await?;
+                self.note(sandbox_id, placement, BucketUpdate::Lost { image }).await?;
             }
         }
         Ok(())
@@ -132,7 +132,7 @@ impl Uploads {
         &self,
         sandbox_id: SandboxId,
         placement: Placement,
-        news: BucketNews,
+        news: BucketUpdate,
     ) -> Result<(), BucketError> {
         match self.region.propose(RegionCommand::NoteBucketCopy { sandbox_id, placement, news }).await {
             Ok(RegionOutcome::Applied) => Ok(()),

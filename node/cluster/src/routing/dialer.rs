@@ -12,7 +12,7 @@ use atoll_common::traces;
 use atoll_mesh::dial::{ByteStream, DIAL_DEADLINE_MS, Dial, DialError, IdleTimer};
 use atoll_mesh::link::{Link, LinkError};
 use atoll_mesh::stream::{StreamHeader, read_message};
-use atoll_mesh::tunnel::{TUNNEL_ANSWER_BYTES_MAX, TunnelAnswer};
+use atoll_mesh::tunnel::{TUNNEL_ANSWER_BYTES_MAX, TunnelResponse};
 use atoll_reconciler::RunnerDialError;
 use tokio::time::Instant;
 use tracing::{Instrument, debug, info, info_span};
@@ -169,9 +169,9 @@ async fn open_tunnel(link: &dyn Link, owner: NodeId, header: StreamHeader) -> Re
     loop {
         let mut tunnel = link.open(owner, header.clone(), ATTEMPT_DEADLINE).await.map_err(unreachable)?;
         match read_message(&mut tunnel, TUNNEL_ANSWER_BYTES_MAX).await {
-            Ok(TunnelAnswer::Connected) => return Ok(Attempt::Connected(tunnel)),
-            Ok(TunnelAnswer::Moved { .. }) => return Ok(Attempt::Moved),
-            Ok(TunnelAnswer::Refused(fault)) => return Err(fault.into()),
+            Ok(TunnelResponse::Connected) => return Ok(Attempt::Connected(tunnel)),
+            Ok(TunnelResponse::Moved { .. }) => return Ok(Attempt::Moved),
+            Ok(TunnelResponse::Refused(fault)) => return Err(fault.into()),
             Err(error) if may_retry => info!(%owner, %error, "tunnel handshake failed; retrying"),
             Err(error) => return Err(DialError::Unreachable(format!("tunnel to node {owner}: {error}"))),
         }
@@ -232,7 +232,7 @@ mod tests {
         async fn open(&self, _: NodeId, _: StreamHeader, _: Duration) -> Result<ByteStream, LinkError> {
             let (local, mut remote) = tokio::io::duplex(1024);
             if self.opened.fetch_add(1, Ordering::Relaxed) >= self.broken {
-                write_message(&mut remote, &TunnelAnswer::Connected).await.unwrap();
+                write_message(&mut remote, &TunnelResponse::Connected).await.unwrap();
             }
             Ok(Box::new(local))
         }

@@ -48,7 +48,7 @@ pub enum LocateQuestion {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub enum LocateAnswer {
+pub enum LocateResponse {
     Sandbox(Box<SandboxFacts>),
     SignedPreview(PreviewGrant),
     SshToken(SshGrant),
@@ -84,7 +84,7 @@ impl Directory for MeshDirectory {
         let region = self.region_of(token.region())?;
         let question = LocateQuestion::SignedPreview(token.hash());
         match self.ask(&region, question, Freshness::Replica).await? {
-            LocateAnswer::SignedPreview(grant) => Ok(grant),
+            LocateResponse::SignedPreview(grant) => Ok(grant),
             _ => Err(DirectoryError::NotFound),
         }
     }
@@ -93,7 +93,7 @@ impl Directory for MeshDirectory {
         let region = self.region_of(token.region())?;
         let question = LocateQuestion::SshToken(token.hash());
         match self.ask(&region, question, Freshness::Replica).await? {
-            LocateAnswer::SshToken(grant) => Ok(grant),
+            LocateResponse::SshToken(grant) => Ok(grant),
             _ => Err(DirectoryError::NotFound),
         }
     }
@@ -232,7 +232,7 @@ impl MeshDirectory {
             return Ok(facts);
         }
         match self.ask(&region, LocateQuestion::Sandbox(sandbox_id), freshness).await? {
-            LocateAnswer::Sandbox(facts) => {
+            LocateResponse::Sandbox(facts) => {
                 if region != self.home {
                     self.remember(&facts);
                 }
@@ -247,17 +247,17 @@ impl MeshDirectory {
         region: &RegionName,
         question: LocateQuestion,
         freshness: Freshness,
-    ) -> Result<LocateAnswer, DirectoryError> {
+    ) -> Result<LocateResponse, DirectoryError> {
         if *region == self.home {
             return match self.answer(question, freshness).await {
-                LocateAnswer::Unavailable(cause) => Err(DirectoryError::Unreachable(cause)),
+                LocateResponse::Unavailable(cause) => Err(DirectoryError::Unreachable(cause)),
                 answer => Ok(answer),
             };
         }
         let answer =
             self.forwarder.ask_region(region, StreamHeader::Locate, &question, LOCATE_DEADLINE).await;
         match answer {
-            Ok(Some(LocateAnswer::Unavailable(cause))) | Err(cause) => {
+            Ok(Some(LocateResponse::Unavailable(cause))) | Err(cause) => {
                 Err(DirectoryError::Unreachable(cause))
             }
             Ok(None) => Err(DirectoryError::Unreachable(format!("no node of region {region} responds"))),
@@ -266,16 +266,16 @@ impl MeshDirectory {
     }
 
     /// Answers for this node's own region.
-    async fn answer(&self, question: LocateQuestion, freshness: Freshness) -> LocateAnswer {
+    async fn answer(&self, question: LocateQuestion, freshness: Freshness) -> LocateResponse {
         if freshness == Freshness::Replica {
             match self.region.read(|state| look_up(state, &question)) {
-                LocateAnswer::NotFound => {}
+                LocateResponse::NotFound => {}
                 found => return found,
             }
         }
         match self.region.linearize().await {
             Ok(()) => self.region.read(|state| look_up(state, &question)),
-            Err(error) => LocateAnswer::Unavailable(error.to_string()),
+            Err(error) => LocateResponse::Unavailable(error.to_string()),
         }
     }
 
@@ -295,7 +295,7 @@ impl MeshDirectory {
             loop {
                 changes.borrow_and_update();
                 let gone =
-                    self.region.read(|state| matches!(look_up(state, &question), LocateAnswer::NotFound));
+                    self.region.read(|state| matches!(look_up(state, &question), LocateResponse::NotFound));
                 if gone || changes.changed().await.is_err() {
                     return;
                 }
@@ -304,7 +304,7 @@ impl MeshDirectory {
         loop {
             tokio::time::sleep(REMOTE_TOKEN_RECHECK).await;
             // A region that cannot be reached does not end sessions. Only the answer that the token is unknown does.
-            if let Ok(LocateAnswer::NotFound) =
+            if let Ok(LocateResponse::NotFound) =
                 self.ask(&region, question.clone(), Freshness::Linearizable).await
             {
                 return;
@@ -334,15 +334,15 @@ impl MeshDirectory {
     }
 }
 
-fn look_up(state: &RegionState, question: &LocateQuestion) -> LocateAnswer {
+fn look_up(state: &RegionState, question: &LocateQuestion) -> LocateResponse {
     let found = match question {
-        LocateQuestion::Sandbox(id) => state.facts(*id).map(|facts| LocateAnswer::Sandbox(Box::new(facts))),
+        LocateQuestion::Sandbox(id) => state.facts(*id).map(|facts| LocateResponse::Sandbox(Box::new(facts))),
         LocateQuestion::SignedPreview(hash) => {
-            state.preview_grant(*hash, now_ms()).map(LocateAnswer::SignedPreview)
+            state.preview_grant(*hash, now_ms()).map(LocateResponse::SignedPreview)
         }
-        LocateQuestion::SshToken(hash) => state.ssh_grant(*hash, now_ms()).map(LocateAnswer::SshToken),
+        LocateQuestion::SshToken(hash) => state.ssh_grant(*hash, now_ms()).map(LocateResponse::SshToken),
     };
-    found.unwrap_or(LocateAnswer::NotFound)
+    found.unwrap_or(LocateResponse::NotFound)
 }
 
 fn not_running<T>(state: &str) -> Result<T, DialError> {

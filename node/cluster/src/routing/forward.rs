@@ -31,7 +31,7 @@ pub struct ForwardRequest {
     pub op: RegionOp,
 }
 
-pub type ForwardAnswer = Result<OpResponse, OpError>;
+pub type ForwardResponse = Result<OpResponse, OpError>;
 
 pub struct Forwarder {
     pub cluster: ClusterGroup,
@@ -45,7 +45,7 @@ impl Forwarder {
         caller: &'a Caller,
         request_id: &'a RequestId,
         op: RegionOp,
-    ) -> BoxFuture<'a, ForwardAnswer> {
+    ) -> BoxFuture<'a, ForwardResponse> {
         Box::pin(async move {
             let span = info_span!(target: SPANS, "forward", "otel.kind" = "client", "atoll.region" = %region);
             let request = ForwardRequest { caller: caller.clone(), op };
@@ -54,7 +54,7 @@ impl Forwarder {
                     StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };
                 self.ask_region(region, header, &request, Duration::from_millis(OP_DEADLINE_MS)).await
             };
-            let answered: Option<ForwardAnswer> = asking
+            let answered: Option<ForwardResponse> = asking
                 .instrument(span)
                 .await
                 .map_err(|error| OpError::Unavailable { message: error, retry_after_s: 1 })?;
@@ -74,7 +74,7 @@ impl Forwarder {
         caller: &'a Caller,
         request_id: &'a RequestId,
         op: RegionOp,
-    ) -> BoxFuture<'a, Option<ForwardAnswer>> {
+    ) -> BoxFuture<'a, Option<ForwardResponse>> {
         Box::pin(async move {
             let request = ForwardRequest { caller: caller.clone(), op };
             let header = StreamHeader::Forward { request_id: request_id.clone(), trace: traces::current() };

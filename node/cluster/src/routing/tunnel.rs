@@ -6,7 +6,7 @@ use atoll_api::ids::{Generation, SandboxId};
 use atoll_mesh::dial::{ByteStream, IdleTimer};
 use atoll_mesh::relay::relay;
 use atoll_mesh::stream::{answer, write_message};
-use atoll_mesh::tunnel::TunnelAnswer;
+use atoll_mesh::tunnel::TunnelResponse;
 use atoll_reconciler::RunnerDialError;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
@@ -69,16 +69,16 @@ pub async fn serve_tunnel(
 ) -> anyhow::Result<()> {
     let refusal = match sandboxes.dial(sandbox_id, generation, target, idle_timer).await {
         Ok(mut sandbox) => {
-            write_message(&mut tunnel, &TunnelAnswer::Connected).await?;
+            write_message(&mut tunnel, &TunnelResponse::Connected).await?;
             // An error here is the ordinary end of a proxied connection.
             let carried = relay(&mut tunnel, &mut sandbox).await;
             debug!(?carried, "tunnel ended");
             return Ok(());
         }
         Err(RunnerDialError::Stale { .. } | RunnerDialError::NotHere) => {
-            TunnelAnswer::Moved { current: None }
+            TunnelResponse::Moved { current: None }
         }
-        Err(error) => TunnelAnswer::Refused(dial_error(error, target).into()),
+        Err(error) => TunnelResponse::Refused(dial_error(error, target).into()),
     };
     debug!(?refusal, "tunnel refused");
     Ok(answer(&mut tunnel, &refusal).await?)

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use atoll_api::ids::{ClaimId, NodeId, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, SandboxSpec};
-use atoll_cluster::owner::claims::{ClaimAnswer, ClaimQuestion};
+use atoll_cluster::owner::claims::{ClaimQuestion, ClaimResponse};
 use atoll_common::clock::now_ms;
 use atoll_common::traces;
 use atoll_consensus::place::Needs;
@@ -113,14 +113,14 @@ impl RegionHandler {
             };
             let took_us = began.elapsed().as_micros() as u64;
             return match answer {
-                ClaimAnswer::Granted => {
+                ClaimResponse::Granted => {
                     info!(%sandbox_id, %node_id, commit_us, took_us, "claimed");
                     let record = |state: &atoll_consensus::state::region::RegionState| {
                         state.sandboxes.get(&sandbox_id).map(|record| self.view(sandbox_id, record))
                     };
                     Ok(self.group.read(record))
                 }
-                ClaimAnswer::Failed(reason) => {
+                ClaimResponse::Failed(reason) => {
                     warn!(%sandbox_id, %node_id, reason, took_us, "cannot configure the claimed sandbox; creating a new one");
                     self.set_desired(sandbox_id, Desired::Deleted).await?;
                     Ok(None)

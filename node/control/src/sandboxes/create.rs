@@ -13,7 +13,7 @@ use atoll_cluster::owner::causes::{Told, tell};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::group::ClusterGroup;
-use atoll_consensus::place::{Needs, PassedOver, PlaceRequest, Reason, WhyNot, place};
+use atoll_consensus::place::{Needs, PassedOver, PlaceRequest, Reason, Unschedulable, place};
 use atoll_consensus::state::cluster::{ClusterCommand, SnapshotKey, SnapshotRecord, SnapshotState};
 use atoll_consensus::state::region::{
     CreateRequest, Intervals, NewSandbox, NodeHealth, RegionCommand, RegionNode, RegionOutcome,
@@ -59,7 +59,7 @@ impl RegionHandler {
             Some(sandbox) => Some(self.linkable(caller, sandbox).await?),
             None => None,
         };
-        let with = Surroundings {
+        let with = Attachments {
             linked_to,
             mounts: self.mounts(caller, &create.volumes).await?,
             secrets: self.secrets_named(caller, &create.secrets).await?,
@@ -98,11 +98,11 @@ impl RegionHandler {
         &self,
         caller: &Caller,
         create: CreateSandbox,
-        with: Surroundings,
+        with: Attachments,
         snapshot_name: String,
         snapshot: SnapshotRecord,
     ) -> Result<SandboxView, OpError> {
-        let Surroundings { linked_to, mounts, secrets } = with;
+        let Attachments { linked_to, mounts, secrets } = with;
         let ordinal = self.group.read(|state| state.ordinal).ok_or_else(|| OpError::Unavailable {
             message: format!("region {} is initializing", self.region),
             retry_after_s: 1,
@@ -332,7 +332,7 @@ impl RegionHandler {
         near: NodeId,
         refused_by: &BTreeSet<NodeId>,
         patient_until: Instant,
-    ) -> Result<NodeId, WhyNot> {
+    ) -> Result<NodeId, Unschedulable> {
         loop {
             let request = PlaceRequest { needs, asking_node_id: near, refused_by, random: rand::random() };
             let loads = self.peers.loads();
@@ -410,7 +410,7 @@ pub(crate) fn has_docker(create: &CreateSandbox) -> bool {
 }
 
 /// What there is already and a new sandbox is to work with.
-pub(crate) struct Surroundings {
+pub(crate) struct Attachments {
     linked_to: Option<SandboxView>,
     mounts: Vec<VolumeMount>,
     /// The ids, by variable.
@@ -439,7 +439,7 @@ impl Where {
         node_id
     }
 
-    fn no_room(self, why_not: &WhyNot) -> NotPlaced {
+    fn no_room(self, why_not: &Unschedulable) -> NotPlaced {
         let node = match self {
             Where::Near(_) | Where::WithSecrets(_) | Where::WithBuckets(_) => None,
             Where::Beside(node_id, what) => {

@@ -11,7 +11,9 @@ use atoll_cluster::owner::captures::{enter_snapshot, snapshot_named};
 use atoll_common::clock::now_ms;
 use atoll_consensus::Feature;
 use atoll_consensus::place::Needs;
-use atoll_consensus::state::region::{Disk, Intervals, MemoryWish, NewSandbox, RegionCommand, SandboxRecord};
+use atoll_consensus::state::region::{
+    Disk, Intervals, MemoryPolicy, NewSandbox, RegionCommand, SandboxRecord,
+};
 use atoll_ops::{OpError, SandboxReference, SandboxView, regional as ask};
 use tracing::info;
 
@@ -42,7 +44,7 @@ impl RegionHandler {
         let mounts = !view.record.spec.volumes.mounted().is_empty() || !view.record.spec.buckets.is_empty();
         let memory = match memory {
             Some(true) if !mounts => self.memory_to_capture(&view.record, None)?,
-            _ => MemoryWish::Nothing,
+            _ => MemoryPolicy::Nothing,
         };
         self.cluster.linearize().await.map_err(unavailable)?;
         if self.cluster.read(|state| snapshot_named(state, &view.record, &name)).is_some() {
@@ -126,7 +128,9 @@ impl RegionHandler {
         let view = self.made(sandbox_id).await?;
         match &view.record.phase {
             // Nobody could do anything with it but delete it.
-            Phase::Failed { reason } if memory == MemoryWish::Everything && view.record.is_disk_awaited() => {
+            Phase::Failed { reason }
+                if memory == MemoryPolicy::Everything && view.record.is_disk_awaited() =>
+            {
                 let message = format!("the sandbox was not forked: {reason}; {FORK_WITHOUT_MEMORY}");
                 self.set_desired(sandbox_id, Desired::Deleted).await?;
                 Err(OpError::Conflict(message))
@@ -136,25 +140,29 @@ impl RegionHandler {
     }
 
     /// What a fork or a snapshot is to get of a sandbox's memory. Only gVisor can copy that, and only the sandbox's node knows for sure whether it has that.
-    fn memory_to_capture(&self, parent: &SandboxRecord, asked: Option<bool>) -> Result<MemoryWish, OpError> {
+    fn memory_to_capture(
+        &self,
+        parent: &SandboxRecord,
+        asked: Option<bool>,
+    ) -> Result<MemoryPolicy, OpError> {
         let has_memory = matches!(parent.phase, Phase::Running | Phase::Paused);
         if asked == Some(false) || !has_memory {
-            return Ok(MemoryWish::Nothing);
+            return Ok(MemoryPolicy::Nothing);
         }
         if parent.spec.docker {
             let refusal = "the memory of a sandbox with Docker cannot be copied; omit memory".to_owned();
-            return asked.map_or(Ok(MemoryWish::Nothing), |_| Err(OpError::Conflict(refusal)));
+            return asked.map_or(Ok(MemoryPolicy::Nothing), |_| Err(OpError::Conflict(refusal)));
         }
         let is_known = self.cluster.require(Feature::MemoryForks, "cannot copy memory");
         let node = |node_id: &NodeId| self.group.read(|state| state.nodes.get(node_id).cloned());
         let has_gvisor = node(&parent.placement.node_id).is_some_and(|node| !node.isolation.is_default());
         match asked {
-            Some(true) if has_gvisor => Ok(is_known.map(|()| MemoryWish::Everything)?),
+            Some(true) if has_gvisor => Ok(is_known.map(|()| MemoryPolicy::Everything)?),
             Some(true) => Err(OpError::Conflict(format!(
                 "the sandbox shares the kernel of its node, which cannot copy memory: {FORK_WITHOUT_MEMORY}"
             ))),
-            _ if has_gvisor && is_known.is_ok() => Ok(MemoryWish::WhatCanBeHad),
-            _ => Ok(MemoryWish::Nothing),
+            _ if has_gvisor && is_known.is_ok() => Ok(MemoryPolicy::WhatCanBeHad),
+            _ => Ok(MemoryPolicy::Nothing),
         }
     }
 

@@ -19,7 +19,7 @@ const COUNTED_MAX: usize = 10_000;
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Who {
+enum ThrottleKey {
     Organization(OrganizationId),
     Network(u128),
     Others,
@@ -85,7 +85,7 @@ struct Window {
 
 #[derive(Default)]
 struct Counted {
-    windows: HashMap<(Who, Kind), Window>,
+    windows: HashMap<(ThrottleKey, Kind), Window>,
     swept_at: Option<Instant>,
 }
 
@@ -124,7 +124,7 @@ impl Throttle {
         now: Instant,
     ) -> Vec<Standing> {
         let kinds = [Some(Kind::Authenticated), Kind::of(method, route)];
-        self.count_for(Who::Organization(organization_id), kinds.into_iter().flatten(), now)
+        self.count_for(ThrottleKey::Organization(organization_id), kinds.into_iter().flatten(), now)
     }
 
     /// The same for who is known only by the addresses that the edge has named.
@@ -135,15 +135,15 @@ impl Throttle {
         let addresses = headers.get("x-forwarded-for").and_then(|value| value.to_str().ok());
         let who = match client_of(addresses.unwrap_or_default()).parse::<IpAddr>().map(|ip| ip.to_canonical())
         {
-            Ok(IpAddr::V4(address)) => Who::Network(address.to_ipv6_mapped().to_bits()),
+            Ok(IpAddr::V4(address)) => ThrottleKey::Network(address.to_ipv6_mapped().to_bits()),
             // Whoever has one address has all of its network.
-            Ok(IpAddr::V6(address)) => Who::Network(address.to_bits() >> 64 << 64),
-            Err(_) => Who::Others,
+            Ok(IpAddr::V6(address)) => ThrottleKey::Network(address.to_bits() >> 64 << 64),
+            Err(_) => ThrottleKey::Others,
         };
         self.count_for(who, [kind].into_iter(), now)
     }
 
-    fn count_for(&self, who: Who, kinds: impl Iterator<Item = Kind>, now: Instant) -> Vec<Standing> {
+    fn count_for(&self, who: ThrottleKey, kinds: impl Iterator<Item = Kind>, now: Instant) -> Vec<Standing> {
         if self.limits.is_unset() {
             return Vec::new();
         }
@@ -155,7 +155,11 @@ impl Throttle {
         }
         let count = |(kind, limit): (Kind, u32)| {
             let has_no_place = windows.len() >= COUNTED_MAX && !windows.contains_key(&(who, kind));
-            let who = if has_no_place && matches!(who, Who::Network(_)) { Who::Others } else { who };
+            let who = if has_no_place && matches!(who, ThrottleKey::Network(_)) {
+                ThrottleKey::Others
+            } else {
+                who
+            };
             let window = windows.entry((who, kind)).or_insert(Window { began: now, count: 0 });
             if now.duration_since(window.began) >= MINUTE {
                 *window = Window { began: now, count: 0 };

@@ -96,7 +96,7 @@ pub(crate) async fn listen(
         upgrade.protocols([PROTOCOL]).max_message_size(FRAME_BYTES_MAX).max_frame_size(FRAME_BYTES_MAX);
     Ok(upgrade.on_upgrade(async move |socket| {
         let mut listener = Listener {
-            looks: Looks {
+            looks: LookupQueue {
                 control: state.control.clone(),
                 caller: reader_of(organization_id),
                 request_id: RequestId::from_random(rand::random()),
@@ -156,7 +156,7 @@ impl Ended {
 /// What clients say.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
-enum Said {
+enum ClientMessage {
     Subscribe {
         ids: Vec<Wanted>,
     },
@@ -212,42 +212,42 @@ impl Told {
 }
 
 /// Looks at sandboxes for a client, a few at a time.
-struct Looks {
+struct LookupQueue {
     control: Arc<dyn Control>,
     caller: Caller,
     request_id: RequestId,
     base_url: BaseUrl,
-    waiting: VecDeque<Why>,
+    waiting: VecDeque<LookupReason>,
     /// Which of those are looked at again.
     again: HashSet<SandboxId>,
-    now: FuturesUnordered<BoxFuture<'static, Looked>>,
+    now: FuturesUnordered<BoxFuture<'static, LookupResult>>,
     begun: u64,
 }
 
 /// What a look is for.
 #[derive(Debug)]
-enum Why {
+enum LookupReason {
     Subscribe(Wanted),
     Again(SandboxId),
 }
 
-struct Looked {
-    why: Why,
+struct LookupResult {
+    why: LookupReason,
     /// What begins later sees nothing older, and may end earlier.
     number: u64,
     /// `None` if there was no time.
     found: Option<Result<(SandboxId, Told), OpError>>,
 }
 
-impl Looks {
+impl LookupQueue {
     /// One that has not begun will see the newest, so it is enough.
     fn again(&mut self, sandbox_id: SandboxId) {
         if self.again.insert(sandbox_id) {
-            self.add(Why::Again(sandbox_id));
+            self.add(LookupReason::Again(sandbox_id));
         }
     }
 
-    fn add(&mut self, why: Why) {
+    fn add(&mut self, why: LookupReason) {
         self.waiting.push_back(why);
         self.begin();
     }
@@ -256,7 +256,7 @@ impl Looks {
         while self.now.len() < LOOKS_AT_ONCE
             && let Some(why) = self.waiting.pop_front()
         {
-            if let Why::Again(sandbox_id) = &why {
+            if let LookupReason::Again(sandbox_id) = &why {
                 self.again.remove(sandbox_id);
             }
             self.begun += 1;
@@ -264,10 +264,10 @@ impl Looks {
         }
     }
 
-    fn look(&self, why: Why, number: u64) -> BoxFuture<'static, Looked> {
+    fn look(&self, why: LookupReason, number: u64) -> BoxFuture<'static, LookupResult> {
         let sandbox = match &why {
-            Why::Subscribe(wanted) => SandboxReference::parse(&wanted.id),
-            Why::Again(sandbox_id) => (*sandbox_id).into(),
+            LookupReason::Subscribe(wanted) => SandboxReference::parse(&wanted.id),
+            LookupReason::Again(sandbox_id) => (*sandbox_id).into(),
         };
         let (control, caller, base_url) = (self.control.clone(), self.caller.clone(), self.base_url.clone());
         let request_id = self.request_id.clone();
@@ -276,12 +276,12 @@ impl Looks {
             let view =
                 timeout(LOOK_DEADLINE, answer).await.ok().map(|answer| answer.and_then(ask::Get::read));
             let found = view.map(|view| view.map(|view| (view.sandbox_id, Told::of(&view, &base_url))));
-            Looked { why, number, found }
+            LookupResult { why, number, found }
         })
     }
 
     /// Never, while there is nothing to look at. Cancel-safe.
-    async fn next(&mut self) -> Looked {
+    async fn next(&mut self) -> LookupResult {
         match self.now.next().await {
             Some(looked) => {
                 self.begin();
@@ -299,7 +299,7 @@ impl Looks {
 struct Listener {
     socket: WebSocket,
     state: RestState,
-    looks: Looks,
+    looks: LookupQueue,
     /// By what the client calls the sandbox.
     subscriptions: HashMap<String, Subscription>,
 }
@@ -364,7 +364,7 @@ impl Listener {
 
     async fn hear(&mut self, text: &str) -> Result<(), Ended> {
         match serde_json::from_str(text) {
-            Ok(Said::Subscribe { ids }) => {
+            Ok(ClientMessage::Subscribe { ids }) => {
                 for wanted in ids {
                     let others = if self.subscriptions.contains_key(&wanted.id) {
                         0
@@ -376,41 +376,43 @@ impl Listener {
                     {
                         self.refuse(Some(&wanted.id), "LIMIT").await?;
                     } else {
-                        self.looks.add(Why::Subscribe(wanted));
+                        self.looks.add(LookupReason::Subscribe(wanted));
                     }
                 }
                 Ok(())
             }
-            Ok(Said::Unsubscribe { ids }) => {
+            Ok(ClientMessage::Unsubscribe { ids }) => {
                 for id in ids {
                     self.subscriptions.remove(&id);
                 }
                 Ok(())
             }
-            Ok(Said::Ping) => self.send(&json!({ "type": "pong" })).await,
-            Ok(Said::Other) => Ok(()),
+            Ok(ClientMessage::Ping) => self.send(&json!({ "type": "pong" })).await,
+            Ok(ClientMessage::Other) => Ok(()),
             Err(_) => self.refuse(None, "MALFORMED").await,
         }
     }
 
-    async fn tell(&mut self, looked: Looked) -> Result<(), Ended> {
-        let Looked { why, number, found } = looked;
+    async fn tell(&mut self, looked: LookupResult) -> Result<(), Ended> {
+        let LookupResult { why, number, found } = looked;
         match (why, found) {
-            (Why::Subscribe(Wanted { id, .. }), Some(Ok((sandbox_id, told)))) => {
+            (LookupReason::Subscribe(Wanted { id, .. }), Some(Ok((sandbox_id, told)))) => {
                 let (told, number) = newest(self.subscriptions.get(&id), told, number);
                 self.send(&told.frame("snapshot", &id)).await?;
                 let asked_at = Instant::now();
                 self.subscriptions.insert(id, Subscription { sandbox_id, asked_at, told, number });
             }
             // Gone, as it was there.
-            (Why::Subscribe(Wanted { id, known: true }), Some(Err(OpError::NotFound(_)))) => {
+            (LookupReason::Subscribe(Wanted { id, known: true }), Some(Err(OpError::NotFound(_)))) => {
                 self.send(&Told::deleted().frame("snapshot", &id)).await?;
             }
-            (Why::Subscribe(Wanted { id, known: false }), Some(Err(OpError::NotFound(_)))) => {
+            (LookupReason::Subscribe(Wanted { id, known: false }), Some(Err(OpError::NotFound(_)))) => {
                 self.refuse(Some(&id), "NOT_FOUND").await?;
             }
-            (Why::Again(sandbox_id), Some(Ok((_, told)))) => self.change(sandbox_id, &told, number).await?,
-            (Why::Again(sandbox_id), Some(Err(OpError::NotFound(_)))) => {
+            (LookupReason::Again(sandbox_id), Some(Ok((_, told)))) => {
+                self.change(sandbox_id, &told, number).await?
+            }
+            (LookupReason::Again(sandbox_id), Some(Err(OpError::NotFound(_)))) => {
                 self.change(sandbox_id, &Told::deleted(), number).await?;
             }
             (_, Some(Err(_)) | None) => {}

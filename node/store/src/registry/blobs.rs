@@ -11,7 +11,7 @@ use tokio_util::io::ReaderStream;
 use super::errors::RegistryError;
 use super::path::Repository;
 use super::range::{self, Part, Wanted};
-use super::{Asked, CONTENT_DIGEST, Registry, value};
+use super::{CONTENT_DIGEST, Registry, RequestParts, value};
 use crate::blobs::Silent;
 
 const CHUNK_BYTES: usize = 128 * 1024;
@@ -21,7 +21,7 @@ impl Registry {
         &self,
         repository: &Repository,
         digest: Digest,
-        asked: &Asked<'_>,
+        asked: &RequestParts<'_>,
     ) -> Result<Response, RegistryError> {
         let unknown = |silent| RegistryError::BlobUnknown { what: digest.to_string(), silent };
         self.reached(repository, digest).await?.map_err(unknown)?;

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::errors::RegistryError;
 use super::path::Repository;
-use super::{Asked, Registry, json as json_response, value};
+use super::{Registry, RequestParts, json as json_response, value};
 use crate::blobs::{Silent, names_of};
 
 /// Lists the nodes whose records are missing from a response.
@@ -22,7 +22,7 @@ impl Registry {
     pub(super) async fn tags(
         &self,
         repository: &Repository,
-        asked: &Asked<'_>,
+        asked: &RequestParts<'_>,
     ) -> Result<Response, RegistryError> {
         let page = Page::read(asked)?;
         let (words, silent) = self.words_in(repository).await?;
@@ -42,7 +42,7 @@ impl Registry {
     pub(super) async fn catalog(
         &self,
         owner: OrganizationId,
-        asked: &Asked<'_>,
+        asked: &RequestParts<'_>,
     ) -> Result<Response, RegistryError> {
         let page = Page::read(asked)?;
         let (words, silent) = self.words_below(names_of(owner)).await?;
@@ -86,7 +86,7 @@ struct Page {
 }
 
 impl Page {
-    fn read(asked: &Asked<'_>) -> Result<Page, RegistryError> {
+    fn read(asked: &RequestParts<'_>) -> Result<Page, RegistryError> {
         let count = match asked.query("n") {
             None => PAGE_MAX,
             Some(text) => {

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::errors::RegistryError;
 use super::path::Repository;
-use super::{Asked, CONTENT_DIGEST, Registry, Untaken, value};
+use super::{CONTENT_DIGEST, Registry, RequestParts, Untaken, value};
 use crate::blobs::Silent;
 
 /// How long a manifest may take to arrive.
@@ -30,7 +30,7 @@ impl Registry {
         &self,
         repository: &Repository,
         version: &Version,
-        asked: &Asked<'_>,
+        asked: &RequestParts<'_>,
     ) -> Result<Response, RegistryError> {
         let digest = match version {
             Version::Tag(_) => self.find_tag(repository, version).await?.digest,
@@ -59,7 +59,7 @@ impl Registry {
         &self,
         repository: &Repository,
         version: &Version,
-        asked: &Asked<'_>,
+        asked: &RequestParts<'_>,
         body: &mut Untaken,
     ) -> Result<Response, RegistryError> {
         let json = read_body(asked, body).await?;
@@ -211,7 +211,7 @@ impl Registry {
     }
 }
 
-async fn read_body(asked: &Asked<'_>, body: &mut Untaken) -> Result<bytes::Bytes, RegistryError> {
+async fn read_body(asked: &RequestParts<'_>, body: &mut Untaken) -> Result<bytes::Bytes, RegistryError> {
     let too_large = RegistryError::TooLarge { bytes_max: MANIFEST_BYTES_MAX };
     let length =
         asked.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
@@ -226,7 +226,7 @@ async fn read_body(asked: &Asked<'_>, body: &mut Untaken) -> Result<bytes::Bytes
 }
 
 /// The `Content-Type` must match the manifest, or other clients would misread it.
-fn check_type(asked: &Asked<'_>, parsed: &Parsed) -> Result<(), RegistryError> {
+fn check_type(asked: &RequestParts<'_>, parsed: &Parsed) -> Result<(), RegistryError> {
     let Some(given) = asked.headers.get(CONTENT_TYPE) else { return Ok(()) };
     let given = given.to_str().unwrap_or_default();
     let given = given.split(';').next().unwrap_or_default().trim();

@@ -15,7 +15,7 @@ use super::errors::RegistryError;
 use super::path::{self, Repository};
 use super::pending::Upload;
 use super::range::{self, Part};
-use super::{Asked, CONTENT_DIGEST, Registry, Untaken, value};
+use super::{CONTENT_DIGEST, Registry, RequestParts, Untaken, value};
 
 const UPLOAD_ID: HeaderName = HeaderName::from_static("docker-upload-uuid");
 /// A client that sends nothing for this long is assumed to be gone.
@@ -30,7 +30,7 @@ impl Registry {
     pub(super) async fn begin_upload(
         self: &Arc<Self>,
         repository: &Repository,
-        asked: &Asked<'_>,
+        asked: &RequestParts<'_>,
         body: &mut Untaken,
     ) -> Result<Response, RegistryError> {
         if let Some(mount) = asked.query("mount") {
@@ -62,7 +62,7 @@ impl Registry {
         self: &Arc<Self>,
         repository: &Repository,
         id: &str,
-        asked: &Asked<'_>,
+        asked: &RequestParts<'_>,
         body: &mut Untaken,
     ) -> Result<Response, RegistryError> {
         let upload = self.uploads.find(repository, id)?;
@@ -76,7 +76,7 @@ impl Registry {
         self: &Arc<Self>,
         repository: &Repository,
         id: &str,
-        asked: &Asked<'_>,
+        asked: &RequestParts<'_>,
         body: &mut Untaken,
     ) -> Result<Response, RegistryError> {
         let upload = self.uploads.find(repository, id)?;
@@ -108,7 +108,7 @@ impl Registry {
         &self,
         repository: &Repository,
         upload: &Upload,
-        asked: &Asked<'_>,
+        asked: &RequestParts<'_>,
     ) -> Result<u64, RegistryError> {
         room(&self.store)?;
         let written = upload.written();
@@ -210,12 +210,12 @@ fn too_large(error: StoreError) -> RegistryError {
     }
 }
 
-fn content_length(asked: &Asked<'_>) -> Option<u64> {
+fn content_length(asked: &RequestParts<'_>) -> Option<u64> {
     asked.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
 /// Rejects a blob that is too large before it is received, if its length is announced.
-fn check_length(asked: &Asked<'_>, written: u64) -> Result<(), RegistryError> {
+fn check_length(asked: &RequestParts<'_>, written: u64) -> Result<(), RegistryError> {
     match content_length(asked) {
         Some(length) if written.saturating_add(length) > BLOB_BYTES_MAX => {
             Err(RegistryError::TooLarge { bytes_max: BLOB_BYTES_MAX })

@@ -54,12 +54,12 @@ pub struct ObjectStorage {
 }
 
 /// A permit for one upload, released when it is dropped.
-pub(super) struct Room {
+pub(super) struct UploadPermit {
     uploads: Arc<Mutex<HashMap<OrganizationId, usize>>>,
     organization_id: OrganizationId,
 }
 
-impl Drop for Room {
+impl Drop for UploadPermit {
     fn drop(&mut self) {
         let mut uploads = self.uploads.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(count) = uploads.get_mut(&self.organization_id) {
@@ -237,7 +237,7 @@ impl ObjectStorage {
         Ok(writer.finish(None).await?)
     }
 
-    pub(super) fn room(&self, organization_id: OrganizationId) -> Result<Room, S3Error> {
+    pub(super) fn room(&self, organization_id: OrganizationId) -> Result<UploadPermit, S3Error> {
         let mut uploads = self.uploads.lock().unwrap_or_else(PoisonError::into_inner);
         let all: usize = uploads.values().sum();
         let own = uploads.get(&organization_id).copied().unwrap_or(0);
@@ -245,7 +245,7 @@ impl ObjectStorage {
             return Err(S3Error::SlowDown);
         }
         uploads.insert(organization_id, own + 1);
-        Ok(Room { uploads: self.uploads.clone(), organization_id })
+        Ok(UploadPermit { uploads: self.uploads.clone(), organization_id })
     }
 
     pub(super) fn check_space(&self, bytes: u64) -> Result<(), S3Error> {

@@ -39,13 +39,13 @@ pub(super) struct Claim {
     signature: String,
     amz_date: String,
     at_s: u64,
-    place: Place,
+    place: SignatureLocation,
     /// `payload` exactly as it is signed.
     payload_text: String,
 }
 
 /// Where in the request the signature is.
-enum Place {
+enum SignatureLocation {
     Header,
     Query { expires_s: u64 },
 }
@@ -87,7 +87,7 @@ impl Claim {
             field("SignedHeaders")?,
             field("Signature")?,
             payload_text,
-            Place::Header,
+            SignatureLocation::Header,
             region,
         )
     }
@@ -112,7 +112,7 @@ impl Claim {
             field("X-Amz-SignedHeaders")?,
             field("X-Amz-Signature")?,
             query.get(CONTENT_HASH).or_else(|| head.text("x-amz-content-sha256")).unwrap_or(UNSIGNED),
-            Place::Query { expires_s },
+            SignatureLocation::Query { expires_s },
             region,
         )
     }
@@ -128,7 +128,7 @@ impl Claim {
         signed_headers: &str,
         signature: &str,
         payload_text: &str,
-        place: Place,
+        place: SignatureLocation,
         region: &str,
     ) -> Result<Claim, S3Error> {
         let malformed = |what| Err(S3Error::AuthorizationHeaderMalformed(what));
@@ -169,16 +169,16 @@ impl Claim {
         now_s: u64,
     ) -> Result<Chain, S3Error> {
         match self.place {
-            Place::Header if now_s.abs_diff(self.at_s) > SKEW_S_MAX => {
+            SignatureLocation::Header if now_s.abs_diff(self.at_s) > SKEW_S_MAX => {
                 return Err(S3Error::RequestTimeTooSkewed);
             }
-            Place::Query { .. } if self.at_s > now_s + SKEW_S_MAX => {
+            SignatureLocation::Query { .. } if self.at_s > now_s + SKEW_S_MAX => {
                 return Err(S3Error::RequestTimeTooSkewed);
             }
-            Place::Query { expires_s } if self.at_s + expires_s < now_s => {
+            SignatureLocation::Query { expires_s } if self.at_s + expires_s < now_s => {
                 return Err(S3Error::AccessDenied("the presigned URL has expired"));
             }
-            Place::Header | Place::Query { .. } => {}
+            SignatureLocation::Header | SignatureLocation::Query { .. } => {}
         }
         let is_signed = |name: &str| self.signed_headers.split(';').any(|signed| signed == name);
         let unsigned = |name: &str| name.starts_with("x-amz-") && !is_signed(name);

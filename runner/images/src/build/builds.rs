@@ -240,7 +240,7 @@ mod tests {
     use tokio::sync::Notify;
 
     use super::*;
-    use crate::build::folders::Folders;
+    use crate::build::cache_locks::Folders;
     use crate::build::host::{AnonymousAccess, BaseAccess, BaseImage, Made, Ran};
     use crate::build::plan::{RunStep, StageConfig};
 

@@ -8,7 +8,7 @@ use atoll_api::isolation::Isolation;
 use atoll_runtime::{Digest, Image, Layer};
 
 use super::BuildError;
-use super::folders::Folders;
+use super::cache_locks::Folders;
 use super::log::BuildLog;
 use super::plan::{RunStep, StageConfig};
 use crate::store::Credentials;

@@ -40,7 +40,7 @@ pub enum Sharing {
 
 /// The result of parsing one flag.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Asked {
+pub enum ParsedMount {
     Mount(Mount),
     /// A secret or an SSH agent, which no build is given. It is left out, as in BuildKit. The text is for the log.
     NotGiven(String),
@@ -48,7 +48,10 @@ pub enum Asked {
 
 impl Mount {
     /// `base_of` resolves the name in `from`.
-    pub fn parse<E>(flag: &str, base_of: impl Fn(&str) -> Result<Base, E>) -> Result<Asked, MountError<E>> {
+    pub fn parse<E>(
+        flag: &str,
+        base_of: impl Fn(&str) -> Result<Base, E>,
+    ) -> Result<ParsedMount, MountError<E>> {
         let mut fields: Vec<(String, Option<&str>)> = Vec::new();
         for field in flag.split(',') {
             let field = field.trim_matches('"');
@@ -117,7 +120,7 @@ impl Mount {
         }
         match mount.target.is_empty() {
             true => refused(format!("--mount=type={kind} needs a target")),
-            false => Ok(Asked::Mount(mount)),
+            false => Ok(ParsedMount::Mount(mount)),
         }
     }
 }
@@ -137,7 +140,7 @@ fn number<E>(name: &str, text: &str) -> Result<u32, MountError<E>> {
     text.parse().map_err(|_| MountError::Refused(format!("--mount: {name} takes a number, not {text}")))
 }
 
-fn not_given<E>(kind: &str, fields: &[(String, Option<&str>)]) -> Result<Asked, MountError<E>> {
+fn not_given<E>(kind: &str, fields: &[(String, Option<&str>)]) -> Result<ParsedMount, MountError<E>> {
     let is_required =
         fields.iter().any(|(name, value)| name == "required" && value.is_none_or(|value| value != "false"));
     let id = fields.iter().find(|(name, _)| name == "id").and_then(|(_, value)| *value).unwrap_or("default");
@@ -145,7 +148,7 @@ fn not_given<E>(kind: &str, fields: &[(String, Option<&str>)]) -> Result<Asked, 
         true => refused(format!(
             "the {kind} {id} is required, but builds do not support it; copy the files from the context into an earlier stage instead"
         )),
-        false => Ok(Asked::NotGiven(format!("the {kind} {id} is unavailable and was skipped"))),
+        false => Ok(ParsedMount::NotGiven(format!("the {kind} {id} is unavailable and was skipped"))),
     }
 }
 
@@ -155,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    fn parse(flag: &str) -> Result<Asked, MountError<()>> {
+    fn parse(flag: &str) -> Result<ParsedMount, MountError<()>> {
         Mount::parse(flag, |name| match name {
             "nobody" => Err(()),
             name => Ok(Base::Image(name.to_owned())),
@@ -164,7 +167,7 @@ mod tests {
 
     fn mount(flag: &str) -> Mount {
         match parse(flag) {
-            Ok(Asked::Mount(mount)) => mount,
+            Ok(ParsedMount::Mount(mount)) => mount,
             other => panic!("{flag}: {other:?}"),
         }
     }
@@ -180,9 +183,9 @@ mod tests {
         assert_eq!(cache, expected);
         assert_eq!(mount("type=tmpfs,target=/t,size=100m").kind, MountKind::Tmpfs);
         assert!(
-            matches!(parse("type=secret,id=s,target=/run/x,env=S"), Ok(Asked::NotGiven(why)) if why.contains(" s "))
+            matches!(parse("type=secret,id=s,target=/run/x,env=S"), Ok(ParsedMount::NotGiven(why)) if why.contains(" s "))
         );
-        assert!(matches!(parse("type=ssh"), Ok(Asked::NotGiven(_))));
+        assert!(matches!(parse("type=ssh"), Ok(ParsedMount::NotGiven(_))));
     }
 
     #[test]

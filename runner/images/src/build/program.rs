@@ -9,7 +9,7 @@ use parse_dockerfile::Instruction;
 
 use super::BuildError;
 use super::lines::{HereDoc, Joined, LIFTED, join};
-use super::mount_flag::{Asked, Mount, MountError, MountKind};
+use super::mount_flag::{Mount, MountError, MountKind, ParsedMount};
 use super::words::{Quotes, Words, pairs};
 
 pub const STAGES_MAX: usize = 64;
@@ -379,8 +379,8 @@ impl Reader<'_> {
                 "network" if value == "default" => {}
                 "security" if value == "sandbox" => {}
                 "mount" => match Mount::parse(value, |from| self.copy_from(line, from)) {
-                    Ok(Asked::Mount(mount)) => mounts.push(mount),
-                    Ok(Asked::NotGiven(remark)) => remarks.push(remark),
+                    Ok(ParsedMount::Mount(mount)) => mounts.push(mount),
+                    Ok(ParsedMount::NotGiven(remark)) => remarks.push(remark),
                     Err(MountError::Refused(reason)) => return refused(reason),
                     Err(MountError::From(error)) => return Err(error),
                 },

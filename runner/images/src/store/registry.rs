@@ -46,16 +46,16 @@ const FIRST_PAUSE: Duration = Duration::from_millis(300);
 const KNOWN_TRIED_MAX: usize = 8;
 
 pub struct RegistryClient {
-    http: Way,
+    http: GuardedClient,
     /// May also reach the mirrors, which only the operator can configure.
-    to_mirrors: Way,
+    to_mirrors: GuardedClient,
     registries: Arc<Registries>,
     known: OnceLock<Arc<dyn KnownCredentials>>,
     tokens: Mutex<HashMap<TokenKey, (String, Instant)>>,
 }
 
 /// An HTTP client, and the hosts that it may reach.
-struct Way {
+struct GuardedClient {
     http: reqwest::Client,
     reach: Reach,
 }
@@ -77,8 +77,12 @@ impl fmt::Debug for RegistryClient {
     }
 }
 
-impl Way {
-    fn new(registries: &Arc<Registries>, reach: Reach, connect_timeout: Duration) -> Result<Way, StoreError> {
+impl GuardedClient {
+    fn new(
+        registries: &Arc<Registries>,
+        reach: Reach,
+        connect_timeout: Duration,
+    ) -> Result<GuardedClient, StoreError> {
         let (insecure, permitted) = (registries.clone(), reach.clone());
         // Registries often redirect to another host for blobs. A request that began with TLS must not continue without.
         let redirects = reqwest::redirect::Policy::custom(move |attempt| {
@@ -102,7 +106,7 @@ impl Way {
             .dns_resolver(Arc::new(Resolver(Arc::new(reach.clone()))))
             .build()
             .map_err(|error| StoreError::Unreachable(format!("cannot set up TLS: {error}")))?;
-        Ok(Way { http, reach })
+        Ok(GuardedClient { http, reach })
     }
 }
 
@@ -112,8 +116,8 @@ impl RegistryClient {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let to_mirrors = registries.reach.and(registries.mirrors().map(|mirror| mirror.host.as_str()));
         Ok(RegistryClient {
-            http: Way::new(&registries, registries.reach.clone(), CONNECT_TIMEOUT)?,
-            to_mirrors: Way::new(&registries, to_mirrors, MIRROR_CONNECT_TIMEOUT)?,
+            http: GuardedClient::new(&registries, registries.reach.clone(), CONNECT_TIMEOUT)?,
+            to_mirrors: GuardedClient::new(&registries, to_mirrors, MIRROR_CONNECT_TIMEOUT)?,
             registries,
             known: OnceLock::new(),
             tokens: Mutex::default(),
@@ -151,7 +155,7 @@ impl RegistryClient {
         mirrored.chain((!mirrors.only).then(|| place.clone())).collect()
     }
 
-    fn way(&self, place: &Place) -> &Way {
+    fn way(&self, place: &Place) -> &GuardedClient {
         if place.is_mirror { &self.to_mirrors } else { &self.http }
     }
 
@@ -351,7 +355,7 @@ impl RegistryClient {
         credentials: Option<Credentials>,
         request: impl Fn(&reqwest::Client) -> reqwest::RequestBuilder,
     ) -> Result<Response, StoreError> {
-        let Way { http, reach } = self.way(place);
+        let GuardedClient { http, reach } = self.way(place);
         if !reach.permits_host(&place.host) {
             return Err(place.out_of_reach(reach, &place.host));
         }
@@ -432,7 +436,7 @@ impl RegistryClient {
         if url.scheme() != "https" && !self.registries.is_insecure(&host_of(&url)) {
             return Err(place.unreachable("its token service is not reached over TLS"));
         }
-        let Way { http, reach } = self.way(place);
+        let GuardedClient { http, reach } = self.way(place);
         if !reach.permits_host(&host_of(&url)) {
             return Err(place.out_of_reach(reach, &host_of(&url)));
         }

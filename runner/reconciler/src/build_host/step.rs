@@ -29,7 +29,7 @@ use super::exec::run_program;
 use crate::dialing::dial_target;
 use crate::mount::{Mounts, Secret};
 use crate::operations::{STOP_GRACE_MS, launch, provide};
-use crate::reconcile::{OperationError, exit_words};
+use crate::reconcile::{OperationError, describe_exit};
 
 /// If the daemon says no hello in time, the sandbox is started again, as for ordinary sandboxes.
 const LAUNCH_TRIES: u32 = 3;
@@ -272,7 +272,7 @@ async fn execute(
         Err(error) => {
             let ended = tokio::time::timeout(EXIT_NOTICE_DEADLINE, runtime.wait(incarnation)).await;
             Err(BuildError::Host(match ended {
-                Ok(Ok(exit)) => format!("in the middle of the step {}", exit_words(&exit)),
+                Ok(Ok(exit)) => format!("in the middle of the step {}", describe_exit(&exit)),
                 _ => format!("lost the connection to the step's sandbox: {error}"),
             }))
         }

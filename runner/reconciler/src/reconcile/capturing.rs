@@ -9,28 +9,28 @@ use std::time::Instant;
 
 use super::{
     ATTEMPTS_MAX, Action, BACKOFF_FIRST, CAPTURE_PATIENCE, CAPTURES_AT_ONCE, Container, DISK_GONE, Goal,
-    Kind, Operation, OperationError, OperationId, REPORT_AGAIN_AFTER, Reconciler, Stillness, backoff,
+    Kind, Operation, OperationError, OperationId, Quiesce, REPORT_AGAIN_AFTER, Reconciler, backoff,
 };
-use crate::assignment::{CaptureWish, Captured, Report, ReportKind};
+use crate::assignment::{CaptureRequest, Captured, Report, ReportKind};
 
 /// The state of one sandbox's captures.
 #[derive(Debug, Default)]
 pub(super) struct Capturing {
-    wish: Option<Wish>,
+    wish: Option<PendingCapture>,
     /// The number of the request that the capture under way will answer.
     running: Option<u64>,
-    answer: Option<Answer>,
+    answer: Option<CompletedCapture>,
     attempts: u32,
 }
 
 #[derive(Debug)]
-struct Wish {
-    wish: CaptureWish,
+struct PendingCapture {
+    wish: CaptureRequest,
     since: Instant,
 }
 
 #[derive(Debug, Clone)]
-struct Answer {
+struct CompletedCapture {
     number: u64,
     result: Result<Captured, String>,
 }
@@ -47,13 +47,13 @@ pub(super) fn fits(container: Container, goal: Goal) -> bool {
 
 impl Capturing {
     /// A later request replaces an earlier one, and its result answers both.
-    pub(super) fn adopt(&mut self, wish: Option<&CaptureWish>, now: Instant) {
+    pub(super) fn adopt(&mut self, wish: Option<&CaptureRequest>, now: Instant) {
         let Some(wish) = wish else {
             *self = Capturing { running: self.running, ..Capturing::default() };
             return;
         };
         if self.wish.as_ref().is_none_or(|known| known.wish != *wish) {
-            self.wish = Some(Wish { wish: wish.clone(), since: now });
+            self.wish = Some(PendingCapture { wish: wish.clone(), since: now });
             self.attempts = 0;
         }
     }
@@ -65,8 +65,8 @@ impl Capturing {
     pub(super) fn begin(&mut self, container: Container) -> Option<Operation> {
         let wish = self.unanswered()?.wish.clone();
         let how = match container {
-            Container::Serving => Stillness::ByFreezing,
-            _ => Stillness::Already,
+            Container::Serving => Quiesce::ByFreezing,
+            _ => Quiesce::Already,
         };
         self.running = Some(wish.number);
         Some(Operation::Capture { wish, how })
@@ -78,14 +78,14 @@ impl Capturing {
         unanswered.map_or(now + CAPTURE_PATIENCE, |over| over.max(now + BACKOFF_FIRST))
     }
 
-    fn unanswered(&self) -> Option<&Wish> {
+    fn unanswered(&self) -> Option<&PendingCapture> {
         let answered = self.answer.as_ref().map_or(0, |answer| answer.number);
         self.wish.as_ref().filter(|wish| wish.wish.number > answered)
     }
 
     fn fail(&mut self, reason: &str) {
         if let Some(number) = self.unanswered().map(|wish| wish.wish.number) {
-            self.answer = Some(Answer { number, result: Err(reason.to_owned()) });
+            self.answer = Some(CompletedCapture { number, result: Err(reason.to_owned()) });
         }
     }
 }
@@ -115,7 +115,7 @@ impl Reconciler {
         let error = match (result, number) {
             (Ok(captured), Some(number)) => {
                 slot.not_before = now;
-                slot.capturing.answer = Some(Answer { number, result: Ok(captured) });
+                slot.capturing.answer = Some(CompletedCapture { number, result: Ok(captured) });
                 slot.capturing.attempts = 0;
                 return;
             }
@@ -169,7 +169,7 @@ impl Reconciler {
             } else if idle && over {
                 slot.capturing.fail("the sandbox changed state before its disk could be copied");
             }
-            let Some(Answer { number, result }) = slot.capturing.answer.clone() else { continue };
+            let Some(CompletedCapture { number, result }) = slot.capturing.answer.clone() else { continue };
             let said = self.said_captured.get(&assignment.sandbox_id);
             if said.is_some_and(|(said, at)| *said == number && now < *at + REPORT_AGAIN_AFTER) {
                 continue;

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use atoll_api::sandbox::{Desired, Phase};
 use atoll_runtime::Incarnation;
 
-use super::{Action, Container, Kind, Operation, OperationError, OperationId, Reconciler, Stillness};
-use crate::assignment::{Assignment, CheckpointTaken, CheckpointWish, Report, ReportKind};
+use super::{Action, Container, Kind, Operation, OperationError, OperationId, Quiesce, Reconciler};
+use crate::assignment::{Assignment, CheckpointPolicy, CheckpointTaken, Report, ReportKind};
 
 /// A young sandbox is where somebody tries something, so the first checkpoints come soon.
 const FIRST_AFTER: Duration = Duration::from_secs(5);
@@ -27,7 +27,7 @@ const FAILURES_COUNTED_MAX: u32 = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct Checkpointing {
-    wish: Option<CheckpointWish>,
+    wish: Option<CheckpointPolicy>,
     /// The next look at the disk. `None` until the sandbox runs, and when nothing has changed since it stopped.
     next_at: Option<Instant>,
     /// Between the last two looks.
@@ -48,7 +48,7 @@ pub(super) struct Checkpointing {
 
 impl Checkpointing {
     pub(super) fn adopt(&mut self, assignment: &Assignment, container: Container, now: Instant) {
-        let every = |wish: &Option<CheckpointWish>| wish.as_ref().map(|wish| wish.every);
+        let every = |wish: &Option<CheckpointPolicy>| wish.as_ref().map(|wish| wish.every);
         let is_other = every(&self.wish) != every(&assignment.checkpoint);
         self.wish.clone_from(&assignment.checkpoint);
         if is_other && container == Container::Serving {
@@ -77,8 +77,8 @@ impl Checkpointing {
     pub(super) fn begin(&mut self, container: Container) -> Option<Operation> {
         self.began_stopped = container == Container::Stopped;
         let how = match container {
-            Container::Serving => Stillness::ByFreezing,
-            _ => Stillness::Already,
+            Container::Serving => Quiesce::ByFreezing,
+            _ => Quiesce::Already,
         };
         Some(Operation::Checkpoint { wish: self.wish.clone()?, how })
     }

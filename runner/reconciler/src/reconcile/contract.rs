@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use atoll_api::sandbox::SandboxSpec;
 use atoll_runtime::{Exit, Found, Incarnation};
 
-use crate::assignment::{Assignment, CaptureWish, Captured, CheckpointTaken, CheckpointWish, Report};
+use crate::assignment::{Assignment, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Report};
 
 /// From the first create or start for a desired state until the daemon's hello.
 pub const LAUNCH_DEADLINE: Duration = Duration::from_secs(30);
@@ -156,13 +156,13 @@ pub enum Operation {
     Resize(Arc<SandboxSpec>),
     /// Save the disk as an image, and maybe the memory as another one.
     Capture {
-        wish: CaptureWish,
-        how: Stillness,
+        wish: CaptureRequest,
+        how: Quiesce,
     },
     /// Save what the disk has changed since the last checkpoint.
     Checkpoint {
-        wish: CheckpointWish,
-        how: Stillness,
+        wish: CheckpointPolicy,
+        how: Quiesce,
     },
     /// Send the daemon the user and the environment.
     Identify(Arc<SandboxSpec>),
@@ -172,7 +172,7 @@ pub enum Operation {
 
 /// What keeps a disk from changing while it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stillness {
+pub enum Quiesce {
     /// The sandbox is stopped or frozen.
     Already,
     /// The sandbox is frozen during the read and then resumed.
@@ -195,12 +195,12 @@ pub struct Reachable {
     /// It does not serve, though it should and nothing has gone wrong: this node is fenced, or was until just now.
     pub is_returning: bool,
     pub desired_version: u64,
-    pub state: WishState,
+    pub state: StartProgress,
 }
 
 /// How far the newest request for a sandbox to run has come.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum WishState {
+pub enum StartProgress {
     /// It serves with the specified user, environment and egress rules.
     Granted,
     UnderWay,

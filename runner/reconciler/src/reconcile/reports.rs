@@ -10,15 +10,15 @@ use crate::assignment::{Assignment, Origin, Report, ReportKind};
 
 /// The last report about a sandbox.
 #[derive(Debug)]
-pub(super) struct Said {
+pub(super) struct LastReport {
     pub(super) report: Report,
     pub(super) at: Option<Instant>,
 }
 
-impl Said {
+impl LastReport {
     /// Treats what is in the record as reported, so that a restarted node does not repeat it.
-    pub(super) fn as_recorded(assignment: &Assignment) -> Said {
-        Said {
+    pub(super) fn as_recorded(assignment: &Assignment) -> LastReport {
+        LastReport {
             report: Report {
                 sandbox_id: assignment.sandbox_id,
                 generation: assignment.generation,
@@ -70,12 +70,12 @@ impl Reconciler {
             let said = self.said.get_mut(&assignment.sandbox_id).expect("set with the wanted list");
             // After a claim, the record is already right. Without a report, a claim costs one write and not two.
             if recorded && said.report.kind == report.kind && assignment.origin == Origin::Claimed {
-                *said = Said { report, at: None };
+                *said = LastReport { report, at: None };
                 continue;
             }
             let repeat = !recorded && said.at.is_none_or(|at| now >= at + REPORT_AGAIN_AFTER);
             if said.report != report || repeat {
-                *said = Said { report: report.clone(), at: (!recorded).then_some(now) };
+                *said = LastReport { report: report.clone(), at: (!recorded).then_some(now) };
                 let slot = self.slots.get(&assignment.incarnation());
                 let awaits_checkpoint = !recorded
                     && report.kind == ReportKind::Phase(Phase::Stopped)

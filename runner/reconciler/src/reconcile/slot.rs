@@ -252,7 +252,7 @@ impl Slot {
                 Phase::Resuming => self.fail(Some(assignment.desired_version), MEMORY_LOST),
                 Phase::Running => {
                     let exit = Exit { code: exit_code, out_of_memory: false };
-                    self.fail(Some(assignment.desired_version), &exit_words(&exit));
+                    self.fail(Some(assignment.desired_version), &describe_exit(&exit));
                 }
                 Phase::Failed { reason } => self.fail(Some(assignment.desired_version), reason),
                 Phase::Pending
@@ -379,7 +379,7 @@ pub(super) fn backoff(attempts: u32) -> Duration {
 }
 
 /// The explanation to users why a sandbox ended by itself.
-pub(crate) fn exit_words(exit: &Exit) -> String {
+pub(crate) fn describe_exit(exit: &Exit) -> String {
     match exit {
         Exit { out_of_memory: true, .. } => "the sandbox ran out of memory".to_owned(),
         Exit { code: Some(137), .. } => "the sandbox was killed (exit code 137)".to_owned(),

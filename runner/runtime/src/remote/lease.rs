@@ -166,7 +166,7 @@ mod tests {
     use atoll_api::sandbox::{Resources, SandboxSpec};
 
     use super::*;
-    use crate::fake::{FakeDaemon, FakeRuntime, FakeVerb, Fault};
+    use crate::fake::{FakeCall, FakeDaemon, FakeRuntime, Fault};
     use crate::image::Image;
     use crate::mount_dir::MountDir;
 
@@ -188,11 +188,11 @@ mod tests {
     async fn what_could_not_be_frozen_is_tried_again() {
         let runtime = Arc::new(FakeRuntime::new());
         let lease = Lease::new(runtime.clone(), None);
-        runtime.set_fault(FakeVerb::List, Some(Fault::Error(RuntimeError::Host("busy".into()))));
+        runtime.set_fault(FakeCall::List, Some(Fault::Error(RuntimeError::Host("busy".into()))));
 
         assert!(lease.set(Some(Duration::ZERO), BTreeSet::new()).await.is_err());
         assert!(lease.is_over() && matches!(lease.term(), Term::Until(_)), "the watch looks again");
-        runtime.set_fault(FakeVerb::List, None);
+        runtime.set_fault(FakeCall::List, None);
         lease.set(Some(Duration::ZERO), BTreeSet::new()).await.unwrap();
 
         assert!(matches!(lease.term(), Term::Over));
@@ -205,7 +205,7 @@ mod tests {
         let runtime = Arc::new(FakeRuntime::new());
         run(&runtime).await;
         let (lease, minute) = (Lease::new(runtime.clone(), None), Some(Duration::from_secs(60)));
-        runtime.set_fault(FakeVerb::Pause, Some(Fault::Hang));
+        runtime.set_fault(FakeCall::Pause, Some(Fault::Hang));
 
         assert!(lease.set(Some(Duration::ZERO), BTreeSet::new()).await.is_err());
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream as Blocking;
 use std::sync::Arc;
 
-use atoll_runtime::fake::{FakeDaemon, FakeRuntime, FakeVerb};
+use atoll_runtime::fake::{FakeCall, FakeDaemon, FakeRuntime};
 use atoll_runtime::remote::{RemoteConfig, RemoteRuntime};
 use atoll_runtime::{Image, MountDir, Runtime, RuntimeError};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
@@ -66,7 +66,7 @@ async fn a_process_of_another_user_is_refused_in_words() {
 
     assert!(said.contains("the runner serves uid 0 and root only"), "{said}");
     assert_eq!(host.runtime().list().await, Ok(Vec::new()));
-    assert_eq!(host.fake.calls(FakeVerb::List), 1);
+    assert_eq!(host.fake.calls(FakeCall::List), 1);
 }
 
 #[tokio::test]
@@ -166,7 +166,7 @@ async fn descriptors_that_nobody_asked_for_are_closed() {
     let ended = tokio::task::spawn_blocking(move || std::fs::File::from(read).read(&mut [0; 1]).unwrap());
 
     assert_eq!(ended.await.unwrap(), 0, "the last writing end is closed");
-    assert_eq!(host.fake.calls(FakeVerb::List), 0);
+    assert_eq!(host.fake.calls(FakeCall::List), 0);
     assert_eq!(host.runtime().list().await, Ok(Vec::new()));
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use atoll_api::access::Target;
 use atoll_api::ids::Generation;
-use atoll_runtime::fake::{FakeRuntime, FakeVerb};
+use atoll_runtime::fake::{FakeCall, FakeRuntime};
 use atoll_runtime::remote::RemoteRuntime;
 use atoll_runtime::{Exit, Runtime, RuntimeError};
 
@@ -59,7 +59,7 @@ async fn sandboxes_and_node_go_on_when_the_runner_is_restarted() {
     assert!(reason.contains("exit code 7"), "{reason}");
     eventually("what was placed meanwhile runs too", async || world.runner.status().counts.serving == 2)
         .await;
-    assert_eq!(host.fake.calls(FakeVerb::Start), 3, "nothing was started twice");
+    assert_eq!(host.fake.calls(FakeCall::Start), 3, "nothing was started twice");
     assert_eq!(world.runner.status().counts.failed, 1);
 }
 

@@ -6,12 +6,12 @@ use atoll_api::sandbox::{Desired, Phase};
 use super::durability::{held_by, promise, report_checkpoint};
 use super::world::*;
 use crate::state::region::{
-    BUCKET_LAG_MS_MAX, BucketCopy, BucketNews, CaptureOutcome, Checkpoint, Disk, NodeHealth, RegionCommand,
+    BUCKET_LAG_MS_MAX, BucketCopy, BucketUpdate, CaptureOutcome, Checkpoint, Disk, NodeHealth, RegionCommand,
     RegionRejection, RegionState,
 };
 
 pub(crate) fn uploaded(n: u8, owner: (u64, u64), checkpoint: &Checkpoint) -> RegionCommand {
-    let news = BucketNews::Has(checkpoint.to_bucket_copy());
+    let news = BucketUpdate::Has(checkpoint.to_bucket_copy());
     RegionCommand::NoteBucketCopy { sandbox_id: sandbox_id(n), placement: at(owner.0, owner.1), news }
 }
 
@@ -46,7 +46,7 @@ fn the_newest_copy_in_the_bucket_is_remembered_beside_a_newer_checkpoint() {
     let lost = |checkpoint: &Checkpoint| RegionCommand::NoteBucketCopy {
         sandbox_id: sandbox_id(1),
         placement: at(1, 1),
-        news: BucketNews::Lost { image: checkpoint.image.clone() },
+        news: BucketUpdate::Lost { image: checkpoint.image.clone() },
     };
     world.accept(lost(&first));
     assert_eq!(in_bucket(&world), Some(&second.to_bucket_copy()), "it is the first one that is gone");

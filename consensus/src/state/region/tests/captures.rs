@@ -8,10 +8,10 @@ use crate::state::region::RegionRejection::*;
 use crate::state::region::*;
 
 fn fork(parent: u8, child: u8) -> RegionCommand {
-    fork_with(parent, child, MemoryWish::Nothing)
+    fork_with(parent, child, MemoryPolicy::Nothing)
 }
 
-fn fork_with(parent: u8, child: u8, memory: MemoryWish) -> RegionCommand {
+fn fork_with(parent: u8, child: u8, memory: MemoryPolicy) -> RegionCommand {
     let sandbox = Box::new(new_sandbox(&format!("s{child}"), 2));
     RegionCommand::ForkSandbox {
         parent: sandbox_id(parent),
@@ -24,7 +24,7 @@ fn fork_with(parent: u8, child: u8, memory: MemoryWish) -> RegionCommand {
 
 fn snapshot(n: u8, id: u128) -> RegionCommand {
     let (id, name) = (uuid::Uuid::from_u128(id), format!("snapshot{id}"));
-    let memory = MemoryWish::Nothing;
+    let memory = MemoryPolicy::Nothing;
     RegionCommand::SnapshotSandbox { sandbox_id: sandbox_id(n), id, name, now_ms: NOW_MS, memory }
 }
 
@@ -91,8 +91,8 @@ fn only_forks_that_are_to_go_on_from_their_parents_memory_do() {
     let mut world = World::with_nodes(2).running(1, 1);
     world.accept(fork(1, 2));
     assert!(!world.record(1).is_memory_wanted());
-    world.accept(fork_with(1, 3, MemoryWish::WhatCanBeHad));
-    world.accept(fork_with(1, 4, MemoryWish::WhatCanBeHad));
+    world.accept(fork_with(1, 3, MemoryPolicy::WhatCanBeHad));
+    world.accept(fork_with(1, 4, MemoryPolicy::WhatCanBeHad));
     assert!(world.record(1).is_memory_wanted());
     world.accept(world.wish(4, Desired::Stopped));
 
@@ -111,7 +111,7 @@ fn only_forks_that_are_to_go_on_from_their_parents_memory_do() {
 
 #[test]
 fn a_fork_without_its_parents_memory_starts_anew_or_fails_as_was_asked() {
-    let fork_of = |wish: MemoryWish, memory: Option<MemoryOutcome>| {
+    let fork_of = |wish: MemoryPolicy, memory: Option<MemoryOutcome>| {
         let mut world = World::with_nodes(2).running(1, 1);
         world.accept(fork_with(1, 2, wish));
         world.accept(world.answer_with(1, CaptureOutcome::Taken(checkpoint(1)), memory));
@@ -119,16 +119,16 @@ fn a_fork_without_its_parents_memory_starts_anew_or_fails_as_was_asked() {
     };
     let lost = || Some(MemoryOutcome::Failed { reason: "disk full".into() });
 
-    let shares_kernel = fork_of(MemoryWish::WhatCanBeHad, None);
+    let shares_kernel = fork_of(MemoryPolicy::WhatCanBeHad, None);
     let record = shares_kernel.record(2);
     assert_eq!((&record.phase, &record.stop_reason), (&Phase::Pending, &None), "as ever");
-    let mut anew = fork_of(MemoryWish::WhatCanBeHad, lost());
+    let mut anew = fork_of(MemoryPolicy::WhatCanBeHad, lost());
     anew.accept(anew.report(2, Phase::Running));
     let reason = anew.record(2).stop_reason.clone().unwrap();
     assert!(reason.contains("anew") && reason.contains("disk full"), "{reason}");
 
     for (memory, said) in [(None, "kernel"), (lost(), "disk full")] {
-        let mut world = fork_of(MemoryWish::Everything, memory);
+        let mut world = fork_of(MemoryPolicy::Everything, memory);
         assert!(matches!(world.phase(2), Phase::Failed { reason } if reason.contains(said)));
         assert_eq!(world.record(1).phase, Phase::Running, "the parent goes on");
         world.refuse(world.wish(2, Desired::Running), NoDisk);
@@ -214,7 +214,7 @@ fn another_organizations_sandbox_is_not_forked() {
         sandbox_id: sandbox_id(2),
         sandbox: Box::new(foreign),
         now_ms: NOW_MS,
-        memory: MemoryWish::Nothing,
+        memory: MemoryPolicy::Nothing,
     };
 
     world.refuse(fork, NotFound);

@@ -151,7 +151,7 @@ fn a_region_that_is_begun_anew_has_a_volume_for_whoever_mounts_it() {
         let mut world = super::volumes::world(1);
         world.accept(report_checkpoint(2, (1, 1), held_by(&[1])));
         let images = images.iter().map(|image| (*image).to_owned()).collect();
-        world.state = world.state.clone().begun_anew_by(atoll_api::ids::NodeId(9), &images, NOW_MS, NOW_MS);
+        world.state = world.state.clone().restored_on(atoll_api::ids::NodeId(9), &images, NOW_MS, NOW_MS);
         world.state.check_invariants();
         world
     };
@@ -172,7 +172,7 @@ fn a_region_that_one_node_begins_anew_has_what_that_node_has() {
     let me = atoll_api::ids::NodeId(9);
 
     let images = ["one".to_owned(), "two".to_owned()].into();
-    world.state = world.state.clone().begun_anew_by(me, &images, NOW_MS, NOW_MS);
+    world.state = world.state.clone().restored_on(me, &images, NOW_MS, NOW_MS);
     world.state.check_invariants();
 
     assert_eq!(world.state.sandboxes.len(), 2, "nobody has the disk of the third");

@@ -89,7 +89,7 @@ fn a_fork_is_new_once_and_a_volume_has_its_name() {
         sandbox_id: sandbox_id(2),
         sandbox: Box::new(new_sandbox("fork", 1)),
         now_ms: NOW_MS,
-        memory: MemoryWish::Nothing,
+        memory: MemoryPolicy::Nothing,
     });
     world.accept(create(3, volume));
 

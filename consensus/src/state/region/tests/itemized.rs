@@ -153,7 +153,7 @@ fn nothing_is_used_between_a_backup_and_its_return() {
     });
 
     let images = [checkpoint(1).image].into();
-    world.state = world.state.clone().begun_anew_by(NodeId(9), &images, after(3), after(20));
+    world.state = world.state.clone().restored_on(NodeId(9), &images, after(3), after(20));
     world.state.check_invariants();
 
     assert_eq!(spans(&world, 1, 21), [(0, 3, [3, 3, 9]), (20, 21, [1, 1, 3])]);

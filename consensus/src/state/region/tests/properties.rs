@@ -80,7 +80,11 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
         || prop_oneof![Just(NodeHealth::Ready), Just(NodeHealth::Cordoned), Just(NodeHealth::Down)];
     let a_time = || (0..4u64).prop_map(|step| NOW_MS + step * REPEAT_WINDOW_MS / 2);
     let a_memory_wish = || {
-        prop_oneof![Just(MemoryWish::Nothing), Just(MemoryWish::WhatCanBeHad), Just(MemoryWish::Everything),]
+        prop_oneof![
+            Just(MemoryPolicy::Nothing),
+            Just(MemoryPolicy::WhatCanBeHad),
+            Just(MemoryPolicy::Everything),
+        ]
     };
     let a_token = || (0..6u8).prop_map(token);
     let an_issuer = || prop::option::of((1..=2u128).prop_map(issuer));
@@ -244,8 +248,8 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
         }),
         3 => (a_sandbox(), a_placement(), prop::option::weighted(0.8, 0..4u8)).prop_map(|(sandbox_id, placement, n)| {
             let news = match n {
-                Some(n) => BucketNews::Has(BucketCopy { taken_at_ms: n.into(), ..checkpoint(n).to_bucket_copy() }),
-                None => BucketNews::Lost { image: checkpoint(1).image },
+                Some(n) => BucketUpdate::Has(BucketCopy { taken_at_ms: n.into(), ..checkpoint(n).to_bucket_copy() }),
+                None => BucketUpdate::Lost { image: checkpoint(1).image },
             };
             NoteBucketCopy { sandbox_id, placement, news }
         }),

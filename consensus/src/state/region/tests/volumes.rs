@@ -87,10 +87,10 @@ fn who_mounts_a_volume_waits_for_it_and_follows_it() {
     let mut world = world(3);
     world.accept(judge(1, NodeHealth::Down));
     let tie = |world: &World, n: u8| world.state.tie(sandbox_id(n), world.record(n));
-    assert_eq!((tie(&world, 1), tie(&world, 2)), (Tie::Free, Tie::Waits));
+    assert_eq!((tie(&world, 1), tie(&world, 2)), (VolumeAffinity::Free, VolumeAffinity::Waits));
 
     world.accept(judge(1, NodeHealth::Ready));
-    assert_eq!((tie(&world, 1), tie(&world, 2)), (Tie::Free, Tie::To(NodeId(1))));
+    assert_eq!((tie(&world, 1), tie(&world, 2)), (VolumeAffinity::Free, VolumeAffinity::To(NodeId(1))));
 }
 
 #[test]
@@ -119,7 +119,10 @@ fn volumes_that_one_sandbox_mounts_stay_together() {
 
     let tie = |n: u8| world.state.tie(sandbox_id(n), world.record(n));
 
-    assert_eq!((tie(1), tie(3), tie(4)), (Tie::To(NodeId(1)), Tie::To(NodeId(1)), Tie::To(NodeId(1))));
+    assert_eq!(
+        (tie(1), tie(3), tie(4)),
+        (VolumeAffinity::To(NodeId(1)), VolumeAffinity::To(NodeId(1)), VolumeAffinity::To(NodeId(1)))
+    );
 }
 
 #[test]

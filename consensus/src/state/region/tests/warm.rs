@@ -206,7 +206,7 @@ fn of_a_member_nothing_is_wished_but_its_end() {
         sandbox_id: sandbox_id(2),
         sandbox: Box::new(new_sandbox("s2", 1)),
         now_ms: NOW_MS,
-        memory: MemoryWish::Nothing,
+        memory: MemoryPolicy::Nothing,
     };
     let id = uuid::Uuid::from_u128(9);
     let snapshot = RegionCommand::SnapshotSandbox {
@@ -214,7 +214,7 @@ fn of_a_member_nothing_is_wished_but_its_end() {
         id,
         name: "s".into(),
         now_ms: NOW_MS,
-        memory: MemoryWish::Nothing,
+        memory: MemoryPolicy::Nothing,
     };
 
     for desired in [Desired::Stopped, Desired::Paused, Desired::Archived] {

@@ -53,7 +53,7 @@ impl Request {
                 query.get("X-Amz-SignedHeaders").unwrap(),
                 signature,
                 payload,
-                Place::Query { expires_s: query.get("X-Amz-Expires").unwrap().parse().unwrap() },
+                SignatureLocation::Query { expires_s: query.get("X-Amz-Expires").unwrap().parse().unwrap() },
                 "us-east-1",
             )?,
             None => {
@@ -68,7 +68,7 @@ impl Request {
                     field("SignedHeaders="),
                     field("Signature="),
                     payload,
-                    Place::Header,
+                    SignatureLocation::Header,
                     "us-east-1",
                 )?
             }

@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use atoll_runtime::layer_tar::{Head, TarWriter, Type};
 
 use super::*;
-use crate::build::folders::Folders;
+use crate::build::cache_locks::Folders;
 use crate::build::host::{AnonymousAccess, Ran};
 use crate::build::oci::read_config;
 use crate::build::tree::sha256_of;

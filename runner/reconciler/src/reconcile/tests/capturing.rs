@@ -1,7 +1,7 @@
 //! Disks that are wanted as images.
 
 use super::*;
-use crate::assignment::{CaptureWish, Captured};
+use crate::assignment::{CaptureRequest, Captured};
 
 fn kept() -> Captured {
     Captured { disk: Kept { reference: "atoll.internal/o/s@sha256:1".into(), bytes: 5 }, memory: None }
@@ -17,7 +17,7 @@ fn captured(number: u64) -> ReportKind {
 
 impl World {
     fn wants_capture(&mut self, number: u8, capture: u64) -> &mut World {
-        let wish = CaptureWish { number: capture, name: "atoll.internal/o/s".into(), with_memory: false };
+        let wish = CaptureRequest { number: capture, name: "atoll.internal/o/s".into(), with_memory: false };
         self.wanted.get_mut(&sandbox(number)).unwrap().capture = Some(wish);
         self.tell()
     }
@@ -39,7 +39,7 @@ impl World {
         self
     }
 
-    fn how(&self) -> Vec<Stillness> {
+    fn how(&self) -> Vec<Quiesce> {
         let how = |action: &Action| match action {
             Action::Begin { operation: Operation::Capture { how, .. }, .. } => Some(*how),
             _ => None,
@@ -56,7 +56,7 @@ fn passing() -> OperationError {
 fn a_running_sandbox_is_captured_by_freezing_and_serves_all_along() {
     let mut world = World::new();
     world.running(1).wants_capture(1, 1);
-    assert_eq!(world.how(), [Stillness::ByFreezing]);
+    assert_eq!(world.how(), [Quiesce::ByFreezing]);
     assert!(world.core.reachable().all(|reachable| reachable.serving));
 
     world.captures(1, Ok(kept()));
@@ -74,7 +74,7 @@ fn what_is_at_rest_is_captured_as_it_is() {
 
         world.wants_capture(1, 1);
 
-        assert_eq!(world.how(), [Stillness::Already], "{desired:?}");
+        assert_eq!(world.how(), [Quiesce::Already], "{desired:?}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Checkpoints of disks.
 
 use super::*;
-use crate::assignment::{CheckpointTaken, CheckpointWish};
+use crate::assignment::{CheckpointPolicy, CheckpointTaken};
 
 const INTERVAL: Duration = Duration::from_secs(60);
 
@@ -12,7 +12,7 @@ fn taken(mark: u64) -> CheckpointTaken {
 
 impl World {
     fn keeps(&mut self, number: u8, every: Option<Duration>, last: Option<CheckpointTaken>) -> &mut World {
-        let wish = CheckpointWish { name: "atoll.internal/o/s".into(), every, last, is_behind: false };
+        let wish = CheckpointPolicy { name: "atoll.internal/o/s".into(), every, last, is_behind: false };
         self.wanted.get_mut(&sandbox(number)).unwrap().checkpoint = Some(wish);
         self.tell()
     }

@@ -24,10 +24,10 @@ fn it_is_told_whom_it_is_for_and_reached_by_nobody_before() {
     world.running(1).claimed(1, "root");
 
     assert_eq!(world.operations(), ["Identify g1"]);
-    assert_eq!((world.door().serving, world.door().state), (false, WishState::UnderWay));
+    assert_eq!((world.door().serving, world.door().state), (false, StartProgress::UnderWay));
     world.ok(1);
 
-    assert_eq!((world.door().serving, world.door().state), (true, WishState::Granted));
+    assert_eq!((world.door().serving, world.door().state), (true, StartProgress::Granted));
     assert_eq!(world.door().desired_version, 2);
     assert_eq!(world.reports(), [], "the record says all along that it runs");
     assert_eq!(world.tell().operations(), Vec::<String>::new());
@@ -45,8 +45,8 @@ fn what_it_may_reach_is_changed_before_it_is_anybodys() {
 
     assert_eq!(world.operations(), ["SetEgress g1"]);
     assert_eq!(world.ok(1).operations(), ["Identify g1"]);
-    assert_eq!(world.door().state, WishState::UnderWay);
-    assert_eq!(world.ok(1).door().state, WishState::Granted);
+    assert_eq!(world.door().state, StartProgress::UnderWay);
+    assert_eq!(world.ok(1).door().state, StartProgress::Granted);
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn a_user_whom_the_image_does_not_know_is_a_failure() {
     world.fails(1, OperationError::Final("the image has no user".into()));
 
     assert_eq!(world.operations(), ["Identify g1", "Stop g1"]);
-    assert_eq!(world.door().state, WishState::Failed("the image has no user".into()));
+    assert_eq!(world.door().state, StartProgress::Failed("the image has no user".into()));
     assert_eq!(world.reports(), [ReportKind::Phase(failed("the image has no user"))]);
 }
 

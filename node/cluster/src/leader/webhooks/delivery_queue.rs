@@ -65,7 +65,7 @@ pub struct Due {
 }
 
 #[derive(Default)]
-pub struct UnderWay {
+pub struct DeliveryQueue {
     messages: BTreeMap<Key, InHand>,
     /// Where the last look has ended, so that nobody is always last.
     last: Option<OrganizationId>,
@@ -118,7 +118,7 @@ impl InHand {
     }
 }
 
-impl UnderWay {
+impl DeliveryQueue {
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
     }

@@ -1,4 +1,4 @@
-//! The cluster as a backup has it, begun anew by one node.
+//! Converts the cluster state of a backup into that of a new single-node cluster.
 
 use atoll_api::ids::NodeId;
 
@@ -6,7 +6,7 @@ use super::{ClusterRejection, ClusterState, NodeRecord};
 
 impl ClusterState {
     /// Everybody else is removed, and so are all regions but the node's own: ids of another region would otherwise name what nobody has.
-    pub fn begun_anew_by(
+    pub fn restored_on(
         mut self,
         node_id: NodeId,
         node: NodeRecord,

@@ -17,7 +17,7 @@ const NOW_MS: u64 = 1_000_000;
 #[derive(Default)]
 struct World {
     state: ClusterState,
-    under_way: UnderWay,
+    under_way: DeliveryQueue,
     tests: u128,
 }
 
@@ -119,7 +119,7 @@ impl World {
 
     /// Another node leads.
     fn fail_over(&mut self) {
-        self.under_way = UnderWay::default();
+        self.under_way = DeliveryQueue::default();
     }
 }
 

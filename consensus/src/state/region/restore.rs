@@ -1,4 +1,4 @@
-//! A region as a backup has it, begun anew by one node.
+//! Converts a region's state from a backup for the node that restores it.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::{Checkpoint, Disk, NodeHealth, RegionCommand, RegionState, SandboxRec
 impl RegionState {
     /// The node has the given images. Sandboxes whose disk is not among them are deleted; the others start there as soon as it leads, or
     /// when somebody asks for them.
-    pub fn begun_anew_by(
+    pub fn restored_on(
         mut self,
         node_id: NodeId,
         images: &BTreeSet<String>,
