@@ -278,6 +278,8 @@ fn full_host(host: &Host) {
                 if matches!(asked.await, Ok(Err(reason)) if reason.contains("out of disk space")) {
                     break;
                 }
+                // A refused dial does not yield, so the outer timeout needs this.
+                tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
         tokio::time::timeout(Duration::from_secs(30), refused).await.expect("it is held");
