@@ -152,6 +152,10 @@ mod packages {
             std::env::var_os("ATOLL_SHIPPED_DAEMON").expect("deploy/test.sh sets ATOLL_SHIPPED_DAEMON");
         let binary = std::path::PathBuf::from(binary);
         assert!(std::fs::metadata(&binary).unwrap().len() <= BINARY_BYTES_MAX);
+        // The kernel maps more of a file that the linker has just written, so evict it from the page cache.
+        let file = std::fs::File::open(&binary).unwrap();
+        file.sync_all().unwrap();
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
         let world = World::with(Setup { binary, ..Setup::default() }).await;
         world.execute("echo once").await;
         world.post("/process/session", serde_json::json!({ "sessionId": "s" })).await.expect(201);
