@@ -1,4 +1,4 @@
-//! Who is asking: the key, its user, its organization.
+//! API keys, users and organizations.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ pub struct CreateApiKey {
     /// Defaults to the permissions of the caller's key.
     #[serde(default)]
     pub permissions: Option<Vec<String>>,
-    /// Absent: the key never expires.
+    /// If absent, the key never expires.
     #[serde(default)]
     pub expires_at: Option<Timestamp>,
     /// Whether the key can administer the cluster. Only an administrator can set this.
@@ -67,7 +67,7 @@ pub struct User {
     #[schema(value_type = String)]
     pub id: UserId,
     pub name: String,
-    /// Empty: no address is known.
+    /// Empty if the user has no known address.
     pub email: String,
     pub email_verified: bool,
     pub public_keys: Vec<UserPublicKey>,

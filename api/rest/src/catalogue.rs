@@ -1,4 +1,4 @@
-//! What sandboxes can be made from and where: snapshots, the registries of their images, regions.
+//! Snapshots, image registries and regions.
 
 use atoll_api::ids::OrganizationId;
 use serde::{Deserialize, Serialize};
@@ -14,13 +14,13 @@ pub struct SnapshotDto {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub organization_id: Option<OrganizationId>,
-    /// Whether every organization may use it.
+    /// Whether the snapshot is available to all organizations.
     pub general: bool,
     pub name: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image_name: Option<String>,
     pub state: SnapshotState,
-    /// GiB, of its layers as they are stored; null: not known.
+    /// The stored size of the layers in GiB. Null if unknown.
     #[schema(required = true)]
     pub size: Option<f64>,
     #[schema(required = true)]
@@ -40,13 +40,13 @@ pub struct SnapshotDto {
     pub last_used_at: Option<Timestamp>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub build_info: Option<BuildInfo>,
-    /// Absent: every region.
+    /// Absent if the snapshot is available in every region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region_ids: Option<Vec<String>>,
-    /// The node that made it ready.
+    /// The node that prepared the snapshot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initial_runner_id: Option<String>,
-    /// The image, by its digest. Absent until it is known.
+    /// The image reference, pinned to a digest. Absent until the digest is known.
     #[serde(default, rename = "ref", skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
     #[schema(required = true)]
@@ -76,7 +76,7 @@ pub struct BuildInfo {
     pub context_hashes: Vec<String>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
-    /// The image, by its digest; empty until it is built.
+    /// The image reference, pinned to a digest. Empty until the build finishes.
     pub snapshot_ref: String,
 }
 
@@ -91,7 +91,7 @@ pub struct BuildLogsUrl {
 pub struct PaginatedSnapshots {
     pub items: Vec<SnapshotDto>,
     pub total: u64,
-    /// From 1.
+    /// The page number, starting at 1.
     pub page: u64,
     pub total_pages: u64,
 }
@@ -102,7 +102,7 @@ pub struct PaginatedSnapshots {
 pub struct RegistryPushAccessDto {
     pub username: String,
     pub secret: String,
-    /// `host:port`, as an image's name begins.
+    /// The `host:port` prefix of image names.
     pub registry_url: String,
     pub registry_id: String,
     /// The path between the registry host and the image name.
@@ -148,7 +148,7 @@ pub struct CreateSnapshot {
     pub sandbox_class: Option<String>,
 }
 
-/// A registry that an organization's images come from. Its password is never shown.
+/// An organization's image registry. The password is never returned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DockerRegistry {
@@ -202,7 +202,7 @@ pub struct UpdateDockerRegistry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Region {
-    /// Its name, which is what `target` takes.
+    /// The region's name, as used in `target`.
     pub id: String,
     pub name: String,
     pub region_type: RegionType,

@@ -1,4 +1,4 @@
-//! Custom domains, which are Atoll's own.
+//! Custom domains, an Atoll extension.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -9,16 +9,16 @@ pub struct Domain {
     pub name: String,
     pub sandbox_id: String,
     pub port: u16,
-    /// Whether an authority has issued a certificate for it.
+    /// Whether a CA has issued a certificate for the domain.
     pub certified: bool,
-    /// Why the last attempt to get one has failed.
+    /// Why the last certificate request failed.
     pub error_reason: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PointDomain {
-    /// Its id or name.
+    /// The sandbox's ID or name.
     pub sandbox: String,
     pub port: u16,
 }

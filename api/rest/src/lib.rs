@@ -72,7 +72,7 @@ pub use webhook::{
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ErrorBody {
-    /// The path that was asked for, as the client wrote it.
+    /// The request path, as the client sent it.
     pub path: String,
     pub timestamp: Timestamp,
     pub status_code: u16,
@@ -93,12 +93,12 @@ pub enum ErrorSource {
     DaytonaProxy,
 }
 
-/// A moment in milliseconds since 1970, written `2026-01-31T12:00:00.000Z`.
+/// A UTC timestamp with millisecond precision, such as `2026-01-31T12:00:00.000Z`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ToSchema)]
 #[schema(value_type = String, format = DateTime)]
 pub struct Timestamp(pub u64);
 
-/// The last millisecond of the year 9999, beyond which the format has no room.
+/// The last millisecond of the year 9999, the latest time that RFC 3339 can represent.
 const TIMESTAMP_MS_MAX: u64 = 253_402_300_799_999;
 
 impl fmt::Display for Timestamp {

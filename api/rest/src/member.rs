@@ -1,4 +1,4 @@
-//! Members of organizations, roles, invitations, what an organization may use, and what was changed.
+//! Organization members, roles, invitations, quotas and audit logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ pub struct OrganizationUser {
     #[schema(value_type = String)]
     pub organization_id: OrganizationId,
     pub name: String,
-    /// Empty: no address is known.
+    /// Empty if the user has no known address.
     pub email: String,
     /// An `owner` has all permissions, and a `member` has those of the assigned roles.
     pub role: String,
@@ -35,7 +35,7 @@ pub struct OrganizationRole {
     pub name: String,
     pub description: String,
     pub permissions: Vec<String>,
-    /// Whether every organization has it. Such a role cannot be changed.
+    /// Whether the role is built in. Built-in roles exist in every organization and cannot be changed.
     pub is_global: bool,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
@@ -106,20 +106,20 @@ pub struct UpdateOrganizationInvitation {
     pub role: MemberRole,
     #[serde(default)]
     pub assigned_role_ids: BTreeSet<Uuid>,
-    /// Absent: as before.
+    /// If absent, the expiry stays unchanged.
     #[serde(default)]
     pub expires_at: Option<Timestamp>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct InvitationToken {
-    /// From the link of an invitation.
+    /// The token from the invitation link.
     pub token: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RedeemInvitation {
-    /// From the link of an invitation.
+    /// The token from the invitation link.
     pub token: String,
     /// The new user's name. Ignored if the request has a credential.
     #[serde(default)]
@@ -158,7 +158,7 @@ pub struct OrganizationSuspension {
     /// If absent, the suspension lasts until it is lifted.
     #[serde(default)]
     pub until: Option<Timestamp>,
-    /// After this the sandboxes that still run are stopped.
+    /// The grace period after which running sandboxes are stopped.
     #[serde(default)]
     pub suspension_cleanup_grace_period_hours: u32,
 }
@@ -174,7 +174,7 @@ pub struct OrganizationUsageOverview {
     pub current_volume_usage: u32,
 }
 
-/// CPUs, and memory and disk in GiB. A quota of 0 is no limit.
+/// Quotas and usage in one region. Memory and disk are in GiB, and a quota of 0 means unlimited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RegionUsageOverview {
@@ -208,7 +208,7 @@ pub struct RegionUsageOverview {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct DayOfUse {
-    /// As in `2026-01-31`.
+    /// The date, such as `2026-01-31`.
     pub date: String,
     pub region_id: String,
     pub cpu_hours: f64,
@@ -235,7 +235,7 @@ pub struct UpdateOrganizationQuota {
     pub max_cpu_per_sandbox: Option<u32>,
     pub max_memory_per_sandbox: Option<u32>,
     pub max_disk_per_sandbox: Option<u32>,
-    /// Quotas that Atoll does not have.
+    /// Quotas that Atoll does not support.
     #[serde(flatten)]
     #[schema(ignore)]
     pub others: BTreeMap<String, serde_json::Value>,

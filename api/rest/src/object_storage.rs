@@ -1,4 +1,4 @@
-//! Where build contexts are uploaded to, and with which credentials.
+//! The endpoint and credentials for uploading build contexts.
 
 use atoll_api::ids::OrganizationId;
 use serde::{Deserialize, Serialize};
@@ -11,9 +11,9 @@ pub struct StorageAccessDto {
     pub access_key: String,
     pub secret: String,
     pub session_token: String,
-    /// Without a path.
+    /// The S3 endpoint URL, without a path.
     pub storage_url: String,
-    /// First part of every key.
+    /// The prefix of every object key.
     #[schema(value_type = String)]
     pub organization_id: OrganizationId,
     pub bucket: String,

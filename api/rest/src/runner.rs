@@ -1,4 +1,4 @@
-//! Nodes, as the public API shows the machines that run sandboxes.
+//! Nodes, which the public API calls runners.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -26,7 +26,7 @@ pub struct Runner {
     pub current_allocated_memory_gib: Option<u64>,
     #[serde(rename = "currentAllocatedDiskGiB")]
     pub current_allocated_disk_gib: Option<u64>,
-    /// Its zone, if it has one.
+    /// The node's zone, if it has one.
     pub tags: Vec<String>,
     /// When the node joined. `updatedAt` has the same value.
     pub created_at: Timestamp,

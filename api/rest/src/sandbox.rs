@@ -1,4 +1,4 @@
-//! A sandbox as the public API shows it, and the one table from our phases to its states.
+//! Sandbox types of the public API, and the mapping from internal phases to public states.
 
 use std::collections::BTreeMap;
 
@@ -28,12 +28,12 @@ pub struct Sandbox {
     /// Whether previews need no credential.
     pub public: bool,
     pub network_block_all: bool,
-    /// Comma separated; absent: no list.
+    /// Comma-separated networks. Absent if there is no allow list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network_allow_list: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub domain_allow_list: Option<String>,
-    /// It may hold a password, so lists don't have it.
+    /// Omitted from list responses because the URL may contain a password.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outbound_proxy_url: Option<String>,
     pub kvm: bool,
@@ -52,7 +52,7 @@ pub struct Sandbox {
     pub error_reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recoverable: Option<bool>,
-    /// The warm pool that it came from.
+    /// The warm pool that the sandbox was claimed from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warm_pool_id: Option<uuid::Uuid>,
     /// The state of the last checkpoint or archive: `None`, `InProgress`, `Completed` or `Error`.
@@ -71,11 +71,11 @@ pub struct Sandbox {
     /// The latest restart from a checkpoint after the loss of a node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failover: Option<Failover>,
-    /// The sandbox that it is a fork of.
+    /// The sandbox that this sandbox was forked from.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub parent_id: Option<SandboxId>,
-    /// The sandbox that it is linked to: the two share a private network.
+    /// The linked sandbox, with which this sandbox shares a private network.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub linked_sandbox_id: Option<SandboxId>,
@@ -84,13 +84,13 @@ pub struct Sandbox {
     /// The build inputs, if the image was built for this sandbox.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub build_info: Option<BuildInfo>,
-    /// Minutes; 0: never.
+    /// Minutes. 0 disables auto-stop.
     pub auto_stop_interval: u32,
-    /// Minutes; 0: never.
+    /// Minutes. 0 disables auto-pause.
     pub auto_pause_interval: u32,
     /// Minutes.
     pub auto_archive_interval: u32,
-    /// Minutes; −1: never, 0: as soon as it stops.
+    /// Minutes. -1 disables auto-delete, and 0 deletes the sandbox as soon as it stops.
     pub auto_delete_interval: i32,
     /// When the sandbox's TTL expires. Absent if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -99,7 +99,7 @@ pub struct Sandbox {
     pub updated_at: Timestamp,
     pub last_activity_at: Timestamp,
     pub sandbox_class: String,
-    /// The node that owns it; absent while it waits for one.
+    /// The owner node. Absent while the sandbox is queued.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runner_id: Option<String>,
     /// Minutes. Present if the sandbox is queued or has timed out in the queue.
@@ -112,7 +112,7 @@ pub struct Sandbox {
     pub toolbox_proxy_url: String,
 }
 
-/// A sandbox in a list: without its environment.
+/// A sandbox summary for list responses. Omits the environment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SandboxListItem {
@@ -137,7 +137,7 @@ pub struct SandboxListItem {
     pub error_reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub recoverable: Option<bool>,
-    /// The warm pool that it came from.
+    /// The warm pool that the sandbox was claimed from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warm_pool_id: Option<uuid::Uuid>,
     pub public: bool,
@@ -282,12 +282,12 @@ pub struct ResizeSandbox {
     /// GiB.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<i64>,
-    /// GiB. Never less than before, and more only while the sandbox is stopped.
+    /// GiB. The disk cannot shrink, and can grow only while the sandbox is stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk: Option<i64>,
 }
 
-/// The states that the public API names and that this system produces.
+/// The subset of the public API's sandbox states that Atoll uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SandboxState {
@@ -313,16 +313,16 @@ pub enum SandboxState {
     Resizing,
 }
 
-/// Whether a sandbox has run before.
+/// The kind of start, which determines the state shown while a sandbox is starting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Start {
     First,
     Again,
-    /// Its disk is still that of another sandbox.
+    /// The sandbox is a fork that does not have its own disk yet.
     OfFork,
-    /// Its image is still to be built.
+    /// The sandbox's image has not been built yet.
     OfBuild(BuildProgress),
-    /// After it was archived.
+    /// The sandbox is being restored from an archive.
     FromArchive,
 }
 
@@ -333,8 +333,8 @@ pub enum BuildProgress {
 }
 
 impl SandboxState {
-    /// What the user wants and what the owner reported, in the public API's words. A wish that is not yet carried
-    /// out shows as the state on the way there, so that a client that waits never takes the old state for the new.
+    /// Maps the desired state and the owner's reported phase to a public state. A pending change maps to a
+    /// transitional state, so that a polling client never mistakes the old state for the result.
     pub fn of(desired: Desired, phase: &Phase, start: Start) -> SandboxState {
         use SandboxState::*;
         let on_the_way_up = match start {
@@ -371,7 +371,7 @@ impl SandboxState {
                 | Phase::Archived,
             ) => Stopping,
             (Desired::Paused, Phase::Paused) => Paused,
-            // What is not running any more has nothing left to pause; its owner is about to say so.
+            // A sandbox that has stopped cannot be paused. Its owner is about to report that.
             (
                 Desired::Paused,
                 Phase::Pending
@@ -412,7 +412,8 @@ impl SandboxState {
         }
     }
 
-    /// Every state the public API names, also those that no sandbox of ours is ever in: a filter may ask for them.
+    /// All state names of the public API. Includes states that Atoll never uses, because filters may name
+    /// them.
     pub const NAMES: [&'static str; 22] = [
         "creating",
         "restoring",
@@ -527,16 +528,16 @@ pub struct CreateSandbox {
     /// An alternative to `disk`. The list must have one element.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_per_node: Option<Vec<i64>>,
-    /// Minutes; 0: never.
+    /// Minutes. 0 disables auto-stop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_stop_interval: Option<i64>,
-    /// Minutes; 0: never.
+    /// Minutes. 0 disables auto-pause.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_pause_interval: Option<i64>,
     /// Minutes. 0 selects the maximum.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_archive_interval: Option<i64>,
-    /// Minutes; negative: never, 0: as soon as it stops.
+    /// Minutes. A negative value disables auto-delete, and 0 deletes the sandbox as soon as it stops.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auto_delete_interval: Option<i64>,
     /// Minutes from creation until the sandbox is deleted, regardless of activity. 0 disables this.
@@ -555,19 +556,22 @@ pub struct CreateSandbox {
     /// each other by name or ID, and are deleted when that sandbox stops. Requires `autoDeleteInterval` 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub linked_sandbox: Option<String>,
-    /// Each maps a variable to the name of a secret.
+    /// Each entry maps an environment variable to a secret name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub secrets: Option<Vec<BTreeMap<String, String>>>,
-    /// `restart` on another node (the default), or `keep`: it waits for its own. Sets the label `atoll/on-node-loss`.
+    /// `restart` (the default) fails over to another node, and `keep` waits for the node to return. Sets the
+    /// label `atoll/on-node-loss`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_node_loss: Option<String>,
-    /// `fence` (the default), or `keep-running` while its node is cut off. Sets the label `atoll/on-partition`.
+    /// The behavior during a network partition: `fence` (the default) or `keep-running`. Sets the label
+    /// `atoll/on-partition`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_partition: Option<String>,
-    /// Seconds between checkpoints of a disk that changes; 0: only when it stops. Sets the label `atoll/checkpoint-interval`.
+    /// Seconds between checkpoints of a modified disk, or 0 to checkpoint only on stop. Sets the label
+    /// `atoll/checkpoint-interval`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_interval: Option<i64>,
-    /// How many other nodes keep its disk. Sets the label `atoll/copies`.
+    /// The number of disk replicas on other nodes. Sets the label `atoll/copies`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copies: Option<i64>,
 }
@@ -575,14 +579,14 @@ pub struct CreateSandbox {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct SandboxVolume {
-    /// Its id or its name.
+    /// The volume's ID or name.
     #[schema(required)]
     pub volume_id: String,
     #[schema(required)]
     pub mount_path: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subpath: Option<String>,
-    /// The sandbox cannot change its files. Others still can.
+    /// Mounts the volume read-only in this sandbox. Other sandboxes can still write to it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_only: Option<bool>,
 }
@@ -601,13 +605,13 @@ pub struct CreateBuildInfo {
 pub struct UpdateSandboxNetworkSettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network_block_all: Option<bool>,
-    /// As in a create.
+    /// Same format as in `CreateSandbox`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network_allow_list: Option<String>,
-    /// As in a create.
+    /// Same format as in `CreateSandbox`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub domain_allow_list: Option<String>,
-    /// As in a create; empty: none. Programs that start from then on use it.
+    /// Same format as in `CreateSandbox`. An empty string removes the proxy. Applies only to new processes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outbound_proxy_url: Option<String>,
 }
@@ -617,7 +621,7 @@ pub struct UpdateSandboxNetworkSettings {
 #[serde(rename_all = "camelCase", default)]
 pub struct CreateSandboxSnapshot {
     pub name: String,
-    /// Not supported: a snapshot holds files.
+    /// Not supported, because snapshots contain only files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub include_memory: Option<bool>,
 }
@@ -633,7 +637,7 @@ pub struct ForkSandbox {
 /// The complete set of a sandbox's secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UpdateSandboxSecrets {
-    /// As in a create.
+    /// Same format as in `CreateSandbox`.
     pub secrets: Vec<BTreeMap<String, String>>,
 }
 
@@ -649,7 +653,7 @@ pub struct PortPreviewUrl {
     #[schema(value_type = String)]
     pub sandbox_id: SandboxId,
     pub url: String,
-    /// For the header `X-Daytona-Preview-Token`.
+    /// The value for the `X-Daytona-Preview-Token` header.
     pub token: String,
 }
 
@@ -674,7 +678,7 @@ pub struct SshAccessDto {
     pub expires_at: Timestamp,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
-    /// Complete: clients split it at spaces and run it.
+    /// The full command line. Clients split it at spaces and run it.
     pub ssh_command: String,
 }
 
@@ -718,7 +722,8 @@ mod tests {
     fn every_desired_state_and_phase_has_a_public_state() {
         use SandboxState::*;
         let failed = Phase::Failed { reason: "x".into() };
-        // phase, then desired Running (first start, again), Stopped, Paused, Archived, Deleted.
+        // Columns: the phase, then the expected state for desired Running (first start, restart), Stopped,
+        // Paused, Archived and Deleted.
         for (phase, first, again, stopped, paused, archived, deleted) in [
             (Phase::Pending, Creating, Starting, Stopping, Pausing, Archiving, Destroying),
             (Phase::Starting, Creating, Starting, Stopping, Pausing, Archiving, Destroying),

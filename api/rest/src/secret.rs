@@ -32,7 +32,8 @@ pub struct CreateSecret {
     pub value: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub description: Option<String>,
-    /// `api.example.org`, `*.example.org`, or one of these with a port. Left out or empty: any host, on port 443.
+    /// Hosts such as `api.example.org` or `*.example.org`, with an optional port. If omitted or empty, any
+    /// host is allowed on port 443.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hosts: Option<Vec<String>>,
     /// Also substitute the value in the path, query and body of requests.

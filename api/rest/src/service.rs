@@ -1,4 +1,4 @@
-//! The service about itself: configuration for clients, health, the cluster.
+//! Client configuration, health and cluster status.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +16,18 @@ pub struct DaytonaConfiguration {
     pub oidc: OidcConfig,
     pub linked_accounts_enabled: bool,
     pub announcements: BTreeMap<String, Announcement>,
-    /// With `{{PORT}}` and `{{sandboxId}}` to fill in.
+    /// A URL template with `{{PORT}}` and `{{sandboxId}}` placeholders.
     pub proxy_template_url: String,
     pub proxy_toolbox_url: String,
     pub default_snapshot: String,
     pub dashboard_url: String,
     /// Minutes.
     pub max_auto_archive_interval: u32,
-    // The public API spells it so.
+    // The misspelling matches the public API.
     #[serde(rename = "maintananceMode")]
     pub maintenance_mode: bool,
     pub environment: String,
-    /// With `{{TOKEN}}` to fill in.
+    /// A command template with a `{{TOKEN}}` placeholder.
     pub ssh_gateway_command: String,
     pub ssh_gateway_host: String,
     pub ssh_gateway_port: u16,
@@ -101,7 +101,7 @@ pub struct ClusterNode {
     pub health: String,
     /// The highest feature version that the node supports.
     pub version: u32,
-    /// How many sandboxes are placed on it.
+    /// The number of sandboxes placed on the node.
     pub sandboxes: u32,
     /// The strongest isolation that the node offers. Absent if its region is unreachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -128,9 +128,9 @@ pub struct NodeLoad {
     pub cpu: Allocation,
     pub memory_gib: Allocation,
     pub disk_gib: Allocation,
-    /// The host's load average of a minute, in percent of its CPUs and at most 100.
+    /// The one-minute load average as a percentage of the host's CPUs, capped at 100.
     pub busy_percent: u32,
-    /// Why it gets no new sandboxes although it is `ready`.
+    /// Why the node receives no new sandboxes despite being `ready`.
     #[schema(required = true)]
     pub fault: Option<String>,
 }
@@ -187,7 +187,7 @@ pub struct DrainStep {
     pub left: u32,
     /// Running sandboxes that cannot be moved: linked ones, and members of warm pools.
     pub staying: u32,
-    /// Sandboxes, running or not, whose disk no other node has a copy of.
+    /// Sandboxes, running or not, whose disk has no replica on another node.
     #[serde(default)]
     pub only_here: u32,
     /// The names of up to 100 of those sandboxes.
@@ -201,7 +201,7 @@ pub struct MovedSandbox {
     #[schema(value_type = String)]
     pub id: SandboxId,
     pub name: String,
-    /// The id of its new node.
+    /// The ID of the destination node.
     pub runner_id: String,
     /// How long the sandbox was unavailable.
     pub interruption_ms: u64,

@@ -1,4 +1,4 @@
-//! What sandboxes have used, in the words of the public analytics API: seconds times CPUs, and times GiB.
+//! Resource usage in the format of the public analytics API: CPU-seconds and GiB-seconds.
 
 use atoll_api::ids::SandboxId;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use crate::Timestamp;
 
-/// A time in which a sandbox had the same resources.
+/// A period during which a sandbox's resources did not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct UsagePeriod {
@@ -23,7 +23,7 @@ pub struct UsagePeriod {
     pub gpu: u64,
 }
 
-/// One sandbox or volume.
+/// The usage of one sandbox or volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SandboxUsage {

@@ -28,7 +28,7 @@ pub struct CreateVolume {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct VolumeBucket {
-    /// `https://host` or `http://host:port`. Default: Amazon's for the region.
+    /// `https://host` or `http://host:port`. Defaults to the AWS endpoint for the region.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
     /// Default: `us-east-1`.
@@ -81,11 +81,11 @@ pub struct VolumeDto {
     /// Absent while the volume's node is unreachable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub used_bytes: Option<u64>,
-    /// Its region; empty for a bucket, which is on no node.
+    /// The volume's region. Empty for a bucket, which is not stored on a node.
     pub target: String,
-    /// The node that has it.
+    /// The node that stores the volume.
     pub runner_id: String,
-    /// When its files were last copied to another node.
+    /// When the volume was last replicated to another node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_created_at: Option<Timestamp>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,4 +1,4 @@
-//! Sandboxes that run before anybody has asked for them.
+//! Warm pools of pre-started sandboxes.
 
 use std::collections::BTreeMap;
 
@@ -14,13 +14,13 @@ pub struct WarmPool {
     pub id: uuid::Uuid,
     #[schema(value_type = String)]
     pub organization_id: OrganizationId,
-    /// Its name.
+    /// The snapshot's name.
     pub snapshot: String,
     /// The region.
     pub target: String,
     /// The target number of ready sandboxes.
     pub pool: u32,
-    /// How many are ready.
+    /// The current number of ready sandboxes.
     pub current_size: u32,
     pub cpu: u32,
     /// GiB.
@@ -38,8 +38,8 @@ pub struct WarmPool {
 /// A request to create a warm pool. Whole numbers may be written as floats, as some clients do.
 #[derive(Debug, Clone, PartialEq, Deserialize, ToSchema)]
 pub struct CreateWarmPool {
-    /// Id or name. A pool serves creates from this snapshot with its own resources, whatever their environment, user, labels
-    /// and name.
+    /// The snapshot's ID or name. The pool serves create requests that use the snapshot's default resources,
+    /// regardless of environment, user, labels and name.
     pub snapshot: String,
     pub pool: f64,
     /// The region. Defaults to the region of the receiving node.

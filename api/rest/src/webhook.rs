@@ -1,4 +1,4 @@
-//! Webhooks: their endpoints, and the messages that these receive.
+//! Webhook endpoints, messages and payloads.
 
 use std::collections::BTreeSet;
 
@@ -74,7 +74,7 @@ pub struct CreateWebhookEndpoint {
     pub enabled: Option<bool>,
 }
 
-/// Changes to a secret. Omitted fields stay unchanged.
+/// Changes to a webhook endpoint. Omitted fields stay unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct UpdateWebhookEndpoint {
@@ -99,7 +99,7 @@ pub struct WebhookSecret {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct WebhookMessages {
-    /// The newest first.
+    /// The messages, newest first.
     pub items: Vec<WebhookMessage>,
     /// The total number of events dropped because the queue was full.
     pub dropped: u64,
@@ -108,14 +108,14 @@ pub struct WebhookMessages {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct WebhookMessage {
-    /// Its `webhook-id`.
+    /// The value of the `webhook-id` header.
     pub id: String,
-    /// As in its payload.
+    /// The event type, as in the payload.
     pub event: String,
     pub state: WebhookDeliveryState,
     #[schema(value_type = Object)]
     pub payload: serde_json::Value,
-    /// One for each endpoint that it is for. Empty for a moment, until it is sent for the first time.
+    /// One delivery per subscribed endpoint. Empty until the message is first sent.
     pub deliveries: Vec<WebhookDelivery>,
     pub created_at: Timestamp,
 }
@@ -125,20 +125,20 @@ pub struct WebhookMessage {
 pub struct WebhookDelivery {
     pub endpoint_id: Uuid,
     pub state: WebhookDeliveryState,
-    /// `null` unless it is waiting.
+    /// Null unless the state is `waiting`.
     #[schema(required)]
     pub next_attempt_at: Option<Timestamp>,
-    /// The last ones, oldest first.
+    /// The most recent attempts, oldest first.
     pub attempts: Vec<WebhookAttempt>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WebhookDeliveryState {
-    /// It will be sent, maybe once more.
+    /// The first attempt or a retry is pending.
     Waiting,
     Delivered,
-    /// Nobody sends it any more, unless somebody asks for that.
+    /// Automatic retries have stopped. The message can still be resent manually.
     Failed,
 }
 
