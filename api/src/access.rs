@@ -1,4 +1,5 @@
-//! Who may dial a sandbox. The only maker of [`AuthorizedSandbox`], and so the only way to a [`Target`].
+//! Authorization of connections to sandboxes. Only this module can construct an [`AuthorizedSandbox`], which
+//! is required to dial a [`Target`].
 
 use std::collections::BTreeSet;
 
@@ -10,15 +11,15 @@ use crate::sandbox::{Phase, Placement};
 use crate::sandbox_token::{Part, TokenGrant};
 use crate::tokens::TokenHash;
 
-/// Ports of the sandbox that are ours and never public, whatever the sandbox's own flag says.
+/// Atoll reserves this port and the following ones. They are never public, even in a public sandbox.
 pub const DAEMON_PORT: u16 = 2280;
 pub const WEB_TERMINAL_PORT: u16 = 22222;
 pub const RECORDING_PORT: u16 = 33333;
-/// A desktop's screen, keyboard and mouse, without a password of their own.
+/// The VNC ports give full control of the desktop and have no authentication of their own.
 pub const VNC_PORT: u16 = 5901;
 pub const NOVNC_PORT: u16 = 6080;
 
-/// What a door wants to reach inside a sandbox.
+/// The destination of a connection inside a sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Target {
     /// The toolbox daemon (HTTP/1.1, and [`crate::channel`] by upgrade).
@@ -28,13 +29,14 @@ pub enum Target {
 }
 
 impl Target {
-    /// The daemon's own port is reached through the daemon's door, which authenticates the node.
+    /// Returns the target for `port`. The daemon's port maps to [`Target::Daemon`], whose connections
+    /// authenticate the node.
     pub fn port(port: u16) -> Target {
         if port == DAEMON_PORT { Target::Daemon } else { Target::Port(port) }
     }
 }
 
-/// A caller of the API whose key has been looked up.
+/// An authenticated API caller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Caller {
     pub organization_id: OrganizationId,
@@ -45,7 +47,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Somebody who shows nothing, and may do nothing but what is for everybody.
+    /// Returns an unauthenticated caller with no permissions.
     pub fn nobody() -> Caller {
         let (organization_id, user_id) = (OrganizationId(uuid::Uuid::nil()), UserId(uuid::Uuid::nil()));
         Caller { organization_id, user_id, key_name: "nobody".to_owned(), permissions: Some(BTreeSet::new()) }
@@ -75,7 +77,7 @@ pub struct Issuer {
     pub key: Option<TokenHash>,
 }
 
-/// What is known of a sandbox that decides about access and routing.
+/// The sandbox attributes needed for authorization and routing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxFacts {
     pub sandbox_id: SandboxId,
@@ -84,13 +86,13 @@ pub struct SandboxFacts {
     pub preview_token_hash: TokenHash,
     pub phase: Phase,
     pub placement: Placement,
-    /// Of the key that links to its files are signed with.
+    /// The version of the key that signs file links.
     #[serde(default)]
     pub signing_key_version: u32,
-    /// Anybody may open these, also where `public` is false.
+    /// Ports that need no credential, even if `public` is false.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub public_ports: BTreeSet<u16>,
-    /// Cookies for its previews that are older count no more.
+    /// Preview cookies issued before this time are invalid.
     #[serde(default)]
     pub previews_revoked_at_ms: u64,
     /// See [`crate::durability::wakes_on_request`].
@@ -99,7 +101,7 @@ pub struct SandboxFacts {
 }
 
 impl SandboxFacts {
-    /// Whether it opens without any credential.
+    /// Returns whether `target` is accessible without a credential.
     pub fn is_open(&self, target: Target) -> bool {
         match target {
             Target::Daemon => false,
@@ -124,7 +126,7 @@ pub struct SshGrant {
     pub token_hash: TokenHash,
 }
 
-/// A link to a file whose signature was found right; only [`crate::file_link::SigningKey::verify`] makes one.
+/// A file link with a verified signature. Only [`crate::file_link::SigningKey::verify`] constructs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileGrant {
     sandbox_id: SandboxId,
@@ -137,42 +139,42 @@ impl FileGrant {
     }
 }
 
-/// What the visitor shows.
+/// The credential that a client presents.
 #[derive(Debug, Clone)]
 pub enum Credential {
     /// `Authorization: Bearer`, already resolved.
     Caller(Caller),
-    /// `X-Daytona-Preview-Token` or the query key: the hash of what was shown.
+    /// The hash of the token from `X-Daytona-Preview-Token` or the query string.
     PreviewToken(TokenHash),
     SignedPreview(PreviewGrant),
-    /// Opens the daemon; the door asks it for that file and nothing else.
+    /// Grants access to the daemon. The edge restricts the request to the signed file.
     FileLink(FileGrant),
-    /// With the part of the toolbox that is asked for.
+    /// A sandbox token, and the toolbox scope that the request needs.
     Token(TokenGrant, Part),
     Ssh(SshGrant),
-    /// For this sandbox, by an authority of its organization.
+    /// A certificate for this sandbox, signed by one of its organization's SSH CAs.
     SshCertificate(SandboxId),
     Nothing,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    /// Nothing, or nothing that opens this door, was shown: ask for a credential.
+    /// The credential is missing or is not valid for this target.
     #[error("a valid credential is required")]
     Unauthorized,
-    /// The credential is for another organization: to this caller the sandbox does not exist.
+    /// The credential belongs to another organization, so the sandbox's existence is not revealed.
     #[error("sandbox not found")]
     NotFound,
     #[error("the link or token has expired")]
     Expired,
-    /// Whoever reaches into a sandbox can change it.
+    /// The caller lacks write permission, which is required because any connection can modify the sandbox.
     #[error("the API key needs the permission write:sandboxes")]
     Forbidden,
     #[error("the token does not grant this operation or port")]
     OutOfScope,
 }
 
-/// Proof that somebody may reach a sandbox. It can only be made by [`authorize`].
+/// Proof that access to a sandbox was granted. Only [`authorize`] constructs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthorizedSandbox {
     sandbox_id: SandboxId,
@@ -185,7 +187,7 @@ impl AuthorizedSandbox {
         self.sandbox_id
     }
 
-    /// The generation that was current when access was judged. A dialer may find a newer one.
+    /// Returns the generation at the time of authorization. The dialer may find a newer one.
     pub fn generation(&self) -> Generation {
         self.generation
     }
@@ -229,7 +231,7 @@ pub fn authorize(
         }
         Credential::SshCertificate(sandbox_id) if *sandbox_id == sandbox.sandbox_id => {}
         Credential::Nothing if sandbox.is_open(target) => {}
-        // A wrong or foreign token on a public port opens no less than showing nothing.
+        // A public port needs no credential, so an invalid token is ignored there.
         Credential::PreviewToken(_) | Credential::SignedPreview(_) if sandbox.is_open(target) => {}
         Credential::PreviewToken(_)
         | Credential::SignedPreview(_)
@@ -246,7 +248,7 @@ fn unexpired(expires_at_ms: u64, now_ms: u64) -> Result<(), Denied> {
     if now_ms < expires_at_ms { Ok(()) } else { Err(Denied::Expired) }
 }
 
-/// Whether what listens there is part of Atoll.
+/// Returns whether the port is reserved for one of Atoll's services.
 pub fn is_ours(port: u16) -> bool {
     matches!(port, DAEMON_PORT | WEB_TERMINAL_PORT | RECORDING_PORT | VNC_PORT | NOVNC_PORT)
 }

@@ -8,23 +8,23 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::sandbox::VolumeMount;
 
-/// A bucket that a sandbox sees as a folder. Unlike a volume it is on no node.
+/// A bucket mounted as a directory in a sandbox. Unlike a volume, a bucket is not stored on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketMount {
-    /// Its `volume` is the bucket's id.
+    /// `mount.volume` is the bucket's ID.
     pub mount: VolumeMount,
-    /// Only what the owner tells its runner has it, and no record.
+    /// Set only in the spec that the owner sends to its runner, never in the sandbox record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access: Option<BucketAccess>,
 }
 
-/// What a node needs to mount a bucket.
+/// The location and credentials needed to mount a bucket.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketAccess {
     pub endpoint: Endpoint,
     pub region: String,
     pub bucket: String,
-    /// Only what is below it is mounted. Without a slash at either end; empty: everything.
+    /// The key prefix to mount, without leading or trailing slashes. Empty for the whole bucket.
     pub prefix: String,
     pub read_only: bool,
     pub access_key_id: String,
@@ -40,11 +40,11 @@ impl fmt::Debug for BucketAccess {
     }
 }
 
-/// Where a service is: `https://host` or `http://host:port`, and nothing more.
+/// The origin of an S3 service: `https://host` or `http://host:port`, with no other URL components.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     pub tls: bool,
-    /// A name in lower case, or an address; an IPv6 address without brackets.
+    /// A lowercase host name or an IP address. IPv6 addresses have no brackets.
     pub host: String,
     pub port: u16,
 }
@@ -52,7 +52,8 @@ pub struct Endpoint {
 const HOST_CHARS_MAX: usize = 253;
 
 impl Endpoint {
-    /// `None`: it has a name, whose addresses have to be judged when it is resolved.
+    /// Returns the literal IP address, or `None` for a host name, whose addresses must be validated after
+    /// resolution.
     pub fn address(&self) -> Option<IpAddr> {
         self.host.parse().ok()
     }
@@ -106,7 +107,8 @@ impl FromStr for Endpoint {
     }
 }
 
-/// A name, or an IPv4 address in its usual form. In others, such as `0x7f.1`, programs disagree on what they mean.
+/// Accepts a host name or a dotted-decimal IPv4 address. Notations such as `0x7f.1` are rejected because
+/// parsers disagree on them.
 fn is_host(host: &str) -> bool {
     if host.parse::<Ipv4Addr>().is_ok() {
         return true;

@@ -1,15 +1,19 @@
-//! The framed protocol by which the SSH door, and a build, run things inside a sandbox.
+//! The framed protocol that the SSH gateway and the image builder use to run programs in a sandbox.
 //!
-//! On a [`crate::access::Target::Daemon`] connection the door sends
-//! `GET /atoll/channel HTTP/1.1`, `Upgrade: atoll-channel`, `Connection: Upgrade`; after the `101` both sides send frames:
-//! one byte of [`FrameKind`], four bytes of big-endian length (≤ [`FrameKind::bytes_max`]), the payload.
-//! The door's first frame is `Open` with [`ChannelOpen`] as JSON; the daemon answers `Opened` or `Refused` (UTF-8 reason),
-//! then data flows until the daemon sends `Exit` (a [`ChannelExit`] as JSON) and closes.
-//! Back pressure is the connection's own: neither side may read ahead without bound.
+//! On a [`crate::access::Target::Daemon`] connection, the client sends `GET /atoll/channel HTTP/1.1` with
+//! `Upgrade: atoll-channel` and `Connection: Upgrade`. After the `101` response, both sides send frames: a
+//! [`FrameKind`] byte, a four-byte big-endian length (at most [`FrameKind::max_payload_len`]), and the
+//! payload.
 //!
-//! A [`ChannelProgram::Listen`] carries no data. Its `Opened` has [`Listening`] as JSON, and each connection that programs of the
-//! sandbox make is an `Arrived` with [`Arrival`], whose bytes flow on a channel of their own that the door opens with
-//! [`ChannelProgram::Take`]. So every connection has a back pressure of its own, and one that is stuck holds up no other.
+//! The client's first frame is `Open`, with a JSON [`ChannelOpen`]. The daemon replies with `Opened` or
+//! `Refused` (a UTF-8 reason). Data then flows until the daemon sends `Exit` (a JSON [`ChannelExit`]) and
+//! closes the connection. Backpressure comes from the transport, so neither side may buffer without limit.
+//!
+//! A [`ChannelProgram::Listen`] channel carries no data. Its `Opened` frame contains a JSON [`Listening`],
+//! and each connection from inside the sandbox is announced by an `Incoming` frame with an
+//! [`IncomingConnection`]. The client accepts the connection on a separate channel with
+//! [`ChannelProgram::Take`]. Each connection therefore has its own backpressure, which avoids head-of-line
+//! blocking.
 
 use std::collections::BTreeMap;
 
@@ -18,35 +22,36 @@ use serde::{Deserialize, Serialize};
 pub const CHANNEL_PATH: &str = "/atoll/channel";
 pub const CHANNEL_UPGRADE: &str = "atoll-channel";
 pub const FRAME_BYTES_MAX: usize = 64 * 1024;
-/// Of an `Open` alone: a command and a whole environment, as much as the kernel takes.
+/// The payload limit for `Open` frames, which carry a command and an environment as large as the kernel
+/// accepts.
 pub const OPEN_BYTES_MAX: usize = 1024 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum FrameKind {
-    /// door → daemon, JSON [`ChannelOpen`]
+    /// Client to daemon: a JSON [`ChannelOpen`].
     Open = 1,
-    /// daemon → door, empty
+    /// Daemon to client: empty, or a JSON [`Listening`] for a listener.
     Opened = 2,
-    /// daemon → door, UTF-8 reason
+    /// Daemon to client: a UTF-8 reason.
     Refused = 3,
-    /// door → daemon, bytes
+    /// Client to daemon: raw bytes.
     Stdin = 4,
-    /// door → daemon, empty: no more input
+    /// Client to daemon: empty. Marks the end of input.
     StdinEof = 5,
-    /// daemon → door, bytes
+    /// Daemon to client: raw bytes.
     Stdout = 6,
-    /// daemon → door, bytes
+    /// Daemon to client: raw bytes.
     Stderr = 7,
-    /// door → daemon, JSON [`PtySize`]
+    /// Client to daemon: a JSON [`PtySize`].
     Resize = 8,
-    /// door → daemon, UTF-8 signal name without `SIG`, as RFC 4254 6.10 has it
+    /// Client to daemon: a UTF-8 signal name without `SIG` (RFC 4254, section 6.10).
     Signal = 9,
-    /// daemon → door, JSON [`ChannelExit`]
+    /// Daemon to client: a JSON [`ChannelExit`].
     Exit = 10,
-    /// daemon → door, JSON [`Arrival`]
+    /// Daemon to client: a JSON [`IncomingConnection`].
     Arrived = 11,
-    /// daemon → door, empty: the other side of a connection sends no more, and may still read
+    /// Daemon to client: empty. The peer has half-closed the connection and may still read.
     StdoutEof = 12,
 }
 
@@ -59,7 +64,7 @@ impl FrameKind {
         ALL.into_iter().find(|kind| *kind as u8 == byte)
     }
 
-    /// Of its payload.
+    /// Returns the maximum payload size in bytes.
     pub fn bytes_max(self) -> usize {
         match self {
             FrameKind::Open => OPEN_BYTES_MAX,
@@ -72,7 +77,8 @@ impl FrameKind {
 #[serde(rename_all = "camelCase")]
 pub struct ChannelOpen {
     pub program: ChannelProgram,
-    /// What the client asked to set (`LANG`, `LC_*`, …); the sandbox's own environment comes first.
+    /// Variables requested by the client, such as `LANG` and `LC_*`, in addition to the sandbox's own
+    /// environment.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
     /// Present when the client asked for a terminal.
@@ -85,35 +91,35 @@ pub struct ChannelOpen {
 pub enum ChannelProgram {
     /// The user's login shell.
     Shell,
-    /// `$SHELL -c command`, as sshd does it.
+    /// Runs `$SHELL -c command`, like sshd.
     Exec { command: String },
-    /// A program as a container engine runs one: no shell, stdin or terminal, this environment and no other, and both of its streams
-    /// as Stdout, in the order they were written.
+    /// Runs a program like a container engine does: with no shell, stdin or terminal, and with exactly the
+    /// given environment. Stdout and stderr are interleaved in `Stdout` frames, in write order.
     Run(RunProgram),
     /// An SFTP version 3 server that acts as the sandbox's user.
     Sftp,
     /// A TCP connection made from inside the sandbox; bytes flow as Stdin and Stdout.
     Connect { host: String, port: u16 },
-    /// The same to a Unix socket, with the rights of the sandbox's user.
+    /// Like `Connect`, but to a Unix socket and with the permissions of the sandbox's user.
     ConnectUnix { path: String },
-    /// Until the channel ends, programs of the sandbox reach the client there.
+    /// Listens inside the sandbox and forwards connections to the client until the channel closes.
     Listen(ListenAt),
-    /// A connection that has [`Arrival`]ed; bytes flow as Stdin and Stdout.
+    /// Accepts an [`IncomingConnection`]. Data flows in `Stdin` and `Stdout` frames.
     Take { ticket: String },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum ListenAt {
-    /// An IP address, `localhost`, or nothing for all addresses. Port 0 takes a free one.
+    /// `host` is an IP address, `localhost`, or empty for all addresses. Port 0 selects a free port.
     Tcp { host: String, port: u16 },
-    /// A socket that the sandbox's user makes.
+    /// A Unix socket, created as the sandbox's user.
     Unix { path: String },
     /// A new socket that only the sandbox's user can connect to, for the client's SSH agent.
     Agent,
 }
 
-/// Where it listens.
+/// The address that a listener is bound to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Listening {
@@ -124,9 +130,9 @@ pub enum Listening {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Arrival {
-    /// For [`ChannelProgram::Take`], which has to come soon.
+    /// A short-lived ticket for [`ChannelProgram::Take`].
     pub ticket: String,
-    /// Who connects; absent for a Unix socket.
+    /// The peer address. Absent for a Unix socket.
     #[serde(default)]
     pub from: Option<std::net::SocketAddr>,
 }
@@ -134,13 +140,13 @@ pub struct Arrival {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct RunProgram {
-    /// The program, looked for in `PATH` of its environment, and its arguments.
+    /// The program and its arguments. The program is looked up in the `PATH` from `env`.
     pub argv: Vec<String>,
-    /// `HOME` is added when it is not there.
+    /// `HOME` is added if missing.
     pub env: BTreeMap<String, String>,
-    /// As an image's USER has it.
+    /// The user, in the format of a Dockerfile `USER` instruction.
     pub user: String,
-    /// Absolute; made when it is not there.
+    /// An absolute path. Created if missing.
     pub work_dir: String,
 }
 

@@ -1,12 +1,13 @@
-//! What a node and the daemon in its sandbox say to each other before HTTP begins. No cluster word appears here.
+//! The handshake between a node and a sandbox's daemon, which precedes HTTP. It has no notion of clusters.
 //!
-//! The runner mounts a folder read-only at [`MOUNT_DIR`]: the daemon's binary, its [`DaemonConfig`], and a Unix
-//! socket on which the daemon says [`Hello`] (one JSON line) once its port answers. After that the node dials
-//! [`crate::access::DAEMON_PORT`] on the sandbox's loopback and opens every connection with [`preamble`]; the daemon
-//! closes any connection that begins otherwise. So the port answers its own node only, and nobody polls.
+//! The runner mounts a read-only directory at [`MOUNT_DIR`] with the daemon's binary, its [`DaemonConfig`]
+//! and a Unix socket. Once the daemon is listening, it writes [`Hello`] to that socket as one line of JSON,
+//! so the node does not have to poll. The node then dials [`crate::access::DAEMON_PORT`] on the sandbox's
+//! loopback interface and starts every connection with [`preamble`]. The daemon closes connections without a
+//! valid preamble, so only its own node can use the port.
 //!
-//! A connection that begins with [`owner_preamble`] carries what the node itself asks for, and no request of anybody else:
-//! [`Identity`] by `POST` to [`IDENTITY_PATH`], and [`NewSecret`] to [`SECRET_PATH`].
+//! A connection that starts with [`owner_preamble`] carries only the node's own requests, never proxied ones:
+//! a `POST` of [`Identity`] to [`IDENTITY_PATH`] or of [`NewSecret`] to [`SECRET_PATH`].
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -23,11 +24,11 @@ pub const HELLO_SOCKET_PATH: &str = "/.atoll/run/hello.sock";
 #[serde(rename_all = "camelCase")]
 pub struct DaemonConfig {
     pub sandbox_id: String,
-    /// 64 hex digits, new for every start.
+    /// 64 hex digits, regenerated on every start.
     pub secret: String,
     /// The account that user commands and file operations run as.
     pub user: String,
-    /// Environment of every user process, beside the image's own.
+    /// Environment variables for all user processes, in addition to the image's.
     pub env: BTreeMap<String, String>,
     /// The image's command, run as the session `entrypoint`; empty means none.
     #[serde(default)]
@@ -37,32 +38,36 @@ pub struct DaemonConfig {
     pub work_dir: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trust: Option<Trust>,
-    /// The daemon starts the image's Docker. The sandbox has a network stack of its own then: see [`relay`].
+    /// Whether the daemon starts the image's Docker engine. Such a sandbox has its own network stack; see
+    /// [`relay`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub docker: bool,
 }
 
-/// The way to the loopback of a sandbox whose network stack is not the host's. The runner connects to the daemon's port at [`relay::SANDBOX`] and
-/// names a port in two bytes, big endian. The daemon connects to that, answers [`relay::CONNECTED`] and copies both ways, or closes.
+/// Access to the loopback interface of a sandbox that does not use the host's network stack. The runner
+/// connects to the daemon's port at [`relay::SANDBOX`] and sends the target port as two big-endian bytes. The
+/// daemon connects to that port, replies with [`relay::CONNECTED`] and copies data in both directions. On
+/// failure it closes the connection.
 pub mod relay {
     use super::Ipv4Addr;
 
-    /// The ends of a cable that leads nowhere else.
+    /// The runner's end of an isolated veth pair. [`SANDBOX`] is the other end.
     pub const RUNNER: Ipv4Addr = Ipv4Addr::new(169, 254, 7, 1);
     pub const SANDBOX: Ipv4Addr = Ipv4Addr::new(169, 254, 7, 2);
     pub const CONNECTED: u8 = b'+';
 }
 
-/// Whom the sandbox's programs have to trust, so that its node can put secrets into what they send.
+/// The CA certificates that the sandbox must trust so that its node can inject secrets into outbound
+/// requests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Trust {
     pub authority_pem: String,
-    /// All that the node itself trusts, for an image that has no list of its own.
+    /// The node's root certificates, for images without a CA bundle.
     pub roots_pem: String,
 }
 
-/// The daemon serves. One line of JSON.
+/// The daemon's readiness notification, sent as one line of JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Hello {
@@ -71,36 +76,38 @@ pub struct Hello {
     pub version: String,
 }
 
-/// The first line on every connection from the node. Exactly [`PREAMBLE_BYTES`] long.
+/// Returns the first line of every connection from the node. It is exactly [`PREAMBLE_BYTES`] long.
 pub fn preamble(secret: &str) -> String {
     format!("ATOLL/1 {secret}\n")
 }
 
-/// Whom the sandbox is for, when that turns out after it has started. Holds for what starts from then on.
+/// The user and environment assigned to a sandbox that is already running. Applies only to new processes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Identity {
-    /// As [`DaemonConfig`] has them.
+    /// The fields have the same meaning as in [`DaemonConfig`].
     pub user: String,
     pub env: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trust: Option<Trust>,
 }
 
-/// Answers 200 once it holds, also when it held before; 422 with a reason in plain text when the image has no such user.
+/// Idempotent. Returns 200 once the identity is applied, or 422 with a plain-text reason if the image has no
+/// such user.
 pub const IDENTITY_PATH: &str = "/identity";
 
-/// For a daemon that goes on in another sandbox than the one that it was started in. Connections have to begin with this one from then on.
+/// Replaces the secret of a daemon that resumes in a different sandbox from the one it started in. Later
+/// connections must use the new secret in their preamble.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct NewSecret {
-    /// As [`DaemonConfig`] has it.
+    /// See [`DaemonConfig::secret`].
     pub secret: String,
 }
 
-/// Answers 200 once it holds. Daemons of earlier releases answer 404.
+/// Returns 200 once the secret is applied. Daemons from earlier releases return 404.
 pub const SECRET_PATH: &str = "/secret";
 
-/// As long as [`preamble`].
+/// Returns the preamble for the node's own requests. It has the same length as [`preamble`].
 pub fn owner_preamble(secret: &str) -> String {
     format!("OWNER/1 {secret}\n")
 }

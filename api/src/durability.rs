@@ -1,4 +1,5 @@
-//! How a sandbox outlives its node, and whether it wakes for visitors. Set by labels, which every client can give.
+//! Failover and wake-on-request settings of a sandbox. They are set through labels, which all clients
+//! support.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ pub const CHECKPOINT_INTERVAL: &str = "atoll/checkpoint-interval";
 pub const COPIES: &str = "atoll/copies";
 pub const WAKE_ON_REQUEST: &str = "atoll/wake-on-request";
 pub const CHECKPOINT_INTERVAL_S: u32 = 60;
-/// Each checkpoint holds the sandbox still for a moment.
+/// The interval has a lower bound because each checkpoint briefly freezes the sandbox.
 const CHECKPOINT_INTERVAL_S_MIN: u32 = 5;
 const COPIES_MAX: usize = 4;
 
@@ -16,26 +17,26 @@ const COPIES_MAX: usize = 4;
 pub struct Durability {
     pub on_node_loss: OnNodeLoss,
     pub on_partition: OnPartition,
-    /// Between two checkpoints of a disk that changes. 0: only when the sandbox stops.
+    /// Seconds between checkpoints of a modified disk, or 0 to checkpoint only on stop.
     pub checkpoint_interval_s: u32,
-    /// How many other nodes keep its disk, if there are so many.
+    /// The target number of disk replicas on other nodes.
     pub copies: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnNodeLoss {
-    /// It starts on another node, from its last checkpoint.
+    /// Restart on another node from the last checkpoint.
     Restart,
-    /// It waits for its node.
+    /// Wait for the node to return.
     Keep,
 }
 
-/// What happens when its node has lost touch with most others.
+/// The policy for when a sandbox's node is partitioned from the majority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnPartition {
-    /// It is frozen, so that another node may start it.
+    /// Freeze the sandbox so that another node can safely start it.
     Fence,
-    /// It runs on, so no other node ever starts it.
+    /// Keep the sandbox running. This disables failover.
     KeepRunning,
 }
 
@@ -51,12 +52,12 @@ impl Default for Durability {
 }
 
 impl Durability {
-    /// Whether another node starts it when its own is lost.
+    /// Returns whether the sandbox restarts on another node when its owner is lost.
     pub fn is_mobile(&self) -> bool {
         self.on_node_loss == OnNodeLoss::Restart && self.on_partition == OnPartition::Fence
     }
 
-    /// The error is for the user.
+    /// Parses the settings from labels. The error is a user-facing message.
     pub fn of_labels(labels: &BTreeMap<String, String>) -> Result<Durability, String> {
         let wrong = |label: &str, allowed: &str, found: &str| {
             Err(format!("{label} must be {allowed}, not {found:?}"))
@@ -90,7 +91,8 @@ impl Durability {
     }
 }
 
-/// Whether a sandbox that is stopped, paused or archived starts when somebody wants to reach it. The error is for the user.
+/// Returns whether an incoming request starts the sandbox if it is stopped, paused or archived. The error is
+/// a user-facing message.
 pub fn wakes_on_request(labels: &BTreeMap<String, String>) -> Result<bool, String> {
     match labels.get(WAKE_ON_REQUEST).map(String::as_str) {
         None | Some("false") => Ok(false),

@@ -1,5 +1,6 @@
-//! Whom a sandbox may reach, from the words of the public API to rules that a runtime can hold. Door and runtime both
-//! parse here, so what the one lets in the other understands. No I/O: names are matched, never looked up.
+//! Converts the public API's egress settings into rules that a runtime can enforce. The REST API and the
+//! runtimes share this parser, so they accept the same input. It does no I/O: names are matched, never
+//! resolved.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,26 +9,26 @@ use std::str::FromStr;
 
 use crate::sandbox::Egress;
 
-/// Entries of either list.
+/// The maximum number of entries in each allow list.
 pub const ENTRIES_MAX: usize = 10;
-/// As DNS has it.
+/// The DNS limit.
 const DOMAIN_CHARS_MAX: usize = 253;
 const LABEL_CHARS_MAX: usize = 63;
-/// Of a list as it is given: ten of the longest names, with some room for spaces.
+/// The maximum size of an unparsed list. Fits ten names of maximum length plus whitespace.
 const LIST_BYTES_MAX: usize = 4096;
 const PROXY_BYTES_MAX: usize = 2048;
-/// By which programs find their proxy, and what it is not for. Some read the one spelling, some the other.
+/// The proxy environment variables. Programs differ in whether they read the uppercase or lowercase name.
 const PROXY_VARIABLES: [[&str; 2]; 2] = [["HTTP_PROXY", "http_proxy"], ["HTTPS_PROXY", "https_proxy"]];
 const NO_PROXY_VARIABLES: [&str; 2] = ["NO_PROXY", "no_proxy"];
 const LOCAL: &str = "localhost,127.0.0.1,::1";
 
-/// What an [`Egress`] comes to.
+/// The effective policy of an [`Egress`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Allowed {
-    /// All but the host, its network and other sandboxes.
+    /// All destinations except the host, its network and other sandboxes.
     Everybody,
     Nobody,
-    /// Who is in a network or has an address that a name was answered with; at least one list has an entry.
+    /// Only addresses in `networks` and addresses that `domains` resolved to. At least one list is non-empty.
     Only {
         networks: Vec<Network>,
         domains: Vec<Domain>,
@@ -35,7 +36,7 @@ pub enum Allowed {
 }
 
 impl Allowed {
-    /// Fails only for an [`Egress`] that did not come through [`Change`].
+    /// Computes the policy. Fails only if `egress` was not produced by an [`EgressUpdate`].
     pub fn of(egress: &Egress) -> Result<Allowed, EgressError> {
         if egress.block_all {
             return Ok(Allowed::Nobody);
@@ -49,21 +50,23 @@ impl Allowed {
     }
 }
 
-/// What a client asks for: `None` leaves as it is. A list is comma separated; one that is there and empty allows nothing,
-/// so an [`Egress`] with no entry left blocks all. Who allows somebody blocks all no longer, and who only says that not all is
-/// blocked wants no list either.
+/// A client's update to the egress settings. Fields that are `None` stay unchanged.
+///
+/// Lists are comma-separated. An empty list allows nothing, so an update that leaves no entries blocks all
+/// traffic. Setting a non-empty list clears `block_all`, and setting `block_all` to false without a list
+/// clears both lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Change<'a> {
     pub block_all: Option<bool>,
     pub networks: Option<&'a str>,
     pub domains: Option<&'a str>,
-    /// Empty: none.
+    /// An empty string removes the proxy.
     pub proxy: Option<&'a str>,
 }
 
 impl Change<'_> {
-    /// The lists in their normal form (network addresses without host bits, names in lower case, no repetitions), which is what
-    /// holds, and as they were given.
+    /// Returns `before` with this update applied. The result has each list twice: verbatim, and in the
+    /// normalized form that is enforced (no host bits, lowercase names, no duplicates).
     pub fn applied_to(&self, before: &Egress) -> Result<Egress, EgressError> {
         let lists_given = self.networks.is_some() || self.domains.is_some();
         let proxy = match self.proxy {
@@ -108,7 +111,7 @@ fn proxy_url(url: &str) -> Result<String, EgressError> {
     if is_one { Ok(url.to_owned()) } else { Err(EgressError::NotAProxy) }
 }
 
-/// Tells programs to use this proxy, where their environment says nothing else.
+/// Sets the proxy variables in `env`. Existing values take precedence.
 pub fn tell_proxy(url: &str, env: &mut BTreeMap<String, String>) {
     let proxies = PROXY_VARIABLES.into_iter().map(|names| (names, url));
     for (names, value) in proxies.chain([(NO_PROXY_VARIABLES, LOCAL)]) {
@@ -149,7 +152,7 @@ pub enum EgressError {
     TooMany { field: &'static str },
     #[error("{field}: must be at most {LIST_BYTES_MAX} bytes")]
     TooLong { field: &'static str },
-    /// Without the text, which may hold a password.
+    /// Omits the URL, which may contain a password.
     #[error("outboundProxyUrl must be like http://user:password@proxy.example.org:3128, with http or https")]
     NotAProxy,
     #[error(
@@ -166,12 +169,12 @@ pub struct Network {
 }
 
 impl Network {
-    /// The first address.
+    /// Returns the network address.
     pub fn address(&self) -> Ipv4Addr {
         self.address
     }
 
-    /// 0 to 32.
+    /// Returns the prefix length, from 0 to 32.
     pub fn prefix_bits(&self) -> u8 {
         self.prefix_bits
     }
@@ -188,7 +191,7 @@ fn mask(prefix_bits: u8) -> u32 {
 impl FromStr for Network {
     type Err = EgressError;
 
-    /// Host bits are taken away, as every firewall does.
+    /// Parses CIDR notation and clears the host bits, as firewalls do.
     fn from_str(text: &str) -> Result<Network, EgressError> {
         let parsed = text.split_once('/').and_then(|(address, prefix)| {
             let address: Ipv4Addr = address.parse().ok()?;
@@ -207,16 +210,16 @@ impl fmt::Display for Network {
     }
 }
 
-/// A host name, or with `*.` before it everything below that name. Kept in lower case.
+/// A host name or a `*.` wildcard, stored in lowercase.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Domain {
     Host(String),
-    /// Not the name itself.
+    /// Matches all subdomains, but not the domain itself.
     Below(String),
 }
 
 impl Domain {
-    /// Case does not count, nor the dot at the end of an absolute name.
+    /// Returns whether `name` matches, ignoring case and a trailing dot.
     pub fn matches(&self, name: &str) -> bool {
         let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
         match self {
@@ -240,7 +243,7 @@ impl FromStr for Domain {
                 && !label.starts_with('-')
                 && !label.ends_with('-')
         };
-        // An address is no name: nobody would look it up, and it belongs into the other list.
+        // Reject IP addresses. They are never resolved, and belong in the network list.
         let number_last =
             name.rsplit('.').next().is_some_and(|last| last.bytes().all(|b| b.is_ascii_digit()));
         if name.len() > DOMAIN_CHARS_MAX || number_last || !name.split('.').all(label_ok) {
@@ -268,7 +271,7 @@ fn shortened(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// What holds, without the words for it.
+    /// Applies the update and drops the verbatim lists.
     fn changed(before: &Egress, change: Change<'_>) -> Egress {
         let changed = change.applied_to(before).unwrap();
         Egress { cidrs_as_given: None, domains_as_given: None, ..changed }
@@ -444,7 +447,7 @@ mod tests {
             let opened = changed(&egress, Change { block_all: Some(false), ..Change::default() });
             assert_eq!(Allowed::of(&opened), Ok(Allowed::Everybody));
         }
-        // An empty list beside one with entries denies its own axis only.
+        // An empty list does not affect the entries of the other list.
         let egress = changed(&only(&[], &["a.org"]), Change { networks: Some(""), ..Change::default() });
         assert_eq!(egress, only(&[], &["a.org"]));
     }

@@ -1,11 +1,12 @@
-//! Links to one file of a sandbox that open without any other credential: the SDK's `download_url` and `upload_url`.
+//! Presigned links to a single file in a sandbox, used by the SDK's `download_url` and `upload_url`:
 //!
-//!   {toolbox}/{sandbox id}/files/download?path=P&expires=E&signature=S     GET
-//!   {toolbox}/{sandbox id}/files/upload-v2?path=P&expires=E&signature=S    POST
+//! - `GET {toolbox}/{sandbox id}/files/download?path=P&expires=E&signature=S`
+//! - `POST {toolbox}/{sandbox id}/files/upload-v2?path=P&expires=E&signature=S`
 //!
-//! S is `v1_` and the unpadded base64url HMAC-SHA-256 of `v1:files:{method}:{P}:{E}` under the sandbox's signing key; E is in Unix
-//! seconds, 0 never ends. Clients sign by themselves, with the key that they have fetched. The key is derived from the cluster's
-//! secret and never stored: every node can tell it, and it changes with the version that the sandbox's record counts.
+//! `S` is `v1_` followed by the unpadded base64url HMAC-SHA-256 of `v1:files:{method}:{P}:{E}` under the
+//! sandbox's signing key. `E` is the expiry in Unix seconds, or 0 for none. Clients fetch the key and sign
+//! links locally. The key is never stored: any node can derive it from the cluster secret and the key version
+//! in the sandbox record.
 
 use std::fmt;
 
@@ -26,7 +27,7 @@ pub enum FileOperation {
 }
 
 impl FileOperation {
-    /// As it is signed, and as it must be asked for.
+    /// Returns the HTTP method, which is part of the signature.
     pub fn method(self) -> &'static str {
         match self {
             FileOperation::Download => "GET",
@@ -34,7 +35,7 @@ impl FileOperation {
         }
     }
 
-    /// In the toolbox.
+    /// Returns the toolbox route.
     pub fn path(self) -> &'static str {
         match self {
             FileOperation::Download => "/files/download",
@@ -43,13 +44,13 @@ impl FileOperation {
     }
 }
 
-/// What a link says, decoded. Nothing of it is true until its signature has been verified.
+/// The decoded parameters of a link. They are untrusted until the signature is verified.
 #[derive(Clone, PartialEq, Eq)]
 pub struct FileLink {
     pub operation: FileOperation,
-    /// Of the file, as the toolbox takes it: may be relative to the working directory.
+    /// The file's path, which may be relative to the working directory.
     pub path: String,
-    /// As it stands in the link: what is signed is the text.
+    /// Kept verbatim because the signature covers the text.
     pub expires: String,
     pub signature: String,
 }
@@ -61,7 +62,7 @@ impl fmt::Debug for FileLink {
 }
 
 impl FileLink {
-    /// Whether any key could have signed it: worth looking for the right one.
+    /// Checks the syntax only, to avoid a key lookup for a link that cannot be valid.
     pub fn is_well_formed(&self) -> bool {
         let digest =
             self.signature.strip_prefix(SIGNATURE_PREFIX).and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
@@ -69,7 +70,8 @@ impl FileLink {
     }
 }
 
-/// What every signing key of a cluster, and the key for sandbox tokens, is derived from. The same on every node, and no client's to see.
+/// The root secret from which signing keys and sandbox token keys are derived. All nodes share it, and
+/// clients never see it.
 #[derive(Clone)]
 pub struct SigningSecret([u8; 32]);
 
@@ -78,14 +80,15 @@ impl SigningSecret {
         SigningSecret(secret)
     }
 
-    /// `version` is what the sandbox's record counts.
+    /// Derives a sandbox's signing key. `version` is the key version from the sandbox record.
     pub fn key_of(&self, sandbox_id: SandboxId, version: u32) -> SigningKey {
         let mut mac = mac(&self.0);
         mac.update(format!("{sandbox_id}\0{version}").as_bytes());
         SigningKey { sandbox_id, text: hex::encode(mac.finalize().into_bytes()) }
     }
 
-    /// Begun, for [`crate::sandbox_token`]. Clients have the signing key, and could otherwise make tokens of it.
+    /// Returns a keyed MAC for [`crate::sandbox_token`]. It uses a separate key, because clients know the
+    /// signing key and could otherwise forge tokens.
     pub(crate) fn token_mac(&self, sandbox_id: SandboxId, version: u32) -> Hmac<Sha256> {
         let mut key = mac(&self.0);
         key.update(format!("token\0{sandbox_id}\0{version}").as_bytes());
@@ -99,19 +102,19 @@ impl fmt::Debug for SigningSecret {
     }
 }
 
-/// Makes and verifies links to one sandbox's files.
+/// Signs and verifies links to one sandbox's files.
 pub struct SigningKey {
     sandbox_id: SandboxId,
     text: String,
 }
 
 impl SigningKey {
-    /// The key as a client has it.
+    /// Wraps a key that a client fetched from the API.
     pub fn of_client(sandbox_id: SandboxId, text: String) -> SigningKey {
         SigningKey { sandbox_id, text }
     }
 
-    /// The secret itself, 64 hex digits: what clients sign with. Never log it.
+    /// Returns the key as the 64 hex digits that clients sign with. Never log it.
     pub fn reveal(&self) -> &str {
         &self.text
     }
@@ -121,7 +124,7 @@ impl SigningKey {
         format!("{SIGNATURE_PREFIX}{}", URL_SAFE_NO_PAD.encode(digest))
     }
 
-    /// `None`: the signature is not this key's. Whether the link has ended is for [`crate::access::authorize`] to say.
+    /// Returns `None` if the signature is invalid. Expiry is checked by [`crate::access::authorize`].
     pub fn verify(&self, link: &FileLink) -> Option<FileGrant> {
         let signature = URL_SAFE_NO_PAD.decode(link.signature.strip_prefix(SIGNATURE_PREFIX)?).ok()?;
         let expires_at_s: u64 = link.expires.parse().ok()?;

@@ -1,4 +1,4 @@
-//! Identities. Each is its own type, parses strictly, and prints the way it is written in URLs and logs.
+//! ID newtypes. Each parses strictly and displays in the form used in URLs and logs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,12 +13,12 @@ pub struct ParseIdError {
     pub expected: &'static str,
 }
 
-/// A node of the cluster: the first eight bytes of the SHA-256 of its public key, written as 16 hex digits.
-/// Derived, never assigned, so that nodes can join at the same moment without agreeing on a number.
+/// A node's ID: the first eight bytes of the SHA-256 of its public key, written as 16 hex digits. IDs are
+/// derived rather than assigned, so nodes can join concurrently without coordination.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct NodeId(pub u64);
 
-/// How many times a sandbox has been given an owner. Only the owner of the newest generation may run it.
+/// Counts a sandbox's owner assignments. Only the owner of the latest generation may run the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Generation(pub u64);
@@ -37,7 +37,7 @@ impl fmt::Display for Generation {
     }
 }
 
-/// A region's number, below 36² so that two base-36 digits hold it at the front of every token.
+/// A region's number. It is less than 36², so it fits in the two-digit base-36 prefix of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RegionOrdinal(u16);
@@ -93,7 +93,8 @@ impl FromStr for RegionName {
     }
 }
 
-/// A sandbox. A UUIDv8 whose first two bytes are the ordinal of its region, so that the id alone says where to ask.
+/// A sandbox's ID: a UUIDv8 whose first two bytes are the region ordinal, so requests can be routed by ID
+/// alone.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SandboxId(Uuid);
 
@@ -114,7 +115,7 @@ impl SandboxId {
         self.0.into_bytes()
     }
 
-    /// `None` if they are not one of our ids.
+    /// Returns `None` if the bytes are not a valid sandbox ID.
     pub fn from_bytes(bytes: [u8; 16]) -> Option<SandboxId> {
         let id = SandboxId(Uuid::from_bytes(bytes));
         (id.0.get_version_num() == 8 && id.region().value() < RegionOrdinal::COUNT).then_some(id)
@@ -124,7 +125,7 @@ impl SandboxId {
 impl FromStr for SandboxId {
     type Err = ParseIdError;
 
-    /// Only the hyphenated lower-case form, only version 8: anything else is not one of our ids, so a name.
+    /// Accepts only a lowercase, hyphenated UUIDv8. Callers treat any other text as a sandbox name.
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         const ERROR: ParseIdError = ParseIdError { what: "sandbox id", expected: "a UUID of version 8" };
         if text.len() != 36 || text.bytes().any(|b| b.is_ascii_uppercase()) {
@@ -146,7 +147,7 @@ impl fmt::Display for OrganizationId {
     }
 }
 
-/// A warm pool: sandboxes that run before anybody has asked for them.
+/// The ID of a warm pool of pre-started sandboxes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct WarmPoolId(pub Uuid);
@@ -157,7 +158,8 @@ impl fmt::Display for WarmPoolId {
     }
 }
 
-/// One create that takes a sandbox out of a warm pool, so that saying it again is told from another create.
+/// Identifies a create request that claims a sandbox from a warm pool, to distinguish a retry from a new
+/// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClaimId(pub Uuid);
@@ -173,7 +175,8 @@ impl fmt::Display for UserId {
     }
 }
 
-/// One request, from the edge to the daemon and back, in the header `X-Request-Id`. 1 to 64 of `A-Za-z0-9-_.`.
+/// A request's ID, propagated between the edge and the daemon in `X-Request-Id`. It has 1 to 64 characters
+/// from `A-Za-z0-9-_.`.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct RequestId(String);
 
@@ -236,7 +239,8 @@ impl fmt::Display for RequestId {
     }
 }
 
-/// Ids travel as the text they print, so that JSON never rounds a number and a log line can be pasted into a URL.
+/// Serializes IDs in their display form, so that JSON parsers cannot round them and IDs from logs can be
+/// pasted into URLs.
 macro_rules! as_text {
     ($($id:ty),*) => {$(
         impl fmt::Debug for $id {

@@ -1,13 +1,13 @@
-//! What stands between a sandbox and its host. Set by a label, which every client can give.
+//! The isolation level between a sandbox and its host. It is set through a label, which all clients support.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 pub const ISOLATION: &str = "atoll/isolation";
-/// Docker runs in the sandbox, which takes gVisor.
+/// The label that enables Docker inside the sandbox. Requires gVisor.
 pub const DOCKER: &str = "atoll/docker";
-/// Where Docker keeps images and containers in such a sandbox.
+/// Docker's data directory inside the sandbox.
 pub const DOCKER_DATA: &str = "/var/lib/docker";
 
 /// An isolation level, ordered from weakest to strongest.
@@ -15,17 +15,17 @@ pub const DOCKER_DATA: &str = "/var/lib/docker";
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum Isolation {
-    /// Namespaces, control groups and filters of system calls on the host's kernel.
+    /// Namespaces, cgroups and seccomp filters on the host's kernel.
     #[default]
     SharedKernel,
-    /// Within the same walls, programs talk to a kernel of their own: gVisor.
+    /// The same boundaries, plus a user-space kernel (gVisor).
     Gvisor,
 }
 
 impl Isolation {
     pub const ALL: [Isolation; 2] = [Isolation::SharedKernel, Isolation::Gvisor];
 
-    /// As the label has it.
+    /// Returns the label value.
     pub fn name(self) -> &'static str {
         match self {
             Isolation::SharedKernel => "shared-kernel",
@@ -33,7 +33,7 @@ impl Isolation {
         }
     }
 
-    /// What the public API calls sandboxes and snapshots of this level.
+    /// Returns the corresponding sandbox class of the public API.
     pub fn class(self) -> &'static str {
         match self {
             Isolation::SharedKernel => "container",
@@ -45,7 +45,7 @@ impl Isolation {
         *self == Isolation::default()
     }
 
-    /// `None`: whatever the node has. The error is for the user.
+    /// Returns the requested level, or `None` if the labels request none. The error is a user-facing message.
     pub fn of_labels(labels: &BTreeMap<String, String>) -> Result<Option<Isolation>, String> {
         let has_docker = wants_docker(labels)? == Some(true);
         match labels.get(ISOLATION).map(String::as_str) {
@@ -60,7 +60,7 @@ impl Isolation {
     }
 }
 
-/// `None`: the labels do not say. The error is for the user.
+/// Parses the [`DOCKER`] label, if present. The error is a user-facing message.
 pub fn wants_docker(labels: &BTreeMap<String, String>) -> Result<Option<bool>, String> {
     let parse = |value: &String| {
         value.parse().map_err(|_| format!("{DOCKER} must be `true` or `false`, not {value:?}"))

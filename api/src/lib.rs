@@ -1,4 +1,5 @@
-//! The words every crate shares: ids, tokens, access rules, grammars and wire shapes. No I/O, no clock, no randomness.
+//! Types shared by all crates: IDs, tokens, access rules, parsers and wire formats. This crate has no I/O,
+//! clock or randomness.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 

@@ -1,4 +1,4 @@
-//! What an API key may be used for, by the names that the public API gives it.
+//! API key permissions, named as in the public API.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,7 +10,8 @@ use crate::ids::ParseIdError;
 
 macro_rules! permissions {
     ($($permission:ident = $name:literal,)*) => {
-        /// Those that Atoll has nothing for are kept and shown, as clients may give them.
+        /// Includes permissions that have no effect in Atoll. They are stored and returned because clients
+        /// may send them.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub enum Permission {
             $(#[serde(rename = $name)] $permission,)*
@@ -29,7 +30,7 @@ macro_rules! permissions {
 }
 
 impl Permission {
-    /// What only a key that may administer the cluster can use.
+    /// The permissions that take effect only for administrator keys.
     pub const ADMINISTRATORS: [Permission; 3] =
         [Permission::ReadRunners, Permission::WriteRunners, Permission::DeleteRunners];
 }
@@ -74,7 +75,7 @@ impl FromStr for Permission {
     }
 }
 
-/// What somebody is in an organization. Owners may do everything there, and let others in.
+/// A user's role in an organization. Owners have all permissions and can invite members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberRole {
@@ -82,10 +83,10 @@ pub enum MemberRole {
     Member,
 }
 
-/// `None`: all of them, as every key had before there were permissions.
+/// `None` grants all permissions, as for keys created before permissions existed.
 pub type Permissions = Option<BTreeSet<Permission>>;
 
-/// What both allow.
+/// Returns the permissions that both sets grant.
 pub fn common(one: &Permissions, other: &Permissions) -> Permissions {
     match (one, other) {
         (None, rest) | (rest, None) => rest.clone(),

@@ -18,7 +18,7 @@ pub enum PreviewSubject {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PreviewHostError {
-    /// Not below the preview domain at all: some other door's business.
+    /// The host is not under the preview domain, so another route handles it.
     #[error("not a preview host")]
     NotPreview,
     #[error("expected <port>-<sandbox id or token>.<preview domain>")]
@@ -39,7 +39,7 @@ impl PreviewHost {
         PreviewHost::named(port, subject)
     }
 
-    /// The same by its two parts, as they also stand in a path.
+    /// Parses a port and subject that are already split, as in a URL path.
     pub fn named(port: &str, subject: &str) -> Result<PreviewHost, PreviewHostError> {
         let subject = match (subject.parse(), subject.parse()) {
             (Ok(id), _) => PreviewSubject::Sandbox(id),

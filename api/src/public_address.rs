@@ -1,5 +1,6 @@
-//! Which addresses are everybody's. What users name may lead nodes only there, unless the operator allows more: otherwise anybody could make a node
-//! send requests to its own loopback, the cloud's metadata service and machines in its network.
+//! Classifies IP addresses as public or internal, to prevent SSRF. User-supplied URLs may only reach public
+//! addresses unless the operator allows others. Otherwise a user could make a node send requests to its
+//! loopback interface, the cloud metadata service or its private network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

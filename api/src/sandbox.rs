@@ -1,4 +1,4 @@
-//! What a sandbox is, apart from where it runs: its specification, the phases of its life, its resources.
+//! A sandbox's spec, lifecycle phases and resources.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use crate::buckets::BucketMount;
 use crate::ids::{Generation, NodeId, SandboxId};
 use crate::isolation::Isolation;
 
-/// Everything needed to make the sandbox again on another node. Immutable after create but for `egress`, `resources` and
-/// `secrets`.
+/// Everything needed to recreate the sandbox on another node. Only `egress`, `resources` and `secrets` can
+/// change after creation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxSpec {
     /// Name of the snapshot in the catalogue, as the user gave it.
     pub snapshot: String,
-    /// What the runtime starts: for docker an image reference that exists on the node.
+    /// The image that the runtime starts. For Docker, a reference to an image that exists on the node.
     pub image: String,
     /// The account that user commands run as.
     pub user: String,
@@ -26,37 +26,39 @@ pub struct SandboxSpec {
     pub resources: Resources,
     #[serde(default)]
     pub egress: Egress,
-    /// `sudo` works inside, so no_new_privs is not set.
+    /// Whether `sudo` works in the sandbox, which requires leaving `no_new_privs` unset.
     #[serde(default = "yes")]
     pub allow_sudo: bool,
-    /// Only where every node knows it.
+    /// Set only if all nodes support links.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<Link>,
-    /// Only where every node knows it.
+    /// Set only if all nodes support volumes.
     #[serde(default, skip_serializing_if = "Volumes::is_none")]
     pub volumes: Volumes,
-    /// Only where every node knows it.
+    /// Set only if all nodes support bucket mounts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub buckets: Vec<BucketMount>,
-    /// The ids of secrets, by the variables whose values stand for them. Only where every node knows it.
+    /// Secret IDs, keyed by the environment variable that holds the placeholder. Set only if all nodes
+    /// support secrets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Uuid>,
-    /// The least that its node must give it. Only where every node knows it.
+    /// The minimum isolation level. Set only if all nodes support this field.
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub isolation: Isolation,
-    /// Docker runs inside, on a kernel and a network stack of its own. Only where every node knows it.
+    /// Whether Docker runs in the sandbox, on gVisor's kernel and network stack. Set only if all nodes
+    /// support this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub docker: bool,
 }
 
-/// What a sandbox has to do with volumes.
+/// Whether a sandbox mounts volumes or is itself a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Volumes {
     #[default]
     None,
-    /// All of them are on its node.
+    /// The mounted volumes, which are all on the sandbox's node.
     Mounted(Vec<VolumeMount>),
-    /// It is a volume: a disk whose files other sandboxes mount, and that nobody connects to.
+    /// The record is a volume: a disk that other sandboxes mount. It accepts no connections.
     Itself,
 }
 
@@ -77,9 +79,9 @@ impl Volumes {
 pub struct VolumeMount {
     pub volume: SandboxId,
     pub name: String,
-    /// Where the sandbox sees it: absolute, without `.` and `..`.
+    /// The mount point in the sandbox: an absolute path without `.` or `..` components.
     pub path: String,
-    /// The part of the volume that is mounted, in the same form but relative; empty: all of it.
+    /// The subdirectory to mount: a relative path without `.` or `..` components. Empty for the whole volume.
     pub sub_path: String,
     #[serde(default)]
     pub read_only: bool,
@@ -89,48 +91,51 @@ fn yes() -> bool {
     true
 }
 
-/// The sandbox has a part in another one's private network, as has every other that is linked to that one. They reach each other
-/// by id and by name, whatever their [`Egress`] says.
+/// Membership in another sandbox's private network. All members reach each other by ID and name, regardless
+/// of their [`Egress`] rules.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
-    /// Never itself linked.
+    /// The sandbox that owns the network. It cannot itself have a link.
     pub to: SandboxId,
     pub to_name: String,
-    /// Of the sandbox whose link this is.
+    /// The name of the sandbox that has this link.
     pub name: String,
 }
 
-/// Whom a sandbox may reach outside. The default is everybody but the host, its network and other sandboxes.
+/// A sandbox's outbound network rules. The default allows everything except the host, its network and other
+/// sandboxes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Egress {
-    /// Nobody, whatever the lists say.
+    /// Blocks all traffic, overriding the allow lists.
     #[serde(default)]
     pub block_all: bool,
-    /// IPv4 networks (`10.1.0.0/16`); with any entry in either list, nobody else.
+    /// Allowed IPv4 networks, such as `10.1.0.0/16`. If either list has an entry, all other destinations are
+    /// blocked.
     #[serde(default)]
     pub cidrs: Vec<String>,
-    /// Host names (`example.org`, `*.example.org` for everything below it).
+    /// Allowed host names, such as `example.org`, or `*.example.org` for subdomains.
     #[serde(default)]
     pub domains: Vec<String>,
-    /// Both lists as their user wrote them, to be shown; nothing is enforced by them.
+    /// This and the next field keep the lists verbatim, for display only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cidrs_as_given: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub domains_as_given: Option<String>,
-    /// Where programs are told to send their web requests; it may hold a password. Only where every node knows it.
+    /// The HTTP proxy URL passed to programs. It may contain a password. Set only if all nodes support this
+    /// field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy: Option<String>,
-    /// Only what the owner tells its runner has it, and no record.
+    /// Set only in the spec that the owner sends to its runner, never in the sandbox record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interception: Option<Interception>,
 }
 
-/// Connections that the sandbox's node carries, to put in secrets.
+/// The outbound connections that the node intercepts to inject secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interception {
-    /// TCP, beyond the node's host.
+    /// The TCP ports to intercept, for destinations outside the host.
     pub ports: Vec<u16>,
-    /// The certificate of the authority that the node opens them with. The sandbox's programs have to trust it.
+    /// The certificate of the CA used to terminate TLS. Programs in the sandbox must trust it.
     pub authority_pem: String,
 }
 
@@ -162,22 +167,22 @@ impl Resources {
     }
 }
 
-/// Who runs the sandbox, and for how many-th time it was decided.
+/// A sandbox's owner node and the generation of that assignment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Placement {
     pub node_id: NodeId,
     pub generation: Generation,
 }
 
-/// What the user wants.
+/// The state that the user requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Desired {
     Running,
     Stopped,
     Deleted,
-    /// No process of it runs; what is in memory stays there.
+    /// All processes are frozen, and memory is preserved.
     Paused,
-    /// No node runs it or holds its disk; what was on the disk is a checkpoint.
+    /// The sandbox has no owner, and its disk exists only as a checkpoint.
     Archived,
 }
 
@@ -200,13 +205,13 @@ pub enum Phase {
     Failed {
         reason: String,
     },
-    /// The owner is down and nobody has taken over.
+    /// The owner is down and no other node has taken over.
     Lost,
     Pausing,
     Paused,
     Resuming,
-    /// Its disk is becoming a checkpoint.
+    /// The disk is being saved as a checkpoint.
     Archiving,
-    /// Nobody owns it.
+    /// The sandbox has no owner.
     Archived,
 }

@@ -1,10 +1,10 @@
-//! Tokens for one sandbox and a while: parts of its toolbox, its ports, and its end. The API makes them for whoever may use the sandbox.
+//! Expiring tokens scoped to one sandbox. A token grants access to parts of the toolbox, to ports and to
+//! lifecycle operations. The API issues tokens to callers who may use the sandbox.
 //!
-//!   sbx_{claims}.{signature}
-//!
-//! Both parts are unpadded base64url: of the claims as MessagePack, and of their HMAC-SHA-256. Like the keys for links to files, the key for it
-//! is derived from the cluster's secret and counts with the sandbox's record, so nothing is stored, every node can judge a token, and
-//! replacing the sandbox's signing key ends them all.
+//! The format is `sbx_{claims}.{signature}`: the MessagePack claims and their HMAC-SHA-256, both in unpadded
+//! base64url. As for file links, the key is derived from the cluster secret and the key version in the
+//! sandbox record. Tokens are therefore stateless, any node can verify them, and rotating the sandbox's
+//! signing key revokes them all.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,10 +23,10 @@ use crate::wire;
 
 const PREFIX: &str = "sbx_";
 const MAC_BYTES: usize = 32;
-/// Longer than one with all operations and 128 ports.
+/// Large enough for a token with all operations and 128 ports.
 const TEXT_BYTES_MAX: usize = 2048;
 
-/// What a token may do, by the names that clients use.
+/// An operation that a token can grant. Serialized with the names that clients use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Operation {
     /// The whole toolbox.
@@ -40,7 +40,7 @@ pub enum Operation {
     Git,
     #[serde(rename = "desktop")]
     Desktop,
-    /// These three are for the API, and open nothing.
+    /// `Stop`, `Pause` and `Delete` authorize API calls, not connections to the sandbox.
     #[serde(rename = "sandbox:stop")]
     Stop,
     #[serde(rename = "sandbox:pause")]
@@ -83,20 +83,20 @@ impl Operation {
     }
 }
 
-/// A part of the toolbox that needs an operation of its own.
+/// The scope that a toolbox request requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     Of(Operation),
-    /// Facts about the sandbox, which any of the toolbox's operations shows.
+    /// Information about the sandbox, which any toolbox operation grants.
     Facts,
 }
 
 impl Part {
-    /// Of a path within the toolbox. Whatever is not known to need less needs [`Operation::Exec`].
+    /// Returns the scope for a toolbox path. Unknown paths require [`Operation::Exec`].
     pub fn of(path: &str) -> Part {
         let path = path.strip_prefix("/v2/").or_else(|| path.strip_prefix('/')).unwrap_or(path);
         match path.split('/').next().unwrap_or_default() {
-            // Git runs what its configuration names.
+            // Git configuration can run arbitrary commands.
             "git" if path.starts_with("git/config") && path != "git/config/user" => Part::Of(Operation::Exec),
             "files" => Part::Of(Operation::Files),
             "git" => Part::Of(Operation::Git),
@@ -109,15 +109,16 @@ impl Part {
     }
 }
 
-/// What is signed.
+/// The signed payload of a token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
     pub sandbox_id: SandboxId,
     pub operations: BTreeSet<Operation>,
-    /// `None`: every port of the user's programs, and none of ours.
+    /// `None` allows all ports except the reserved ones.
     pub ports: Option<BTreeSet<u16>>,
     pub expires_at_ms: u64,
-    /// With whose membership it ends. `None`: not known. Nodes of earlier releases ignore it.
+    /// The issuing user, if known. The token becomes invalid when that user leaves the organization. Nodes
+    /// from earlier releases ignore this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<UserId>,
     /// See [`Issuer::key`].
@@ -125,7 +126,7 @@ pub struct Claims {
     pub issuer_key: Option<TokenHash>,
 }
 
-/// Claims whose signature was found right; only [`SandboxToken::verify`] makes one.
+/// Claims with a verified signature. Only [`SandboxToken::verify`] constructs this type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenGrant(Claims);
 
@@ -146,7 +147,7 @@ impl TokenGrant {
         self.0.operations.contains(&operation)
     }
 
-    /// `part` counts for the daemon only.
+    /// Returns whether the token grants access to `target`. `scope` applies only to the daemon.
     pub fn opens(&self, target: Target, part: Part) -> bool {
         let Claims { operations, ports, .. } = &self.0;
         match (target, part) {
@@ -162,12 +163,12 @@ impl TokenGrant {
     }
 }
 
-/// The text that a client shows. Never log it.
+/// An encoded token, as a client presents it. Never log it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SandboxToken(String);
 
 impl SandboxToken {
-    /// `version` is that of the sandbox's signing key.
+    /// Signs the claims. `version` is the sandbox's signing key version.
     pub fn sign(
         secret: &SigningSecret,
         version: u32,
@@ -180,8 +181,8 @@ impl SandboxToken {
         Ok(SandboxToken(format!("{PREFIX}{claims_text}.{signature}")))
     }
 
-    /// `None`: it is for another sandbox, or was not signed with this version of its key. Whether it has expired is for
-    /// [`crate::access::authorize`] to say.
+    /// Returns `None` if the token is for another sandbox or was not signed with this key version. Expiry is
+    /// checked by [`crate::access::authorize`].
     pub fn verify(&self, secret: &SigningSecret, version: u32, sandbox_id: SandboxId) -> Option<TokenGrant> {
         let (claims_text, signature) = self.0.strip_prefix(PREFIX)?.split_once('.')?;
         let mut mac = secret.token_mac(sandbox_id, version);
@@ -191,12 +192,13 @@ impl SandboxToken {
         (claims.sandbox_id == sandbox_id).then_some(TokenGrant(claims))
     }
 
-    /// Whether it says of itself that it is for this sandbox and now. Only [`SandboxToken::verify`] knows.
+    /// Returns whether the unverified claims name this sandbox and have not expired. Use
+    /// [`SandboxToken::verify`] to check the signature.
     pub fn claims_to_open(&self, sandbox_id: SandboxId, now_ms: u64) -> bool {
         self.claims().is_some_and(|claims| claims.sandbox_id == sandbox_id && now_ms < claims.expires_at_ms)
     }
 
-    /// Whether the text begins with one that a node could have made, for whichever sandbox.
+    /// Returns whether `text` starts with a well-formed token for any sandbox.
     pub fn begins(text: &str) -> bool {
         let token = text.find('.').and_then(|dot| text.get(..=dot + (MAC_BYTES * 4).div_ceil(3)));
         token.and_then(|token| token.parse::<SandboxToken>().ok()?.claims()).is_some()

@@ -1,16 +1,17 @@
-//! Values that programs in a sandbox use without ever seeing them. Inside, a placeholder stands for one; the node puts the
-//! value in its place in requests to the hosts that may get it.
+//! Secrets that sandboxes can use but not read. The sandbox sees a placeholder, which the node replaces with
+//! the value in requests to allowed hosts.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::egress::Domain;
 
-/// What every placeholder begins with. Random hex digits follow.
+/// The prefix of every placeholder. Random hex digits follow it.
 pub const PLACEHOLDER_PREFIX: &str = "dtn_secret_";
 pub const HTTPS_PORT: u16 = 443;
 
-/// Who may get a secret: `api.example.org` or `*.example.org`, on port 443 or on the one that follows (`:8443`).
+/// A host that may receive a secret, such as `api.example.org`, `*.example.org` or `example.org:8443`. The
+/// port defaults to 443.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SecretHost {
     pub domain: Domain,

@@ -1,6 +1,7 @@
-//! Secrets that people and programs present: API keys, SSH tokens, preview tokens. Only their SHA-256 is ever stored.
+//! Credentials: API keys, SSH tokens and preview tokens. Only their SHA-256 hashes are stored.
 //!
-//! SSH and signed preview tokens begin with their region in base 36, so that any node knows whom to ask.
+//! SSH tokens and signed preview tokens start with their region in base 36, so that any node can route the
+//! lookup.
 
 use std::fmt;
 use std::str::FromStr;
@@ -38,7 +39,7 @@ macro_rules! secret_text {
         pub struct $name(String);
 
         impl $name {
-            /// The secret itself. Never log it.
+            /// Returns the plaintext secret. Never log it.
             pub fn reveal(&self) -> &str {
                 &self.0
             }
@@ -73,25 +74,27 @@ secret_text!(
     |t| t.strip_prefix("dtn_").is_some_and(|h| h.len() == 64 && h.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b)))
 );
 secret_text!(
-    /// The SSH user name: 32 of `a-z0-9`, the first two naming the region.
+    /// The SSH user name: 32 characters from `a-z0-9`. The first two encode the region.
     SshToken, "SSH token", "32 of a-z and 0-9",
     |t| t.len() == 32 && t.bytes().all(is_base36)
 );
 secret_text!(
-    /// The host label of a signed preview URL: 16 of `a-z0-9`, the first two naming the region.
+    /// The host label of a signed preview URL: 16 characters from `a-z0-9`. The first two encode the region.
     SignedPreviewToken, "signed preview token", "16 of a-z and 0-9",
     |t| t.len() == 16 && t.bytes().all(is_base36)
 );
 secret_text!(
-    /// A sandbox's own preview token: 32 of `a-z0-9`, stable for its life, derived and never stored.
+    /// A sandbox's permanent preview token: 32 characters from `a-z0-9`. It is derived, never stored.
     PreviewToken, "preview token", "32 of a-z and 0-9",
     |t| t.len() == 32 && t.bytes().all(is_base36)
 );
 
-/// Between a login's token and an organization's id: allowed in a bearer token, and in no part of a JWT.
+/// Separates a JWT from an organization ID. The character is valid in a bearer token but never occurs in a
+/// JWT.
 const ORGANIZATION_MARK: char = '~';
 
-/// What a provider of logins has signed for somebody, and the organization that they act for. `None`: their own.
+/// A JWT from the identity provider, and the organization that the user acts in. `None` selects the user's
+/// personal organization.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
     token: String,
@@ -99,8 +102,8 @@ pub struct Login {
 }
 
 impl Login {
-    /// A JWT has three parts, none of them empty. Whether it says anything is for the provider's keys to judge. The organization may also stand
-    /// behind it, as [`Login::with_organization`] writes it; `organization` precedes that one.
+    /// Checks only that `token` has the three non-empty parts of a JWT, not its signature. The token may have
+    /// an organization suffix from [`Login::with_organization`], which `organization` overrides.
     pub fn parse(token: &str, organization: Option<OrganizationId>) -> Option<Login> {
         let (token, behind) = match token.split_once(ORGANIZATION_MARK) {
             Some((token, id)) => (token, Some(OrganizationId(id.parse().ok()?))),
@@ -113,7 +116,8 @@ impl Login {
         is_jwt.then(|| Login { token: token.to_owned(), organization: organization.or(behind) })
     }
 
-    /// One text, for clients that cannot name the organization beside the token.
+    /// Returns the token with the organization appended, for clients that cannot send the organization
+    /// separately.
     pub fn with_organization(&self) -> String {
         match self.organization {
             Some(id) => format!("{}{ORGANIZATION_MARK}{id}", self.token),
@@ -121,7 +125,7 @@ impl Login {
         }
     }
 
-    /// The token itself. Never log it.
+    /// Returns the plaintext token. Never log it.
     pub fn reveal(&self) -> &str {
         &self.token
     }
@@ -160,7 +164,8 @@ impl SignedPreviewToken {
 }
 
 impl PreviewToken {
-    /// HMAC-SHA-256 of the sandbox id under the cluster's secret, so every node can say it and none has to keep it.
+    /// Computes the HMAC-SHA-256 of the sandbox ID under the cluster secret, so any node can derive the token
+    /// without storing it.
     pub fn derive(cluster_secret: &[u8; 32], sandbox_id: SandboxId) -> PreviewToken {
         use hmac::{KeyInit, Mac};
         let mut mac =
@@ -176,7 +181,8 @@ fn is_base36(b: u8) -> bool {
     b.is_ascii_digit() || b.is_ascii_lowercase()
 }
 
-/// Folds a random byte onto 36 digits. The bias (7 in 256 against 8) costs under 0.02 bits of the 5.17 a digit.
+/// Maps a random byte to a base-36 digit. The modulo bias (7/256 versus 8/256) costs less than 0.02 of the
+/// 5.17 bits per digit.
 fn base36_digit(byte: u8) -> char {
     char::from(b"0123456789abcdefghijklmnopqrstuvwxyz"[usize::from(byte) % 36])
 }

@@ -1,21 +1,21 @@
-//! Names the trace that a request belongs to, as the W3C's `traceparent` does, so that spans of several processes make one trace.
+//! The W3C `traceparent` header, which links spans from several processes into one trace.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// The `tracing` target of spans for the operator's collector. Only they are sent there, and they are in no log: what may stand in a log is too
-/// much for a collector that somebody else runs.
+/// The `tracing` target of spans that are exported to the operator's collector. Only these spans are
+/// exported, and they are not logged. Logs may contain data that a third-party collector should not receive.
 pub const SPANS: &str = "atoll::spans";
 
-/// A span that others may continue.
+/// The context of a parent span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TraceParent {
     pub trace_id: [u8; 16],
     pub span_id: [u8; 8],
-    /// Whether the trace is collected.
+    /// Whether the trace is sampled for export.
     pub sampled: bool,
 }
 
@@ -30,7 +30,7 @@ impl TraceParent {
 impl FromStr for TraceParent {
     type Err = ParseTraceParentError;
 
-    /// Reads later versions, too: they may only add fields at the end.
+    /// Also accepts future versions, which may only append fields.
     fn from_str(text: &str) -> Result<TraceParent, ParseTraceParentError> {
         let mut fields = text.split('-');
         let (version, trace_id) = (field(fields.next())?, field(fields.next())?);
@@ -46,7 +46,7 @@ impl FromStr for TraceParent {
     }
 }
 
-/// Bytes in hex, of which capitals are not allowed.
+/// Decodes a field of lowercase hex digits.
 fn field<const N: usize>(text: Option<&str>) -> Result<[u8; N], ParseTraceParentError> {
     let mut bytes = [0; N];
     let text = text.filter(|text| !text.bytes().any(|byte| byte.is_ascii_uppercase()));

@@ -1,4 +1,4 @@
-//! What webhooks can hear of, and how a message is named.
+//! Webhook event types and message IDs.
 
 use std::fmt;
 use std::str::FromStr;
@@ -41,13 +41,14 @@ impl WebhookEvent {
     }
 }
 
-/// Names one message for ever, also after a failover, so that a receiver can drop repetitions. Written `msg_<place>_<number>_<time>`.
+/// A unique message ID that is stable across failovers, so receivers can deduplicate. Formatted as
+/// `msg_<region>_<number>_<time>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MessageId {
-    /// Whose outbox has it; `None`: the cluster's.
+    /// The region whose outbox holds the message, or `None` for the cluster's outbox.
     pub region: Option<RegionOrdinal>,
     pub number: u64,
-    /// A cluster that was restored from a backup uses numbers again.
+    /// Keeps IDs unique when a cluster restored from a backup reuses numbers.
     pub at_ms: u64,
 }
 
@@ -97,7 +98,7 @@ mod tests {
         for region in [None, RegionOrdinal::new(0), RegionOrdinal::new(1_295)] {
             let id = MessageId { region, number: 12, at_ms: 1_766_388_228_000 };
             assert_eq!(id.to_string().parse(), Ok(id));
-            assert!(!id.to_string().contains('.'), "signed text has points between its parts");
+            assert!(!id.to_string().contains('.'), "dots separate the parts of the signed content");
         }
         for wrong in ["", "msg_", "msg_c_1", "msg_c_+1_2", "msg_c_1_2_3", "msg_000_1_2", "msg_zz_1_x"] {
             assert!(wrong.parse::<MessageId>().is_err(), "{wrong}");

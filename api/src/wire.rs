@@ -1,5 +1,5 @@
-//! The one encoding of everything that is stored in a log or sent between nodes: MessagePack with named fields,
-//! so that a field can be added (with `#[serde(default)]`) without breaking what an older node wrote.
+//! The encoding of log entries and of messages between nodes: MessagePack with named fields. A field can be
+//! added with `#[serde(default)]` without breaking data written by older nodes.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
