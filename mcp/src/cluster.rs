@@ -1,4 +1,4 @@
-//! The API and the sandboxes' toolboxes, as the caller may use them.
+//! A client for the REST API and sandbox toolboxes that uses the caller's credentials.
 
 use std::time::Duration;
 
@@ -7,19 +7,19 @@ use reqwest::header::LOCATION;
 use serde_json::Value;
 use uuid::Uuid;
 
-/// A model reads no more, and a picture of a large screen fits.
+/// More than a model can read, and enough for a screenshot of a large display.
 const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 const TOO_LONG: &str =
     "the response exceeds 16 MiB; write the output to a file and read parts of it with execute_command";
-/// Longer than any command may take.
+/// Exceeds the maximum command timeout.
 const DEADLINE: Duration = Duration::from_secs(660);
 
-/// How to reach a cluster.
+/// The HTTP clients and base URL used to reach a cluster.
 #[derive(Debug, Clone)]
 pub struct Ways {
     pub api: reqwest::Client,
     pub toolboxes: reqwest::Client,
-    /// As `http://127.0.0.1:9100/api`.
+    /// For example, `http://127.0.0.1:9100/api`.
     pub api_url: String,
 }
 
@@ -27,11 +27,11 @@ pub struct Ways {
 pub struct Cluster {
     ways: Ways,
     key: String,
-    /// For the API, beside the key.
+    /// Additional headers for API requests.
     headers: HeaderMap,
 }
 
-/// In words for whoever called the tool.
+/// An error whose message is returned to the tool's caller.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
     #[error("{0}")]
@@ -40,18 +40,18 @@ pub enum Failure {
     Other(String),
 }
 
-/// What a request carries beside its path.
+/// The query or body of a request.
 pub enum Sends {
     Nothing,
     Query(Vec<(String, String)>),
     Json(Value),
-    /// With a query.
+    /// Query parameters and a raw body.
     Bytes(Vec<(String, String)>, Vec<u8>),
 }
 
 pub struct Reply {
     pub bytes: Vec<u8>,
-    /// The toolbox has stopped looking before the end.
+    /// Whether the toolbox truncated the results.
     pub is_cut: bool,
 }
 
@@ -80,7 +80,7 @@ impl Cluster {
         self.ask(request.headers(self.headers.clone()), sends).await?.json()
     }
 
-    /// `sandbox` is an id or a name.
+    /// Sends a toolbox request. `sandbox` is an ID or a name.
     pub async fn toolbox(
         &self,
         sandbox: &str,
@@ -94,9 +94,9 @@ impl Cluster {
         self.ask(self.ways.toolboxes.request(method, format!("{origin}/toolbox/{id}{path}")), sends).await
     }
 
-    /// Only the API knows names.
+    /// Resolves a sandbox name through the API, because toolbox URLs need an ID.
     async fn id_of(&self, sandbox: &str) -> Result<String, Failure> {
-        // Names may look like other UUIDs.
+        // A name can look like a UUID of another version.
         if sandbox.parse().is_ok_and(|id: Uuid| id.get_version_num() == 8 && id.to_string() == sandbox) {
             return Ok(sandbox.to_owned());
         }
@@ -115,7 +115,7 @@ impl Cluster {
             Sends::Json(body) => request.json(&body),
             Sends::Bytes(query, bytes) => request.query(&query).body(bytes),
         };
-        // Without its address, which has nothing for whoever reads this.
+        // Omit the URL, which is of no use to the tool's caller.
         let broken = |error: reqwest::Error| {
             Failure::Other(format!("the cluster does not respond: {}", error.without_url()))
         };
@@ -144,7 +144,7 @@ impl Cluster {
     }
 }
 
-/// A text as one segment of a path.
+/// Percent-encodes `text` as a single path segment.
 pub fn escaped(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>().replace('+', "%20")
 }

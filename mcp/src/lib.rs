@@ -1,7 +1,7 @@
-//! Tools for agents, by the Model Context Protocol. Each tool is a request or two to the REST API or to a sandbox's toolbox, with the caller's own key:
-//! it can do what its caller can, and nothing is decided here.
+//! A Model Context Protocol server. Each tool sends a few requests to the REST API or a sandbox's toolbox
+//! with the caller's key, so this crate makes no authorization decisions.
 //!
-//! `server` speaks the protocol, `tools` lists what there is, `cluster` asks.
+//! `server` implements the protocol, `tools` defines the tools, and `cluster` is the HTTP client.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 

@@ -1,4 +1,4 @@
-//! Speaks the protocol: to the program that has started us, or over HTTP.
+//! Serves MCP over stdio or HTTP.
 
 use std::io;
 use std::sync::Arc;
@@ -29,13 +29,13 @@ pub struct Server {
     caller: Caller,
 }
 
-/// Where the client has come to, by which the API makes links for it. Only the edge can set them.
+/// The headers from which the API builds URLs for the client. Only the edge can set them.
 const CAME_TO: [&str; 2] = ["x-forwarded-proto", "x-forwarded-host"];
 
 #[derive(Clone)]
 enum Caller {
     Known(Cluster),
-    /// Each request brings a key. Whether it is right is said by what it opens.
+    /// Each request carries its own key, which the API or the edge validates.
     ByHeader(Ways),
 }
 
@@ -101,7 +101,7 @@ impl ServerHandler for Server {
     }
 }
 
-/// Returns when the program on the other side has closed its end.
+/// Serves MCP over stdio until the client disconnects.
 pub async fn serve_stdio(cluster: Cluster) -> io::Result<()> {
     let server = Server { caller: Caller::Known(cluster) };
     let running = server.serve(rmcp::transport::stdio()).await.map_err(io::Error::other)?;
@@ -110,12 +110,12 @@ pub async fn serve_stdio(cluster: Cluster) -> io::Result<()> {
 
 pub type HttpService = StreamableHttpService<Server, NeverSessionManager>;
 
-/// For `/mcp` of a node. Each request says all that it needs, so any node may get the next one.
+/// Returns the service for a node's `/mcp` route. It is stateless, so any node can handle any request.
 pub fn http_service(ways: Ways, closing: CancellationToken) -> HttpService {
     let caller = Caller::ByHeader(ways);
     let config = StreamableHttpServerConfig::default()
         .with_legacy_session_mode(false)
-        // Pages of strangers know no key, and nothing is served without one.
+        // Host checks are unnecessary because every request needs a key, which third-party pages do not have.
         .disable_allowed_hosts()
         .with_cancellation_token(closing);
     StreamableHttpService::new(move || Ok(Server { caller: caller.clone() }), Arc::default(), config)

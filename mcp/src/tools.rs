@@ -1,4 +1,5 @@
-//! What an agent can do. Most tools are one request to a sandbox's toolbox, and are described here in full; the others are functions in `own`.
+//! Tool definitions. Most tools are declarative and map to a single toolbox request. The others have handler
+//! functions in `custom`.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -15,13 +16,13 @@ mod background;
 mod desktop;
 mod own;
 
-/// A model reads no more. Of longer texts it gets the beginning and the end, where errors stand.
+/// The limit on text returned to a model. Longer text keeps its start and its end, where errors usually
+/// appear.
 const TEXT_BYTES_MAX: usize = 64 * 1024;
 
 pub struct Tool {
     name: &'static str,
     about: &'static str,
-    /// Whether it leaves everything as it is.
     only_looks: bool,
     arguments: &'static [Argument],
     way: Way,
@@ -33,7 +34,7 @@ pub struct Argument {
     kind: Kind,
     about: &'static str,
     is_required: bool,
-    /// What the toolbox calls it.
+    /// The parameter name in the toolbox request.
     sent_as: &'static str,
 }
 
@@ -61,7 +62,8 @@ impl Kind {
         }
     }
 
-    /// Models write `"3"` and `3.0` for 3 now and then. What makes no sense stays, for the toolbox to say so.
+    /// Coerces a value to this type, because models sometimes send `"3"` or `3.0` for 3. Other values pass
+    /// through for the toolbox to reject.
     fn read(self, given: &Value) -> Value {
         let parsed = || serde_json::from_str::<Value>(given.as_str()?).ok();
         let read = match self {
@@ -89,12 +91,12 @@ enum Way {
     Own(for<'a> fn(&'a Cluster, &'a Arguments) -> Doing<'a>),
 }
 
-/// Where the toolbox looks for the arguments.
+/// Where the arguments go in the toolbox request.
 #[derive(Clone, Copy)]
 enum In {
     Query,
     Body,
-    /// One, in place of `{id}`.
+    /// A single argument replaces `{id}` in the path.
     Path,
 }
 
@@ -160,7 +162,8 @@ impl Tool {
             .with_annotations(ToolAnnotations::new().read_only(self.only_looks))
     }
 
-    /// `file_path` is taken for `filePath`, as models mix them up. Names that the tool does not have are left out.
+    /// Normalizes argument names, because models confuse `file_path` with `filePath`. Unknown arguments are
+    /// dropped.
     pub fn read(&self, given: JsonObject) -> Arguments {
         let letters = |name: &str| name.replace('_', "").to_lowercase();
         let named = |(name, value): (String, Value)| {
@@ -210,7 +213,7 @@ fn plain(given: &Value) -> String {
     given.as_str().map_or_else(|| given.to_string(), str::to_owned)
 }
 
-/// An answer of the toolbox, for a model to read or to look at.
+/// Converts a toolbox response into text or image content.
 fn shown(reply: &Reply) -> Result<Vec<ContentBlock>, Failure> {
     let mut answer = reply.json()?;
     if answer.as_array().into_iter().flatten().any(|part| part["success"] == false) {
@@ -346,7 +349,7 @@ mod tests {
 
     use super::*;
 
-    /// Those of the public command line's server. Agents have learned them.
+    /// The tools of the Daytona CLI's MCP server, whose names agents already know.
     const KNOWN: &str = "create_sandbox destroy_sandbox execute_command file_upload file_download create_folder delete_file get_file_info list_files \
         move_file git_clone preview_link computer_use_start computer_use_stop computer_use_status computer_use_screenshot computer_use_screenshot_region \
         computer_use_screenshot_compressed computer_use_screenshot_compressed_region computer_use_mouse_position computer_use_mouse_move \
@@ -360,7 +363,7 @@ mod tests {
         let names: Vec<_> = all().map(|tool| tool.name).collect();
         let unique: BTreeSet<_> = names.iter().copied().collect();
 
-        assert_eq!(unique.len(), names.len(), "each name stands for one tool");
+        assert_eq!(unique.len(), names.len(), "tool names must be unique");
         let missing: Vec<_> = KNOWN.split_whitespace().filter(|name| !unique.contains(name)).collect();
         assert!(missing.is_empty(), "{missing:?}");
     }
@@ -368,7 +371,7 @@ mod tests {
     #[test]
     fn of_long_texts_the_beginning_and_the_end_are_shown() {
         let long = format!("begins{}ends", "é".repeat(TEXT_BYTES_MAX));
-        let ContentBlock::Text(short) = text(long) else { panic!("a text") };
+        let ContentBlock::Text(short) = text(long) else { panic!("expected text content") };
 
         assert!(short.text.len() < TEXT_BYTES_MAX + 100, "{}", short.text.len());
         assert!(short.text.starts_with("beginsé") && short.text.ends_with("éends"));

@@ -1,4 +1,4 @@
-//! Commands that go on while the agent does something else. Each has a shell session of its own, whose name stands for it.
+//! Background commands. Each runs in its own shell session and is identified by the session's name.
 
 use http::Method;
 use serde_json::json;
@@ -60,7 +60,7 @@ async fn start(cluster: &Cluster, arguments: &Arguments) -> Said {
 
 async fn logs(cluster: &Cluster, arguments: &Arguments) -> Said {
     let (sandbox, session) = (arguments.text("id")?, session(arguments)?);
-    // First, so that the output is whole if it has ended.
+    // Fetch the status first, so that the output is complete if the command has exited.
     let found = cluster.toolbox(sandbox, Method::GET, &session, Sends::Nothing).await?.json()?;
     let command = &found["commands"][0];
     let id =

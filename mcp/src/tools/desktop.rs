@@ -1,4 +1,4 @@
-//! The screen, mouse and keyboard of a sandbox that has a desktop.
+//! Screen, mouse and keyboard tools for sandboxes with a desktop.
 
 use http::Method;
 

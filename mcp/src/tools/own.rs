@@ -1,4 +1,4 @@
-//! Tools that are more than one request, or whose answers are made for a model to read.
+//! Tools that send several requests or reformat the response for a model.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -13,11 +13,11 @@ use crate::cluster::{Cluster, Failure, Sends, escaped};
 
 const SANDBOXES_SHOWN: &str = "200";
 const LINK_SECONDS: i64 = 3_600;
-/// As base64 it is read whole or not at all.
+/// The largest binary file whose base64 encoding is returned without truncation.
 const BINARY_BYTES_MAX: usize = super::TEXT_BYTES_MAX / 4 * 3;
-/// Many clients wait for a minute.
+/// Many clients time out after a minute.
 const SECONDS_DEFAULT: i64 = 50;
-/// What the toolbox lets a command take.
+/// The toolbox's maximum command timeout.
 const SECONDS_MAX: i64 = 600;
 
 const TIMEOUT: Argument =
@@ -153,7 +153,7 @@ pub const TOOLS: &[Tool] = &[
             SANDBOX,
             needed("url", Kind::Text, "The repository's URL", ""),
             argument("path", Kind::Text, "The target directory (default: the repository's name)", ""),
-            argument("branch", Kind::Text, "The action (default: the element's primary action)", ""),
+            argument("branch", Kind::Text, "The branch to check out", ""),
             argument("commitId", Kind::Text, "A commit to check out", ""),
             argument("username", Kind::Text, "The user name for a private repository", ""),
             argument("password", Kind::Text, "The password or token for a private repository", ""),
@@ -188,7 +188,7 @@ async fn create(cluster: &Cluster, arguments: &Arguments) -> Said {
             Err(other) => return Err(other),
         }
     }
-    // The API calls them the same.
+    // The argument names match the API's field names.
     let mut body = arguments.0.clone();
     body.remove("id");
     let body = body.into();
@@ -259,7 +259,7 @@ async fn run_code(cluster: &Cluster, arguments: &Arguments) -> Said {
     Ok([printed(&answer)].into_iter().chain(pictures).collect())
 }
 
-/// What a program has printed, and how it ended if that was not well.
+/// Formats a program's output, with the exit code if it is nonzero.
 fn printed(answer: &Value) -> ContentBlock {
     let output = answer["result"].as_str().unwrap_or_default();
     match answer["exitCode"].as_i64() {
