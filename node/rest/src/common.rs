@@ -1,4 +1,4 @@
-//! What both API versions share: middleware, authentication, request parsing, errors and presentation.
+//! Code shared by both API versions: middleware, authentication, request parsing, errors and presentation.
 
 pub(crate) mod auth;
 pub(crate) mod base_url;

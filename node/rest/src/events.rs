@@ -1,5 +1,5 @@
-//! Publishes changes of this region's sandboxes and of snapshots to listening SDKs, by comparing the replicas with what
-//! was published last.
+//! Publishes events for snapshots and this region's sandboxes to subscribed SDKs, by diffing the replicas
+//! against the last published state.
 
 pub mod remote;
 pub(crate) mod socket_io;
@@ -26,7 +26,7 @@ use crate::{Event, SandboxEvent, SnapshotEvent, snapshot_state};
 #[derive(Default)]
 struct PublishedSandboxes {
     views: HashMap<SandboxId, Arc<SandboxView>>,
-    /// Those whose image is being built.
+    /// Sandboxes whose image is still being built.
     unbuilt: BTreeSet<SandboxId>,
     seen: Seen,
 }
@@ -35,7 +35,8 @@ struct PublishedSandboxes {
 type PublishedSnapshots = HashMap<uuid::Uuid, Arc<(String, SnapshotRecord)>>;
 
 const LOOK_FOR_LISTENERS_EVERY: Duration = Duration::from_millis(200);
-/// After the last listener has gone. Clients come and go, and a new beginning looks at everything.
+/// How long to keep diffing after the last subscriber leaves. Clients reconnect often, and starting over
+/// requires a full scan.
 const FOLLOWED_FOR: Duration = Duration::from_secs(60);
 
 pub fn publish_sandboxes(
@@ -81,7 +82,7 @@ async fn publish<S, const N: usize>(
         if events.receiver_count() > 0 {
             heard_at = Some(Instant::now());
         }
-        // Long without listeners, nothing is compared. The next listener receives what changes from then on.
+        // Skip diffing when idle. The next subscriber receives only later changes.
         if heard_at.is_none_or(|at| at.elapsed() >= FOLLOWED_FOR) {
             (said, heard_at) = (None, None);
         } else {
@@ -96,13 +97,13 @@ async fn publish<S, const N: usize>(
             (changed, _, _) = select_all(changes.iter_mut().map(|replica| Box::pin(replica.changed()))) => {
                 if changed.is_err() { return }
             }
-            // Look for new listeners often, as they receive only what changes after the first comparison.
+            // Poll for subscribers often, because they receive only changes made after the first diff.
             _ = tokio::time::sleep(if said.is_none() { LOOK_FOR_LISTENERS_EVERY } else { FOLLOWED_FOR }) => {}
         }
     }
 }
 
-/// What is new of the sandboxes since `said`; of none if that is `None`.
+/// Returns the new baseline and the events since `published`. There are no events if `published` is `None`.
 fn compare(
     home: &RegionName,
     region: &RegionGroup,
@@ -113,7 +114,7 @@ fn compare(
         region.read(|state| {
             let is_first = said.is_none();
             let PublishedSandboxes { mut views, mut unbuilt, seen } = said.unwrap_or_default();
-            // Without a change of the record, only the progress of its build can change.
+            // Build progress can change even if the sandbox record does not.
             let ids: BTreeSet<SandboxId> = match state.changed_since(&seen) {
                 Some(changed) => changed.chain(unbuilt.iter().copied()).collect(),
                 None => {
@@ -148,7 +149,8 @@ fn compare(
     })
 }
 
-/// `None`: there is none, or nobody hears of it. Unclaimed members of warm pools are not published: to their organization, a claim is a creation.
+/// Returns `None` if the sandbox does not exist or is not published. Unclaimed warm pool sandboxes are
+/// hidden, so a claim appears as a creation.
 fn view_of(
     home: &RegionName,
     state: &RegionState,
@@ -166,7 +168,8 @@ fn view_of(
     }))
 }
 
-/// `last_seen`: a sandbox that is gone, if more is known of it than that.
+/// Returns the event for a change. `final_view` supplies the last record of a removed sandbox, if one was
+/// kept.
 fn difference(
     before: Option<Arc<SandboxView>>,
     now: Option<Arc<SandboxView>>,

@@ -46,35 +46,35 @@ pub use common::throttle::Throttle;
 pub use events::socket_io::{Event, SandboxEvent, SnapshotEvent};
 pub use serve::serve;
 
-/// axum clones it several times for each request.
+/// An `Arc`, because axum clones the state several times per request.
 pub type RestState = Arc<RestParts>;
 
-/// Everything the handlers use.
+/// The dependencies of the handlers.
 pub struct RestParts {
     pub control: Arc<dyn Control>,
     pub directory: Arc<dyn Directory>,
     pub facts: Arc<dyn ClusterFacts>,
     pub objects: ObjectStorage,
-    /// The present one, by which sandboxes' tokens are judged.
+    /// Returns the current secret for verifying sandbox tokens.
     pub signing_secret: Arc<dyn Fn() -> SigningSecret + Send + Sync>,
-    /// Proves what clients bring back, such as tickets for events.
+    /// Signs and verifies values that clients send back, such as event tickets.
     pub issuer: Issuer,
-    /// Takes what was changed, and must not block.
+    /// Records an audit entry. Must not block.
     pub note_change: Arc<dyn Fn(AuditEntry) + Send + Sync>,
     pub build_logs: Arc<dyn BuildLogSource>,
     pub throttle: Arc<Throttle>,
-    /// What `/api/health/ready` answers. Called for each request: must not block.
+    /// Returns the status for `/api/health/ready`. Called on every probe and must not block.
     pub readiness: Arc<dyn Fn() -> Readiness + Send + Sync>,
     pub blobs: Arc<dyn Blobs>,
     /// Renders the body of `/metrics`. May block.
     pub metrics: Arc<dyn Fn() -> Result<String, std::fmt::Error> + Send + Sync>,
     /// Events for listening SDKs. A listener that lags behind by more than the channel's capacity is disconnected.
     pub events: broadcast::Sender<Event>,
-    /// By whom events of other regions are asked for.
+    /// The local subscribers, which determine the events requested from other regions.
     pub listened: Listened,
     /// One permit for each listening SDK, [`LISTENERS_MAX`] in all.
     pub listeners: TenantPool,
-    /// Ends every listener, and every build log that is being read. Pass the same token to [`serve`].
+    /// Closes all event listeners and build log streams. Pass the same token to [`serve`].
     pub closing: CancellationToken,
     pub settings: Arc<RestSettings>,
 }
@@ -85,26 +85,26 @@ pub const LISTENERS_MAX: usize = 1_024;
 /// How many events a listener may lag behind.
 pub const EVENTS_WAITING_MAX: usize = 1_024;
 
-/// What the API reports about this node and builds links from.
+/// Settings that the API reports about this node and uses to build links.
 #[derive(Clone)]
 pub struct RestSettings {
     pub version: String,
     pub node_id: NodeId,
     /// The node's own address, for links when the edge does not report which one the client used.
     pub http_base: BaseUrl,
-    /// The node's own address with TLS, if it listens for that.
+    /// The node's HTTPS address, if TLS is enabled.
     pub https_base: Option<BaseUrl>,
-    /// Without a port.
+    /// The preview domain, without a port.
     pub preview_domain: String,
-    /// Whether people see a page of ours before a preview.
+    /// Whether browsers see a warning page before a preview.
     pub preview_warning: bool,
-    /// Name of the snapshot for creates that name none.
+    /// The snapshot to use when a create request specifies none.
     pub default_snapshot: String,
     pub ssh_host: String,
     pub ssh_port: u16,
-    /// All empty: there is none but API keys.
+    /// The identity provider. All fields are empty if only API keys are supported.
     pub login: OidcConfig,
-    /// Returns the line of the SSH host key, which may be replaced while the node runs.
+    /// Returns the SSH host key in OpenSSH format. The key can be rotated while the node runs.
     pub ssh_host_key: Arc<dyn Fn() -> String + Send + Sync>,
 }
 
@@ -117,22 +117,22 @@ pub struct Readiness {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Component {
     pub name: String,
-    /// Why it is down.
+    /// The reason, if the component is down.
     pub down: Option<String>,
 }
 
-/// The whole API, for [`serve`] or for calls within the process.
+/// Builds the router for [`serve`] or for in-process calls.
 pub fn router(parts: RestParts) -> Router {
     let state = Arc::new(parts);
     let (routes, document) = v1::api(&state.settings.version);
-    let document: Arc<str> = document.to_json().expect("the document has no keys that are not text").into();
+    let document: Arc<str> = document.to_json().expect("all keys in the document are strings").into();
     let document = get(move || async move {
         ([(http::header::CONTENT_TYPE, "application/json")], document.to_string()).into_response()
     });
     let api = routes
         .route("/openapi.json", document)
         .route("/socket.io/", get(events::socket_io::listen))
-        // Else these would be taken for names.
+        // Otherwise these paths would be parsed as resource names.
         .route("/sandbox/for-runner", get(errors::no_such_path))
         .route("/runners/me", get(errors::no_such_path))
         .route("/runners/by-snapshot-ref", get(errors::no_such_path))
@@ -150,7 +150,7 @@ pub fn router(parts: RestParts) -> Router {
         .fallback(errors::no_such_path)
         .layer(axum::middleware::from_fn_with_state(state.clone(), middleware::frame))
         .with_state(state)
-        // Outside the frame: uploads take longer than verbs, and their errors are S3's.
+        // S3 bypasses the middleware because uploads outlast the operation timeout and use S3's error format.
         .merge(s3)
 }
 

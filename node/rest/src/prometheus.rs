@@ -1,4 +1,4 @@
-//! What Prometheus asks a node for: its numbers, and where the other nodes are. For administrators.
+//! Prometheus metrics and HTTP service discovery. Both require an administrator.
 
 use std::collections::BTreeMap;
 
@@ -28,14 +28,14 @@ pub(crate) async fn metrics(
     }
 }
 
-/// An entry of what `http_sd_configs` reads.
+/// A target group in the `http_sd_configs` format.
 #[derive(Serialize)]
 pub(crate) struct Target {
     targets: [String; 1],
     labels: BTreeMap<&'static str, String>,
 }
 
-/// Every node of the cluster, so that those that join later are scraped, too.
+/// Lists all nodes, so that Prometheus also scrapes nodes that join later.
 pub(crate) async fn targets(
     State(state): State<RestState>,
     requester: Requester,

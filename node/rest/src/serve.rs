@@ -19,7 +19,7 @@ const CONNECTIONS_MAX: usize = 16_384;
 /// How long a connection may be idle, or take to send a request's head. Longer than the edge keeps idle connections, so
 /// that the edge closes them first and never sends a request on a connection that is being closed.
 const HEAD_DEADLINE_MS: u64 = 75_000;
-/// How long requests in flight may take after `cancel`: a verb's deadline and a margin.
+/// How long in-flight requests may run after `cancel`: the operation timeout plus a margin.
 const DRAIN_DEADLINE_MS: u64 = OP_DEADLINE_MS + 2_000;
 /// Pause after a failed accept, usually for lack of file descriptors, so that some can be closed.
 const ACCEPT_BACKOFF_MS: u64 = 50;

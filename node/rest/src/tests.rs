@@ -1,4 +1,5 @@
-//! The door as clients see it: every route's answer, every refusal, the document, the socket, the events.
+//! Tests of the REST API from a client's perspective: responses, errors, the OpenAPI document and event
+//! sockets.
 
 mod catalogue_answers;
 mod events;

@@ -1,4 +1,5 @@
-//! API v1, below `/api`: its handlers by subject, and the route table from which the OpenAPI document is generated.
+//! API v1, served under `/api`: handlers grouped by resource, and the route table that generates the OpenAPI
+//! document.
 
 pub(crate) mod account;
 mod api_keys;
@@ -59,7 +60,7 @@ use crate::{RestState, bearer_scheme};
 )]
 struct Document;
 
-/// The routes of the first interface by which something is changed.
+/// Returns the v1 routes that modify state.
 pub(crate) fn changing_routes(version: &str) -> Vec<(Method, String)> {
     let (_, document) = api(version);
     let routes = document.paths.paths.into_iter().flat_map(|(path, item)| {

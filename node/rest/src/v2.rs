@@ -1,6 +1,7 @@
-//! API v2, below `/api/v2`: other words and units for the same operations, as SDK 2 speaks it.
+//! API v2, served under `/api/v2`. It exposes the same operations as v1 with the names and units of SDK 2.
 //!
-//! Bodies are in `model`. Errors are those of API v1; where clients tell codes apart, a handler gives them by [`ApiError::Coded`].
+//! Bodies are defined in `model`. Errors are shared with v1, and handlers use [`ApiError::Coded`] where
+//! clients match on a specific code.
 
 mod access;
 mod account;
@@ -96,7 +97,7 @@ pub(crate) fn router(version: &str) -> Router<RestState> {
         .routes(routes!(events::ticket))
         .split_for_parts();
     let document: std::sync::Arc<str> =
-        document.to_json().expect("the document has no keys that are not text").into();
+        document.to_json().expect("all keys in the document are strings").into();
     let document = get(move || async move {
         ([(http::header::CONTENT_TYPE, "application/json")], document.to_string()).into_response()
     });

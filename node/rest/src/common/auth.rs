@@ -1,5 +1,5 @@
-//! Authentication. A handler that takes a [`Requester`] is only called with a valid API key, for somebody who has logged in, or with a sandbox's token
-//! for just that.
+//! Authentication. A handler that takes a [`Requester`] runs only with a valid API key, a valid login, or a
+//! sandbox token that grants the operation.
 
 use std::time::Instant;
 
@@ -26,7 +26,7 @@ const ORGANIZATION_HEADER: &str = "x-daytona-organization-id";
 
 pub(crate) struct Requester {
     pub(crate) caller: Caller,
-    /// `None`: it has a sandbox's token, or has logged in.
+    /// `None` for a sandbox token or a login.
     key: Option<ApiKey>,
     pub(crate) base_url: BaseUrl,
     pub(crate) vocabulary: Vocabulary,
@@ -54,8 +54,9 @@ impl Requester {
 impl FromRequestParts<RestState> for Requester {
     type Rejection = ApiError;
 
-    /// With a key, the organization is that of the key, and `X-Daytona-Organization-ID` is ignored: SDKs send other things in it (Python's
-    /// `revoke_ssh_access` sends the token). Who has logged in names one by it, or by the path.
+    /// An API key determines the organization, and `X-Daytona-Organization-ID` is ignored because SDKs misuse
+    /// it (Python's `revoke_ssh_access` sends the token in it). A logged-in user selects the organization
+    /// with that header or the path.
     async fn from_request_parts(parts: &mut Parts, state: &RestState) -> Result<Self, ApiError> {
         let Framed { request_id, base_url, deed: deed_slot, standings } = framed(parts)?;
         let named = RawPathParams::from_request_parts(parts, state).await.ok();
@@ -68,7 +69,8 @@ impl FromRequestParts<RestState> for Requester {
             }
             Err(_) => {
                 let of_path = named.iter().flatten().find(|(name, _)| *name == "organizationId");
-                // Whoever has left the one that they last worked in can still see the others.
+                // Ignore the header on these routes, so a user who left the selected organization can still
+                // list the others.
                 const ABOUT_ALL: [&str; 3] = ["/api/organizations", "/api/users", "/api/invitations"];
                 let asks_about_all = ABOUT_ALL.iter().any(|all| route.starts_with(all));
                 let of_header = parts.headers.get(ORGANIZATION_HEADER).filter(|_| !asks_about_all);
@@ -92,7 +94,7 @@ impl FromRequestParts<RestState> for Requester {
     }
 }
 
-/// A visitor who may have no credential at all. One that is wrong is refused, not ignored.
+/// An extractor for optional authentication. An invalid credential is rejected, not ignored.
 pub(crate) struct Anybody(pub(crate) Requester);
 
 impl FromRequestParts<RestState> for Anybody {
@@ -108,7 +110,7 @@ impl FromRequestParts<RestState> for Anybody {
     }
 }
 
-/// A visitor whose credential does not matter.
+/// An extractor that ignores any credential.
 pub(crate) struct Stranger(pub(crate) Requester);
 
 impl FromRequestParts<RestState> for Stranger {
@@ -121,7 +123,7 @@ impl FromRequestParts<RestState> for Stranger {
     }
 }
 
-/// What somebody shows who is not a sandbox.
+/// A bearer credential other than a sandbox token.
 #[derive(Clone)]
 pub(crate) enum Shown {
     Key(ApiKey),

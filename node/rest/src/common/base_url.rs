@@ -1,4 +1,5 @@
-//! The address that a client used. Links in responses are built from it, as the client can certainly reach it.
+//! The base URL that the client used. Links in responses are built from it because the client is known to
+//! reach it.
 
 use std::str::FromStr;
 
@@ -74,7 +75,7 @@ impl BaseUrl {
         format!("{}://{}", self.scheme.name(), self.authority)
     }
 
-    /// `host:port`, with which the names of images begin that are pushed to this address.
+    /// Returns the `host:port` prefix for images pushed to this address.
     pub(crate) fn registry(&self) -> &str {
         &self.authority
     }

@@ -13,9 +13,9 @@ use http::{HeaderValue, Method, StatusCode, Uri};
 
 use super::unsupported;
 
-/// How long clients should wait unless the error says otherwise. Longer than most elections.
+/// The default `Retry-After` value. It is longer than most leader elections.
 const RETRY_AFTER_S: u32 = 1;
-/// The same when no node has room, which changes only when other sandboxes stop.
+/// The `Retry-After` value when no node has capacity, which frees up only as sandboxes stop.
 const RETRY_WITHOUT_ROOM_S: u32 = 5;
 
 /// Why a request failed. The variants say who must act.
@@ -41,7 +41,7 @@ pub(crate) enum ApiError {
     NoSuchMethod { method: Method, path: String },
     #[error("{method} {path} is not served by Atoll: {instead}")]
     Elsewhere { method: Method, path: String, instead: &'static str },
-    /// Clients of the v2 interface tell these codes apart.
+    /// An error with a specific code that v2 clients match on.
     #[error("{message}")]
     Coded { status: StatusCode, code: &'static str, message: String },
     #[error("more than {limit} requests in a minute ({kind}): try again in {retry_after_s} s")]
@@ -52,12 +52,12 @@ pub(crate) enum ApiError {
     BodyTooSlow,
     #[error("{0}")]
     Op(#[from] OpError),
-    /// Something that the answer needs is not available now.
+    /// A dependency of the request is temporarily unavailable.
     #[error("try again: {0}")]
     Unavailable(String),
     #[error("no response within {0} s")]
     TimedOut(u64),
-    /// A bug of ours. The text is only for the log.
+    /// An internal error. The message is logged but not returned to the client.
     #[error("internal error: {0}")]
     Bug(String),
 }
@@ -114,7 +114,7 @@ impl ApiError {
         }
     }
 
-    /// The message for the client. Details of internal errors are only for the log.
+    /// Returns the message for the client. Details of internal errors are only logged.
     fn outside(&self) -> String {
         match self {
             ApiError::Bug(_) | ApiError::Op(OpError::Internal(_)) => {
@@ -126,7 +126,7 @@ impl ApiError {
 }
 
 impl From<DirectoryError> for ApiError {
-    /// For a failed lookup of an API key.
+    /// Maps a failed credential lookup.
     fn from(error: DirectoryError) -> Self {
         match error {
             DirectoryError::NotFound => ApiError::Unauthorized("the API key is not known"),
@@ -181,7 +181,7 @@ pub(crate) fn finish(response: Response, path: &str, request_id: &RequestId) -> 
         source: ErrorSource::DaytonaApi,
     };
     parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    // It would be that of the body that is replaced here.
+    // The existing length describes the body that is being replaced.
     parts.headers.remove(http::header::CONTENT_LENGTH);
     (parts, Json(body)).into_response()
 }
@@ -206,12 +206,13 @@ fn not_served(method: Method, path: String, otherwise: impl FnOnce(Method, Strin
     }
 }
 
-/// The only error with a body of another type, which lists the components that are down.
+/// Returns the readiness failure. Unlike other errors, its body is a [`Health`] that lists the failed
+/// components.
 pub(crate) fn not_ready(health: Health) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, Json(health)).into_response()
 }
 
-/// The path for logs and error messages, truncated.
+/// Returns the path, truncated for logs and error messages.
 pub(crate) fn path_of(uri: &Uri) -> String {
     const PATH_CHARS_MAX: usize = 512;
     uri.path().chars().take(PATH_CHARS_MAX).collect()

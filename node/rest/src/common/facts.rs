@@ -9,12 +9,13 @@ use atoll_consensus::state::cluster::{
 };
 use atoll_ops::callers::{is_login, may_administer};
 
-/// Reads of this node's replica, which may be a moment behind. Never blocks.
+/// Non-blocking reads from this node's replica, which may be slightly stale.
 pub trait ClusterFacts: Send + Sync + 'static {
-    /// The one that the caller's key belongs to, and for an administrator's key all. For who has logged in, those of which they are a member.
+    /// Returns the organizations visible to the caller: all of them for an administrator, the key's own for
+    /// an API key, and the user's memberships for a login.
     fn organizations(&self, caller: &Caller) -> Vec<(OrganizationId, OrganizationRecord)>;
     fn user(&self, user_id: UserId) -> Option<UserRecord>;
-    /// Of the organization's own, how many there are.
+    /// Returns the number of snapshots that the organization owns.
     fn snapshots_of(&self, organization_id: OrganizationId) -> usize;
     fn api_key(&self, key_hash: TokenHash) -> Option<ApiKeyRecord>;
     fn regions(&self) -> Vec<(RegionName, RegionRecord)>;

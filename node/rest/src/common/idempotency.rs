@@ -1,4 +1,4 @@
-//! The header `Idempotency-Key`: a create that comes again gets the sandbox of the first one.
+//! The `Idempotency-Key` header. A retried create request returns the sandbox from the first attempt.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,10 @@ use super::errors::ApiError;
 
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const KEY_BYTES_MAX: usize = 512;
-/// They say how long a client waits and not what it gets.
+/// These fields only control how long the client waits, so they are excluded from the fingerprint.
 const WAITING: [&str; 2] = ["wait_seconds", "create_timeout_seconds"];
 
-/// By which the same create is recognized when it comes again; `None` if the client sends no key.
+/// Returns the fingerprint that identifies retries of a create request, or `None` if the client sent no key.
 pub(crate) fn request(headers: &HeaderMap, body: &Value) -> Result<Option<CreateRequest>, ApiError> {
     let Some(key) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
     let key = key.to_str().ok().filter(|key| (1..=KEY_BYTES_MAX).contains(&key.len()));
@@ -29,7 +29,7 @@ pub(crate) fn request(headers: &HeaderMap, body: &Value) -> Result<Option<Create
     Ok(Some(CreateRequest { key: TokenHash::of(key), content: TokenHash::of(&sorted(&body).to_string()) }))
 }
 
-/// Clients write the fields of an object in any order.
+/// Sorts object fields recursively, because clients serialize them in any order.
 fn sorted(value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
@@ -47,7 +47,7 @@ fn sorted(value: &Value) -> Value {
     }
 }
 
-/// A key may come again with the same wish only.
+/// Fails if the idempotency key was first used with a different request body.
 pub(crate) fn is_answer_to(view: &SandboxView, request: Option<CreateRequest>) -> Result<(), ApiError> {
     let content = |request: Option<CreateRequest>| request.map(|request| request.content);
     if request.is_none() || content(view.record.origin.request) == content(request) {

@@ -1,4 +1,4 @@
-//! Reading a request: path segments, queries and bodies, each with a message that says which part is wrong.
+//! Extractors for path parameters, query parameters and bodies. Their errors name the invalid input.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -21,12 +21,12 @@ use crate::RestState;
 
 pub(crate) const BODY_BYTES_MAX: usize = 1 << 20;
 const BODY_DEADLINE_MS: u64 = 10_000;
-/// Longest name of a sandbox or snapshot.
+/// The maximum length of a sandbox or snapshot name.
 pub(crate) const NAME_CHARS_MAX: usize = 128;
-/// Longest text that a query may filter by.
+/// The maximum length of a query parameter value.
 const FILTER_CHARS_MAX: usize = 256;
 
-/// The variable segments of the path, decoded.
+/// The percent-decoded path parameters.
 pub(crate) struct Segments(BTreeMap<String, String>);
 
 impl FromRequestParts<RestState> for Segments {
@@ -69,7 +69,7 @@ impl Segments {
     }
 }
 
-/// The query. A name may occur more than once.
+/// The query parameters. A name may occur more than once.
 pub(crate) struct Queries(Vec<(String, String)>);
 
 impl FromRequestParts<RestState> for Queries {
@@ -84,7 +84,7 @@ impl FromRequestParts<RestState> for Queries {
 }
 
 impl Queries {
-    /// The last value of the name. An empty value counts as absent.
+    /// Returns the parameter's last value. An empty value counts as absent.
     pub(crate) fn text(&self, name: &str) -> Result<Option<&str>, ApiError> {
         let last = self.0.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
         match last.filter(|value| !value.is_empty()) {
@@ -93,7 +93,7 @@ impl Queries {
         }
     }
 
-    /// The same for a list in one value. Only the maximum length of a URL limits it.
+    /// Like `text`, but limited only by the maximum URL length. Used for values that contain a list.
     pub(crate) fn long_text(&self, name: &str) -> Option<&str> {
         self.0
             .iter()
@@ -124,13 +124,14 @@ impl Queries {
         self.text(name)?.map(|text| flag(name, text)).transpose()
     }
 
-    /// A JSON object of strings, as SDKs send label filters. Only the maximum length of a URL limits it.
+    /// Parses a label filter, which SDKs send as a JSON object of strings. It is limited only by the maximum
+    /// URL length.
     pub(crate) fn labels(&self, name: &str) -> Result<BTreeMap<String, String>, ApiError> {
         let Some((_, text)) = self.0.iter().rev().find(|(key, value)| key == name && !value.is_empty())
         else {
             return Ok(BTreeMap::new());
         };
-        // Some SDKs write `null` for none.
+        // Some SDKs send `null` for no labels.
         let labels: Option<BTreeMap<String, String>> = serde_json::from_str(text).map_err(|error| {
             ApiError::Invalid(format!(
                 "{name} must be a JSON object of strings, like {{\"a\":\"b\"}}: {error}"
@@ -139,7 +140,7 @@ impl Queries {
         Ok(labels.unwrap_or_default())
     }
 
-    /// A moment, in milliseconds since the epoch.
+    /// Parses a timestamp into milliseconds since the Unix epoch.
     pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, ApiError> {
         self.text(name)?
             .map(|text| {
@@ -210,7 +211,8 @@ fn flag(name: &str, text: &str) -> Result<bool, ApiError> {
     }
 }
 
-/// A JSON body. An empty one counts as `{}` whatever its content type, as SDKs send that for calls without a body.
+/// A JSON body. An empty body is parsed as `{}` regardless of content type, because SDKs send one for calls
+/// without parameters.
 pub(crate) struct Body<T>(pub(crate) T);
 
 impl<T: DeserializeOwned> FromRequest<RestState> for Body<T> {

@@ -1,4 +1,5 @@
-//! Middleware around every request: its id, the address that the client used, a deadline, CORS, and error bodies.
+//! Middleware for every request: request ID, base URL, timeout, rate limits, audit logging, CORS and error
+//! bodies.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
@@ -25,16 +26,16 @@ use crate::RestState;
 use crate::v1::audit::{DeedSlot, Noting};
 use crate::v1::service;
 
-/// A verb's deadline, and time to read the body.
+/// The operation timeout plus time to read the body.
 const REQUEST_DEADLINE_MS: u64 = OP_DEADLINE_MS + 10_000;
 
-/// What the frame passes on to the handlers.
+/// Per-request data that the middleware passes to handlers.
 #[derive(Debug, Clone)]
 pub(crate) struct Framed {
     pub(crate) request_id: RequestId,
     pub(crate) base_url: BaseUrl,
     pub(crate) deed: Arc<DeedSlot>,
-    /// Where the caller's organization stands, once that is known.
+    /// The organization's rate limit status, set after authentication.
     pub(crate) standings: Arc<OnceLock<Vec<Standing>>>,
 }
 
@@ -69,7 +70,7 @@ pub(crate) async fn frame(State(state): State<RestState>, mut request: Request, 
     };
     let mut response = span.in_scope(|| errors::finish(response, &path, &request_id));
     let headers = response.headers_mut();
-    // A parsed id has only characters that a header may hold.
+    // A parsed ID contains only valid header characters.
     if let Ok(value) = HeaderValue::from_str(request_id.as_str()) {
         headers.insert(RequestId::HEADER, value);
     }
@@ -78,7 +79,8 @@ pub(crate) async fn frame(State(state): State<RestState>, mut request: Request, 
     response
 }
 
-/// The limits for those who are nobody. Those of an organization apply once it is known.
+/// Runs the request under the rate limits for unauthenticated clients. Organization limits are applied during
+/// authentication.
 async fn answer_within_limits(
     throttle: &Throttle,
     headers: &HeaderMap,
@@ -101,7 +103,7 @@ async fn answer_within_limits(
             && response.status() != StatusCode::FORBIDDEN
             && !response.status().is_server_error()
         {
-            // The route has not looked at the credential.
+            // The route never checked the credential, so count the request as anonymous.
             standings = count(Kind::Anonymous);
         }
         throttle::judge(&standings).map(|()| response)
@@ -111,7 +113,8 @@ async fn answer_within_limits(
     response
 }
 
-/// Answers even after a panic or a time-out: SDKs retry a request whose connection just closes, even a create.
+/// Returns a response even after a panic or timeout. If the connection just closed, SDKs would retry the
+/// request, even a create.
 async fn answer_in_time(request: Request, next: Next) -> Response {
     let deadline = Duration::from_millis(REQUEST_DEADLINE_MS);
     match tokio::time::timeout(deadline, AssertUnwindSafe(next.run(request)).catch_unwind()).await {

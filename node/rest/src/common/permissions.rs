@@ -1,4 +1,4 @@
-//! Which permission of the caller's key a request needs. What administrators may do is judged by the operations themselves.
+//! Maps routes to required permissions. Administrator access is checked by the operations themselves.
 
 use atoll_api::access::Caller;
 use atoll_api::permissions::Permission;
@@ -6,7 +6,8 @@ use http::Method;
 
 use super::errors::ApiError;
 
-/// One of these; none if any key may do it. `path` is the route, as in `/api/sandbox/{sandboxIdOrName}`.
+/// Returns the permissions of which the caller needs at least one, or an empty slice if any key is allowed.
+/// `path` is the route template, such as `/api/sandbox/{sandboxIdOrName}`.
 fn needed(method: &Method, path: &str) -> &'static [Permission] {
     use Permission::*;
     let path = path.strip_prefix("/api/").unwrap_or(path);
@@ -15,11 +16,11 @@ fn needed(method: &Method, path: &str) -> &'static [Permission] {
     let resource = if is_v2 { first_name(resource) } else { resource };
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     match resource {
-        // They give out what opens a sandbox, or what is pushed with.
+        // These reads return credentials for accessing a sandbox or pushing images.
         "sandbox" if is_read && (rest.ends_with("signing-key") || rest.ends_with("preview-url")) => {
             &[WriteSandboxes]
         }
-        // They say what an organization works with, and what its programs print.
+        // These reads reveal which secrets are in use, and program output.
         "sandbox" if is_v2 && is_read && (rest.ends_with("/secrets") || rest.ends_with("/logs")) => {
             &[WriteSandboxes]
         }
@@ -29,7 +30,7 @@ fn needed(method: &Method, path: &str) -> &'static [Permission] {
         "audit" if rest != "scenarios" => &[ReadAuditLogs],
         "api-keys" if rest == "current" => &[],
         "api-keys" => &[ManageApiKeys],
-        // Users are known by the names of their keys.
+        // The member list reveals API key names.
         "organizations" if rest.ends_with("/users") => &[ManageApiKeys],
         "organizations" if *method == Method::DELETE && !rest.contains('/') => &[DeleteSandboxes],
         "volumes" if is_read => &[ReadVolumes],
@@ -50,7 +51,7 @@ fn needed(method: &Method, path: &str) -> &'static [Permission] {
     }
 }
 
-/// What the first interface calls a resource of the second.
+/// Maps a v2 resource name to its v1 name.
 fn first_name(resource: &str) -> &str {
     match resource {
         "sandboxes" => "sandbox",

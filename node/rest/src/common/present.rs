@@ -1,4 +1,4 @@
-//! Converts the answers of operations to the types of the public API.
+//! Converts operation responses to the types of the public API.
 
 use atoll_api::ids::RegionName;
 use atoll_api::sandbox::{Desired, Phase, VolumeMount};
@@ -20,7 +20,7 @@ use super::vocabulary::Vocabulary;
 
 /// Lists the regions whose sandboxes are missing from a response.
 pub(crate) const UNREACHABLE_REGIONS_HEADER: &str = "x-atoll-unreachable-regions";
-/// Headers that browsers let web pages read.
+/// The response headers exposed through CORS.
 pub(crate) const EXPOSED_HEADERS: &str = "X-Request-Id, X-Atoll-Unreachable-Regions, Retry-After, \
     X-RateLimit-Limit-authenticated, X-RateLimit-Remaining-authenticated, X-RateLimit-Reset-authenticated";
 
@@ -34,7 +34,7 @@ fn build_info(build: BuildView) -> BuildInfo {
     }
 }
 
-/// The state of a sandbox's archive or last checkpoint, its time, and how many nodes hold it.
+/// Returns the public backup state, and the sandbox's archive or last checkpoint.
 fn backup(record: &SandboxRecord) -> (&'static str, Option<&Checkpoint>) {
     match (record.desired, &record.storage.disk) {
         (Desired::Archived, Disk::Checkpoint(last)) if !record.is_archive_awaited() => {
@@ -276,7 +276,7 @@ pub(crate) fn warm_pool(view: WarmPoolView) -> WarmPool {
         mem: resources.memory_gib,
         disk: resources.disk_gib,
         os_user: user,
-        // Each claim sets its own.
+        // The environment is set per claim.
         env: Default::default(),
         error_reason: record.error_reason,
         created_at: Timestamp(record.created_at_ms),
@@ -296,7 +296,7 @@ pub(crate) fn with_unreachable_regions(mut response: Response, regions: &[Region
     response
 }
 
-/// `None` when every region answered.
+/// Returns the header value, or `None` if all regions responded.
 pub(crate) fn unreachable_regions(regions: &[RegionName]) -> Option<HeaderValue> {
     let names: Vec<&str> = regions.iter().map(RegionName::as_str).collect();
     (!names.is_empty()).then(|| {

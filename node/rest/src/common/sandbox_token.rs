@@ -1,4 +1,5 @@
-//! Requests with a sandbox's own token in place of an API key. They may stop, pause or delete that sandbox, if the token says so.
+//! Authentication with a sandbox token instead of an API key. The token can grant stopping, pausing or
+//! deleting its sandbox.
 
 use atoll_api::access::Caller;
 use atoll_api::ids::{SandboxId, UserId};
@@ -12,7 +13,7 @@ use uuid::Uuid;
 use super::errors::ApiError;
 use crate::RestState;
 
-/// In place of a key's name, for the log.
+/// Logged in place of an API key name.
 const HOLDER: &str = "a sandbox's token";
 
 fn operation_of(method: &Method, route: &str) -> Option<Operation> {
@@ -24,7 +25,7 @@ fn operation_of(method: &Method, route: &str) -> Option<Operation> {
     }
 }
 
-/// `sandbox` is what the path names.
+/// Verifies that the token grants this route. `sandbox` is the path parameter.
 pub(crate) async fn caller(
     state: &RestState,
     token: &SandboxToken,

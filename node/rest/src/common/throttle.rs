@@ -1,4 +1,5 @@
-//! Counts what each organization asks for, and each address without a valid credential, minute by minute. Each node counts for itself.
+//! Rate limiting in fixed one-minute windows, per organization or, without a valid credential, per client
+//! address. Each node counts independently.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -14,7 +15,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use super::errors::ApiError;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// Counts that are kept at a time. When there are more, those whose minute is over are forgotten, and further addresses share one.
+/// The maximum number of tracked windows. At the limit, expired windows are evicted and new addresses share
+/// one window.
 const COUNTED_MAX: usize = 10_000;
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
@@ -36,7 +38,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// As headers have it.
+    /// Returns the name used in headers.
     fn name(self) -> &'static str {
         match self {
             Kind::Authenticated => "authenticated",
@@ -48,7 +50,7 @@ impl Kind {
         }
     }
 
-    /// The special limit that a request counts against, beside that of all.
+    /// Returns the route-specific limit, which applies in addition to the general one.
     fn of(method: &Method, route: &str) -> Option<Kind> {
         const CREATES: [&str; 3] = ["/api/sandbox", "/api/v2/sandboxes", "/api/v2/sandboxes/from-snapshot"];
         const LISTS: [&str; 3] = ["/api/sandbox", "/api/sandbox/paginated", "/api/v2/sandboxes"];
@@ -68,7 +70,7 @@ impl Kind {
     }
 }
 
-/// Where an organization stands after a request.
+/// The state of one rate limit after counting a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Standing {
     kind: Kind,
@@ -115,7 +117,7 @@ impl Throttle {
         }
     }
 
-    /// Counts a request against every limit that it falls under. Nothing where there are none.
+    /// Counts a request against each configured limit that applies to it.
     pub(crate) fn count(
         &self,
         organization_id: OrganizationId,
@@ -127,7 +129,7 @@ impl Throttle {
         self.count_for(ThrottleKey::Organization(organization_id), kinds.into_iter().flatten(), now)
     }
 
-    /// The same for who is known only by the addresses that the edge has named.
+    /// Counts an unauthenticated request by the client address that the edge forwarded.
     pub(crate) fn count_stranger(&self, kind: Kind, headers: &HeaderMap, now: Instant) -> Vec<Standing> {
         if self.limit(kind).is_none() {
             return Vec::new();
@@ -136,7 +138,7 @@ impl Throttle {
         let who = match client_of(addresses.unwrap_or_default()).parse::<IpAddr>().map(|ip| ip.to_canonical())
         {
             Ok(IpAddr::V4(address)) => ThrottleKey::Network(address.to_ipv6_mapped().to_bits()),
-            // Whoever has one address has all of its network.
+            // An IPv6 client typically controls a whole /64.
             Ok(IpAddr::V6(address)) => ThrottleKey::Network(address.to_bits() >> 64 << 64),
             Err(_) => ThrottleKey::Others,
         };
@@ -170,12 +172,12 @@ impl Throttle {
                 kind,
                 limit,
                 remaining: limit.saturating_sub(window.count),
-                // Whoever comes back then is in the next minute.
+                // Round up so that a retry lands in the next window.
                 reset_s: left.as_secs() + 1,
                 is_over: window.count > limit,
             }
         };
-        // What one limit refuses does not count against the next one.
+        // A request rejected by one limit does not count against later limits.
         let mut standings: Vec<Standing> = Vec::new();
         for standing in limited.map(count) {
             standings.push(standing);
@@ -199,7 +201,7 @@ pub(crate) fn judge(standings: &[Standing]) -> Result<(), ApiError> {
     }
 }
 
-/// As the public API names them.
+/// Adds the public API's rate limit headers.
 pub(crate) fn tell(standings: &[Standing], headers: &mut HeaderMap) {
     for Standing { kind, limit, remaining, reset_s, is_over } in standings {
         let mut set = |name: &str, value: u64| {
@@ -289,7 +291,7 @@ mod tests {
 
         let passed =
             (0..2 * COUNTED_MAX).filter(|number| passes(&format!("2001:db8:1:{number:x}::"))).count();
-        assert_eq!(passed, COUNTED_MAX - 3, "four had a place before, and all without one share a count");
+        assert_eq!(passed, COUNTED_MAX - 3, "four windows were already in use, and the overflow shares one");
         assert_eq!(throttle.counted.lock().unwrap().windows.len(), COUNTED_MAX + 1);
     }
 

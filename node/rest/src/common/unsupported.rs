@@ -1,6 +1,7 @@
-//! Operations of the public API for which Atoll has another way. They are answered with 501 and what that is.
+//! Public API routes that do not apply to Atoll. They return 501 with a hint about the alternative.
 
-/// By their paths below `/api`; `*` is one segment, and at the end any number. The rest of what is not served is answered with 404.
+/// Hints by path under `/api`. `*` matches one segment, or one or more at the end of a pattern. Other unknown
+/// paths return 404.
 const INSTEAD: &[(&str, &str)] = &[
     ("admin/*", "administrators use /api/cluster, or the atoll command"),
     ("jobs/*", "nodes reconcile the cluster's state directly, so there are no jobs to poll"),

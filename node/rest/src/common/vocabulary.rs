@@ -1,5 +1,6 @@
-//! Which states a client can read. Python SDKs before 0.170 raise an error for a whole answer that has one state which is newer than they are,
-//! so one paused sandbox would break every list. They get the nearest state that they know.
+//! Maps states to ones that an older SDK can parse. Python SDKs before 0.170 reject a whole response if it
+//! contains an unknown state, so one paused sandbox would break every list. They receive the closest state
+//! that they support.
 
 use atoll_api_rest::{SandboxDesiredState, SandboxState, SnapshotState};
 use http::HeaderMap;
@@ -25,7 +26,7 @@ impl Vocabulary {
         let version =
             text(SOURCE_HEADER).filter(|source| source.contains("python")).and(text(VERSION_HEADER));
         let minor = version.and_then(|version| version.strip_prefix("0.")?.split('.').next()?.parse().ok());
-        // What is built from source calls itself 0.0.0-dev.
+        // Builds from source report version 0.0.0-dev.
         minor.filter(|minor| (1..TAKES_ANY).contains(minor)).map_or(Self::WHOLE, |minor| Vocabulary { minor })
     }
 
@@ -39,7 +40,7 @@ impl Vocabulary {
             return (state, desired);
         }
         let at_rest = if desired == SandboxDesiredState::Started { Started } else { Stopped };
-        // Without a catch-all: whoever adds a state has to say what these SDKs see of it.
+        // The match is exhaustive, so every new state needs an explicit mapping.
         let state = match state {
             Resizing if self.minor < KNOWS_RESIZING => at_rest,
             Snapshotting if self.minor < KNOWS_FORKING_AND_SNAPSHOTTING => at_rest,

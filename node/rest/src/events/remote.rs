@@ -1,8 +1,7 @@
-//! Events of sandboxes in other regions, for clients that listen at this node. It asks a node of each region for those of the organizations that have
-//! a listener here:
+//! Relays sandbox events from other regions to this node's subscribers.
 //!
-//!   this node ── the organizations ──▶ one of the other region
-//!             ◀── event · pulse · … ──
+//! This node opens a stream to one node in each region and sends the organizations that have local
+//! subscribers. The peer replies with their events, interleaved with heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -30,20 +29,20 @@ use crate::{Event, SandboxEvent};
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 const SEND_DEADLINE: Duration = Duration::from_secs(5);
-/// So that both sides notice when the other one is gone.
+/// Heartbeats let both sides detect a dead peer.
 const PULSE_EVERY: Duration = Duration::from_secs(5);
 const SILENT_MAX: Duration = Duration::from_secs(15);
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// More than all organizations of a cluster take.
+/// Large enough to list all organizations in a cluster.
 const QUESTION_BYTES_MAX: usize = 1024 * 1024;
-/// One sandbox, with its Dockerfile.
+/// Large enough for one sandbox, including its Dockerfile.
 const NEWS_BYTES_MAX: usize = 1024 * 1024;
 
-/// Whose events clients at this node listen for. Clones share it.
+/// The number of local subscribers per organization. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct Listened(Arc<watch::Sender<BTreeMap<OrganizationId, usize>>>);
 
-/// A client that listens, until it is dropped.
+/// Counts as one subscriber until dropped.
 #[derive(Debug)]
 pub struct Listening {
     listened: Listened,
@@ -83,14 +82,14 @@ impl Drop for Listening {
 #[derive(Debug, Serialize, Deserialize)]
 enum News {
     Pulse,
-    /// `old`: `None` if it is new.
+    /// `old` is `None` for a new sandbox.
     Sandbox {
         old: Option<SandboxState>,
         sandbox: Box<SandboxView>,
     },
 }
 
-/// What happens to the sandboxes of this node's region, for nodes of others.
+/// Streams this region's sandbox events to nodes in other regions.
 #[derive(Clone)]
 pub struct Told {
     pub home: RegionName,
@@ -111,7 +110,7 @@ impl Told {
                             Some(news) => news,
                             None => continue,
                         },
-                        // Some were missed, or this node stops. The other one asks again.
+                        // The receiver lagged or this node is shutting down. The peer will resubscribe.
                         Err(_) => return Ok(()),
                     },
                     _ = pulse.tick() => News::Pulse,
@@ -121,7 +120,7 @@ impl Told {
         })
     }
 
-    /// Not what this node has itself heard from others.
+    /// Converts an event for the peer. Events relayed from other regions are skipped.
     fn news_of(&self, event: Event, organizations: &BTreeSet<OrganizationId>) -> Option<News> {
         let Event::Sandbox(event) = event else { return None };
         let (old, sandbox) = match event {
@@ -168,7 +167,7 @@ impl RemoteEvents {
         }
     }
 
-    /// While a node of an earlier release is there, none is asked.
+    /// Returns the other regions, or none until all nodes support remote events.
     fn others(&self) -> Vec<RegionName> {
         self.cluster.read(|state: &ClusterState| {
             let is_understood = state.supports(Feature::RemoteEvents);
@@ -177,8 +176,8 @@ impl RemoteEvents {
         })
     }
 
-    /// When somebody listens for another organization, a stream with all of them takes the place of the one before as soon as it is there. For a
-    /// moment both are heard: an event may come twice, but none is missed.
+    /// Relays the events of one region. When another organization gains a subscriber, a new stream is opened
+    /// before the old one is dropped. The overlap can duplicate an event but never loses one.
     async fn follow(&self, region: &RegionName) {
         let (mut followed, mut hearing) = (BTreeSet::new(), pending().boxed());
         let mut since = Instant::now();
@@ -196,7 +195,8 @@ impl RemoteEvents {
         }
     }
 
-    /// Waits until somebody listens for an organization that is not followed, and then until a node of the region tells of it.
+    /// Waits until an organization outside `followed` has a subscriber, then opens a stream to a node in the
+    /// region.
     async fn ask(
         &self,
         region: &RegionName,
@@ -205,7 +205,7 @@ impl RemoteEvents {
         let mut listeners = self.listened.0.subscribe();
         loop {
             let organizations = self.listened.organizations();
-            // Whoever has left may come back soon.
+            // Do not resubscribe when the set shrinks, because clients often reconnect.
             if organizations.is_subset(followed) {
                 if listeners.changed().await.is_err() {
                     pending().await
@@ -228,7 +228,7 @@ impl RemoteEvents {
         }
     }
 
-    /// Once it has sent a pulse, a stream misses nothing.
+    /// Opens a stream and waits for its first heartbeat, after which it misses no events.
     async fn open(
         &self,
         node_id: NodeId,
@@ -242,7 +242,7 @@ impl RemoteEvents {
         Ok(stream)
     }
 
-    /// Until it ends.
+    /// Relays events until the stream closes.
     async fn hear(&self, mut stream: ByteStream) {
         loop {
             match next(&mut stream).await {
@@ -256,7 +256,7 @@ impl RemoteEvents {
     }
 }
 
-/// `None`: a pulse.
+/// Reads one message. Returns `None` for a heartbeat.
 async fn next(stream: &mut ByteStream) -> anyhow::Result<Option<SandboxEvent>> {
     let news = timeout(SILENT_MAX, read_message(stream, NEWS_BYTES_MAX)).await??;
     Ok(match news {
@@ -294,7 +294,7 @@ mod tests {
         let wanted = view();
         let organization_id = wanted.record.organization_id;
         write_message(&mut here, &BTreeSet::from([organization_id])).await.unwrap();
-        // It has subscribed when its pulse is heard.
+        // The first heartbeat shows that the server has subscribed.
         assert!(matches!(read_message(&mut here, NEWS_BYTES_MAX).await.unwrap(), News::Pulse));
 
         let mut foreign = wanted.clone();
@@ -307,7 +307,7 @@ mod tests {
         }
 
         let News::Sandbox { old, sandbox } = read_message(&mut here, NEWS_BYTES_MAX).await.unwrap() else {
-            panic!("only a pulse")
+            panic!("expected an event, got a heartbeat")
         };
         assert_eq!((old, *sandbox), (Some(SandboxState::Creating), wanted));
         serving.abort();

@@ -73,7 +73,7 @@ impl Event {
     fn concerns(&self, organization_id: OrganizationId) -> bool {
         match self {
             Event::Sandbox(event) => event.view().record.organization_id == organization_id,
-            // General snapshots concern every organization.
+            // Shared snapshots are visible to every organization.
             Event::Snapshot(event) => {
                 event.snapshot().1.organization_id.is_none_or(|owner| owner == organization_id)
             }
@@ -120,7 +120,7 @@ pub(crate) async fn listen(
             ended = (Listener { socket, state, base_url, organization }).run() => ended,
             () = closing.cancelled() => Ended::Closing,
         };
-        tracing::debug!(?ended, "a listener is gone");
+        tracing::debug!(?ended, "event listener disconnected");
     }))
 }
 
@@ -129,9 +129,9 @@ pub(crate) async fn listen(
 enum Ended {
     /// The client closed or lost the connection.
     Left,
-    /// The client sent no valid key or asked for another namespace, or its key was deleted while it listened.
+    /// The credential was invalid or has been revoked, or the client requested another namespace.
     Unauthorized,
-    /// The client took too long to connect, to read, to answer a ping, or to keep up with the events.
+    /// The client was too slow to connect, read, reply to a ping or keep up with events.
     TooSlow,
     Closing,
 }
@@ -140,7 +140,7 @@ struct Listener {
     socket: WebSocket,
     state: RestState,
     base_url: BaseUrl,
-    /// For somebody who has logged in.
+    /// The organization selected by a logged-in user.
     organization: Option<String>,
 }
 
@@ -159,7 +159,7 @@ impl Listener {
         let Some(_permit) = self.state.listeners.try_acquire(caller.organization_id) else {
             return self.refuse("", "too many clients listen for events").await;
         };
-        // Subscribed before the answer is sent, so that the client misses nothing from then on.
+        // Subscribe before acknowledging, so that the client misses no later events.
         let mut events = self.state.events.subscribe();
         let _listening = self.state.listened.listen(caller.organization_id);
         self.send(format!("40{}", json!({ "sid": session_id() }))).await?;
@@ -218,7 +218,8 @@ impl Listener {
         Err(Ended::Unauthorized)
     }
 
-    /// Fails if the key was deleted or the login has ended. An unreachable directory is no proof of that.
+    /// Fails if the key was deleted or the login is no longer valid. Succeeds if the directory is
+    /// unreachable.
     async fn still_valid(&mut self, shown: &Shown) -> Result<(), Ended> {
         let caller = match shown {
             Shown::Key(key) => self.state.directory.api_key(key).await,
@@ -233,7 +234,7 @@ impl Listener {
     async fn tell(&mut self, caller: &Caller, event: Result<Event, RecvError>) -> Result<(), Ended> {
         let event = match event {
             Ok(event) => event,
-            // It has missed events. Its SDK reconnects and then polls once to catch up.
+            // The client missed events. Its SDK reconnects and polls once to catch up.
             Err(RecvError::Lagged(_)) => return Err(Ended::TooSlow),
             Err(RecvError::Closed) => return Err(Ended::Closing),
         };
@@ -353,7 +354,7 @@ fn snapshot_packet(event: SnapshotEvent) -> Value {
     }
 }
 
-/// Only for the client's logs: nothing is ever looked up by it.
+/// Returns a random session ID. It appears only in the client's logs and is never looked up.
 fn session_id() -> String {
     uuid::Uuid::new_v4().simple().to_string()
 }

@@ -60,7 +60,7 @@ async fn snapshots_come_in_pages() {
     assert_eq!(page("sort=name&order=asc&limit=2").await, ("Alpine base".into(), 3, 2));
     assert_eq!(page("sort=name&order=asc&limit=2&page=2").await, ("debian".into(), 3, 2));
     assert_eq!(page("sort=name").await, ("debian base Alpine".into(), 3, 1));
-    // As last used, then as made: the last one first.
+    // The default order is by last use, then by creation time, newest first.
     assert_eq!(page("").await, ("debian base Alpine".into(), 3, 1));
     assert_eq!(page("sourceSandboxId=x").await, ("".into(), 0, 0));
     assert_eq!(page("page=1000000&limit=200").await, ("".into(), 3, 1));
@@ -114,7 +114,7 @@ async fn the_log_of_a_build_is_read_as_far_as_it_is_or_followed() {
     let mut followed = read("/api/snapshots/mine/build-logs?follow=true").await;
     assert_eq!(followed.next().await.unwrap().unwrap(), "mine Follow\n");
     world.closing.cancel();
-    assert!(followed.next().await.is_none(), "a node that stops holds nobody");
+    assert!(followed.next().await.is_none(), "shutdown must close the stream");
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn a_registrys_password_is_never_shown() {
         let said = answer.body.to_string();
         assert!(!said.contains("hush") && !said.to_lowercase().contains("password"), "{said}");
     }
-    assert!(!format!("{:?}", world.control.asked.lock().unwrap()).contains("hush"), "nor logged");
+    assert!(!format!("{:?}", world.control.asked.lock().unwrap()).contains("hush"), "debug output must not contain the password");
 }
 
 #[tokio::test]

@@ -1,10 +1,10 @@
-//! The door on a real socket: requests in flight, and listeners for events.
+//! Tests over a real socket: in-flight requests and event listeners.
 
 use tokio_tungstenite::tungstenite::ClientRequestBuilder;
 
 use super::*;
 
-/// A door on a real socket. The name is abstract: nothing is left in the file system.
+/// The API served on an abstract Unix socket, which leaves no file behind.
 struct Served {
     world: World,
     name: String,
@@ -39,7 +39,7 @@ impl Served {
         tokio_tungstenite::client_async(url, self.connect()).await.map(|(socket, _)| Socket(socket))
     }
 
-    /// As clients of the second interface do.
+    /// Opens the v2 event socket with a ticket.
     async fn wait_with(&self, ticket: &str) -> Result<Socket, tokio_tungstenite::tungstenite::Error> {
         let request = ClientRequestBuilder::new("ws://localhost/api/v2/events/eu".parse().unwrap())
             .with_sub_protocol("daytona.events.v1")
@@ -55,10 +55,10 @@ impl Socket {
         self.0.send(Message::text(text)).await.unwrap();
     }
 
-    /// `None` once the server has hung up.
+    /// Returns `None` once the server has closed the connection.
     async fn hear(&mut self) -> Option<String> {
         let heard =
-            tokio::time::timeout(Duration::from_secs(10), self.0.next()).await.expect("heard in time");
+            tokio::time::timeout(Duration::from_secs(10), self.0.next()).await.expect("timed out waiting for a message");
         match heard {
             Some(Ok(Message::Text(text))) => Some(text.to_string()),
             _ => None,
@@ -83,7 +83,7 @@ impl Socket {
 const EIO: &str = "source=sdk-python&sdkVersion=0.226.1&transport=websocket&EIO=4&t=abc";
 
 async fn within<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(10), what).await.expect("done in time")
+    tokio::time::timeout(Duration::from_secs(10), what).await.expect("timed out")
 }
 
 #[tokio::test]
@@ -134,7 +134,7 @@ async fn a_listener_hears_of_its_organizations_sandboxes_only() {
     Reference::ours().check("Sandbox", &updated[1]["sandbox"], "sandbox.state.updated");
 }
 
-/// SDKs take of a change only the state, and raise as soon as they have it.
+/// SDKs read only the state from a change event, and raise an error immediately.
 #[tokio::test]
 async fn a_listener_has_the_reason_before_it_hears_of_a_failure() {
     let served = Served::new(World::new());
@@ -227,7 +227,7 @@ async fn listeners_are_bounded_and_a_place_is_free_again_when_one_leaves() {
 async fn a_listener_that_lags_is_let_go_and_closing_ends_the_rest() {
     let served = Served::new(World::new());
     let mut socket = Socket::connected(&served).await;
-    // More than the channel holds, in one go: the listener's task has no chance to read between them.
+    // Overflow the channel without yielding, so the listener's task cannot drain it.
     for _ in 0..64 {
         served.world.events.send(Event::Sandbox(SandboxEvent::Created(Arc::new(view())))).unwrap();
     }

@@ -1,14 +1,14 @@
-//! Fakes of what the API calls: control, the directory, the logs of builds.
+//! Fakes of the API's dependencies: the control plane, the directory and build logs.
 
 use super::*;
 
 pub type Script = Box<dyn Fn(&Op) -> Result<OpResponse, OpError> + Send + Sync>;
 
-/// Answers as told, and remembers what it was asked.
+/// Returns scripted responses and records each call.
 pub struct FakeControl {
     pub script: Mutex<Script>,
     pub asked: Mutex<Vec<(RequestId, Op)>>,
-    /// A start waits for it.
+    /// Start operations block until this is notified.
     pub gate: Notify,
 }
 
@@ -24,7 +24,7 @@ impl Control for FakeControl {
     }
 }
 
-/// What a healthy system says.
+/// Returns the response of a healthy cluster.
 pub fn healthy(op: &Op) -> Result<OpResponse, OpError> {
     match op {
         Op::Region(op) => healthy_sandboxes(op),
@@ -440,7 +440,7 @@ impl atoll_store::any_store::Blobs for NoBlobs {
 
 pub struct FakeDirectory;
 
-/// The only sandbox that it knows: for tokens.
+/// Returns the only sandbox in the fake directory. Used by token tests.
 pub fn held() -> SandboxFacts {
     SandboxFacts {
         sandbox_id: sandbox_id(),
@@ -500,7 +500,7 @@ impl Directory for FakeDirectory {
     }
 }
 
-/// A log that says what was asked for. Followed, it never ends.
+/// A build log that echoes the request. In follow mode the stream stays open.
 pub struct FakeLogs;
 
 impl BuildLogSource for FakeLogs {

@@ -1,4 +1,4 @@
-//! Records as a healthy cluster has them.
+//! Sample records from a healthy cluster.
 
 use super::*;
 
@@ -14,18 +14,18 @@ pub fn key() -> ApiKey {
     ApiKey::from_random([1; 32])
 }
 
-/// A key that may do one thing.
+/// Returns a key with a single permission.
 pub fn key_with(permission: Permission) -> ApiKey {
     let number = Permission::ALL.iter().position(|other| *other == permission).unwrap();
     ApiKey::from_random([100 + number as u8; 32])
 }
 
-/// Granted for a push of images.
+/// Returns a credential for pushing images.
 pub fn push_key() -> ApiKey {
     ApiKey::from_random([5; 32])
 }
 
-/// A key whose organization's region cannot be asked.
+/// Returns a key whose lookup fails with an unreachable region.
 pub fn unreachable_key() -> ApiKey {
     ApiKey::from_random([2; 32])
 }
@@ -103,7 +103,7 @@ pub fn snapshot_record(n: u128) -> SnapshotRecord {
     }
 }
 
-/// Of the key's organization, built from a Dockerfile.
+/// Returns a snapshot that the test organization built from a Dockerfile.
 pub fn own_snapshot() -> (String, SnapshotRecord) {
     let source =
         SnapshotSource::Build { dockerfile: "FROM alpine:3\n".into(), context_hashes: vec!["abc".into()] };
@@ -258,7 +258,7 @@ pub fn backup() -> atoll_ops::Backup {
     }
 }
 
-/// A sandbox that waits for its image.
+/// Returns a sandbox whose image has not been built yet.
 pub fn unbuilt(phase: Phase, progress: BuildProgress) -> SandboxView {
     let mut view = view();
     let snapshot_id = uuid::Uuid::from_u128(9);

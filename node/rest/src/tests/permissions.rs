@@ -1,10 +1,11 @@
-//! Each permission against each route.
+//! Checks every permission against every route.
 
 use atoll_api::permissions::Permission::{self, *};
 
 use super::*;
 
-/// As the public API has it, and beyond that for what gives out a way into a sandbox. Any key may do the rest.
+/// The permissions that the public API requires, plus write access for routes that return sandbox
+/// credentials. An empty slice allows any key.
 fn needed(operation: &str) -> &'static [Permission] {
     match operation {
         "createSandbox"
@@ -64,7 +65,7 @@ fn needed(operation: &str) -> &'static [Permission] {
         | "deleteApiKey"
         | "deleteApiKeyForUser"
         | "listOrganizationMembers" => &[ManageApiKeys],
-        // They show what everybody in the organization may see, or are judged by the verb, as an administrator's.
+        // These routes are open to the whole organization, or the operation does its own authorization.
         "ConfigController_getConfig"
         | "HealthController_check"
         | "getAllSnapshots"
@@ -158,7 +159,7 @@ fn needed(operation: &str) -> &'static [Permission] {
         | "rotateClusterKey"
         | "updateDefaultQuota"
         | "uncordonNode" => &[],
-        new => panic!("say here who may use {new}"),
+        new => panic!("add the required permissions for {new}"),
     }
 }
 
@@ -188,7 +189,7 @@ fn needed_in_second(operation: &str) -> &'static [Permission] {
     ];
     let row =
         TABLE.iter().find(|(_, operations)| operations.split_whitespace().any(|name| name == operation));
-    row.unwrap_or_else(|| panic!("say here who may use {operation}")).0
+    row.unwrap_or_else(|| panic!("add the required permissions for {operation}")).0
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Which fields the models of the public SDKs have.
+//! Validates responses against the field definitions of the public SDKs' models.
 
 use std::collections::BTreeMap;
 
@@ -28,13 +28,13 @@ impl Reference {
             return;
         }
         if let Some(inner) = inside("List[") {
-            for item in value.as_array().unwrap_or_else(|| panic!("{at} is no list: {value}")) {
+            for item in value.as_array().unwrap_or_else(|| panic!("{at} is not a list: {value}")) {
                 self.check(inner, item, at);
             }
             return;
         }
         if let Some(required) = self.required.get(kind) {
-            let object = value.as_object().unwrap_or_else(|| panic!("{at} is no object: {value}"));
+            let object = value.as_object().unwrap_or_else(|| panic!("{at} is not an object: {value}"));
             for (field, kind) in required {
                 let value = object.get(field).unwrap_or_else(|| panic!("{at}: {field} is missing"));
                 self.check(kind, value, &format!("{at} {field}"));

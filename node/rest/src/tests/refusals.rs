@@ -1,4 +1,4 @@
-//! What is refused, and how a client is told.
+//! Rejected requests and their error responses.
 
 use atoll_common::config::RateLimits;
 
@@ -149,7 +149,7 @@ async fn a_bug_inside_is_an_answer_and_not_a_broken_connection() {
     let wrong_answer = World::new().answering(|_| Ok(OpResponse::Done));
     refused(&wrong_answer.ask("GET", "/api/sandbox/box", Value::Null).await, 500, "INTERNAL");
 
-    let panicking = World::new().answering(|_| panic!("as the test wants"));
+    let panicking = World::new().answering(|_| panic!("injected panic"));
     refused(&panicking.ask("GET", "/api/sandbox/box", Value::Null).await, 500, "INTERNAL");
 }
 

@@ -1,4 +1,4 @@
-//! Every route, against the models of the public SDKs.
+//! Checks every route against the models of the public SDKs.
 
 use super::*;
 
@@ -408,8 +408,9 @@ async fn the_document_lists_every_route_under_its_reference_name() {
         assert!(ours["responses"].get(operation["success"].to_string()).is_some(), "{method} {path}");
         documented += 1;
     }
-    // Our own: the cluster with its quota, the links of invitations, days of use, users, settings, domains, and what webhooks are about. What sandboxes have used is in another
-    // document, which has no names.
+    // The extra routes are Atoll extensions (cluster, default quota, invitation links, daily usage, users,
+    // settings, domains and webhooks) and the sandbox usage routes, whose reference document has no operation
+    // IDs.
     let all: usize = paths.values().map(|item| item.as_object().unwrap().len()).sum();
     assert_eq!(all, documented + 38);
 
@@ -446,12 +447,12 @@ async fn changes_are_noted_with_who_made_them_and_how_they_ended() {
         noted(1),
         ("update_quota".into(), "organization".into(), organization_id().to_string(), Some(400))
     );
-    assert_eq!(changes.len(), 2, "strangers are in the node's own log only: {changes:?}");
+    assert_eq!(changes.len(), 2, "unauthenticated requests must not be audited: {changes:?}");
     assert_eq!(
         (changes[0].address.as_deref(), changes[0].user_agent.as_deref()),
         (Some("192.0.2.1"), Some("sdk"))
     );
-    // Also when nobody waits for the answer. The requests before have left the gate open for one.
+    // A cancelled request is audited too. First consume the permit that earlier requests left in the gate.
     world.control.gate.notified().await;
     let gone = world
         .router

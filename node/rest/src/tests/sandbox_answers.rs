@@ -1,4 +1,4 @@
-//! How sandboxes are shown.
+//! The representation of sandboxes in responses.
 
 use super::*;
 
@@ -101,7 +101,7 @@ fn what_happens_to_a_disk_shows_in_the_state() {
         asked(record);
         (record.desired, record.phase) = (Desired::Stopped, Phase::Stopping);
     };
-    assert_eq!(state(&stopping), SandboxState::Stopping, "what the user waits for comes first");
+    assert_eq!(state(&stopping), SandboxState::Stopping, "a requested transition takes precedence");
     let fork =
         |record: &mut SandboxRecord| (record.storage.disk, record.phase) = (Disk::Awaited, Phase::Pending);
     assert_eq!(state(&fork), SandboxState::Forking);
@@ -156,7 +156,7 @@ async fn a_sandbox_that_waits_for_its_image_says_how_far_that_is() {
 
         assert_eq!((&body["state"], &body["errorReason"]), (&json!(state), &reason), "{body}");
         assert_eq!(body["buildInfo"]["dockerfileContent"], "FROM alpine:3");
-        assert_eq!(body.get("snapshot"), None, "the name of a build is nobody's business");
+        assert_eq!(body.get("snapshot"), None, "internal build names must be hidden");
         Reference::ours().check("Sandbox", &body, state);
     }
 }

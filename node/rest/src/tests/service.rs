@@ -1,4 +1,4 @@
-//! The cluster, keys, readiness, and what holds for every request.
+//! Cluster status, API keys, readiness and middleware.
 
 use super::*;
 
@@ -78,7 +78,7 @@ async fn browsers_of_any_origin_may_ask() {
     assert_eq!(refused.headers["access-control-allow-origin"], "*");
 }
 
-/// The dashboard's build makes its types of that file, so a route that changes breaks it there.
+/// The dashboard generates its types from this file, so an incompatible route change fails its build.
 #[tokio::test]
 async fn the_dashboard_knows_the_api_as_it_is() {
     const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../dashboard/openapi.json");

@@ -1,4 +1,4 @@
-//! API v2: what each route asks of the operations, and what it answers.
+//! API v2 routes and their responses.
 
 use super::*;
 
@@ -222,13 +222,13 @@ async fn refusals_have_the_codes_that_clients_tell_apart() {
     refused(&answer, 412, "STALE_NETWORK_POLICY_REVISION");
 }
 
-/// What the first interface demands of a key for the same thing is in `permissions`.
+/// The v1 equivalent is tested in `permissions`.
 #[tokio::test]
 async fn no_key_changes_what_it_has_no_permission_for() {
     let world = World::new();
     let document = world.ask("GET", "/api/v2/openapi.json", Value::Null).await.body;
     let mut tried = 0;
-    // What a ticket shows may be read with any key.
+    // Event tickets only grant reads, so any key can create one.
     let changing =
         document["paths"].as_object().unwrap().iter().filter(|(path, _)| !path.starts_with("/events"));
     for (path, item) in changing {

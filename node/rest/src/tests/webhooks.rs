@@ -1,4 +1,4 @@
-//! What receivers of webhooks read, and how messages are shown.
+//! Webhook payloads and message listings.
 
 use atoll_consensus::state::region::Failover;
 use atoll_ops::webhook_payload::Payload;

@@ -1,4 +1,4 @@
-//! The router over fakes, and a test client.
+//! A test client for the router, backed by fakes.
 
 use atoll_common::config::RateLimits;
 use atoll_common::tenant_pool::TenantPool;
@@ -13,7 +13,7 @@ pub struct World {
     pub events: broadcast::Sender<Event>,
     pub closing: CancellationToken,
     pub down: Arc<Mutex<Option<String>>>,
-    /// What was noted for the audit log.
+    /// The recorded audit entries.
     pub changes: Arc<Mutex<Vec<AuditEntry>>>,
 }
 

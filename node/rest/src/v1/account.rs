@@ -1,4 +1,4 @@
-//! The caller's own user, and new ones.
+//! The current user, and user creation.
 
 use atoll_api_rest::{CreateUser, ErrorBody, NewUser, Timestamp, User};
 use atoll_consensus::state::cluster::ApiKeyRecord;
@@ -50,7 +50,7 @@ pub(crate) async fn current_user(
     let record = key_record(&state, &requester)?;
     Ok(Json(User {
         id: record.user_id,
-        // Whoever has only keys is known by their names.
+        // A user who has only API keys is named after the key.
         name: record.name,
         email: String::new(),
         email_verified: false,
@@ -59,7 +59,8 @@ pub(crate) async fn current_user(
     }))
 }
 
-/// The directory has just found the key, so if it is missing in this replica, it has been deleted since.
+/// Returns the record of the request's API key. Authentication just found the key, so a missing record means
+/// that it was deleted since.
 pub(crate) fn key_record(state: &RestState, requester: &Requester) -> Result<ApiKeyRecord, ApiError> {
     let key_hash = requester
         .key_hash()

@@ -1,4 +1,4 @@
-//! API keys: the caller's own, and those of its organization.
+//! API keys of the caller and their organization.
 
 use std::collections::BTreeSet;
 
@@ -108,7 +108,7 @@ pub(crate) async fn delete_of_user(requester: Requester, path: Segments) -> Resu
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Of a key or an organization.
+/// Trims and validates the name of a key, user, role or organization.
 pub(crate) fn name_of(text: &str) -> Result<String, ApiError> {
     let name = text.trim();
     if name.is_empty() || name.chars().count() > NAME_CHARS_MAX || name.chars().any(char::is_control) {

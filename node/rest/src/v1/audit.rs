@@ -1,4 +1,4 @@
-//! The log of changes: what a request is noted as, and the answers that show it.
+//! The audit log: recording requests and listing entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -25,26 +25,26 @@ use crate::common::errors::ApiError;
 use crate::common::input::{Queries, Segments};
 
 const PAGE_MAX: i64 = 200;
-/// Pages by number are read from the beginning each time.
+/// The highest page number. Each numbered page is read from the start of the log.
 const NUMBERED_MAX: i64 = 50;
 
-/// Who is asking for what. Known when a handler has let somebody in.
+/// The actor, action and target of a request, captured after authentication.
 #[derive(Debug, Clone)]
 pub(crate) struct Deed {
     caller: Caller,
     actor: String,
     key: Option<(String, String)>,
-    /// That the path names.
+    /// The organization from the request path.
     organization: Option<OrganizationId>,
     target_type: String,
     target_id: Option<String>,
     action: String,
 }
 
-/// Filled by the visitor, and read when the answer is there.
+/// Set during authentication and read when the request completes.
 pub(crate) type DeedSlot = OnceLock<Deed>;
 
-/// Notes a change when it is dropped: also one whose client has hung up, as it may be carried out all the same.
+/// Records the audit entry on drop. This covers clients that disconnect, whose operation may still complete.
 pub(crate) struct Noting {
     pub(crate) deed: Arc<DeedSlot>,
     pub(crate) headers: HeaderMap,
@@ -61,7 +61,7 @@ impl Drop for Noting {
 }
 
 impl Deed {
-    /// `None`: nothing is changed. `named` are the variable parts of the path.
+    /// Returns `None` for requests that do not modify state.
     pub(crate) fn new(
         caller: &Caller,
         user: Option<&UserRecord>,
@@ -75,7 +75,7 @@ impl Deed {
             return None;
         }
         let (target_type, action) = subject(method, route);
-        // Below an organization it is the last one: a member, a role, an invitation.
+        // On organization routes the target (a member, role or invitation) is the last parameter.
         let id = if route.contains("/organizations/") { named.last() } else { named.first() };
         Some(Deed {
             caller: caller.clone(),
@@ -91,10 +91,11 @@ impl Deed {
         })
     }
 
-    /// Without a status if the client has not waited for the answer.
+    /// `status` is `None` if the client disconnected before the response.
     pub(crate) fn done(self, status: Option<u16>, headers: &HeaderMap) -> AuditEntry {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
-        // Administrators change other organizations, too. Whoever was refused leaves nothing there.
+        // Administrators can modify other organizations. Only successful requests go to the target
+        // organization's log.
         let has_done = status.is_some_and(|status| status < 300);
         let organization = self.organization.filter(|_| has_done);
         AuditEntry {
@@ -120,7 +121,7 @@ fn ends(key: &ApiKey) -> (String, String) {
     (text[..3].to_owned(), text[text.len() - 3..].to_owned())
 }
 
-/// Where the last word of a path is not what the public API calls the action.
+/// Maps a final path segment to the public API's action name, where the two differ.
 const ACTIONS: [(&str, &str); 23] = [
     ("access", "update_access"),
     ("autoarchive", "set_auto_archive_interval"),
@@ -147,9 +148,9 @@ const ACTIONS: [(&str, &str); 23] = [
     ("last-activity", "update"),
 ];
 
-/// The kind of what a request changes, and how.
+/// Returns the audit target type and action of a route.
 fn subject(method: &Method, route: &str) -> (String, String) {
-    // As it is routed, or as the document has it.
+    // Accept both router paths and OpenAPI paths, which lack the `/api` prefix.
     let path = route.strip_prefix("/api/").unwrap_or(route.trim_start_matches('/'));
     let path = path.strip_prefix("v2/").unwrap_or(path);
     let words: Vec<&str> = path.split('/').filter(|word| !word.starts_with('{')).collect();

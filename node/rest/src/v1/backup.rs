@@ -1,4 +1,4 @@
-//! What `atoll cluster backup` reads. For administrators.
+//! The administrator endpoints used by `atoll cluster backup`.
 
 use atoll_api::wire;
 use atoll_api_rest::ErrorBody;

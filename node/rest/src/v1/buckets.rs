@@ -1,4 +1,4 @@
-//! How a bucket that is to be mounted like a volume is written.
+//! Validation of bucket-backed volumes.
 
 use atoll_api_rest::VolumeBucket;
 use atoll_ops::{BucketKeys, BucketSpec, Password};
@@ -64,7 +64,7 @@ pub(crate) fn with_keys(
     })
 }
 
-/// They are sent in a header.
+/// Validates a credential, which must be safe to send in an HTTP header.
 fn key(field: &str, text: String) -> Result<String, ApiError> {
     let is_key =
         (1..=KEY_CHARS_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());

@@ -1,4 +1,5 @@
-//! Build logs, by snapshot or by sandbox. Sent as text: what exists so far, or everything until the build ends.
+//! Plain-text build logs of snapshots and sandboxes. Clients can read the log so far or follow it until the
+//! build finishes.
 
 use std::convert::Infallible;
 

@@ -1,4 +1,4 @@
-//! Parses and validates the body of a create. Whether there is room is decided in `control`.
+//! Parses and validates sandbox create requests. Capacity is checked later, in `control`.
 
 mod mounts;
 
@@ -23,7 +23,7 @@ pub(crate) const DISK_GIB_MAX: u32 = 65_536;
 pub(crate) const INTERVAL_MINUTES_MAX: i64 = 525_600;
 /// A week.
 const QUEUE_MINUTES_MAX: i64 = 10_080;
-/// Thirty days; also what an interval of 0 stands for.
+/// Thirty days. An interval of 0 also selects this value.
 pub(crate) const AUTO_ARCHIVE_MINUTES_MAX: u32 = 43_200;
 /// Linux accepts at least 128 KiB of environment and arguments together. Half of that is left to programs.
 const ENV_BYTES_MAX: usize = 64 * 1024;
@@ -179,7 +179,8 @@ fn refuse_unsupported(asked: &Asked) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Newer clients may give a list with one number for each machine of a sandbox.
+/// Merges a resource field with its `PerNode` list form, which newer clients send. The list must have one
+/// element.
 fn one_node(field: &str, all: Option<i64>, per_node: Option<Vec<i64>>) -> Result<Option<i64>, ApiError> {
     match (all, per_node.as_deref()) {
         (all, None) => Ok(all),
@@ -281,37 +282,37 @@ pub(crate) fn labels(labels: BTreeMap<String, String>) -> Result<BTreeMap<String
     Ok(labels)
 }
 
-/// At least 1.
+/// Validates that a resource amount is in `1..=max`.
 pub(crate) fn resource(name: &str, value: Option<i64>, max: u32) -> Result<Option<u32>, ApiError> {
     let checked = value.map(|value| within(name, value, 1..=i64::from(max))).transpose()?;
     Ok(checked.map(|value| u32::try_from(value).expect("the range is below 2^32")))
 }
 
-/// 0: never.
+/// Validates a TTL. 0 disables it.
 pub(crate) fn ttl(minutes: i64) -> Result<u32, ApiError> {
     let minutes = within("ttlMinutes", minutes, 0..=INTERVAL_MINUTES_MAX)?;
     Ok(u32::try_from(minutes).expect("the range is below 2^32"))
 }
 
-/// For how long a create may wait for room.
+/// Validates how long a create request may wait for capacity.
 pub(crate) fn queue_minutes(field: &str, minutes: i64) -> Result<u32, ApiError> {
     let minutes = within(field, minutes, 1..=QUEUE_MINUTES_MAX)?;
     Ok(u32::try_from(minutes).expect("the range is below 2^32"))
 }
 
-/// 0: never.
+/// Validates the auto-stop interval. 0 disables auto-stop.
 pub(crate) fn auto_stop(minutes: i64) -> Result<u32, ApiError> {
     let minutes = within("autoStopInterval", minutes, 0..=INTERVAL_MINUTES_MAX)?;
     Ok(u32::try_from(minutes).expect("the range is below 2^32"))
 }
 
-/// 0: never.
+/// Validates the auto-pause interval. 0 disables auto-pause.
 pub(crate) fn auto_pause(minutes: i64) -> Result<u32, ApiError> {
     let minutes = within("autoPauseInterval", minutes, 0..=INTERVAL_MINUTES_MAX)?;
     Ok(u32::try_from(minutes).expect("the range is below 2^32"))
 }
 
-/// 0: the maximum.
+/// Validates the auto-archive interval. 0 selects the maximum.
 pub(crate) fn auto_archive(minutes: i64) -> Result<u32, ApiError> {
     match within("autoArchiveInterval", minutes, 0..=i64::from(AUTO_ARCHIVE_MINUTES_MAX))? {
         0 => Ok(AUTO_ARCHIVE_MINUTES_MAX),
@@ -319,7 +320,7 @@ pub(crate) fn auto_archive(minutes: i64) -> Result<u32, ApiError> {
     }
 }
 
-/// Negative: never. 0: as soon as it stops.
+/// Validates the auto-delete interval. A negative value disables auto-delete, and 0 deletes on stop.
 pub(crate) fn auto_delete(minutes: i64) -> Result<i32, ApiError> {
     let minutes = within("autoDeleteInterval", minutes.max(-1), -1..=INTERVAL_MINUTES_MAX)?;
     Ok(i32::try_from(minutes).expect("the range is below 2^31"))

@@ -51,7 +51,7 @@ pub(crate) async fn fork(
     Body(asked): Body<ForkSandbox>,
 ) -> Result<Json<Sandbox>, ApiError> {
     let name = given(asked.name).map(sandbox_name).transpose()?;
-    // As clients of this interface expect it.
+    // v1 clients expect a fork to copy files only.
     let memory = Some(false);
     change(&requester, ask::Fork { sandbox: path.sandbox()?, name, request: None, memory }).await
 }
@@ -113,9 +113,9 @@ pub(crate) async fn list_ancestors(
 
 /// Stores a stopped sandbox's files as an image, and frees the resources on its node.
 ///
-/// A start restores it on any node with room, with the same id, links and files. `backupCopies` is the number of nodes
-/// that hold the files: its own, and another one of the region if one can take a copy. Returns when the sandbox is
-/// archived, or after 30 s with the state `archiving`.
+/// Starting the sandbox restores it on any node with capacity, with the same ID, URLs and files.
+/// `backupCopies` is the number of nodes that hold the files: the original node and, if available, one more
+/// in the region. Returns when the sandbox is archived, or after 30 s with the state `archiving`.
 #[utoipa::path(
     post, path = "/sandbox/{sandboxIdOrName}/archive", operation_id = "archiveSandbox", tag = "sandbox", security(("bearer" = [])),
     params(("sandboxIdOrName" = String, Path)),

@@ -1,4 +1,4 @@
-//! Custom domains: names of the caller's organization that lead to ports of its sandboxes.
+//! Custom domains, which route an organization's host names to sandbox ports.
 
 use atoll_api::access::is_ours;
 use atoll_api_rest::{Domain, ErrorBody, PointDomain};
@@ -63,7 +63,7 @@ pub(crate) async fn delete(requester: Requester, path: Segments) -> Result<Statu
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// As the edge compares them.
+/// Validates a host name and normalizes it to the form that the edge compares.
 pub(crate) fn host_name(text: &str) -> Result<String, ApiError> {
     match text.trim_end_matches('.').to_ascii_lowercase().parse() {
         Ok(PublicName::Dns(name)) if name.contains('.') && !name.starts_with('*') => Ok(name),

@@ -1,4 +1,4 @@
-//! Invitations into organizations.
+//! Invitations to join an organization.
 
 use atoll_api_rest::{
     CreateOrganizationInvitation, ErrorBody, InvitationToken, NewOrganizationInvitation,

@@ -1,4 +1,4 @@
-//! What sandboxes have used, at the paths and in the shapes of the public analytics API.
+//! Sandbox usage, with the routes and response types of the public analytics API.
 
 use atoll_api::ids::SandboxId;
 use atoll_api_rest::{AggregatedUsage, ErrorBody, SandboxUsage, Timestamp, UsagePeriod};

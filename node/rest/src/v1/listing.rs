@@ -1,4 +1,4 @@
-//! Lists of sandboxes, with all filters, sort orders and ways of paging that clients use.
+//! Sandbox listing with filters, sorting and pagination.
 
 use atoll_api::isolation::Isolation;
 use atoll_api_rest::{ErrorBody, ListSandboxesResponse, PaginatedSandboxes, SandboxState};
@@ -14,7 +14,7 @@ use crate::common::present;
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: i64 = 200;
 const PAGES_MAX: i64 = 1_000_000;
-/// Larger than any resource is.
+/// An upper bound for resource filters, above any valid resource amount.
 const RESOURCE_MAX: i64 = 1 << 32;
 
 /// Lists the organization's sandboxes in every region.
@@ -100,7 +100,7 @@ pub(crate) async fn list_numbered(requester: Requester, queries: Queries) -> Res
     Ok(present::with_unreachable_regions(Json(body).into_response(), &page.unreachable_regions))
 }
 
-/// How clients request the next page. Each way has its own parameters.
+/// The pagination style. Each style has its own query parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum By {
     Cursor,
@@ -116,7 +116,7 @@ fn asked(queries: &Queries, by: By) -> Result<ListSandboxes, ApiError> {
     let is_wanted =
         |level: &Isolation| classes.is_empty() || classes.iter().any(|class| class == level.class());
     let levels: Vec<Isolation> = Isolation::ALL.into_iter().filter(is_wanted).collect();
-    // No sandbox has another class, or a GPU. A filter for those becomes a state that none is ever in.
+    // No sandbox has a GPU or another class. Map such filters to a state that never matches.
     let gpu = between(queries, "minGpu", "maxGpu")?;
     if levels.is_empty() || !gpu.has(0) {
         states = vec!["unknown".to_owned()];
@@ -207,7 +207,7 @@ fn between(queries: &Queries, from: &str, to: &str) -> Result<Between, ApiError>
     Ok(Between { from: bound(from)?, to: bound(to)? })
 }
 
-/// Excludes both moments.
+/// Parses a time range with exclusive bounds.
 fn period(queries: &Queries, after: &str, before: &str) -> Result<Between, ApiError> {
     let from = queries.moment(after)?.map(|ms| ms.saturating_add(1));
     let to = queries.moment(before)?.map(|ms| ms.saturating_sub(1));

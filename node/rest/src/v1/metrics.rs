@@ -1,4 +1,4 @@
-//! The resource usage of a sandbox. Its daemon has that of the last two hours, while it runs.
+//! Resource metrics of a running sandbox. Its daemon keeps two hours of history.
 
 use atoll_api_rest::{ErrorBody, MetricDataPoint, MetricSeries, MetricsResponse, Timestamp};
 use atoll_common::clock::now_ms;
@@ -10,7 +10,7 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Queries, Segments};
 
-/// A period that ends or begins this close to now includes it, as clients' clocks differ.
+/// A range that comes this close to the current time includes the current sample, to tolerate clock skew.
 const NOW_MS: u64 = 60_000;
 
 /// Returns the resource usage of a running sandbox: now, and every 30 seconds of the last two hours.
@@ -19,7 +19,7 @@ const NOW_MS: u64 = 60_000;
     params(
         ("sandboxId" = String, Path),
         ("from" = String, Query), ("to" = String, Query),
-        ("metricNames" = Option<Vec<String>>, Query, description = "default: all history"),
+        ("metricNames" = Option<Vec<String>>, Query, description = "default: all metrics"),
     ),
     responses((status = 200, body = MetricsResponse), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]

@@ -31,8 +31,8 @@ pub(crate) async fn push_access(
     })
 }
 
-/// Prefers an address with TLS, as the Python SDK uploads to no other: the one that the client used, or else this
-/// node's own. Without one, the other SDKs can still upload to the address that was used.
+/// Prefers HTTPS, which the Python SDK requires for uploads: first the request's URL, then the node's own.
+/// Otherwise returns the request's HTTP URL, which the other SDKs accept.
 fn storage_base_url<'a>(used: &'a BaseUrl, https_base: Option<&'a BaseUrl>) -> &'a BaseUrl {
     match used.is_secure() {
         true => used,

@@ -1,4 +1,4 @@
-//! The caller's organizations, and for administrators all.
+//! Organizations. Callers see their own, and administrators see all.
 
 use std::num::NonZeroU32;
 
@@ -166,7 +166,8 @@ pub(crate) fn found(
     ))
 }
 
-/// The CLI works in the personal organization: that of the key, or what somebody has got with their first login.
+/// Returns the personal organization, which the CLI uses: the API key's organization, or the one assigned at
+/// the user's first login.
 fn home(state: &RestState, caller: &Caller) -> OrganizationId {
     let personal = is_login(caller).then(|| state.facts.user(caller.user_id)?.personal).flatten();
     personal.unwrap_or(caller.organization_id)

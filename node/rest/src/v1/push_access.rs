@@ -1,4 +1,4 @@
-//! Credentials to push images with, for the CLI's `snapshot push`.
+//! Image push credentials for the CLI's `snapshot push`.
 
 use atoll_api_rest::{ErrorBody, RegistryPushAccessDto, Timestamp};
 use atoll_ops::{PushGrant, cluster as ask};
@@ -9,7 +9,7 @@ use crate::common::errors::ApiError;
 
 /// Any name works: the registry checks only the password.
 const USERNAME: &str = "atoll";
-/// All nodes serve one and the same registry.
+/// All nodes serve the same registry.
 const REGISTRY_ID: &str = "atoll";
 
 /// Issues credentials for pushing images, valid for an hour.

@@ -1,4 +1,4 @@
-//! What organizations use, and what they may use. 0 is no limit.
+//! Usage and quotas of organizations. A quota of 0 means unlimited.
 
 use atoll_api_rest::{
     AvailableSandboxClass, DayOfUse, ErrorBody, OrganizationUsageOverview, RegionUsageOverview,
@@ -36,7 +36,7 @@ pub(crate) async fn usage(
     Ok(Json(OrganizationUsageOverview {
         total_snapshot_quota: SNAPSHOTS_PER_ORGANIZATION_MAX as u32,
         current_snapshot_usage: state.facts.snapshots_of(organization_id) as u32,
-        // Their disks count, however many they are.
+        // Volumes count against the disk quota. Their number is unlimited.
         total_volume_quota: 0,
         current_volume_usage: usage.iter().map(|region| region.volumes).sum(),
         region_usage: usage.into_iter().map(overview).collect(),
@@ -63,7 +63,7 @@ pub(crate) async fn days(requester: Requester, path: Segments) -> Result<Json<Ve
 fn day_of_use(day: u64, region_id: String, Used(cpu, memory, disk): Used) -> DayOfUse {
     let epoch = time::OffsetDateTime::UNIX_EPOCH.date();
     let date = epoch.checked_add(time::Duration::days(day as i64)).unwrap_or(time::Date::MAX);
-    // A third of a second is enough.
+    // Round to four decimal places, about a third of a second.
     let hours = |ms: u64| (ms as f64 / 360.0).round() / 10_000.0;
     DayOfUse {
         date: date.to_string(),

@@ -15,10 +15,10 @@ use crate::common::input::{Body, Segments};
 const NAME_CHARS_MAX: usize = 128;
 const URL_CHARS_MAX: usize = 255;
 const USERNAME_CHARS_MAX: usize = 255;
-/// Large, as the passwords of some clouds are signed documents.
+/// Large, because some cloud registries use signed tokens as passwords.
 const PASSWORD_BYTES_MAX: usize = 16 * 1024;
 const PROJECT_CHARS_MAX: usize = 255;
-/// Docker Hub's host in the names of images. `HUB_HOSTS` are those that it has in URLs.
+/// Docker Hub's host in image references. `HUB_HOSTS` lists its aliases in URLs.
 const HUB: &str = "docker.io";
 const HUB_HOSTS: [&str; 5] =
     ["docker.io", "index.docker.io", "registry-1.docker.io", "registry.hub.docker.com", "hub.docker.com"];
@@ -124,7 +124,7 @@ pub(crate) fn parse_spec(
         }
         password => password.map(Password),
     };
-    // Basic authentication ends the user's name at the first colon.
+    // Basic authentication splits the credentials at the first colon.
     let username = word("username", username, 1..=USERNAME_CHARS_MAX)?;
     if username.contains(':') {
         return Err(ApiError::Invalid("username must not contain ':'".to_owned()));
@@ -149,7 +149,8 @@ fn word(field: &str, text: String, chars: std::ops::RangeInclusive<usize>) -> Re
     )))
 }
 
-/// The host as the names of images have it, from `https://ghcr.io/`, `ghcr.io` or `https://index.docker.io/v1/`.
+/// Converts a URL such as `https://ghcr.io/` or `https://index.docker.io/v1/` to the host used in image
+/// references.
 fn host_of(url: &str) -> Result<String, ApiError> {
     let wrong = || ApiError::Invalid("url must be that of a registry: https://host[:port]".to_owned());
     if url.is_empty() || url.chars().count() > URL_CHARS_MAX {

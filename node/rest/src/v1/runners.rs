@@ -1,4 +1,4 @@
-//! Nodes under the name that the public API has for them.
+//! Nodes, which the public API calls runners.
 
 use atoll_api::ids::NodeId;
 use atoll_api_rest::{ErrorBody, Runner, RunnerScheduling, RunnerState, Timestamp};

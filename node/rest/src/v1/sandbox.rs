@@ -19,7 +19,7 @@ use crate::common::input::{Body, Queries, Segments};
 use crate::common::{idempotency, present};
 
 const SSH_MINUTES_DEFAULT: i64 = 60;
-/// As control has it: 30 days.
+/// 30 days, matching the control plane's limit.
 const SSH_MINUTES_MAX: i64 = 43_200;
 const SIGNED_SECONDS_DEFAULT: i64 = 60;
 const SIGNED_SECONDS_MAX: i64 = 86_400;
@@ -439,7 +439,7 @@ pub(crate) async fn issue_ssh(
     delete, path = "/sandbox/{sandboxIdOrName}/ssh-access", operation_id = "revokeSshAccess", tag = "sandbox", security(("bearer" = [])),
     params(
         ("sandboxIdOrName" = String, Path),
-        ("token" = Option<String>, Query, description = "default: all history"),
+        ("token" = Option<String>, Query, description = "default: all tokens"),
     ),
     responses((status = 200, body = Sandbox), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -472,7 +472,7 @@ pub(crate) async fn validate_ssh(
     }))
 }
 
-/// Carries out a verb and returns the sandbox as it is afterwards.
+/// Performs an operation and returns the resulting sandbox.
 pub(crate) async fn change(
     requester: &Requester,
     op: impl Ask<Answer = SandboxView>,

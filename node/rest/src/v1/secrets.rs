@@ -1,4 +1,4 @@
-//! Secrets can be set but never read. Sandboxes see placeholders, and their nodes put the values into requests.
+//! Secrets are write-only. Sandboxes see placeholders, which their nodes replace in outbound requests.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -17,7 +17,7 @@ use crate::common::errors::ApiError;
 use crate::common::input::{Body, Queries, Segments};
 
 const NAME_CHARS_MAX: usize = 128;
-/// Also the most that a header of common servers holds, twice.
+/// Twice the header size limit of common servers.
 const VALUE_BYTES_MAX: usize = 16 * 1024;
 const DESCRIPTION_CHARS_MAX: usize = 1024;
 const HOSTS_MAX: usize = 50;
@@ -129,7 +129,7 @@ pub(crate) async fn remove(requester: Requester, path: Segments) -> Result<Statu
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Each part of the list holds variables and the names of their secrets.
+/// Merges a list of maps from environment variable to secret name.
 pub(crate) fn by_variable(
     asked: Vec<BTreeMap<String, String>>,
 ) -> Result<BTreeMap<String, String>, ApiError> {

@@ -1,4 +1,4 @@
-//! The service itself: configuration for clients, liveness, readiness.
+//! Client configuration, liveness and readiness.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::common::auth::Through;
 use crate::common::errors;
 use crate::{Component, Readiness, RestState};
 
-/// For whoever opens the address: people see the dashboard.
+/// Serves `/`. Browsers are redirected to the dashboard.
 pub(crate) async fn welcome(State(state): State<RestState>, headers: HeaderMap) -> Response {
     let accepts = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if accepts.contains("text/html") {
@@ -32,7 +32,7 @@ pub(crate) async fn welcome(State(state): State<RestState>, headers: HeaderMap) 
     .into_response()
 }
 
-/// The answer to a CORS preflight.
+/// Returns the empty response for a CORS preflight.
 pub(crate) fn nothing() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }

@@ -1,4 +1,4 @@
-//! Changes the settings of an organization. They are shown with it.
+//! Updates to organization settings. The current values are part of the organization response.
 
 use atoll_api_rest::{ErrorBody, GivenDomains, OtelConfig, RequiredIsolation, SshAuthorities};
 use atoll_ops::{Password, cluster as ask};

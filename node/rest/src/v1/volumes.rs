@@ -1,4 +1,4 @@
-//! Volumes: folders that outlive every sandbox and that many of them mount at once.
+//! Volumes: persistent directories that several sandboxes can mount at once.
 
 use atoll_api_rest::{CreateVolume, ErrorBody, VolumeDto};
 use atoll_ops::{SandboxReference, regional as ask};

@@ -1,5 +1,6 @@
-//! An organization's webhooks, for its owners. The first four operations are the public API's, whose webhooks are another service's: here an
-//! organization has them from the beginning, and the dashboard is where people look after them.
+//! Webhook management for organization owners. The first four operations exist for compatibility with the
+//! public API, which delegates webhooks to an external service. Atoll's webhooks need no initialization and
+//! are managed in the dashboard.
 
 use atoll_api::webhooks::MessageId;
 use atoll_api_rest::{

@@ -1,4 +1,4 @@
-//! What opens a sandbox without an API key: tokens, signed links to files, and previews of ports.
+//! Access to a sandbox without an API key: access tokens, signed file URLs and preview URLs.
 
 use std::collections::BTreeSet;
 
@@ -26,12 +26,12 @@ use crate::common::input::{Body, Segments};
 pub(super) const TTL_S_DEFAULT: u64 = 3_600;
 const TTL_S_MAX: i64 = 86_400;
 const PORTS_MAX: usize = 128;
-/// Another kind of token, which the SSH door knows.
+/// This operation issues an SSH gateway token instead of a sandbox token.
 const SSH: &str = "ssh";
 const SIGNED_S_DEFAULT: i64 = 60;
 const LINK_S_MAX: u64 = 7 * 86_400;
 
-/// Returns a token that opens parts of the sandbox until it expires.
+/// Issues an expiring access token for selected operations and ports of the sandbox.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/access-token", operation_id = "grantAccess", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path)), request_body = GrantAccess,
@@ -81,7 +81,8 @@ pub(crate) async fn grant(
     Ok((StatusCode::CREATED, Json(token)))
 }
 
-/// For the user name `<sandbox id>#<token>`. It is the sandbox's one SSH token: the one before it ends.
+/// Issues a token for the SSH user name `<sandbox id>#<token>`. This revokes the sandbox's previous SSH
+/// token.
 async fn ssh(
     requester: &Requester,
     path: &Segments,
@@ -115,14 +116,14 @@ fn operation(name: &str) -> Result<Operation, ApiError> {
     }
 }
 
-/// All that the caller's own key may do.
+/// Returns the operations that the caller's permissions allow it to grant.
 pub(super) fn grantable(caller: &Caller) -> Vec<Operation> {
     let may =
         |operation: &Operation| *operation != Operation::Delete || caller.may(Permission::DeleteSandboxes);
     Operation::ALL.into_iter().filter(may).collect()
 }
 
-/// Returns a link to a file that opens without any other credential.
+/// Returns a signed URL for downloading or uploading a file without any other credential.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/files/sign", operation_id = "signFileUrl", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path)), request_body = SignFile,
@@ -160,7 +161,7 @@ pub(crate) async fn sign_file(
     Ok(Json(SignedFile { signature, expires_at: Timestamp(expires_s * 1000), method, path: file, url }))
 }
 
-/// Ends all tokens of the sandbox and all links to its files.
+/// Rotates the sandbox's signing key. This revokes its access tokens, SSH tokens and signed file URLs.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/signing-key/rotate", operation_id = "rotateSigningKey", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path)),
@@ -172,7 +173,7 @@ pub(crate) async fn rotate_signing_key(requester: Requester, path: Segments) -> 
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Ends all signed URLs of the sandbox's ports.
+/// Revokes all signed preview URLs of the sandbox.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/signed-preview-urls/revoke", operation_id = "revokeSignedPreviewUrls", tag = "ports", security(("bearer" = [])),
     params(("id" = String, Path)),
@@ -186,7 +187,7 @@ pub(crate) async fn revoke_signed_previews(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lists the ports that anybody may open. All others open with a token.
+/// Lists the ports that are marked as public. Other ports of a private sandbox require a token.
 #[utoipa::path(
     get, path = "/sandboxes/{id}/ports", operation_id = "listPorts", tag = "ports", security(("bearer" = [])),
     params(("id" = String, Path)),
@@ -218,7 +219,7 @@ pub(crate) async fn port(
     Ok(Json(shown(&state, &requester, &view, port)))
 }
 
-/// Sets whether anybody may open this port, without a token.
+/// Sets whether a port is accessible without a token.
 #[utoipa::path(
     put, path = "/sandboxes/{id}/ports/{port}", operation_id = "setPort", tag = "ports", security(("bearer" = [])),
     params(("id" = String, Path), ("port" = u16, Path)), request_body = SetPort,
@@ -235,7 +236,7 @@ pub(crate) async fn expose(
     Ok(Json(shown(&state, &requester, &view, port)))
 }
 
-/// From now on the port opens with a token only.
+/// Removes a port from the sandbox's public ports.
 #[utoipa::path(
     delete, path = "/sandboxes/{id}/ports/{port}", operation_id = "unexposePort", tag = "ports", security(("bearer" = [])),
     params(("id" = String, Path), ("port" = u16, Path)),
@@ -255,7 +256,7 @@ fn shown(state: &RestState, requester: &Requester, view: &SandboxView, port: u16
     }
 }
 
-/// Returns a port's URL, and the token that opens it for as long as the sandbox exists.
+/// Returns a port's preview URL and a token that is valid for the lifetime of the sandbox.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/ports/{port}/preview-url", operation_id = "createPreviewUrl", tag = "ports", security(("bearer" = [])),
     params(("id" = String, Path), ("port" = u16, Path)),
@@ -272,7 +273,7 @@ pub(crate) async fn preview(
     Ok((StatusCode::CREATED, Json(Preview { url, token })))
 }
 
-/// Returns a URL that opens the port for anybody until it expires.
+/// Returns a signed preview URL that grants access to the port until it expires.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/ports/{port}/signed-preview-urls", operation_id = "createSignedPreviewUrl", tag = "ports", security(("bearer" = [])),
     params(("id" = String, Path), ("port" = u16, Path)), request_body = SignPreview,

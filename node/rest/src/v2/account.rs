@@ -1,4 +1,4 @@
-//! Who the caller is.
+//! The current API key, and token exchange.
 
 use atoll_api::permissions::Permission;
 use atoll_api_rest::Timestamp;
@@ -14,7 +14,7 @@ use crate::common::errors::ApiError;
 use crate::common::input::Body;
 use crate::v1::account::key_record;
 
-/// The one project that every organization has.
+/// Every organization has a single project with this name.
 const PROJECT: &str = "default";
 const EXCHANGE: &str = "urn:ietf:params:oauth:grant-type:token-exchange";
 const JWT: &str = "urn:ietf:params:oauth:token-type:jwt";
@@ -50,7 +50,7 @@ pub(crate) async fn current_key(
     }))
 }
 
-/// Binds the token of somebody who has logged in to one organization. It ends when the login does.
+/// Exchanges an ID token for a token scoped to one organization. Both expire at the same time.
 #[utoipa::path(
     post, path = "/auth/token", operation_id = "exchangeToken", tag = "auth", security(("bearer" = [])),
     request_body = ExchangeToken,
@@ -83,7 +83,7 @@ pub(crate) async fn exchange(
     let expires_at = atoll_oidc::expires_at(login.reveal()).unwrap_or_default();
     Ok(Json(ExchangedToken {
         access_token: login.with_organization(),
-        // Clocks may differ by a minute, for which a login is still believed.
+        // An expired ID token is still accepted for a minute to allow for clock skew.
         expires_in: expires_at.saturating_sub(now_ms() / 1000).max(1),
         token_type: "Bearer",
         issued_token_type: ACCESS_TOKEN,

@@ -1,4 +1,4 @@
-//! Builds of images, and their logs: as text, or as events that can be resumed.
+//! Image builds and their logs, as plain text or resumable server-sent events.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -26,14 +26,15 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Queries, Segments};
 
-/// Clients refuse longer events.
+/// Clients reject larger events.
 const EVENT_BYTES_MAX: usize = 64 * 1024;
-/// The catalogue may hear of a build's end a little after its log.
+/// How long to wait for a build's final status, which may reach the catalogue after its log ends.
 const SETTLES_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 const MIB_PER_GIB: u32 = 1024;
 
-/// Lists the build of an image: one, or none if it was not made from a Dockerfile.
+/// Lists an image's builds. The list has one entry if the image was built from a Dockerfile, and is empty
+/// otherwise.
 #[utoipa::path(
     get, path = "/images/{id}/builds", operation_id = "listImageBuilds", tag = "images", security(("bearer" = [])),
     params(("id" = String, Path)),
@@ -154,7 +155,8 @@ pub(crate) async fn read(
     Ok(([(CONTENT_TYPE, kind), (CACHE_CONTROL, "no-cache")], body).into_response())
 }
 
-/// A cursor is how many bytes of the log a client has.
+/// Converts log chunks to server-sent events. `cursor` is the number of bytes that the client has already
+/// received.
 fn events(chunks: BoxStream<'static, Bytes>, skipped: u64) -> impl Stream<Item = Bytes> {
     let pieces = chunks.flat_map(|chunk| {
         let ends = (0..chunk.len()).step_by(EVENT_BYTES_MAX).collect::<Vec<_>>();

@@ -1,6 +1,6 @@
-//! Build contexts: one tar each, which the S3 endpoint takes at an address that is signed for it alone.
+//! Build contexts. Each is a tar archive uploaded to the S3 endpoint through a presigned URL.
 //!
-//! The id of an upload says which tar of the caller's it is and where its Dockerfile lies, so no node has to remember one.
+//! The upload ID encodes the archive's hash and the Dockerfile's path, so nodes keep no upload state.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,12 +21,13 @@ use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 use crate::v1::create::{build_spec, given};
 
-/// As much as clients send.
+/// Matches the limit in clients.
 const CONTEXT_BYTES_MAX: u64 = 1 << 30;
 const DOCKERFILE: &str = "Dockerfile";
 const PATH_BYTES_MAX: usize = 1024;
 const HASH_DIGITS: usize = 64;
-/// Clients send it back with what they make of the tar: there is one storage for all regions, and any may build.
+/// A placeholder that clients send back when creating the image. All regions share one store, so any region
+/// can run the build.
 const REGION: &str = "local";
 const RETRY_AFTER_S: u32 = 5;
 
@@ -56,7 +57,7 @@ impl FromStr for UploadId {
     }
 }
 
-/// Says where to put a tar, or that it is there already.
+/// Returns an upload URL for a build context, or reports that the archive is already stored.
 #[utoipa::path(
     post, path = "/build-contexts", operation_id = "createBuildContext", tag = "images", security(("bearer" = [])),
     request_body = CreateBuildContext,
@@ -89,7 +90,7 @@ pub(crate) async fn begin(
     Ok((StatusCode::CREATED, Json(shown(upload, bytes, region_id, Some(url)))))
 }
 
-/// Checks that the whole tar has arrived.
+/// Verifies that the build context was uploaded completely.
 #[utoipa::path(
     post, path = "/build-contexts/{id}/complete", operation_id = "completeBuildContext", tag = "images", security(("bearer" = [])),
     params(("id" = String, Path)), request_body = CompleteBuildContext,
@@ -106,14 +107,14 @@ pub(crate) async fn complete(
     Ok(Json(shown(upload, bytes, region_id, None)))
 }
 
-/// What to build of an uploaded tar.
+/// Returns the build spec for an uploaded context.
 pub(super) async fn build_spec_of(
     state: &RestState,
     requester: &Requester,
     id: &str,
 ) -> Result<BuildSpec, ApiError> {
     let upload: UploadId = id.parse()?;
-    // Others may have put something else in its place since, by credentials for the storage.
+    // Verify again, because the object may have been overwritten with S3 credentials.
     if found(state, requester, &upload).await?.is_none_or(|bytes| bytes > CONTEXT_BYTES_MAX) {
         return Err(not_there());
     }
@@ -129,7 +130,7 @@ pub(super) async fn build_spec_of(
     })
 }
 
-/// How long a tar is that has this hash indeed: the S3 door takes whatever comes.
+/// Returns the archive's size if it exists and matches its hash. The S3 endpoint does not check the hash.
 async fn found(state: &RestState, requester: &Requester, upload: &UploadId) -> Result<Option<u64>, ApiError> {
     let contexts = state.objects.contexts();
     let artifact = contexts.of(requester.caller.organization_id, &upload.sha256).await.map_err(stored)?;

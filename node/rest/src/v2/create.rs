@@ -1,4 +1,4 @@
-//! Translates a create into the words of the first interface, which has the rules for each field.
+//! Converts a v2 create request to its v1 form, which is then validated by the v1 code.
 
 use std::collections::BTreeMap;
 
@@ -82,7 +82,7 @@ fn refuse_unsupported(request: &CreateRequest) -> Result<(), ApiError> {
     is_own_arch(request.cpu_arch.as_deref())
 }
 
-/// Images are made, and sandboxes run, for the processors of the nodes.
+/// Rejects any architecture other than the node's own, which builds and sandboxes always use.
 pub(super) fn is_own_arch(cpu_arch: Option<&str>) -> Result<(), ApiError> {
     let own = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     match cpu_arch.filter(|arch| !arch.is_empty() && *arch != own) {
@@ -91,7 +91,7 @@ pub(super) fn is_own_arch(cpu_arch: Option<&str>) -> Result<(), ApiError> {
     }
 }
 
-/// Whole CPUs, at least as many as asked for.
+/// Converts cores to whole CPUs, rounding up.
 fn cpus(field: &str, cores: Option<f64>) -> Result<Option<i64>, ApiError> {
     let most = f64::from(create::CPU_MAX) / CPUS_PER_CORE;
     match cores {
@@ -103,7 +103,7 @@ fn cpus(field: &str, cores: Option<f64>) -> Result<Option<i64>, ApiError> {
     }
 }
 
-/// Whole GiB, at least as many as asked for.
+/// Converts MiB to whole GiB, rounding up.
 fn gib(field: &str, mib: Option<i64>) -> Result<Option<i64>, ApiError> {
     match mib {
         None => Ok(None),
@@ -117,7 +117,7 @@ fn mount(mount: VolumeMount) -> SandboxVolume {
     SandboxVolume { volume_id: volume, mount_path, subpath, read_only }
 }
 
-/// A secret without a variable of its own has its name as that.
+/// Maps environment variables to secret names. The variable defaults to the secret's name.
 pub(super) fn by_variable(secrets: Vec<SecretAttachment>) -> BTreeMap<String, String> {
     let binding = |attached| match attached {
         SecretAttachment::Name(name) => (name.clone(), name),

@@ -1,13 +1,12 @@
-//! Tells clients of their sandboxes while they wait for them: one socket for all that a client waits for.
+//! Pushes sandbox status changes to waiting clients, over one WebSocket per client:
 //!
-//!   client                                             server
-//!     │ ── POST /events/{region}/ticket ──────────────▶ │   with the API key
-//!     │ ── GET /events/{region}, and the ticket ──────▶ │   WebSocket. Any region's serves all regions.
-//!     │ ── {"type":"subscribe","ids":[{"id":…}]} ─────▶ │
-//!     │ ◀── {"type":"snapshot","id":…,"status":…} ───── │   and an event whenever that changes
+//! - The client gets a ticket from `POST /events/{region}/ticket` with its API key.
+//! - It opens `GET /events/{region}` with the ticket. Any region's socket serves all regions.
+//! - It sends `{"type":"subscribe","ids":[{"id":…}]}`.
+//! - The server replies with `{"type":"snapshot","id":…,"status":…}`, then sends an event on each change.
 //!
-//! What a client hears of a sandbox is never older than what it has heard before, so all frames have the same version. It asks again for sandboxes that it has
-//! heard nothing of, so whatever cannot be found out now is left out.
+//! Updates for a sandbox are never sent out of order, so all frames carry the same version. Clients
+//! resubscribe when they receive no update, so failed lookups are simply dropped.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::convert::Infallible;
@@ -47,9 +46,9 @@ use crate::events::socket_io::Event;
 const PROTOCOL: &str = "daytona.events.v1";
 const TICKET_PREFIX: &str = "daytona.ticket.";
 const TICKET_LIVES_MS: u64 = 30_000;
-/// Then the client comes with a new ticket, if its key still counts.
+/// The client must then reconnect with a new ticket, which revalidates its key.
 const SOCKET_LIVES: Duration = Duration::from_secs(2 * 60);
-/// Without anything to wait for. Clients come again when there is.
+/// How long a socket without subscriptions stays open. Clients reconnect when needed.
 const IDLE_MAX: Duration = Duration::from_secs(45);
 const FRAME_BYTES_MAX: usize = 64 * 1024;
 const SUBSCRIPTIONS_MAX: usize = 10_000;
@@ -59,11 +58,12 @@ const PING_EVERY: Duration = Duration::from_secs(30);
 const SEND_DEADLINE: Duration = Duration::from_secs(5);
 const LOOKS_AT_ONCE: usize = 16;
 const LOOK_DEADLINE: Duration = Duration::from_secs(5);
-/// Clients that still wait have asked again by then. Until then a sandbox is looked at again and again: events tell of this region's only,
-/// and may be lost.
+/// How long a subscription is polled. A client that is still waiting resubscribes within this time. Polling
+/// is needed because events cover only this region and may be lost.
 const WAITED_FOR: Duration = Duration::from_secs(20);
 
-/// Returns a ticket for the socket that tells of sandboxes, for clients that cannot send a key with it.
+/// Issues a short-lived ticket for the sandbox event WebSocket, for clients that cannot send an API key in
+/// the handshake.
 #[utoipa::path(
     post, path = "/events/{region}/ticket", operation_id = "createEventTicket", tag = "sandboxes", security(("bearer" = [])),
     params(("region" = String, Path, description = "any")),
@@ -111,7 +111,7 @@ pub(crate) async fn listen(
             subscriptions: HashMap::new(),
         };
         let Err(ended) = listener.listen().await;
-        tracing::debug!(?ended, "a client no longer waits for events");
+        tracing::debug!(?ended, "event socket closed");
         if let Some((code, reason)) = ended.close() {
             let close = Message::Close(Some(CloseFrame { code, reason: reason.into() }));
             let _ = timeout(SEND_DEADLINE, listener.socket.send(close)).await;
@@ -125,7 +125,7 @@ fn ticket_of(headers: &HeaderMap) -> Option<&str> {
     lists.flat_map(|list| list.split(',')).find_map(|protocol| protocol.trim().strip_prefix(TICKET_PREFIX))
 }
 
-/// Every key may read what a listener is told.
+/// Returns a caller without permissions. Any key may read sandbox status.
 fn reader_of(organization_id: OrganizationId) -> Caller {
     let permissions = Some([].into());
     Caller { organization_id, user_id: UserId(uuid::Uuid::nil()), key_name: "events".to_owned(), permissions }
@@ -153,7 +153,6 @@ impl Ended {
     }
 }
 
-/// What clients say.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 enum ClientMessage {
@@ -171,7 +170,7 @@ enum ClientMessage {
 #[derive(Debug, Deserialize)]
 struct Wanted {
     id: String,
-    /// Whether the client has seen that there is such a sandbox.
+    /// Whether the client has previously seen this sandbox.
     #[serde(default)]
     known: bool,
 }
@@ -181,7 +180,7 @@ struct Subscription {
     sandbox_id: SandboxId,
     asked_at: Instant,
     told: Told,
-    /// Of the look that told it.
+    /// The sequence number of the latest lookup applied.
     number: u64,
 }
 
@@ -195,7 +194,7 @@ impl Told {
     fn of(view: &SandboxView, base_url: &BaseUrl) -> Told {
         let status = present::status(view);
         let is_broken = matches!(status, "failed" | "lost");
-        // The first interface has the words for why it does not run.
+        // Reuse the v1 error reason.
         let error = is_broken
             .then(|| first::sandbox(view.clone(), base_url, Vocabulary::WHOLE).error_reason)
             .flatten();
@@ -211,20 +210,19 @@ impl Told {
     }
 }
 
-/// Looks at sandboxes for a client, a few at a time.
+/// Looks up sandboxes for one client with bounded concurrency.
 struct LookupQueue {
     control: Arc<dyn Control>,
     caller: Caller,
     request_id: RequestId,
     base_url: BaseUrl,
     waiting: VecDeque<LookupReason>,
-    /// Which of those are looked at again.
+    /// The sandboxes that have a refresh in `waiting`.
     again: HashSet<SandboxId>,
     now: FuturesUnordered<BoxFuture<'static, LookupResult>>,
     begun: u64,
 }
 
-/// What a look is for.
 #[derive(Debug)]
 enum LookupReason {
     Subscribe(Wanted),
@@ -233,14 +231,14 @@ enum LookupReason {
 
 struct LookupResult {
     why: LookupReason,
-    /// What begins later sees nothing older, and may end earlier.
+    /// The start order. A later lookup never sees older state, but may finish first.
     number: u64,
-    /// `None` if there was no time.
+    /// `None` if the lookup timed out.
     found: Option<Result<(SandboxId, Told), OpError>>,
 }
 
 impl LookupQueue {
-    /// One that has not begun will see the newest, so it is enough.
+    /// Queues a refresh unless one is already queued, since that refresh will see the latest state.
     fn again(&mut self, sandbox_id: SandboxId) {
         if self.again.insert(sandbox_id) {
             self.add(LookupReason::Again(sandbox_id));
@@ -280,7 +278,7 @@ impl LookupQueue {
         })
     }
 
-    /// Never, while there is nothing to look at. Cancel-safe.
+    /// Returns the next finished lookup, or stays pending if there is none. Cancel-safe.
     async fn next(&mut self) -> LookupResult {
         match self.now.next().await {
             Some(looked) => {
@@ -300,7 +298,7 @@ struct Listener {
     socket: WebSocket,
     state: RestState,
     looks: LookupQueue,
-    /// By what the client calls the sandbox.
+    /// Keyed by the ID or name that the client used.
     subscriptions: HashMap<String, Subscription>,
 }
 
@@ -310,7 +308,8 @@ impl Listener {
         let old = Instant::now() + SOCKET_LIVES;
         let mut ping = interval_at(Instant::now() + PING_EVERY, PING_EVERY);
         ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // Nodes only publish changes while somebody listens, which costs more than a socket that waits for nothing.
+        // Hold a receiver only while needed. Any receiver makes the node publish changes, which costs more
+        // than an idle socket.
         let mut events: Option<broadcast::Receiver<Event>> = None;
         let mut look_again = Instant::now();
         let mut used_at = Instant::now();
@@ -402,7 +401,7 @@ impl Listener {
                 let asked_at = Instant::now();
                 self.subscriptions.insert(id, Subscription { sandbox_id, asked_at, told, number });
             }
-            // Gone, as it was there.
+            // The client has seen the sandbox before, so it was deleted.
             (LookupReason::Subscribe(Wanted { id, known: true }), Some(Err(OpError::NotFound(_)))) => {
                 self.send(&Told::deleted().frame("snapshot", &id)).await?;
             }
@@ -425,7 +424,7 @@ impl Listener {
         for (id, known) in self.subscriptions.iter_mut().filter(|(_, known)| known.sandbox_id == sandbox_id) {
             if known.number < number && known.told != *told {
                 frames.push(told.frame("event", id));
-                // Clients ask again so long after the last that they have heard.
+                // Clients restart their resubscribe timer on every update.
                 known.asked_at = Instant::now();
                 known.told = told.clone();
             }
@@ -450,7 +449,7 @@ impl Listener {
     }
 }
 
-/// A look may end after one that has begun later, and must not take back what that has told.
+/// Picks the newer status, so that a slow lookup cannot overwrite the result of a later one.
 fn newest(known: Option<&Subscription>, told: Told, number: u64) -> (Told, u64) {
     match known {
         Some(known) if known.number > number => (known.told.clone(), known.number),
@@ -459,7 +458,7 @@ fn newest(known: Option<&Subscription>, told: Told, number: u64) -> (Told, u64) 
 }
 
 impl Subscription {
-    /// Nothing changes any more once it is gone.
+    /// Returns whether to keep polling. Deletion is a final status.
     fn is_waited_for(&self) -> bool {
         self.asked_at.elapsed() < WAITED_FOR && self.told.status != "deleted"
     }

@@ -1,4 +1,4 @@
-//! Images that sandboxes are created from: the first interface's snapshots. Making one is asked for here, and waited for.
+//! Images, which API v1 calls snapshots: creating, listing and waiting for them.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::common::input::{Body, NAME_CHARS_MAX, Queries, Segments};
 use crate::v1::create::{build_spec, given};
 use crate::v1::snapshots::snapshot_name;
 
-/// They mark ids.
+/// Prefixes reserved for IDs.
 const RESERVED_PREFIXES: [&str; 5] = ["img_", "snap_", "sbx_", "vol_", "fn_"];
 const REFERENCE_CHARS_MAX: usize = 512;
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -33,7 +33,8 @@ const TIMEOUT_MS_MAX: i64 = 60_000;
 const PAGE_MAX: i64 = 200;
 const MIB_PER_GIB: u64 = 1024;
 
-/// Imports an image from a registry, or builds one from a Dockerfile. The same once more is the same image.
+/// Imports an image from a registry or builds one from a Dockerfile. Repeating the request returns the same
+/// image.
 #[utoipa::path(
     post, path = "/images", operation_id = "createImage", tag = "images", security(("bearer" = [])),
     request_body = CreateImage,
@@ -78,7 +79,7 @@ fn parse(asked: CreateImage, uploaded: Option<BuildSpec>) -> Result<NewSnapshot,
         (Some(ImageSource { r#type, r#ref: Some(reference) }), None, None)
             if r#type == "registry" && (1..=REFERENCE_CHARS_MAX).contains(&reference.chars().count()) =>
         {
-            // A name that people know it by.
+            // Derive a recognizable name from the reference.
             let name = reference.replace('@', ":");
             (SnapshotSource::Image { name: reference }, name)
         }
@@ -98,7 +99,7 @@ fn parse(asked: CreateImage, uploaded: Option<BuildSpec>) -> Result<NewSnapshot,
     };
     let name = match given(name) {
         Some(name) => name_of_new(name)?,
-        // Only a name of our own may look like this.
+        // Generated build names use a form that user-supplied names may not.
         None if is_build(&own_name) => own_name,
         None => name_of_new(own_name)?,
     };
@@ -109,7 +110,7 @@ fn parse(asked: CreateImage, uploaded: Option<BuildSpec>) -> Result<NewSnapshot,
     Ok(NewSnapshot { name, region, ..NewSnapshot::of(source) })
 }
 
-/// The registry's host may have been left out.
+/// Compares two sources, allowing the request to omit the registry host.
 fn is_same(before: &SnapshotSource, asked: &SnapshotSource) -> bool {
     match (before, asked) {
         (SnapshotSource::Image { name: before }, SnapshotSource::Image { name: asked }) => {
@@ -142,7 +143,7 @@ pub(super) fn name_taken(error: ApiError) -> ApiError {
     }
 }
 
-/// Lists the images that have a name.
+/// Lists named images.
 #[utoipa::path(
     get, path = "/images", operation_id = "listImages", tag = "images", security(("bearer" = [])),
     params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query), ("name" = Option<String>, Query)),
@@ -182,7 +183,7 @@ pub(crate) async fn search(
     Ok(Json(ImagePage { images, next_cursor, total, total_relation: "eq" }))
 }
 
-/// By name, and by the sandbox that they were made of; the newest first.
+/// Returns the images that match the name and source sandbox filters, newest first.
 pub(super) async fn matching(
     requester: &Requester,
     queries: &Queries,
@@ -201,7 +202,7 @@ pub(super) async fn matching(
     Ok(all)
 }
 
-/// Of a list that is short enough to be read as a whole.
+/// A page of a list that is small enough to load completely.
 pub(super) struct Page<T> {
     pub(super) items: Vec<T>,
     pub(super) next_cursor: Option<String>,
@@ -221,7 +222,7 @@ impl<T> Page<T> {
     }
 }
 
-/// Returns an image by id or name; with `wait=ready`, not before it can be used or has failed.
+/// Returns an image by ID or name. With `wait=ready`, waits until the image is ready or has failed.
 #[utoipa::path(
     get, path = "/images/{id}", operation_id = "getImage", tag = "images", security(("bearer" = [])),
     params(("id" = String, Path), ("wait" = Option<String>, Query), ("timeout_ms" = Option<u32>, Query)),
@@ -237,7 +238,7 @@ pub(crate) async fn read(
     Ok(Json(shown(&state, name, record)))
 }
 
-/// At once if the client doesn't want to wait.
+/// Long-polls for the image if the query has `wait=ready`, and otherwise returns it immediately.
 pub(super) async fn when_ready(
     state: &RestState,
     requester: &Requester,
@@ -262,7 +263,7 @@ pub(super) async fn when_ready(
     }
 }
 
-/// Gives an image that was built or imported without a name one, so that it stays. What was built is not built again.
+/// Names an anonymous image so that it is retained. The image is not rebuilt.
 #[utoipa::path(
     patch, path = "/images/{id}", operation_id = "nameImage", tag = "images", security(("bearer" = [])),
     params(("id" = String, Path)), request_body = NameImage,
@@ -286,7 +287,7 @@ pub(crate) async fn promote(
     Ok(Json(shown(&state, name, record)))
 }
 
-/// Sandboxes that were created from it are kept.
+/// Deletes an image. Sandboxes created from it are not affected.
 #[utoipa::path(
     delete, path = "/images/{id}", operation_id = "deleteImage", tag = "images", security(("bearer" = [])),
     params(("id" = String, Path)),
@@ -321,7 +322,7 @@ fn not_found(error: ApiError) -> ApiError {
     }
 }
 
-/// A refused create, if its image is the reason: clients tell that apart.
+/// Adds an image-specific error code if a create request failed because of its image.
 pub(super) async fn why_unusable(
     requester: &Requester,
     image: Option<String>,

@@ -1,4 +1,4 @@
-//! When a sandbox ends or rests by itself. Atoll counts in minutes, and rounds up.
+//! Lifecycle policies: automatic stop, pause and deletion. Seconds are rounded up to whole minutes.
 
 use std::collections::BTreeMap;
 
@@ -15,17 +15,17 @@ use crate::common::input::{Body, Segments};
 const SECONDS_PER_MINUTE: i64 = 60;
 const NEVER: i64 = -1;
 
-/// `None`: as it is, or as it is for every new sandbox.
+/// `None` keeps the current value, or selects the default for a new sandbox.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Intervals {
     pub(super) stop_minutes: Option<i64>,
     pub(super) pause_minutes: Option<i64>,
-    /// After it has stopped.
+    /// Counted from when the sandbox stops.
     pub(super) delete_minutes: Option<i64>,
     pub(super) ttl_minutes: Option<i64>,
 }
 
-/// The label by which the first interface has it.
+/// Stores `wake_on_request` in the label that API v1 uses.
 pub(super) fn set_wake(labels: &mut BTreeMap<String, String>, wake: Option<bool>) {
     match wake {
         None => {}
@@ -90,7 +90,7 @@ fn minutes(field: &str, seconds: i64) -> Result<i64, ApiError> {
     Ok((seconds - 1) / SECONDS_PER_MINUTE + 1)
 }
 
-/// Changes when a sandbox stops, is paused or is deleted by itself. What is left out stays.
+/// Updates when a sandbox is automatically stopped, paused or deleted. Omitted fields stay unchanged.
 #[utoipa::path(
     patch, path = "/sandboxes/{id}/lifecycle-policy", operation_id = "updateLifecyclePolicy", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path)), request_body = LifecycleRequest,
@@ -103,7 +103,7 @@ pub(crate) async fn update(
 ) -> Result<Json<LifecycleOf>, ApiError> {
     let sandbox = sandboxes::named(&path)?;
     let wake = request.wake_on_request;
-    // Only one half may be given if the sandbox has the other.
+    // The request may omit the idle timeout or its action if the sandbox already has one.
     let before = requester.ask(ask::Get { sandbox: sandbox.clone() }).await?;
     let Intervals { stop_minutes, pause_minutes, delete_minutes, ttl_minutes } =
         intervals(&completed(request, &before))?;
@@ -140,7 +140,7 @@ fn completed(request: LifecycleRequest, before: &SandboxView) -> LifecycleReques
     LifecycleRequest { idle_expiry_seconds, on_idle_timeout, ..request }
 }
 
-/// Counts as use of the sandbox.
+/// Resets the sandbox's idle timer.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/reset-idle-timer", operation_id = "resetIdleTimer", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path)),

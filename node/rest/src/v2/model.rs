@@ -1,4 +1,5 @@
-//! The bodies of the v2 interface. Fields of requests are wide and optional, so that the handlers can say themselves what is wrong.
+//! Request and response bodies of API v2. Request fields are permissive and optional, so that handlers can
+//! report precise errors.
 
 use std::collections::BTreeMap;
 
@@ -11,42 +12,42 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct CreateSandbox {
-    /// Name or id of an image; the default image when left out.
+    /// The image's name or ID. Defaults to the cluster's default image.
     pub image: Option<String>,
     pub name: Option<String>,
     pub labels: Option<BTreeMap<String, String>>,
     pub env: Option<BTreeMap<String, String>>,
-    /// Cores, each of two CPUs.
+    /// The number of cores. One core is two CPUs.
     pub cpu: Option<f64>,
-    /// What the sandbox gets and has reserved, if it is more than `cpu`.
+    /// If greater than `cpu`, this many cores are allocated and reserved.
     pub cores_max: Option<f64>,
     pub memory_mib: Option<i64>,
     pub memory_max_mib: Option<i64>,
     pub disk_mib: Option<i64>,
     pub disk_max_mib: Option<i64>,
-    /// Accepted: every sandbox can be stopped, paused and forked.
+    /// Ignored. Every sandbox can be stopped, paused and forked.
     pub persistent: Option<bool>,
     /// Not supported.
     pub spot: Option<bool>,
     /// Not supported.
     pub kvm: Option<bool>,
     pub user: Option<String>,
-    /// Accepted: every port can be reached with a token.
+    /// Has no effect, because every port is reachable with a token. Only TCP is accepted.
     pub ports: Option<Vec<PortMapping>>,
     pub volumes: Option<Vec<VolumeMount>>,
     pub secrets: Option<Vec<SecretAttachment>>,
     pub network_policy: Option<NetworkRequest>,
     pub lifecycle_policy: Option<LifecycleRequest>,
-    /// Not supported: start the desktop in the sandbox.
+    /// Not supported. Start the desktop after creating the sandbox.
     #[schema(value_type = Option<Object>)]
     pub desktop: Option<Value>,
     pub cpu_arch: Option<String>,
     /// Not supported.
     pub cpu_type: Option<String>,
     pub region_id: Option<String>,
-    /// Accepted: the answer comes when the sandbox runs or has failed, or after 30 s.
+    /// Ignored. The request returns when the sandbox is running or has failed, or after 30 s.
     pub wait_seconds: Option<i64>,
-    /// Accepted.
+    /// Ignored.
     pub create_timeout_seconds: Option<i64>,
 }
 
@@ -58,15 +59,15 @@ pub struct PortMapping {
 
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct VolumeMount {
-    /// Name or id.
+    /// The volume's name or ID.
     pub volume: String,
     pub mount_path: String,
     pub subpath: Option<String>,
-    /// Not supported.
+    /// Mounts the volume read-only.
     pub read_only: Option<bool>,
 }
 
-/// A secret's name, which is also the variable, or both.
+/// A secret's name, optionally with an environment variable. The variable defaults to the secret's name.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(untagged)]
 pub enum SecretAttachment {
@@ -80,7 +81,7 @@ pub enum SecretAttachment {
 pub struct LifecycleRequest {
     pub timeout_seconds: Option<i64>,
     pub on_timeout: Option<String>,
-    /// −1: never.
+    /// -1 disables the idle timeout.
     pub idle_expiry_seconds: Option<i64>,
     pub on_idle_timeout: Option<String>,
     pub wake_on_request: Option<bool>,
@@ -100,7 +101,7 @@ pub struct NetworkRequest {
 #[serde(default)]
 pub struct OutboundProxy {
     pub url: String,
-    /// Not supported: they belong into the URL.
+    /// Not supported. Put the credentials in the URL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credentials_secret: Option<String>,
 }
@@ -112,9 +113,9 @@ pub struct Created {
     pub name: String,
     pub status: &'static str,
     pub toolbox_proxy_url: String,
-    /// For how long this answer is held at most.
+    /// The maximum time that a create request waits for the sandbox.
     pub wait_cap_seconds: u64,
-    /// Opens the sandbox's toolbox and ports.
+    /// Grants access to the sandbox's toolbox and ports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub access_token: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -154,14 +155,14 @@ pub struct Sandbox {
     pub status: &'static str,
     pub class: &'static str,
     pub region_id: String,
-    /// Cores, each of two CPUs.
+    /// The number of cores. One core is two CPUs.
     pub cpu: f64,
     pub cores_max: f64,
     pub memory_mib: u64,
     pub memory_max_mib: u64,
     pub disk_mib: u64,
     pub disk_max_mib: u64,
-    /// Always empty: ports are reached through the nodes.
+    /// Always empty, because nodes proxy all ports.
     pub port_map: Vec<u16>,
     pub labels: BTreeMap<String, String>,
     pub persistent: bool,
@@ -191,18 +192,18 @@ pub struct SandboxPage {
     pub sandboxes: Vec<Sandbox>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
-    /// Of the pages so far and this one, if more follow.
+    /// The number of sandboxes on this page. It is a lower bound on the total if `total_relation` is `gte`.
     pub total: u64,
     pub total_relation: &'static str,
 }
 
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct SandboxList {
-    /// Without those that do not exist.
+    /// Sandboxes that do not exist are omitted.
     pub sandboxes: Vec<Sandbox>,
 }
 
-/// What is being done, and to what.
+/// The ID and current status of the resource that a request affected.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct Operation {
     pub id: String,
@@ -213,8 +214,8 @@ pub struct Operation {
 #[serde(default)]
 pub struct ForkSandbox {
     pub name: Option<String>,
-    /// Whether it goes on with the programs of this sandbox, or starts anew from its files. Left out: it goes on where that is possible, which is on
-    /// gVisor. With `true` it is refused elsewhere.
+    /// Whether the fork resumes this sandbox's processes instead of starting from its files only. This
+    /// requires gVisor, where it is the default. On other runtimes, `true` is rejected.
     pub memory: Option<bool>,
 }
 
@@ -245,7 +246,7 @@ pub struct Labels {
 #[serde(default)]
 pub struct CaptureImage {
     pub name: Option<String>,
-    /// Not supported: delete the image when it is no longer needed.
+    /// Not supported. Delete the image when it is no longer needed.
     pub idle_expiry_seconds: Option<i64>,
 }
 
@@ -259,7 +260,7 @@ pub struct LifecycleOf {
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct NetworkPolicy {
     pub desired: NetworkRules,
-    /// Changes whenever the rules do.
+    /// Changes whenever the rules change.
     pub desired_revision: u32,
     pub applied: NetworkRules,
     pub applied_revision: u32,
@@ -280,12 +281,13 @@ pub struct NetworkRules {
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct GrantAccess {
-    /// `toolbox`, `toolbox:exec`, `toolbox:fs`, `toolbox:git`, `desktop`, `sandbox:stop`, `sandbox:pause` or `sandbox:delete`; when left out,
-    /// all that the caller's own key may do. Or `ssh` alone.
+    /// Any of `toolbox`, `toolbox:exec`, `toolbox:fs`, `toolbox:git`, `desktop`, `sandbox:stop`,
+    /// `sandbox:pause` and `sandbox:delete`. Defaults to all of these that the caller's key permits. `ssh`
+    /// must be requested on its own.
     pub operations: Option<Vec<String>>,
-    /// At most 128; all when left out.
+    /// Up to 128 ports. Defaults to all ports that Atoll does not reserve.
     pub ports: Option<Vec<u16>>,
-    /// At most a day; an hour when left out.
+    /// At most one day. Defaults to one hour.
     pub ttl_seconds: Option<i64>,
 }
 
@@ -301,7 +303,7 @@ pub struct AccessToken {
 
 #[derive(Debug, Clone, Deserialize, ToSchema)]
 pub struct SignFile {
-    /// GET: download, POST: upload.
+    /// `GET` to download, or `POST` to upload.
     pub method: String,
     pub path: String,
     pub expires_at: Timestamp,
@@ -343,7 +345,7 @@ pub struct Preview {
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct SignPreview {
-    /// 60 when left out.
+    /// Defaults to 60.
     pub expires_in_seconds: Option<i64>,
 }
 
@@ -354,29 +356,29 @@ pub struct SignedPreview {
     pub expires_at: Timestamp,
 }
 
-/// Exactly one of `source`, `dockerfile` and `context_upload_id`.
+/// A request to create an image. Set exactly one of `source`, `dockerfile` and `context_upload_id`.
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct CreateImage {
     pub source: Option<ImageSource>,
     pub dockerfile: Option<String>,
-    /// Of a build context, which has the Dockerfile in it.
+    /// The ID of an uploaded build context that contains the Dockerfile.
     pub context_upload_id: Option<String>,
     pub name: Option<String>,
     pub region_id: Option<String>,
     pub cpu_arch: Option<String>,
-    /// Accepted, and changes nothing: images without a name are removed when nothing needs them.
+    /// Ignored. Anonymous images are removed when they are no longer in use.
     pub idle_expiry_seconds: Option<i64>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct CreateBuildContext {
-    /// Its path within the tar; `Dockerfile` when left out.
+    /// The Dockerfile's path in the archive. Defaults to `Dockerfile`.
     pub dockerfile: Option<String>,
     pub bytes: Option<u64>,
     pub sha256: Option<String>,
-    /// Where it will be built. All regions have one storage.
+    /// The region for the build. All regions share the same storage.
     pub region_id: Option<String>,
 }
 
@@ -402,13 +404,13 @@ pub struct BuildContext {
 pub struct ContextPart {
     pub part_number: u32,
     pub bytes: u64,
-    /// Takes the bytes by PUT, without any other credential.
+    /// A presigned URL for uploading the part with `PUT`.
     pub url: String,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct ImageSource {
-    /// `registry`.
+    /// Must be `registry`.
     pub r#type: String,
     pub r#ref: Option<String>,
 }
@@ -461,17 +463,17 @@ pub struct CreateSnapshot {
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct CreateFromSnapshot {
-    /// Name or id.
+    /// The snapshot's name or ID.
     pub snapshot: String,
     pub name: Option<String>,
     pub labels: Option<BTreeMap<String, String>>,
     pub lifecycle_policy: Option<LifecycleRequest>,
-    /// Accepted: every port can be reached with a token.
+    /// Has no effect, because every port is reachable with a token. Only TCP is accepted.
     pub ports: Option<Vec<PortMapping>>,
     pub region_id: Option<String>,
-    /// Accepted: the answer comes when the sandbox runs or has failed, or after 30 s.
+    /// Ignored. The request returns when the sandbox is running or has failed, or after 30 s.
     pub wait_seconds: Option<i64>,
-    /// Accepted.
+    /// Ignored.
     pub create_timeout_seconds: Option<i64>,
 }
 
@@ -483,7 +485,7 @@ pub struct Snapshot {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     pub class: &'static str,
-    /// `full`, or `disk` if it has no memory.
+    /// `full` if the snapshot includes memory, and `disk` otherwise.
     pub kind: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
@@ -551,7 +553,7 @@ pub struct CreateVolume {
     /// `disk` or `bucket`.
     pub r#type: Option<String>,
     pub size_gib: Option<i64>,
-    /// Your own, to be mounted like a disk.
+    /// An existing bucket to mount as the volume.
     pub bucket: Option<BucketOptions>,
 }
 
@@ -564,7 +566,7 @@ pub struct BucketOptions {
     pub credentials: Option<BucketCredentials>,
 }
 
-/// Names of secrets.
+/// The names of the secrets that hold the bucket's credentials.
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 pub struct BucketCredentials {
     pub access_key_secret: Option<String>,
@@ -603,7 +605,7 @@ pub struct PutSecret {
     pub description: Option<String>,
 }
 
-/// Never with its value.
+/// A secret, without its value.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct Secret {
     pub name: String,
@@ -646,9 +648,9 @@ pub struct SecretBinding {
 #[derive(Debug, Clone, Deserialize, ToSchema)]
 pub struct PutRegistry {
     pub username: String,
-    /// `basic`, `ghcr` or `gcr`: a user and a password.
+    /// `basic`, `ghcr` or `gcr`. All kinds use a username and password.
     pub kind: Option<String>,
-    /// Required for a new one.
+    /// Required when adding a registry.
     pub password: Option<String>,
     pub description: Option<String>,
 }
@@ -668,7 +670,7 @@ pub struct RegistryPage {
     pub registries: Vec<Registry>,
 }
 
-/// The key that the request was made with, never its text.
+/// The API key that authenticated the request, without its secret value.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct CurrentKey {
     pub id: String,
@@ -683,22 +685,22 @@ pub struct CurrentKey {
     pub context: KeyContext,
 }
 
-/// As RFC 8693 has it.
+/// An OAuth 2.0 token exchange request (RFC 8693).
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct ExchangeToken {
     pub grant_type: String,
-    /// What the provider of logins has signed.
+    /// An ID token from the identity provider.
     pub subject_token: String,
     pub subject_token_type: String,
-    /// The organization to act for.
+    /// The ID of the organization to scope the token to.
     pub project_id: String,
 }
 
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct ExchangedToken {
     pub access_token: String,
-    /// In seconds.
+    /// The remaining lifetime in seconds.
     pub expires_in: u64,
     pub token_type: &'static str,
     pub issued_token_type: &'static str,

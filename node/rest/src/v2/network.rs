@@ -1,4 +1,5 @@
-//! Whom a sandbox may reach. A policy is replaced as a whole, and only by whoever has seen the one before: its revision is the `ETag`.
+//! Network policies. A policy is replaced as a whole, with optimistic concurrency control: its revision is
+//! the `ETag`.
 
 use atoll_api::sandbox::Egress;
 use atoll_api::tokens::TokenHash;
@@ -14,7 +15,7 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 
-/// In the words of the first interface. See [`atoll_api::egress::Change`].
+/// A policy in v1 form. See [`atoll_api::egress::EgressUpdate`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Change {
     pub(super) block_all: Option<bool>,
@@ -23,7 +24,7 @@ pub(super) struct Change {
     pub(super) proxy: Option<String>,
 }
 
-/// Of everything, so that nothing of an earlier policy is left.
+/// Converts a policy into an update that overwrites all previous settings.
 pub(super) fn change(request: NetworkRequest) -> Result<Change, ApiError> {
     let NetworkRequest { block_all, allow_cidrs, allow_domains, outbound_proxy } = request;
     let OutboundProxy { url, credentials_secret } = outbound_proxy.unwrap_or_default();
@@ -62,7 +63,7 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Respons
     Ok(shown(&view.record.spec.egress).into_response())
 }
 
-/// Replaces the policy, also while the sandbox runs. `null` allows everybody.
+/// Replaces the network policy, even while the sandbox is running. `null` removes the policy's restrictions.
 #[utoipa::path(
     put, path = "/sandboxes/{id}/network-policy", operation_id = "setNetworkPolicy", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path), ("If-Match" = String, Header)), request_body = Option<NetworkRequest>,
@@ -106,7 +107,7 @@ fn rules(egress: &Egress) -> NetworkRules {
     }
 }
 
-/// Equal for equal content, and hardly ever otherwise.
+/// Derives a revision from a hash of the content. Collisions are possible but unlikely.
 pub(super) fn revision(content: &impl std::fmt::Debug) -> u32 {
     const DIGITS: usize = 7;
     let hash = TokenHash::of(&format!("{content:?}")).to_hex();
@@ -117,7 +118,7 @@ pub(super) fn etag(revision: u32) -> HeaderValue {
     HeaderValue::from_str(&format!("\"{revision}\"")).expect("digits in quotes")
 }
 
-/// Fails unless the client has seen the present revision.
+/// Fails unless `If-Match` matches the current revision.
 pub(super) fn expect(headers: &HeaderMap, revision: u32, stale: &'static str) -> Result<(), ApiError> {
     match headers.get(IF_MATCH) {
         None => Err(ApiError::Coded {
@@ -193,7 +194,7 @@ mod tests {
         assert_eq!(rules(&egress).outbound_proxy, Some(proxy));
 
         let none = change(NetworkRequest::default()).unwrap();
-        assert_eq!(none.proxy.as_deref(), Some(""), "nothing of the one before is left");
+        assert_eq!(none.proxy.as_deref(), Some(""), "the previous proxy must be cleared");
     }
 
     #[test]

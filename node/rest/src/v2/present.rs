@@ -1,4 +1,4 @@
-//! Sandboxes in the words and units of the v2 interface.
+//! Converts sandboxes to the statuses and units of API v2.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub(super) const NAME_LABEL: &str = "name";
 pub(super) fn status(view: &SandboxView) -> &'static str {
     let record = &view.record;
     match state_of(view) {
-        // It goes on elsewhere as soon as the region has chosen another node.
+        // A sandbox with a checkpoint restarts as soon as the region picks another node.
         SandboxState::Error if record.phase == Phase::Lost => {
             if record.desired == Desired::Running && record.storage.checkpoint.is_some() {
                 "booting"
@@ -59,7 +59,7 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
     let image_build_id = view.build.as_ref().map(|build| build.snapshot_id.to_string());
     let image = image(&view);
     let labels = labels(&view.record);
-    // The first interface has the words for why it does not run.
+    // Reuse the v1 representation, including its error reason.
     let told = first::sandbox(view, &requester.base_url, Vocabulary::WHOLE);
     let cores = f64::from(told.cpu) / 2.0;
     let (memory_mib, disk_mib) = (u64::from(told.memory) * MIB_PER_GIB, u64::from(told.disk) * MIB_PER_GIB);
@@ -95,7 +95,7 @@ pub(super) fn sandbox(state: &RestState, requester: &Requester, view: SandboxVie
     }
 }
 
-/// A build's name is of no use to anybody, so its id takes its place.
+/// Returns the sandbox's image. A build is identified by ID because its name is internal.
 pub(super) fn image(view: &SandboxView) -> Option<Reference> {
     let name = &view.record.spec.snapshot;
     match (&view.build, is_build(name)) {
@@ -130,7 +130,8 @@ pub(super) fn lifecycle(view: &SandboxView) -> LifecyclePolicy {
     }
 }
 
-/// The sandbox's name is among them, whoever has created it. Whether it wakes is part of its lifecycle policy here.
+/// Returns the v2 labels. They always include the name, even for sandboxes created through v1, and omit
+/// wake-on-request, which is part of the lifecycle policy.
 pub(super) fn labels(record: &SandboxRecord) -> BTreeMap<String, String> {
     let mut labels = record.labels.clone();
     labels.remove(WAKE_ON_REQUEST);
@@ -138,7 +139,7 @@ pub(super) fn labels(record: &SandboxRecord) -> BTreeMap<String, String> {
     labels
 }
 
-/// Without the label that says nothing but the sandbox's name.
+/// Removes the name label if it only repeats the sandbox's name.
 pub(super) fn without_name(
     mut labels: BTreeMap<String, String>,
     name: Option<&str>,

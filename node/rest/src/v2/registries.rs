@@ -1,4 +1,4 @@
-//! The registries that images are imported from, by host.
+//! Credentials for image registries, keyed by host.
 
 use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::RegistryRecord;
@@ -13,7 +13,7 @@ use crate::common::errors::ApiError;
 use crate::common::input::{Body, Segments};
 use crate::v1::registries::parse_spec;
 
-/// All of them are a user and a password.
+/// All kinds authenticate with a username and password.
 const KINDS: [&str; 3] = ["basic", "ghcr", "gcr"];
 
 #[utoipa::path(
@@ -37,7 +37,7 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Re
     Ok(Json(shown(registry)))
 }
 
-/// Sets the user and the password for a registry.
+/// Sets the username and password for a registry.
 #[utoipa::path(
     put, path = "/registries/{host}", operation_id = "setRegistry", tag = "registries", security(("bearer" = [])),
     params(("host" = String, Path)), request_body = PutRegistry,
@@ -54,7 +54,7 @@ pub(crate) async fn put(
     }
     let host = path.text("host")?;
     let before = at(&requester, host).await?;
-    // The first interface calls it a name, and demands one.
+    // The description is stored as the v1 name, which is required.
     let name = description.filter(|text| !text.is_empty()).unwrap_or_else(|| host.to_owned());
     let registry = parse_spec(name, host.to_owned(), username, password, None)?;
     let (_, registry) = match before {

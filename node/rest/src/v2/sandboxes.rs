@@ -1,4 +1,5 @@
-//! Sandboxes: their lifecycle. Changes answer when they are made, or after 30 s; clients wait for the rest by `waiting`.
+//! The sandbox lifecycle. Requests return when the change completes or after 30 s. Clients then long-poll
+//! through `waiting`.
 
 use std::time::Duration;
 
@@ -25,13 +26,13 @@ use crate::common::idempotency;
 use crate::common::input::{Body, NAME_CHARS_MAX, Queries, Segments};
 use crate::v1::create::{given, labels as checked_labels, sandbox_name};
 
-/// A create answers by then, whatever state the sandbox is in.
+/// A create request returns after this time, regardless of the sandbox's state.
 const WAIT_CAP_S: u64 = 30;
-/// Clients must see that a sandbox has stopped before they take it for restarted. One that is far away, and opens a connection first, needs
-/// a second and more for that.
+/// How long a restarting sandbox stays stopped. Clients must observe the stop to recognize the restart, and a
+/// distant client that opens a new connection needs over a second.
 const STOPPED_FOR: Duration = Duration::from_secs(3);
 
-/// Creates a sandbox, or returns the one that a request with the same `Idempotency-Key` has created.
+/// Creates a sandbox. Repeating a request with the same `Idempotency-Key` returns the original sandbox.
 #[utoipa::path(
     post, path = "/sandboxes", operation_id = "createSandbox", tag = "sandboxes", security(("bearer" = [])),
     params(("Idempotency-Key" = Option<String>, Header)), request_body = CreateSandbox,
@@ -46,11 +47,11 @@ pub(crate) async fn create(
     make(&requester, &headers, &body, wanted, Beginning::Afresh).await
 }
 
-/// What a new sandbox begins with, besides its files.
+/// Whether a new sandbox restores memory as well as files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Beginning {
     Afresh,
-    /// What ran in the sandbox that its snapshot was made of, if that can be had.
+    /// Resume the processes saved in the snapshot, if possible.
     FromMemory,
 }
 
@@ -58,7 +59,7 @@ pub(super) fn parsed<T: DeserializeOwned>(body: &Value) -> Result<T, ApiError> {
     T::deserialize(body).map_err(|error| ApiError::Invalid(format!("the body: {error}")))
 }
 
-/// `body` is what the client has sent, by which the same wish is known again.
+/// Creates the sandbox. `body` is the raw request, used for the idempotency fingerprint.
 pub(super) async fn make(
     requester: &Requester,
     headers: &HeaderMap,
@@ -82,7 +83,7 @@ pub(super) async fn make(
         ports: None,
         expires_at_ms,
     };
-    // Clients ask for one when there is none.
+    // Failure is harmless, because clients request a token if the response has none.
     let access_token = requester.ask(grant).await.ok().map(|token| token.0);
     Ok((
         StatusCode::ACCEPTED,
@@ -100,7 +101,7 @@ pub(super) async fn make(
     ))
 }
 
-/// Lists the sandboxes of all regions, the newest first.
+/// Lists the sandboxes in all regions, newest first.
 #[utoipa::path(
     get, path = "/sandboxes", operation_id = "listSandboxes", tag = "sandboxes", security(("bearer" = [])),
     params(("cursor" = Option<String>, Query), ("limit" = Option<u32>, Query, minimum = 1, maximum = 200)),
@@ -114,7 +115,8 @@ pub(crate) async fn list(
     search::search(state, requester, queries).await
 }
 
-/// Returns a sandbox; with `wait` or `wait_exact`, not before it has that status or can no longer have it.
+/// Returns a sandbox. With `wait` or `wait_exact`, waits until the sandbox reaches that status or can no
+/// longer reach it.
 #[utoipa::path(
     get, path = "/sandboxes/{id}", operation_id = "getSandbox", tag = "sandboxes", security(("bearer" = [])),
     params(
@@ -180,7 +182,7 @@ pub(crate) async fn resume(requester: Requester, path: Segments) -> Accepted {
     change(&requester, ask::Start { sandbox: named(&path)? }).await
 }
 
-/// Stops a running sandbox and starts it again with its files. Answers when it has stopped.
+/// Restarts a running sandbox and keeps its files. Returns once the sandbox has stopped.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/restart", operation_id = "restartSandbox", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path)),
@@ -195,7 +197,8 @@ pub(crate) async fn restart(requester: Requester, path: Segments) -> Accepted {
     }
     let sandbox: SandboxReference = view.sandbox_id.into();
     let (told, stopped) = oneshot::channel();
-    // Goes on when the caller has gone. If this node ends meanwhile, the sandbox stays stopped, which clients see.
+    // The task outlives the request. If this node exits first, the sandbox stays stopped, which clients can
+    // observe.
     tokio::spawn(async move {
         let _ = told.send(change(&requester, ask::Stop { sandbox: sandbox.clone(), force: false }).await);
         tokio::time::sleep(STOPPED_FOR).await;
@@ -206,7 +209,8 @@ pub(crate) async fn restart(requester: Requester, path: Segments) -> Accepted {
     stopped.await.unwrap_or_else(|_| Err(ApiError::Bug("a restart has ended without a response".to_owned())))
 }
 
-/// Creates a sandbox with a copy of this one's files, which goes on from its memory if it runs, or is paused, on gVisor.
+/// Creates a sandbox with a copy of this sandbox's files. If the source is running or paused on gVisor, the
+/// fork also resumes from its memory.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/fork", operation_id = "forkSandbox", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path)), request_body = ForkSandbox,
@@ -221,7 +225,7 @@ pub(crate) async fn fork(
     let name = given(asked.name).map(sandbox_name).transpose()?;
     let parent = requester.ask(ask::Get { sandbox: named(&path)? }).await?.sandbox_id;
     let mut wanted = json!({ "fork": parent, "name": name });
-    // Releases that did not know it left it out.
+    // Add the field only if set, to match the fingerprints of earlier releases.
     if let Some(memory) = asked.memory {
         wanted["memory"] = memory.into();
     }
@@ -258,7 +262,7 @@ pub(crate) async fn set_labels(
     Ok(Json(Labels { id: view.sandbox_id, labels: present::labels(&view.record) }))
 }
 
-/// Returns what the image's own program has printed.
+/// Returns the output of the image's entrypoint.
 #[utoipa::path(
     get, path = "/sandboxes/{id}/logs", operation_id = "getSandboxLogs", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path)),
@@ -273,7 +277,7 @@ pub(crate) async fn logs(requester: Requester, path: Segments) -> Result<String,
     })
 }
 
-/// Makes an image of the sandbox's files.
+/// Creates an image from the sandbox's files.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/images", operation_id = "captureImage", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path)), request_body = CaptureImage,
@@ -303,7 +307,8 @@ pub(super) async fn capture_with(
     };
     let captured = requester.ask(ask::Snapshot { sandbox, name: name.clone(), memory }).await;
     captured.map_err(images::name_taken)?;
-    // It gets its name when the files are read, and a large sandbox takes longer than this answer is held.
+    // The image is registered only after the files are read, which can outlast this request for a large
+    // sandbox.
     let reading = |error| match error {
         ApiError::Coded { code: "IMAGE_NOT_FOUND", .. } => ApiError::Coded {
             status: StatusCode::CONFLICT,

@@ -1,4 +1,4 @@
-//! Lists of sandboxes with the filters of the v2 interface.
+//! Sandbox listing with the filters of API v2.
 
 use atoll_api_rest::SandboxState;
 use atoll_ops::{Between, Bounds, Direction, ListSandboxes, Sort, SortBy, regional as ask};
@@ -16,10 +16,10 @@ const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: i64 = 200;
 const MIB_PER_GIB: i64 = 1024;
 const AMOUNT_MAX: i64 = 1 << 42;
-/// No sandbox is ever in it.
+/// A state that matches no sandbox.
 const NONE: &str = "unknown";
 
-/// Lists the sandboxes of all regions that match, the newest first.
+/// Lists the matching sandboxes in all regions, newest first by default.
 #[utoipa::path(
     get, path = "/sandboxes/search", operation_id = "searchSandboxes", tag = "sandboxes", security(("bearer" = [])),
     params(
@@ -50,7 +50,7 @@ pub(crate) async fn search(
     let mut list = asked(&queries)?;
     list.labels = labels;
     if let Some(name) = &name {
-        // Others may begin with it, and come later.
+        // Sort by name so that the exact match precedes longer names with this prefix.
         list.name_prefix = Some(name.clone());
         list.sort = Sort { by: SortBy::Name, direction: Direction::Ascending };
     }
@@ -80,7 +80,7 @@ fn asked(queries: &Queries) -> Result<ListSandboxes, ApiError> {
         states.extend(states_of(status)?.iter().map(|state| state.name().to_owned()));
     }
     let classes = listed("class")?;
-    // All sandboxes are alike in these.
+    // These filters ask for values that no sandbox has.
     let others_only = !statuses.is_empty() && states.is_empty()
         || !classes.is_empty() && !classes.iter().any(|class| class == CLASS)
         || queries.flag("persistent")? == Some(false)
@@ -157,7 +157,7 @@ fn between(
     })
 }
 
-/// With its first moment, without its last.
+/// Parses a time range with an inclusive start and an exclusive end.
 fn period(queries: &Queries, of: &str) -> Result<Between, ApiError> {
     let to = queries.moment(&format!("{of}_end_at"))?.map(|ms| ms.saturating_sub(1));
     Ok(Between { from: queries.moment(&format!("{of}_start_at"))?, to })

@@ -1,4 +1,4 @@
-//! Secrets by name, and which of them a sandbox has.
+//! Secrets, addressed by name, and their attachment to sandboxes.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ use crate::common::errors::ApiError;
 use crate::common::input::{Body, Queries, Segments};
 use crate::v1::secrets::{by_variable as checked, parse_spec, secret_name};
 
-/// For any host. The first interface has an empty list for it.
+/// Allows any host. API v1 represents this as an empty list.
 const ANY: &str = "*";
 
 #[utoipa::path(
@@ -69,7 +69,7 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Se
     Ok(Json(shown(secret)))
 }
 
-/// Creates or replaces a secret. Its value holds for the next request of every sandbox that has it.
+/// Creates or replaces a secret. The new value applies from each sandbox's next request.
 #[utoipa::path(
     put, path = "/secrets/{name}", operation_id = "setSecret", tag = "secrets", security(("bearer" = [])),
     params(("name" = String, Path), ("If-None-Match" = Option<String>, Header, description = "* creates the secret only if it does not exist")),
@@ -152,7 +152,7 @@ pub(crate) async fn of_sandbox(requester: Requester, path: Segments) -> Result<R
     attached(&requester, &view).await
 }
 
-/// Replaces all secrets of a sandbox. Programs that start from then on have the variables.
+/// Replaces all secrets of a sandbox. The environment variables apply only to new processes.
 #[utoipa::path(
     put, path = "/sandboxes/{id}/secrets", operation_id = "setSandboxSecrets", tag = "sandboxes", security(("bearer" = [])),
     params(("id" = String, Path), ("If-Match" = String, Header)), request_body = SetSandboxSecrets,
@@ -181,7 +181,7 @@ async fn attached(requester: &Requester, view: &SandboxView) -> Result<Response,
             all.into_iter().map(|(id, secret)| (id, secret.name)).collect()
         }
     };
-    // One that was deleted since has no variable any more.
+    // Skip secrets that have since been deleted.
     let bindings: Vec<SecretBinding> = attached
         .iter()
         .filter_map(|(env, id)| Some(SecretBinding { name: names.get(id)?.clone(), env: env.clone() }))

@@ -1,4 +1,5 @@
-//! Snapshots of sandboxes, which are the images that were made of one. They have its files, and on gVisor what ran there.
+//! Snapshots, which in API v2 are images captured from a sandbox. They contain its files and, on gVisor, its
+//! memory.
 
 use atoll_api_rest::Timestamp;
 use atoll_consensus::state::cluster::{SnapshotRecord, SnapshotSource};
@@ -20,7 +21,8 @@ use crate::common::auth::Requester;
 use crate::common::errors::ApiError;
 use crate::common::input::{Body, Queries, Segments};
 
-/// Makes a snapshot of the sandbox's files, and of its memory if it runs, or is paused, on gVisor. Others can be created from it.
+/// Creates a snapshot from which new sandboxes can start. It contains the sandbox's files, and also its
+/// memory if it is running or paused on gVisor.
 #[utoipa::path(
     post, path = "/sandboxes/{id}/snapshots", operation_id = "createSnapshot", tag = "snapshots", security(("bearer" = [])),
     params(("id" = String, Path)), request_body = CreateSnapshot,
@@ -38,7 +40,8 @@ pub(crate) async fn make(
     sandboxes::capture_with(requester, path, asked, Some(true)).await
 }
 
-/// Creates a sandbox with the files of a snapshot. It goes on from the snapshot's memory, if that has any and a node has the same gVisor.
+/// Creates a sandbox from a snapshot. If the snapshot includes memory and a node has the same gVisor version,
+/// the saved processes resume.
 #[utoipa::path(
     post, path = "/sandboxes/from-snapshot", operation_id = "createSandboxFromSnapshot", tag = "snapshots", security(("bearer" = [])),
     params(("Idempotency-Key" = Option<String>, Header)), request_body = CreateFromSnapshot,
@@ -90,7 +93,7 @@ pub(crate) async fn search(requester: Requester, queries: Queries) -> Result<Jso
     Ok(Json(SnapshotPage { snapshots, next_cursor, total, total_relation: "eq" }))
 }
 
-/// Returns a snapshot by id or name; with `wait=ready`, not before it can be used or has failed.
+/// Returns a snapshot by ID or name. With `wait=ready`, waits until the snapshot is ready or has failed.
 #[utoipa::path(
     get, path = "/snapshots/{id}", operation_id = "getSnapshot", tag = "snapshots", security(("bearer" = [])),
     params(("id" = String, Path), ("wait" = Option<String>, Query), ("timeout_ms" = Option<u32>, Query)),
@@ -108,7 +111,7 @@ pub(crate) async fn read(
     Ok(Json(shown(name, record)))
 }
 
-/// Sandboxes that were created from it are kept.
+/// Deletes a snapshot. Sandboxes created from it are not affected.
 #[utoipa::path(
     delete, path = "/snapshots/{id}", operation_id = "deleteSnapshot", tag = "snapshots", security(("bearer" = [])),
     params(("id" = String, Path)),
@@ -130,7 +133,7 @@ async fn of_a_sandbox(
     }
 }
 
-/// The same with the codes that clients know for snapshots.
+/// Replaces image error codes with their snapshot equivalents.
 fn of_snapshots(error: ApiError) -> ApiError {
     match error {
         ApiError::Coded { code: "IMAGE_NOT_READY", status, message } => {

@@ -14,7 +14,7 @@ use crate::common::present as first;
 use crate::v1::buckets;
 use crate::v1::create::{DISK_GIB_MAX, resource, sandbox_name};
 
-/// Returns when it can be mounted.
+/// Creates a volume, and returns when it can be mounted.
 #[utoipa::path(
     post, path = "/volumes", operation_id = "createVolume", tag = "volumes", security(("bearer" = [])),
     request_body = CreateVolume,
@@ -48,7 +48,8 @@ pub(crate) async fn make(
     Ok((StatusCode::CREATED, Json(shown(AnyVolume::Disk(requester.ask(op).await?)))))
 }
 
-/// Its credentials are named secrets. Both kinds of addresses work with every service that Atoll knows, so `path_style` changes nothing.
+/// Builds a spec whose credentials refer to secrets by name. `path_style` is ignored because all known
+/// services accept both addressing styles.
 fn bucket_spec(name: String, bucket: BucketOptions) -> Result<BucketSpec, ApiError> {
     let BucketOptions { name: bucket, endpoint, region, prefix, credentials } = bucket;
     let BucketCredentials { access_key_secret, secret_key_secret } = credentials.unwrap_or_default();
@@ -104,7 +105,7 @@ pub(crate) async fn read(requester: Requester, path: Segments) -> Result<Json<Vo
     Ok(Json(shown(view)))
 }
 
-/// Deletes a volume with its files. Refused while a sandbox mounts it, even a stopped one.
+/// Deletes a volume and its files. Fails if any sandbox mounts the volume, even a stopped one.
 #[utoipa::path(
     delete, path = "/volumes/{id}", operation_id = "deleteVolume", tag = "volumes", security(("bearer" = [])),
     params(("id" = String, Path)),

@@ -1,4 +1,4 @@
-//! Answers that are held until a sandbox has the status that a client waits for.
+//! Long polling for sandbox status.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,22 +21,22 @@ use crate::events::socket_io::Event;
 
 const IDS_MAX: usize = 200;
 const TIMEOUT_MS_DEFAULT: i64 = 30_000;
-/// Clients may ask for a minute. They come again when nothing has happened.
+/// Clients may request up to a minute, and retry if the response comes earlier without a change.
 const TIMEOUT_MS_MAX: i64 = 60_000;
 const HELD_AT_MOST: Duration = Duration::from_secs(35);
-/// Events tell of this region's sandboxes only, and may be lost.
+/// Polling is needed because events cover only this region and may be lost.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(500);
-/// So that a wait for many costs no more than one for a few.
+/// Scales the interval with the batch size, which bounds the lookup rate.
 const LOOK_AGAIN_AFTER_EACH: Duration = Duration::from_millis(25);
 const STATUSES: [&str; 11] = [
     "pending", "booting", "running", "pausing", "paused", "stopping", "stopped", "deleting", "deleted",
     "failed", "lost",
 ];
-/// Nothing else comes of these by itself, so a wait for another status is over.
+/// A sandbox does not recover from these statuses by itself, so they end a wait for any other status.
 const OVER: [&str; 6] = ["stopping", "stopped", "deleting", "deleted", "failed", "lost"];
 const BROKEN: [&str; 2] = ["failed", "lost"];
 
-/// Returns sandboxes as soon as one of them has a status, or can no longer have it.
+/// Returns the sandboxes as soon as one of them reaches the status or can no longer reach it.
 #[utoipa::path(
     get, path = "/sandboxes/batch-wait", operation_id = "waitForSandboxes", tag = "sandboxes", security(("bearer" = [])),
     params(
@@ -62,7 +62,7 @@ pub(crate) async fn batch(
 }
 
 enum Wanted<'a> {
-    /// Whatever there is.
+    /// Do not wait.
     Now,
     Status(&'a str),
     Exactly(&'a str),
@@ -92,7 +92,8 @@ impl<'a> Wanted<'a> {
     }
 }
 
-/// Without those that do not exist, which also ends the wait: nothing will become of them.
+/// Waits for the condition in the query and returns the sandboxes. A missing sandbox is omitted and ends the
+/// wait.
 pub(super) async fn until(
     state: &RestState,
     requester: &Requester,
@@ -121,7 +122,7 @@ pub(super) async fn until(
     }
 }
 
-/// Before all of so many are looked at again.
+/// Returns the polling interval for `count` sandboxes.
 pub(super) fn pause_of(count: usize) -> Duration {
     LOOK_AGAIN_AFTER.max(LOOK_AGAIN_AFTER_EACH * u32::try_from(count).unwrap_or(u32::MAX))
 }

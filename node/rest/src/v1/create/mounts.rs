@@ -1,4 +1,4 @@
-//! Where a new sandbox wants to see volumes.
+//! Validation of a new sandbox's volume mounts.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use atoll_ops::{MountSpec, SandboxReference};
 use crate::common::errors::ApiError;
 
 const PATH_BYTES_MAX: usize = 1024;
-/// What the image, the kernel or Atoll has there would be hidden, and the sandbox could not start.
+/// Mounting over these directories would hide files that the sandbox needs to start.
 const SYSTEM: [&str; 13] = [
     "/.atoll",
     "/bin",
@@ -63,7 +63,8 @@ pub(super) fn mounts(asked: Vec<SandboxVolume>) -> Result<Vec<MountSpec>, ApiErr
     }
 }
 
-/// Without slashes that mean nothing; `None` if it may lead elsewhere.
+/// Removes redundant slashes. Returns `None` if the path is too long or contains control characters, `.` or
+/// `..`.
 fn plain(path: &str) -> Option<String> {
     let names: Vec<&str> = path.split('/').filter(|name| !name.is_empty()).collect();
     let is_plain = path.len() <= PATH_BYTES_MAX
