@@ -1,4 +1,4 @@
-//! The access log: a line of JSON for each request of the edge, in a file of the operator's choice.
+//! The access log: one JSON line per edge request, written to the configured file.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -14,9 +14,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Lines that wait to be written. What comes while so many wait is left out.
+/// Entries are dropped while the queue is full.
 const WAITING_MAX: usize = 16_384;
-/// Written at once.
+/// The maximum number of lines per write.
 const TOGETHER_MAX: usize = 1_024;
 
 #[derive(Debug, Clone)]
@@ -32,13 +32,13 @@ struct Line {
 impl atoll_edge::AccessLog for AccessLog {
     fn note(&self, access: Access) {
         let at = OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default();
-        // A disk that is slower than the requests must not hold them up.
+        // Drop the entry rather than let a slow disk block requests.
         let _ = self.0.try_send(Line { at, access });
     }
 }
 
 impl AccessLog {
-    /// Returns the task that writes, too.
+    /// Opens the log and returns it with its writer task.
     pub fn open(
         path: &Path,
         cancel: CancellationToken,
@@ -87,7 +87,7 @@ impl Appended {
     }
 
     fn append(&mut self, lines: &[Line]) -> io::Result<()> {
-        // Whoever rotates logs has given the file another name.
+        // Reopen the file if it was rotated.
         let inode = |meta: io::Result<std::fs::Metadata>| meta.ok().map(|meta| (meta.dev(), meta.ino()));
         if inode(std::fs::metadata(&self.path)) != inode(self.file.metadata()) {
             *self = Appended::open(&self.path)?;

@@ -1,5 +1,6 @@
-//! Proves to a public authority that names lead to the cluster (HTTP-01 of RFC 8555). The answer follows from the question and the key of
-//! the cluster's account, so any node gives it and nothing is noted for a proof. It is of use only to who has that key.
+//! Serves ACME HTTP-01 challenges (RFC 8555). The response depends only on the token and the thumbprint of
+//! the cluster's account key, so any node can respond without per-challenge state. It is useful only to the
+//! holder of that key.
 
 use atoll_consensus::ClusterGroup;
 use axum::Router;

@@ -1,9 +1,9 @@
-//! Starts a node in stages, each of which builds on those before it. Stopping goes through them in reverse.
+//! Starts a node in stages, each depending on the previous ones. Shutdown runs in reverse order.
 //!
-//!   replicas    the mesh, this node's replicas of the Raft groups, the cluster's keys
-//!   sandboxes   the client of the runner, the store of images, builds
-//!   control     operations, connections into sandboxes, and the loops that carry out decisions
-//!   listeners   SSH, REST, registry and edge: they open last and close first
+//! - `replicas`: the mesh, this node's Raft replicas and the cluster's keys.
+//! - `sandboxes`: the runner client, the image store and builds.
+//! - `control`: the control plane, connections into sandboxes and the controllers.
+//! - `listeners`: SSH, REST, the registry and the edge. They open last and close first.
 
 mod control;
 mod listeners;
@@ -30,7 +30,7 @@ use sandboxes::Sandboxes;
 /// How long a stopping node waits for requests in flight.
 const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The files that the binary carries.
+/// The files embedded in the binary.
 pub struct Assets {
     /// The static executable that runs in each sandbox.
     pub daemon: &'static [u8],
@@ -43,11 +43,12 @@ struct Process {
     config: Config,
     layout: Layout,
     tasks: TaskTracker,
-    /// Ends every task.
+    /// Cancels all tasks.
     cancel: CancellationToken,
 }
 
-/// Runs the node until `stop`, or until one of its replicas has failed for good. Calls `on_ready` once the node serves.
+/// Runs the node until `stop` is cancelled or a replica fails permanently. Calls `on_ready` once the node is
+/// serving.
 pub fn run(
     config: Config,
     assets: Assets,
@@ -56,7 +57,8 @@ pub fn run(
 ) -> LocalBoxFuture<'static, Result<()>> {
     Box::pin(async move {
         let cancel = CancellationToken::new();
-        // A start is broken off. A node that serves has something to say first.
+        // During startup, `stop` cancels everything immediately. Once serving, the node must first notify its
+        // region.
         let starting = tokio::spawn({
             let (stop, cancel) = (stop.clone(), cancel.clone());
             async move {
@@ -72,7 +74,7 @@ pub fn run(
 
         let (replicas, sandboxes, control, listeners) = match start(&process, assets).await {
             Ok(started) => started,
-            // Asked for, so the service manager is not to count it as a failure.
+            // The stop was requested, so do not report a failure to the service manager.
             Err(error) if stop.is_cancelled() => {
                 info!("shutdown requested during startup: {error:#}");
                 return Ok(());
@@ -111,7 +113,7 @@ async fn start(process: &Process, assets: Assets) -> Result<(Replicas, Sandboxes
     Ok((replicas, sandboxes, control, listeners))
 }
 
-/// One process at a time: a second one would corrupt the log.
+/// Locks the data directory, because a second process would corrupt the Raft log.
 fn lock(layout: &Layout) -> Result<std::fs::File> {
     let path = layout.lock_file();
     let file = std::fs::File::create(&path).with_context(|| format!("create {}", path.display()))?;

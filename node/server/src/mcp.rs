@@ -1,4 +1,4 @@
-//! `/mcp`: tools for agents, which ask this node as anybody does, with the key that comes with each request.
+//! The `/mcp` endpoint. Its tools call this node's API as an ordinary client, with the key from each request.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -21,17 +21,17 @@ use http_body_util::BodyExt;
 use reqwest::redirect::Policy;
 use tokio_util::sync::CancellationToken;
 
-/// Each may hold some large answers in memory.
+/// The concurrency limit. Each call may buffer several large responses.
 const CALLS_MAX: usize = 256;
 
-/// `http`: where this node listens. `api`: the socket behind it.
+/// `http` is the node's HTTP listen address, and `api` is the path of its internal API socket.
 pub fn router(
     http: SocketAddr,
     api: &Path,
     directory: Arc<dyn Directory>,
     closing: CancellationToken,
 ) -> Result<Router> {
-    // A key is for where it was sent, and goes nowhere else.
+    // Disable proxies and redirects so that the caller's key is never sent to another host.
     let client = || reqwest::Client::builder().no_proxy().redirect(Policy::none());
     let ways = Ways {
         api: client().unix_socket(api).build().context("make an HTTP client")?,
@@ -43,7 +43,7 @@ pub fn router(
     Ok(Router::new().route_service("/mcp", service).layer(from_fn_with_state(admission, admit)))
 }
 
-/// An address that this node can connect to.
+/// Replaces a wildcard listen address with loopback.
 fn reached(listens: SocketAddr) -> SocketAddr {
     let ip = match listens.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -90,7 +90,7 @@ async fn admit(State(admission): State<Admission>, request: Request, next: Next)
         let words = "this node has too many concurrent MCP calls; try again soon, or use another node\n";
         return (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], words).into_response();
     };
-    // The answer is written while the tool works.
+    // The response streams while the tool runs, so the body holds the permit.
     next.run(request).await.map(|body| {
         Body::new(body.map_frame(move |frame| {
             let _until_its_end = &call;

@@ -1,6 +1,7 @@
-//! This node as numbers, in the text format that Prometheus reads. Names and units follow its conventions.
+//! Node metrics in the Prometheus text format, following its naming and unit conventions.
 //!
-//! What happens is counted where it happens, by the edge and the runner. Everything else is read from the state whenever somebody asks.
+//! The edge and the runner count events as they occur. All other metrics are read from the state at scrape
+//! time.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,7 +32,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 const GIB: f64 = (1_u64 << 30) as f64;
 
-/// What is read when somebody asks.
+/// Collects the metrics that are computed at scrape time.
 pub struct NodeCollector {
     pub me: NodeId,
     pub started_at: SystemTime,
@@ -43,7 +44,7 @@ pub struct NodeCollector {
     pub bucket: Option<Bucket>,
     pub replication: [Arc<Replication>; 2],
     pub public: Arc<PublicCertificates>,
-    /// Each component, and whether it works.
+    /// Returns the name and health of each component.
     pub components: Box<dyn Fn() -> Vec<(String, bool)> + Send + Sync>,
 }
 
@@ -58,7 +59,7 @@ impl Metrics {
         Metrics(registry)
     }
 
-    /// Reads files, so it must not run where other tasks wait.
+    /// Renders all metrics. Does blocking file I/O, so it must not run on an async worker thread.
     pub fn text(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         prometheus_text::encode(&mut text, &self.0)?;
@@ -68,7 +69,7 @@ impl Metrics {
 
 impl fmt::Debug for NodeCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Vitals").field("me", &self.me).finish_non_exhaustive()
+        f.debug_struct("NodeCollector").field("me", &self.me).finish_non_exhaustive()
     }
 }
 
@@ -86,7 +87,7 @@ impl Collector for NodeCollector {
 
 impl NodeCollector {
     fn node(&self, page: &mut Page<'_>) -> fmt::Result {
-        // Its name and region are labels of all that is scraped here: see `/metrics/targets`.
+        // The node's name and region are added as target labels; see `/metrics/targets`.
         let labels = [("version", self.version.to_owned()), ("node_id", self.me.to_string())];
         page.gauge("atoll_node_info", "Node identity and version; always 1", None, [(labels, 1.0)])?;
         let components = (self.components)().into_iter();
@@ -330,7 +331,7 @@ fn seconds_of(moment: SystemTime) -> f64 {
     moment.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
-/// Under the names that every client of Prometheus uses.
+/// Writes the standard Prometheus process metrics.
 fn process(page: &mut Page<'_>, started_at: SystemTime) -> fmt::Result {
     let start = "When this process started, in Unix time";
     page.one("process_start_time", start, Some(Unit::Seconds), seconds_of(started_at))?;

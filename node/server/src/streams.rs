@@ -1,4 +1,4 @@
-//! Serves the streams that peers open: looks at the header, hands the stream to whom it concerns.
+//! Dispatches incoming peer streams to their handlers, based on the stream header.
 
 use std::sync::{Arc, OnceLock};
 
@@ -28,7 +28,8 @@ use atoll_store::build_logs::BuildLogs;
 use atoll_store::copies::serve_hold;
 use tracing::{Instrument, debug, info_span};
 
-/// Raft must be answered before the rest of the node exists, since the rest waits for the first replica.
+/// The peer stream handler. Raft streams are served before `services` is set, because startup waits for the
+/// replicated state.
 pub struct Streams {
     pub consensus: Arc<Consensus>,
     pub peers: Arc<Peers>,

@@ -1,4 +1,5 @@
-//! Middleware around every API, if traces are collected: makes what handlers do part of the edge's span, and tells the edge their route.
+//! API middleware used when tracing is enabled. It runs handlers in the edge's span and reports the matched
+//! route to the edge.
 
 use atoll_api::trace::TraceParent;
 use atoll_common::traces::{context_of, continue_from, parent_of};
@@ -23,7 +24,7 @@ pub async fn traced(request: Request, next: Next) -> Response {
     response
 }
 
-/// For the edge, which knows nothing of OpenTelemetry.
+/// Implements tracing for the edge, which does not depend on OpenTelemetry.
 #[derive(Debug)]
 pub struct ForEdge;
 

@@ -1,4 +1,5 @@
-//! Starts sandboxes that wake when somebody wants to reach them. The edge and SSH dial through this; the API's own calls into a sandbox don't.
+//! Wake-on-request: starts a sandbox when a client connects to it. The edge and the SSH gateway use this
+//! dialer, but the API's own calls into sandboxes do not.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,12 +16,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 use uuid::Uuid;
 
-/// In place of a key's name, for the log.
+/// Logged in place of an API key name.
 const WAKER_KEY_NAME: &str = "a visitor";
-/// What a sandbox runs by itself may listen only a while after its daemon does.
+/// How long to retry a closed port. The sandbox's entrypoint may start listening later than its daemon.
 const LISTENS_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// After a start that has failed, or visitors would start it again and again.
+/// The cooldown after a failed start, so that requests do not cause a restart loop.
 const REST: Duration = Duration::from_secs(10);
 
 pub struct Waking {
@@ -30,7 +31,7 @@ pub struct Waking {
     turns: Mutex<HashMap<SandboxId, Arc<WakeGuard>>>,
 }
 
-/// Who has it starts the sandbox; the others then find it running. Holds when that has failed.
+/// Serializes wake attempts for one sandbox, and stores the time of the last failed attempt.
 type WakeGuard = tokio::sync::Mutex<Option<Instant>>;
 
 #[async_trait]
@@ -43,7 +44,7 @@ impl Dial for Waking {
     ) -> Result<ByteStream, DialError> {
         let deadline = Instant::now() + Duration::from_millis(DIAL_DEADLINE_MS);
         let dialled = self.dial.dial(sandbox, request_id, idle_timer).await;
-        // Who only watches wakes nobody.
+        // Passive connections do not wake a sandbox.
         if idle_timer == IdleTimer::Ignore || !matches!(dialled, Err(DialError::NotRunning { .. })) {
             return dialled;
         }
@@ -77,7 +78,7 @@ impl Waking {
         Waking { dial, directory, control, turns: Mutex::default() }
     }
 
-    /// Returns whether it runs now. `false`: it stays as it is.
+    /// Starts the sandbox if possible, and returns whether it is running.
     async fn wake(&self, facts: &SandboxFacts, request_id: &RequestId) -> Result<bool, OpError> {
         let sandbox_id = facts.sandbox_id;
         let caller = Caller {
@@ -97,7 +98,7 @@ impl Waking {
                 _ if record.desired == Desired::Deleted => return Ok(false),
                 Phase::Running => return Ok(true),
                 Phase::Pending | Phase::Lost | Phase::Failed { .. } => return Ok(false),
-                // Whoever stops it is to see it stopped.
+                // Let the transition finish, so that the client that requested it sees the result.
                 Phase::Stopping | Phase::Pausing | Phase::Archiving => sleep(LOOK_EVERY).await,
                 Phase::Starting | Phase::Resuming | Phase::Stopped | Phase::Paused | Phase::Archived => break,
             }

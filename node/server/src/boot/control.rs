@@ -1,4 +1,4 @@
-//! Third stage: operations, connections into sandboxes, services for other nodes, and the loops that carry out decisions.
+//! Third stage: the control plane, connections into sandboxes, peer services and the controllers.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -65,7 +65,7 @@ use super::replicas::Replicas;
 use super::sandboxes::Sandboxes;
 use crate::streams::Services;
 
-/// For the region's answer to a node that is about to end.
+/// How long a stopping node waits for the region to acknowledge its shutdown.
 const LEAVE_DEADLINE: Duration = Duration::from_secs(3);
 
 pub(super) struct Control {
@@ -76,9 +76,9 @@ pub(super) struct Control {
     pub(super) contexts: Contexts,
     pub(super) copies: Copies,
     pub(super) audit: AuditLog,
-    /// What happens to sandboxes and snapshots, for those who listen at this node.
+    /// Sandbox and snapshot events for this node's subscribers.
     pub(super) events: broadcast::Sender<Event>,
-    /// When cancelled, requests that wait for a sandbox are answered with its current state.
+    /// When cancelled, requests that wait for a sandbox return its current state.
     pub(super) draining: CancellationToken,
     leaving: CancellationToken,
     leasing: Mutex<Option<JoinHandle<()>>>,
@@ -126,7 +126,7 @@ impl Control {
         Ok(control)
     }
 
-    /// Creates the verbs and what they need. From here on, other nodes are served, too.
+    /// Creates the control plane and its dependencies, and starts serving peer requests.
     fn new(process: &Process, replicas: &Replicas, sandboxes: &Sandboxes) -> Result<Control> {
         let Process { config, .. } = process;
         let Replicas { me, secrets, link, consensus, cluster, region, peers, .. } = replicas;
@@ -229,7 +229,7 @@ impl Control {
             build_logs: build_logs.clone(),
         };
         if replicas.streams.services.set(services).is_err() {
-            bail!("services are set once");
+            bail!("peer services are already initialized");
         }
         let contexts = Contexts::new(store.clone());
         let (leaving, leasing) = (CancellationToken::new(), Mutex::default());
@@ -253,7 +253,7 @@ impl Control {
         [handler.disk_replication.clone(), handler.image_replication.clone()]
     }
 
-    /// Tells the region that this node is about to end, while it can still hear the answer.
+    /// Notifies the region of the shutdown while this node can still receive the response.
     pub(super) async fn leave(&self) {
         self.leaving.cancel();
         let leasing = self.leasing.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -262,7 +262,7 @@ impl Control {
         }
     }
 
-    /// Hands decisions to the runner, and its reports to the region.
+    /// Starts the owner tasks, which pass placements to the runner and propose its reports to the region.
     fn own(
         &self,
         process: &Process,
@@ -387,7 +387,7 @@ impl Control {
     }
 }
 
-/// Closes connections to removed nodes at once, and lets nodes with a new address be dialled again.
+/// Closes connections to removed nodes immediately, and allows redialing nodes whose address has changed.
 async fn watch_members(mesh: MeshEndpoint, cluster: ClusterGroup, cancel: CancellationToken) {
     let members = |state: &ClusterState| -> (BTreeMap<NodeId, String>, usize) {
         let addresses = state.nodes.iter().map(|(node_id, node)| (*node_id, node.addresses.mesh.clone()));
@@ -414,7 +414,7 @@ fn webhooks_reach(config: &Config) -> Result<Arc<Reach>> {
     Ok(Arc::new(Reach { allow: config.webhooks.networks()?, setting: "[webhooks] allow" }))
 }
 
-/// Of the groups that this node leads.
+/// Starts webhook delivery for the Raft groups that this node leads.
 fn send_webhooks(process: &Process, replicas: &Replicas) -> Result<()> {
     let Process { config, tasks, cancel, .. } = process;
     let Replicas { cluster, region, secrets, .. } = replicas;

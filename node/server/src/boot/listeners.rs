@@ -40,7 +40,7 @@ use crate::metrics::{Metrics, NodeCollector};
 use crate::waking::Waking;
 use crate::{acme, mcp, traced};
 
-/// Open files kept for the log, snapshots, the mesh and the runtime.
+/// File descriptors reserved for the log, snapshots, the mesh and the runtime.
 const FILES_RESERVED: u64 = 2048;
 
 pub(super) struct Listeners {
@@ -154,7 +154,7 @@ impl Listeners {
         tasks.spawn(trust.run(cancel.clone()));
         if let Some(source) = config.certificate_source()? {
             let (cluster, secrets) = (replicas.cluster.clone(), replicas.secrets.clone());
-            // The authority looks at names through the doors, so they are open before it is asked.
+            // The CA validates domains through the edge, so start renewal only after the edge is listening.
             if let CertificateSource::Acme(config) = source.clone() {
                 let renewal = Renewal { config, cluster: cluster.clone(), secrets: secrets.clone() };
                 tasks.spawn(renewal.run(cancel.clone()));
@@ -168,14 +168,14 @@ impl Listeners {
 
     pub(super) async fn close(self, control: &Control) {
         self.serving.store(false, Ordering::Release);
-        // Requests that wait for a sandbox are answered while the doors are still open.
+        // Complete pending waits while the listeners are still open.
         control.draining.cancel();
         self.edge.shutdown(DRAIN_DEADLINE).await;
         self.ssh.shutdown(DRAIN_DEADLINE).await;
     }
 }
 
-/// What the operator advertises comes before where the node listens.
+/// Returns the preview login URL, preferring advertised addresses over listen addresses.
 fn login_page(config: &Config) -> String {
     let (told, own) = (config.advertise.clone(), config.addresses());
     let base = told.https.or(told.http).or(own.https).unwrap_or(own.http);
@@ -189,7 +189,7 @@ fn access_log(process: &Process) -> Result<Option<Arc<dyn atoll_edge::AccessLog>
     Ok(Some(Arc::new(log)))
 }
 
-/// Also to other regions, as long as somebody listens here.
+/// Starts the event publishers, and the relay for other regions that runs while there are local subscribers.
 fn listen_for_events(process: &Process, replicas: &Replicas, control: &Control) -> Listened {
     let Process { config, tasks, cancel, .. } = process;
     let Replicas { cluster, region, link, .. } = replicas;
@@ -238,7 +238,7 @@ fn metrics(
     Metrics::new(collector, traffic)
 }
 
-/// Also starts the upkeep of the store, which expires the registry's abandoned uploads.
+/// Creates the registry and starts the store's garbage collector, which also expires abandoned uploads.
 fn registry(
     process: &Process,
     replicas: &Replicas,

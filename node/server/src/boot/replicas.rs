@@ -97,9 +97,9 @@ impl Replicas {
 
         // An election can take long on a slow machine, so a stop must be able to interrupt this.
         let bootstrapped = cancel.run_until_cancelled(bootstrap_if_pending(config, &consensus)).await;
-        bootstrapped.context("stopped while founding the cluster")??;
+        bootstrapped.context("stopped while bootstrapping the cluster")??;
         let (identity, secret) = replica_arrives(&cluster, &secrets, cancel).await?;
-        // Peers refuse a certificate that has expired while this node was off.
+        // The certificate may have expired while this node was offline, and peers would reject it.
         certify_if_due(&cluster, &secret, layout, &mesh)?;
         let ssh_host_key = ssh_host_key(&identity, &secret)?;
         let ca = cluster_ca(&identity, &secret)?;
@@ -155,10 +155,10 @@ fn consensus_config(config: &Config, node_id: NodeId, runtime: tokio::runtime::H
 
 async fn bootstrap_if_pending(config: &Config, consensus: &Consensus) -> Result<()> {
     let Some(commands) = bootstrap::pending(config)? else { return Ok(()) };
-    consensus.found(GroupName::Cluster).await.context("found the cluster's group")?;
+    consensus.found(GroupName::Cluster).await.context("bootstrap the cluster's Raft group")?;
     for command in commands {
         let cluster = consensus.cluster();
-        match insist("found the cluster", || cluster.propose(command.clone())).await {
+        match insist("bootstrap the cluster", || cluster.propose(command.clone())).await {
             ClusterOutcome::Applied => {}
             // An earlier process crashed after this proposal, before it removed the file.
             ClusterOutcome::Rejected(ClusterRejection::AlreadyFounded)
@@ -169,7 +169,8 @@ async fn bootstrap_if_pending(config: &Config, consensus: &Consensus) -> Result<
     bootstrap::done(config)
 }
 
-/// Waits for a state that this node's secret opens. One from before the secret was replaced is followed by the rest of the log.
+/// Waits for cluster state that this node's secret can decrypt. State from before a secret rotation is
+/// superseded as the replica catches up.
 async fn replica_arrives(
     cluster: &ClusterGroup,
     secrets: &Secrets,

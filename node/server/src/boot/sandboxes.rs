@@ -1,4 +1,4 @@
-//! Second stage: what runs sandboxes here, and the images that they are made from.
+//! Second stage: the runner client and the image store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,9 +25,10 @@ use tracing::warn;
 use super::Process;
 use super::replicas::Replicas;
 
-/// For the runner's process, which starts at the same time. After that, the node serves what needs no sandbox.
+/// How long to wait for the runner process, which starts concurrently. After that, the node serves requests
+/// that need no local sandbox.
 const RUNNER_PATIENCE: Duration = Duration::from_secs(10);
-/// Reports of the runner that wait to be proposed.
+/// The capacity of the queue of runner reports waiting to be proposed.
 const REPORTS_QUEUED_MAX: usize = 1024;
 
 pub(super) struct Sandboxes {
@@ -37,7 +38,7 @@ pub(super) struct Sandboxes {
     /// `None` with the Docker runtime, which keeps its own images.
     pub(super) builds: Option<ImageBuilds>,
     pub(super) peer_stores: PeerStores,
-    /// `None`: the configuration has none.
+    /// `None` if no bucket is configured.
     pub(super) bucket: Option<Bucket>,
     pub(super) reach: Arc<Reach>,
     pub(super) activity: Arc<Activity>,
@@ -62,7 +63,7 @@ impl Sandboxes {
         let builds = ImageBuilds::open(config, runtime.clone(), &store, daemon.clone()).await?;
         let source = atoll_store::source(config, &store);
         let roots =
-            tokio::task::spawn_blocking(WorldRoots::load).await.context("read the system's authorities")?;
+            tokio::task::spawn_blocking(WorldRoots::load).await.context("read the system's root certificates")?;
         let runner = Runner::start(runner_config(config, &roots, daemon), runtime, source, reports_out)
             .await
             .context("open the directory of this node's sandboxes")?;
@@ -95,7 +96,7 @@ impl Sandboxes {
         Ok((sandboxes, reports))
     }
 
-    /// Sandboxes keep running.
+    /// Shuts down builds and the runner client. Sandboxes keep running.
     pub(super) async fn stop(&self) {
         if let Some(images) = &self.builds {
             images.shutdown().await;
@@ -104,7 +105,8 @@ impl Sandboxes {
     }
 }
 
-/// Its folder there is named after the region, which the cluster may have heard of only when this node joined.
+/// Opens the region's bucket. Its prefix depends on the region's record, which may not have replicated yet if
+/// this node just joined.
 async fn region_bucket(process: &Process, cluster: &ClusterGroup) -> Result<Option<Bucket>> {
     let Process { config, cancel, .. } = process;
     let mut changes = cluster.changes();
@@ -152,7 +154,7 @@ fn load_of(runner: RunnerHandle, runtime: RuntimeKind) -> Box<dyn Fn() -> Load +
 }
 
 fn cpu_busy_permille() -> u32 {
-    // The average is the whole host's, whichever CPUs this process may use.
+    // The load average covers the whole host, so count all CPUs regardless of this process's affinity.
     static CPUS: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {
         let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
         stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count().max(1)

@@ -1,4 +1,4 @@
-//! The thread that a node has beside those of its main runtime and of the edge.
+//! The dedicated Raft and mesh thread, which is separate from the main runtime and the edge.
 
 use anyhow::{Context, Result};
 use atoll_cluster::routing::tunnel::Tunnels;
@@ -6,25 +6,29 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
-/// Up to so many cores, the mesh has one thread. Beyond them, more threads are worth what it costs to hand work from one to the other.
+/// Up to this many cores, the mesh runs on one thread. With more, parallelism outweighs the cost of
+/// cross-thread handoffs.
 const CORES_FOR_ONE_MESH_THREAD: usize = 4;
-/// One task in so many is one that another thread has woken, as a proposal does Raft's.
+/// Tokio's global queue interval. A low value promptly polls tasks woken by other threads, such as Raft after
+/// a proposal.
 const OUTSIDERS_EVERY: u32 = 2;
 
-/// Raft has one thread, where neither proxies nor sandboxes delay its ticks. With two, its tasks spend their time waking each other.
+/// Raft runs on its own thread, so that proxies and sandboxes cannot delay its ticks. With two threads, its
+/// tasks spend their time waking each other.
 ///
-/// On few cores that thread also drives the connections to other nodes and copies tunnels. It takes its tasks in turn, so what many have written goes
-/// out in one datagram. The main runtime would send each write by itself, and wake another thread for it.
+/// On machines with few cores, this thread also drives peer connections and copies tunnel data. Its tasks run
+/// sequentially, so their writes are coalesced into one datagram. The main runtime would send each write
+/// separately and wake another thread to do so.
 pub(super) struct Threads {
     pub(super) raft: Handle,
     pub(super) drivers: Handle,
     pub(super) tunnels: Tunnels,
-    /// Dropping it ends the thread.
+    /// Dropping this stops the thread.
     _running: oneshot::Sender<()>,
 }
 
 impl Threads {
-    /// Call it on the main runtime.
+    /// Must be called on the main runtime.
     pub(super) fn start() -> Result<Threads> {
         if std::thread::available_parallelism().is_ok_and(|cores| cores.get() > CORES_FOR_ONE_MESH_THREAD) {
             let (raft, _running) = start_thread("raft", async {})?;
@@ -40,7 +44,8 @@ impl Threads {
     }
 }
 
-/// A runtime of one thread, which ends when the sender is dropped. `behind` and its local tasks yield to the runtime's own.
+/// Starts a single-threaded runtime that stops when the returned sender is dropped. `background` and its
+/// local tasks yield to tasks spawned on the runtime.
 fn start_thread(
     name: &str,
     behind: impl Future<Output = ()> + Send + 'static,
@@ -51,8 +56,8 @@ fn start_thread(
     let run = move || match runtime.build() {
         Ok(runtime) => {
             let _ = started.send(Ok(runtime.handle().clone()));
-            // A set yields after some sixty of its tasks. In one queue with hundreds of busy tunnels, the drivers were so late with heartbeats that
-            // leaders were voted out.
+            // A `LocalSet` yields after about 60 tasks. Sharing one queue with hundreds of busy tunnels would
+            // delay the drivers' heartbeats enough to trigger elections.
             let local = LocalSet::new();
             local.spawn_local(behind);
             let _ = local.block_on(&runtime, dropped);
