@@ -1,4 +1,4 @@
-//! From arguments to serving, in the order things start; SIGTERM undoes it upwards.
+//! Argument parsing, startup and shutdown.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -33,31 +33,32 @@ use crate::sys::{async_fd, inherited_fd, process_table};
 use crate::web_terminal;
 
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 2280);
-/// Root's, and the user's shells may pass through it: see `session`.
+/// Owned by root. The user's shells may traverse it; see `session`.
 const STATE_DIR: &str = "/run/atoll-daemon";
-/// Between SIGTERM to everyone and SIGKILL to who is left. Shorter than any engine's own grace.
+/// Grace period between SIGTERM and SIGKILL at shutdown. Shorter than that of any container engine.
 const STOP_GRACE: Duration = Duration::from_secs(3);
 const HANG_UP_AFTER: Duration = Duration::from_secs(2);
 const STOP_POLL: Duration = Duration::from_millis(20);
-/// The runner listens before it starts us; a later answer means it has gone, and it will look for itself.
+/// The runner listens before it starts the daemon, so a timeout means that the runner has exited. It then
+/// checks on the sandbox itself.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
-/// Nothing here uses tokio's blocking pool on purpose; this bounds whatever a library does.
+/// The daemon does not use Tokio's blocking pool directly. This limits its use by libraries.
 const BLOCKING_THREADS_MAX: usize = 2;
-/// The lowest there is that still lets the kernel kill us before it panics.
+/// The lowest value at which the kernel can still kill the daemon instead of panicking.
 const OOM_SCORE_ADJ: &str = "-999";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Options {
     pub config: Source,
-    /// Absent in the config's folder means nobody waits for a hello.
+    /// The socket on which the daemon reports readiness. If it does not exist, no runner is waiting.
     pub hello: Source,
     pub listen: SocketAddr,
-    /// Where `passwd`, `group` and `shells` are.
+    /// The directory that contains `passwd`, `group` and `shells`.
     pub accounts_dir: PathBuf,
     pub state_dir: PathBuf,
 }
 
-/// Where a file or socket is: a path, or a descriptor that whoever started us has left open (`fd:3`).
+/// The location of a file or socket: a path, or a file descriptor inherited from the parent (`fd:3`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
     Path(PathBuf),
@@ -130,19 +131,20 @@ impl Options {
 }
 
 pub fn run(options: Options) -> Result<()> {
-    // Before any thread exists, so that every thread leaves these signals to us. Children start with an empty mask.
+    // Block these signals before spawning any thread, so that all threads inherit the mask. Child processes
+    // start with an empty mask.
     let mut handled = SigSet::empty();
     handled.add(NixSignal::SIGTERM);
     handled.add(NixSignal::SIGINT);
     handled.thread_block().context("block signals")?;
-    let of_writes = write_signals::block().context("block the signals of writes")?;
+    let of_writes = write_signals::block().context("block the write notification signals")?;
 
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_target(false).init();
     protect_from_the_oom_killer();
     hide_from_the_sandbox();
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
-        .context("become the reaper of orphans")?;
+        .context("become a child subreaper")?;
 
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -154,9 +156,10 @@ pub fn run(options: Options) -> Result<()> {
 
 async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()> {
     let signals = SignalFd::with_flags(&handled, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)
-        .context("make a descriptor for signals")?;
+        .context("create a signalfd")?;
     let signals = async_fd::signals(signals).context("listen for signals")?;
-    // gVisor drops what a first process has no handler for, even if it waits for it in this way. The handler is never called.
+    // gVisor discards signals for which PID 1 has no handler, even if it reads them from a signalfd. The
+    // handler is never called.
     let _handled = signal(SignalKind::terminate()).context("handle signals")?;
     let config = read_config(&options)?;
     let secret = server::Secret::new(&config.secret);
@@ -170,10 +173,10 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
     let variables = identity::variables(&identity);
     let environment = Environment::of_user(&account, &shells, &variables);
     let image_work_dir = config.work_dir.clone().map(PathBuf::from).or_else(work_dir_of_image);
-    // A folder that this process stands in could not be unmounted.
+    // Leave the working directory, which otherwise could not be unmounted.
     std::env::set_current_dir("/").context("change to the root directory")?;
 
-    let writes = WriteSignals::open(&of_writes).context("listen for the signals of writes")?;
+    let writes = WriteSignals::open(&of_writes).context("listen for write notification signals")?;
     let reaper = Reaper::default();
     let mut reaping = tokio::spawn(reaper.clone().run());
     let workers = Workers::start(&account).context("start file workers as the user")?;
@@ -187,13 +190,13 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
         options.listen.port(),
         options.state_dir,
     )?);
-    // It ends with the process.
+    // This task runs until the process exits.
     tokio::spawn(crate::metrics::record(daemon.clone()));
 
     let listener =
         TcpListener::bind(options.listen).await.with_context(|| format!("listen on {}", options.listen))?;
     daemon.listening_on(listener.local_addr().context("read the listening address")?.port());
-    // Before any program of the user's could take its place.
+    // Bind the port before a user process can take it.
     let web_terminal = listen_for_web_terminal(options.listen.ip(), &daemon).await;
     if config.docker {
         start_docker(&daemon, &accounts, &variables).await?;
@@ -208,7 +211,8 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
         secret: config.secret.clone(),
         version: info::VERSION.to_owned(),
     };
-    // The port queues connections from the moment it is bound. The routes are made while the region hears that we run.
+    // The bound port already queues connections, so report readiness now and build the routers while the
+    // report travels to the region.
     say_hello(&options.hello, &hello).await;
     tracing::info!(sandbox_id = config.sandbox_id, listen = %listener.local_addr()?, "serving");
 
@@ -232,7 +236,7 @@ async fn live(options: Options, handled: SigSet, of_writes: SigSet) -> Result<()
     Ok(())
 }
 
-/// Both tasks end with the process.
+/// Spawns the relay and the Docker socket listener. Both tasks run until the process exits.
 async fn start_docker(daemon: &Daemon, accounts: &Accounts, variables: &Variables) -> Result<()> {
     let address = SocketAddr::from((atoll_api::daemon::relay::SANDBOX, daemon.own_port()));
     tokio::spawn(relay::serve(
@@ -244,12 +248,13 @@ async fn start_docker(daemon: &Daemon, accounts: &Accounts, variables: &Variable
     Ok(())
 }
 
-/// Whoever starts this process puts it into the folder that the image names; the root folder stands for none.
+/// Returns the image's working directory, in which the runtime starts this process. `/` means that the image
+/// sets none.
 fn work_dir_of_image() -> Option<PathBuf> {
     std::env::current_dir().ok().filter(|dir| dir.parent().is_some())
 }
 
-/// A sandbox without it is a sandbox all the same.
+/// Binds the web terminal's port. Failure is not fatal.
 async fn listen_for_web_terminal(ip: IpAddr, daemon: &Daemon) -> Option<TcpListener> {
     let address = SocketAddr::new(ip, WEB_TERMINAL_PORT);
     match TcpListener::bind(address).await {
@@ -272,8 +277,8 @@ fn read_config(options: &Options) -> Result<DaemonConfig> {
     serde_json::from_slice(&text).with_context(|| format!("parse {source}"))
 }
 
-/// Neither the user nor a root process of the sandbox traces us, reads our memory, environment and descriptors, or takes one of them:
-/// it would need CAP_SYS_PTRACE from now on, which none has.
+/// Prevents sandbox processes, including root ones, from tracing the daemon or accessing its memory,
+/// environment and file descriptors. That now requires CAP_SYS_PTRACE, which none of them has.
 fn hide_from_the_sandbox() {
     use rustix::process::{DumpableBehavior, set_dumpable_behavior};
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
@@ -281,14 +286,15 @@ fn hide_from_the_sandbox() {
     }
 }
 
-/// Lowering needs a capability that not every sandbox has; then the runner's own setting stands.
+/// Lowers the OOM score. If the sandbox lacks the required capability, the runner's setting remains.
 fn protect_from_the_oom_killer() {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
-        tracing::debug!(%error, "OOM score stays");
+        tracing::debug!(%error, "cannot lower the OOM score");
     }
 }
 
-/// One line. Failing is not fatal: a runner that adopted a running sandbox no longer listens.
+/// Reports readiness as one line of JSON. Failure is not fatal, because a runner that has adopted a running
+/// sandbox no longer listens.
 async fn say_hello(socket: &Source, hello: &Hello) {
     let said = tokio::time::timeout(HELLO_DEADLINE, async {
         let mut stream = socket.connect().await?;
@@ -298,14 +304,14 @@ async fn say_hello(socket: &Source, hello: &Hello) {
         stream.shutdown().await
     });
     match said.await {
-        Ok(Ok(())) => tracing::info!("hello said"),
-        Ok(Err(error)) => tracing::warn!(%error, %socket, "say hello"),
-        Err(_) => tracing::warn!(%socket, "say hello: deadline"),
+        Ok(Ok(())) => tracing::info!("sent hello"),
+        Ok(Err(error)) => tracing::warn!(%error, %socket, "cannot send hello"),
+        Err(_) => tracing::warn!(%socket, "timed out sending hello"),
     }
 }
 
-/// As PID 1 we obey only who is outside (the kernel shows no sender for them): a process in the sandbox,
-/// also a root one, can't stop the daemon.
+/// Waits for a stop signal. As PID 1, the daemon accepts only signals from outside the sandbox (sender PID
+/// 0), so not even a root process inside can stop it.
 async fn asked_to_stop(signals: &AsyncFd<SignalFd>) -> u32 {
     let is_init = rustix::process::getpid().is_init();
     loop {
@@ -328,9 +334,10 @@ async fn stop_everyone() {
             let _ = rustix::process::kill_process(pid, signal);
         }
     };
-    // A stopped process sees nothing before SIGCONT.
+    // A stopped process handles no signals until it receives SIGCONT.
     send(process_table::descendants(), &[Signal::TERM, Signal::CONT]);
-    // Interactive shells ignore SIGTERM. What tidies up after SIGTERM would be ended by SIGHUP, so the rest gets it late.
+    // Interactive shells ignore SIGTERM, so send them SIGHUP now. Other processes receive it later, because
+    // it would interrupt their cleanup.
     send(process_table::at_terminals(), &[Signal::HUP]);
     let mut hang_up_at = Some(Instant::now() + HANG_UP_AFTER);
     while !process_table::descendants().is_empty() && Instant::now() < deadline {

@@ -20,25 +20,26 @@ use atoll_api::daemon::Trust;
 
 use crate::exec::environment::Variables;
 
-/// Where distributions have the list of all authorities.
+/// Locations of the system CA bundle in common distributions.
 const LISTS: [&str; 4] = [
     "etc/ssl/certs/ca-certificates.crt",
     "etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "etc/ssl/ca-bundle.pem",
     "etc/ssl/cert.pem",
 ];
-/// Where the tools that write such a list look for more, and what they want a file to be called.
+/// Directories from which the system bundle is regenerated, each with the file name to use.
 const SOURCES: [(&str, &str); 2] = [
     ("usr/local/share", "ca-certificates/atoll-secrets.crt"),
     ("etc/pki/ca-trust/source/anchors", "atoll-secrets.pem"),
 ];
-/// The folder where OpenSSL looks a name up by its hash, and the hash of `SANDBOX_AUTHORITY_NAME` in `atoll-certs`.
+/// OpenSSL's hashed certificate directory, and the subject hash of `SANDBOX_AUTHORITY_NAME` in `atoll-certs`.
 const BY_HASH: (&str, &str) = ("etc/ssl/certs", "530d7708.0");
 const OURS: &str = "etc/ssl/atoll";
 const BEGIN: &str = "# Atoll: the authority of this sandbox's secrets\n";
 const END: &str = "# Atoll: end\n";
 
-/// Variables that name a list of all authorities, and those that name a file with one more.
+/// Variables that point to a complete CA bundle. Those in `EXTRA_CA_VARIABLES` point to additional
+/// certificates.
 const OF_LIST: [&str; 7] = [
     "SSL_CERT_FILE",
     "CURL_CA_BUNDLE",
@@ -50,8 +51,8 @@ const OF_LIST: [&str; 7] = [
 ];
 const OF_ONE: [&str; 2] = ["NODE_EXTRA_CA_CERTS", "DENO_CERT"];
 
-/// Returns the variables that programs need, in place of those in `sandbox` and in the image. A sandbox where nothing can be written is one
-/// without secrets.
+/// Installs the CA and returns variables that override those of `sandbox` and the image. If the files cannot
+/// be written, the sandbox runs without working secrets.
 pub fn install(trust: Option<&Trust>, sandbox: &Variables) -> Variables {
     let Some(trust) = trust else { return Variables::new() };
     let given = |name: &str| sandbox.get(name).cloned().or_else(|| std::env::var(name).ok());
@@ -75,7 +76,7 @@ fn install_at(root: &Path, trust: &Trust, given: impl Fn(&str) -> Option<String>
             tracing::warn!(%error, copy = %copy.display(), "cannot install the sandbox's CA certificate for some programs");
         }
     }
-    // Somebody may have named authorities of their own, such as a company's, which have to count as before.
+    // The user may have configured custom CAs, such as a corporate one, which must remain trusted.
     let beside = |name: &str| {
         let own =
             given(name).map(|own| root.join(own.trim_start_matches('/'))).filter(|own| own.is_file())?;
@@ -99,7 +100,7 @@ fn install_at(root: &Path, trust: &Trust, given: impl Fn(&str) -> Option<String>
     Ok(variables)
 }
 
-/// Nothing else that the file may hold, such as a key.
+/// Extracts the certificates from a PEM file and drops everything else, such as private keys.
 fn certificates_of(text: &str) -> String {
     const FIRST: &str = "-----BEGIN CERTIFICATE-----";
     const LAST: &str = "-----END CERTIFICATE-----";
@@ -107,23 +108,24 @@ fn certificates_of(text: &str) -> String {
     blocks.map(|(block, _)| format!("{FIRST}{block}{LAST}\n")).collect()
 }
 
-/// Puts our authority into a list of others, and returns all of them. A list that does not exist has all that the node trusts.
+/// Adds the sandbox CA to a bundle and returns the new contents. A missing bundle is created from the node's
+/// trusted roots.
 fn add_to(list: &Path, trust: &Trust) -> io::Result<String> {
     let before = match fs::read(list) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => trust.roots_pem.clone(),
-        // Only its comments may be in something else than ASCII.
+        // Only comments in a bundle can contain non-ASCII bytes.
         before => String::from_utf8_lossy(&before?).into_owned(),
     };
     let authorities = with_ours(&before, &trust.authority_pem);
     if authorities != before {
-        // Distributions have links there.
+        // In some distributions the bundle is a symlink.
         let target = fs::canonicalize(list).unwrap_or_else(|_| list.to_owned());
         replace(&target, authorities.as_bytes())?;
     }
     Ok(authorities)
 }
 
-/// The list with our authority in place of the one that an earlier start has put there.
+/// Returns the bundle with the sandbox CA appended, replacing any that an earlier start added.
 fn with_ours(list: &str, authority_pem: &str) -> String {
     let mut kept = list.to_owned();
     while let Some(begin) = kept.find(BEGIN)
@@ -137,7 +139,8 @@ fn with_ours(list: &str, authority_pem: &str) -> String {
     kept + BEGIN + authority_pem + END
 }
 
-/// At once or not at all: with half a list, no program could connect anywhere. Follows no link, which a user may have put there.
+/// Replaces a file atomically, because a partial bundle would break every TLS connection. Does not follow a
+/// symlink at `path`, which the user may have planted.
 fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(folder)?;
@@ -196,7 +199,7 @@ mod tests {
 
         let variables = install_at(root.path(), &trust("b25l"), given).unwrap();
 
-        // They would win over the one that was named.
+        // These variables take precedence over `SSL_CERT_FILE`, so they all need the custom CA.
         for name in OF_LIST {
             let text = fs::read_to_string(&variables[name]).unwrap();
             assert!(

@@ -1,7 +1,8 @@
-//! `GET /atoll/channel`: what the SSH door and builds run in the sandbox, as frames (see `atoll_api::channel`).
+//! `GET /atoll/channel`: the framed protocol with which the SSH gateway and image builds run programs in the
+//! sandbox (see `atoll_api::channel`).
 //!
-//! Back pressure goes through: input waits in the connection while the program doesn't read, output waits in its pipe while
-//! the door doesn't.
+//! Backpressure propagates in both directions. Input stays in the connection until the program reads it, and
+//! output stays in the pipe until the gateway reads it.
 
 mod frames;
 mod listen;
@@ -28,7 +29,7 @@ use crate::state::Daemon;
 use frames::{Frame, FrameReader, write_frames};
 
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
-/// Frames, of at most 16 KiB, that wait to be written.
+/// Maximum number of queued output frames, each of at most 16 KiB.
 const OUTPUT_FRAMES_MAX: usize = 4;
 
 pub async fn open(State(daemon): State<Arc<Daemon>>, mut request: Request) -> Result<Response, ApiError> {
@@ -38,7 +39,7 @@ pub async fn open(State(daemon): State<Arc<Daemon>>, mut request: Request) -> Re
         return Err(ApiError::bad_request(format!("this route needs Upgrade: {CHANNEL_UPGRADE}")));
     }
     let upgrade = hyper::upgrade::on(&mut request);
-    // Ends with its connection.
+    // The task exits when the connection closes.
     tokio::spawn(async move {
         match upgrade.await {
             Ok(upgraded) => serve(TokioIo::new(upgraded), &daemon).await,
@@ -77,7 +78,7 @@ async fn serve(stream: TokioIo<hyper::upgrade::Upgraded>, daemon: &Daemon) {
             },
         };
         if let Err(reason) = served {
-            // The door may have gone already.
+            // The gateway may already have disconnected.
             let _ = output.send(Frame::new(FrameKind::Refused, reason.into_bytes())).await;
         }
         drop(output);

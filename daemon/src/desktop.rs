@@ -1,10 +1,16 @@
-//! Computer use: a desktop of the sandbox's user, seen and driven by callers (`/computeruse/…`).
+//! Computer use: a desktop that runs as the sandbox user and that clients view and control
+//! (`/computeruse/…`).
 //!
-//!   xvfb ─▶ dbus ─▶ atspi ─▶ xfce4 ─▶ x11vnc ─▶ novnc     each started when the former is ready, stopped the other way round
-//!    ▲ X11            ▲ AT-SPI
-//!   agent           accessibility                         children that answer questions, see [`helper`]
+//! ```text
+//! xvfb ─▶ dbus ─▶ atspi ─▶ xfce4 ─▶ x11vnc ─▶ novnc
+//!  ▲ X11            ▲ AT-SPI
+//! agent           accessibility
+//! ```
 //!
-//! The daemon itself speaks neither to the X server nor to the bus: they belong to the user, and pictures are large.
+//! Each program starts when the previous one is ready, and they stop in reverse order.
+//!
+//! The daemon does not connect to the X server or D-Bus itself, because the user controls them and
+//! screenshots are large. It uses the two [`helper`] processes in the bottom row instead.
 
 mod accessibility;
 pub mod agent;
@@ -26,14 +32,14 @@ use crate::state::Daemon;
 pub use session::{Desktop, ProgramStatus, SIZE_VARIABLE, size};
 
 const DISPLAY: &str = ":1";
-/// Where Debian keeps the pages of noVNC.
+/// The location of noVNC's web files on Debian.
 const NOVNC_PAGES: &str = "/usr/share/novnc";
 
-/// Where the programs are. Made by looking for them, so that whoever has it may start them.
+/// Paths of the desktop programs. A value exists only if all of them were found.
 pub struct Installed {
     xvfb: PathBuf,
     dbus: PathBuf,
-    /// Xfce, or a window manager alone.
+    /// Xfce, or a standalone window manager.
     session: PathBuf,
     atspi: PathBuf,
     x11vnc: PathBuf,
@@ -41,7 +47,7 @@ pub struct Installed {
 }
 
 impl Installed {
-    /// Looked for as the user. Otherwise the names of what is missing.
+    /// Looks up the programs as the user. On failure, returns the names of the missing ones.
     async fn find(daemon: &Daemon, env: &Variables) -> Result<Installed, Vec<&'static str>> {
         let path = env.get("PATH").cloned().unwrap_or_default();
         let find = move || {
@@ -60,7 +66,7 @@ impl Installed {
                 xvfb: find("Xvfb", &["Xvfb"]),
                 dbus: find("dbus-daemon", &["dbus-daemon"]),
                 session: find("xfce4-session or openbox", &["xfce4-session", "openbox"]),
-                // No PATH has them.
+                // These directories are not in PATH.
                 atspi: find(
                     "at-spi-bus-launcher",
                     &["/usr/libexec/at-spi-bus-launcher", "/usr/lib/at-spi2-core/at-spi-bus-launcher"],

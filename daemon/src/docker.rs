@@ -1,5 +1,7 @@
-//! Runs the image's Docker Engine by socket activation, as systemd would. The socket is there before the sandbox says hello, so a first `docker`
-//! waits for the engine and does not fail; and an engine that is installed later, or has ended, is started by the next one.
+//! Runs the image's Docker Engine by socket activation, as systemd would.
+//!
+//! The socket exists before the sandbox reports readiness, so the first `docker` command waits for the engine
+//! instead of failing. If the engine exits or is installed later, the next connection starts it.
 
 pub mod relay;
 
@@ -32,21 +34,21 @@ const ENGINES: [&str; 3] = ["/usr/bin/dockerd", "/usr/sbin/dockerd", "/usr/local
 
 pub struct Docker {
     socket: UnixListener,
-    /// The same, to wait for clients without taking them.
+    /// A duplicate of `socket`, used to wait for clients without accepting them.
     clients: AsyncFd<OwnedFd>,
     as_root: Launcher,
     env: Variables,
 }
 
 impl Docker {
-    /// Everybody in the sandbox may use it.
+    /// Binds the Docker socket, which every user in the sandbox may access.
     pub fn listen(as_root: Launcher, env: Variables) -> io::Result<Docker> {
         let socket = bind()?;
         let clients = async_fd::descriptor(socket.try_clone()?.into())?;
         Ok(Docker { socket, clients, as_root, env })
     }
 
-    /// Begins with a start, which takes some seconds that a first command then need not wait.
+    /// Runs the engine. The first start is eager, because it takes several seconds.
     pub async fn run(self) -> Infallible {
         loop {
             if let Err(error) = self.run_engine().await {
@@ -67,7 +69,7 @@ impl Docker {
         Ok(())
     }
 
-    /// Tells those who wait why nothing comes. `docker` shows the message.
+    /// Rejects the waiting clients with an error that `docker` displays.
     async fn turn_away(&self) {
         if let Ok(Ok(mut ready)) = timeout(Duration::ZERO, self.clients.readable()).await {
             ready.clear_ready();
@@ -78,7 +80,7 @@ impl Docker {
     }
 }
 
-/// In a sandbox that was not made for Docker, and whose image has it: tells clients what to do.
+/// Tells clients how to enable Docker, if the image includes it but the sandbox was created without it.
 pub async fn explain_absence() -> io::Result<()> {
     if !ENGINES.iter().any(|engine| Path::new(engine).exists()) {
         return Ok(());
@@ -100,7 +102,7 @@ fn bind() -> io::Result<UnixListener> {
     Ok(socket)
 }
 
-/// From which packets leave. None is sent for this.
+/// Returns the source address of outbound traffic, without sending a packet.
 fn own_address() -> io::Result<IpAddr> {
     const FAR_AWAY: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
@@ -111,7 +113,7 @@ fn own_address() -> io::Result<IpAddr> {
 async fn refuse(client: std::os::unix::net::UnixStream, why: &str) -> io::Result<()> {
     client.set_nonblocking(true)?;
     let mut client = UnixStream::from_std(client)?;
-    // An answer that comes before the request is nobody's.
+    // Read the request first, because clients discard an unsolicited response.
     let _ = client.read(&mut [0; 4096]).await?;
     let length = why.len();
     let answer = format!(

@@ -1,4 +1,4 @@
-//! `/files…`: the sandbox's files, as the user may touch them. Every call to the file system runs on [`workers`].
+//! `/files…`: file operations with the sandbox user's permissions. All file system calls run on [`workers`].
 
 mod download;
 mod edit;
@@ -19,10 +19,10 @@ use std::path::{Component, Path, PathBuf};
 use crate::http::errors::ApiError;
 use crate::state::Daemon;
 
-/// The kernel takes no longer ones.
+/// The kernel's `PATH_MAX`.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// A path as a caller wrote it: absolute, or relative to the working directory.
+/// Validates a client's path and resolves it against the working directory.
 pub fn parse_path(daemon: &Daemon, path: &str) -> Result<PathBuf, ApiError> {
     if path.is_empty() {
         return Err(ApiError::invalid_path("path is empty"));
@@ -33,8 +33,9 @@ pub fn parse_path(daemon: &Daemon, path: &str) -> Result<PathBuf, ApiError> {
     Ok(daemon.resolve(path))
 }
 
-/// The tail of `/files/{path}`. Absolute if it begins with a slash (also an encoded one); else relative to the working directory,
-/// unless its first folder is one of `/` and none of there: `/files/tmp/x` is `/tmp/x`.
+/// Resolves the path in `/files/{path}`. A leading slash, encoded or not, makes it absolute. Otherwise it is
+/// relative to the working directory, unless its first directory exists only in `/`: `/files/tmp/x` means
+/// `/tmp/x`.
 async fn parse_tail(daemon: &Daemon, tail: &str) -> Result<PathBuf, ApiError> {
     let relative = parse_path(daemon, tail)?;
     if tail.starts_with('/') {
@@ -47,12 +48,12 @@ async fn parse_tail(daemon: &Daemon, tail: &str) -> Result<PathBuf, ApiError> {
     Ok(if is_absolute { absolute } else { relative })
 }
 
-/// The last name of a path; of `/`, that.
+/// Returns the last component of a path, or `/` for the root.
 fn base_name(path: &Path) -> String {
     path.file_name().unwrap_or(path.as_os_str()).to_string_lossy().into_owned()
 }
 
-/// `/` by any spelling without symlinks.
+/// Returns whether the path is lexically the root directory. Symlinks are not resolved.
 fn is_root(path: &Path) -> bool {
     path.components()
         .all(|component| matches!(component, Component::RootDir | Component::CurDir | Component::ParentDir))

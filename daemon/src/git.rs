@@ -1,7 +1,8 @@
-//! `/git…`: repositories of the sandbox, worked on by the sandbox's own git as its user. Knows git's words, not its formats on disk.
+//! `/git…`: runs the sandbox's own git executable as the user. This module depends on git's command-line
+//! interface, not its on-disk formats.
 //!
-//!   request ─▶ [`names`], [`address`]: typed ─▶ [`Operations`]: room ─▶ [`program`]: one process after another ─▶ answer
-//!                                                                          └─ exit ≠ 0 ─▶ [`failure`]: typed error
+//! A request is validated by [`names`] and [`address`], admitted by [`Operations`], and run as a sequence of
+//! processes by [`program`]. [`failure`] maps a nonzero exit to a typed error.
 
 mod address;
 pub mod branches;
@@ -32,20 +33,20 @@ use tracing::Instrument;
 
 use crate::http::errors::ApiError;
 
-/// Of each kind, so that clones that hang keep nobody from asking for a status.
+/// Concurrency limit per [`Kind`], so that stalled clones do not block local operations.
 const RUNNING_MAX: usize = 8;
-/// A request that finds no room waits this long.
+/// How long a request waits for a permit.
 const ROOM_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Whether an operation speaks to a remote.
+/// Whether an operation contacts a remote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Local,
     Remote,
 }
 
-/// What runs. An operation goes on when its caller has gone: the SDKs' time-outs say that they cancel nothing, and a git that is
-/// killed halfway leaves its locks behind. Its deadline ends it.
+/// Tracks running operations. An operation continues until its deadline even if the client disconnects: SDK
+/// timeouts are documented not to cancel, and a killed git leaves lock files behind.
 pub struct Operations {
     local: Arc<Semaphore>,
     remote: Arc<Semaphore>,
@@ -82,7 +83,7 @@ impl Operations {
         task.await.unwrap_or_else(|_| Err(ApiError::internal("the daemon is stopping")))
     }
 
-    /// `None` while another clone is making that folder.
+    /// Reserves a clone target. Returns `None` if another clone is using that directory.
     fn claim(self: &Arc<Self>, target: &Path) -> Option<Claim> {
         let is_free = self.lock().insert(target.to_owned());
         is_free.then(|| Claim { operations: self.clone(), target: target.to_owned() })
@@ -93,7 +94,7 @@ impl Operations {
     }
 }
 
-/// Nobody else clones into this folder.
+/// An exclusive reservation of a clone's target directory.
 struct Claim {
     operations: Arc<Operations>,
     target: PathBuf,

@@ -1,7 +1,8 @@
-//! Language servers: one per language and project, kept between requests (`/lsp/…`).
+//! Language servers (`/lsp/…`). One server runs per language and project, and persists between requests.
 //!
-//!   start ──▶ launched ──initialize──▶ ready ──stop: shutdown, exit, kill──▶ gone
-//!                └──deadline, death──▶ gone    └──death──▶ told to the next caller, then gone
+//! A server is ready once it responds to `initialize`, and is removed if it exits or times out before that.
+//! Stopping it sends `shutdown` and `exit`, then kills it. If a ready server crashes, the next request
+//! reports the reason and removes it.
 
 mod connection;
 mod framing;
@@ -21,7 +22,7 @@ use crate::state::Daemon;
 use connection::CallError;
 use server::Server;
 
-/// Each takes 100 MB and more, and a processor now and then.
+/// Each server uses at least 100 MB, and at times a full CPU.
 const SERVERS_MAX: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -33,7 +34,7 @@ pub enum Language {
 
 #[derive(Debug, thiserror::Error)]
 pub enum LspError {
-    /// The caller's: to be started first.
+    /// The client must start the server first.
     #[error("no language server for {0} in {1}: start it with POST /lsp/start")]
     NotStarted(&'static str, String),
     #[error("the language server has ended ({0}); start it again with POST /lsp/start")]
@@ -44,7 +45,7 @@ pub enum LspError {
     Unreadable(std::io::Error, String),
     #[error("{0} has more than {1} bytes, which is too long for a document")]
     TooLarge(String, u64),
-    /// The sandbox's: its image lacks the program, or it doesn't work.
+    /// The image lacks the server program.
     #[error("{0} is not in the sandbox's PATH; install it, for example with: {1}")]
     Missing(&'static str, &'static str),
     #[error("{0}")]
@@ -68,7 +69,7 @@ impl Language {
         }
     }
 
-    /// By its name the server knows whether it is one with types, or with markup in it.
+    /// Returns a file's language ID, which tells the server whether it contains types or JSX.
     fn id_of(self, path: &Path) -> &'static str {
         match (self, path.extension().and_then(|extension| extension.to_str())) {
             (Language::Python, _) => "python",
@@ -96,7 +97,7 @@ impl Language {
         }
     }
 
-    /// What differs from an editor's wishes: one process instead of two, and nothing fetched from outside behind one's back.
+    /// Returns initialization options that select one process instead of two and disable automatic downloads.
     fn options(self) -> Value {
         match self {
             Language::Python => Value::Null,
@@ -129,7 +130,7 @@ impl Key {
     }
 }
 
-/// Locked while it starts, so that who asks meanwhile waits for it.
+/// Locked while the server starts, so that concurrent requests wait for it.
 type Slot = tokio::sync::Mutex<Option<Arc<Server>>>;
 
 #[derive(Default)]
@@ -138,7 +139,7 @@ pub struct LanguageServers {
 }
 
 impl LanguageServers {
-    /// One that runs already stays.
+    /// Starts a server, unless it is already running.
     async fn start(&self, key: &Key, daemon: &Daemon) -> Result<(), LspError> {
         let slot = self.slot_for(key)?;
         let mut place = slot.lock().await;
@@ -162,7 +163,7 @@ impl LanguageServers {
         if let Some(slot) = slots.get(key) {
             return Ok(slot.clone());
         }
-        // Those that are being started are held by whoever starts them.
+        // Evict exited servers. A slot whose server is starting has another reference and is kept.
         slots.retain(|_, slot| {
             Arc::strong_count(slot) > 1
                 || slot
@@ -177,7 +178,8 @@ impl LanguageServers {
         Ok(slot)
     }
 
-    /// The caller who finds it dead is told how it died; after that it is as if it had never been started.
+    /// Returns a running server. If it has crashed, the first caller gets the reason and later ones get
+    /// `NotStarted`.
     async fn find(&self, key: &Key) -> Result<Arc<Server>, LspError> {
         let slot = self.lock().get(key).cloned().ok_or_else(|| key.not_started())?;
         let mut place = slot.lock().await;
@@ -201,7 +203,7 @@ impl LanguageServers {
 
     fn forget(&self, key: &Key, slot: &Arc<Slot>) {
         let mut slots = self.lock();
-        // Another may have been put there meanwhile.
+        // The slot may have been replaced in the meantime.
         if slots.get(key).is_some_and(|current| Arc::ptr_eq(current, slot)) {
             slots.remove(key);
         }

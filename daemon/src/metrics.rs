@@ -1,5 +1,7 @@
-//! `GET /system/metrics`: cpu, memory and disk of the sandbox. Whoever started us says what it may have, and its processes what it has;
-//! where nobody says so, its cgroup does. Sampled when asked, and twice a minute for the history.
+//! `GET /system/metrics`: the sandbox's CPU, memory and disk usage.
+//!
+//! If the runtime supplies limits, usage is summed over the sandbox's processes. Otherwise both come from the
+//! cgroup. Metrics are sampled on request, and every 30 seconds for the history.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -16,15 +18,15 @@ use crate::http::errors::ApiError;
 use crate::state::Daemon;
 use crate::sys::process_table;
 
-/// Asked again sooner, the last figure stands.
+/// Requests within this interval reuse the previous CPU figure.
 const WINDOW_MIN: Duration = Duration::from_millis(200);
 const RECORDED_EVERY: Duration = Duration::from_secs(30);
-/// Two hours.
+/// Two hours of samples.
 const RECORDED_MAX: usize = 240;
-/// What the kernel writes for "no limit" in cgroup v1, about.
+/// cgroup v1 reports "no limit" as a value above this.
 const NO_LIMIT: u64 = 1 << 60;
 
-/// Of our own environment, and of no other process's.
+/// Set only in the daemon's environment, and not passed to user processes.
 const CPUS_VARIABLE: &str = "ATOLL_CPUS";
 const MEMORY_VARIABLE: &str = "ATOLL_MEMORY_BYTES";
 pub const LIMIT_VARIABLES: [&str; 2] = [CPUS_VARIABLE, MEMORY_VARIABLE];
@@ -33,7 +35,7 @@ pub const LIMIT_VARIABLES: [&str; 2] = [CPUS_VARIABLE, MEMORY_VARIABLE];
 #[serde(rename_all = "camelCase")]
 pub struct Metrics {
     cpu_count: u64,
-    /// Of the limit, averaged since the last time somebody asked; 0 the first time.
+    /// Percentage of the limit, averaged since the previous request. The first request reports 0.
     cpu_used_pct: f64,
     mem_total: u64,
     mem_used: u64,
@@ -41,13 +43,13 @@ pub struct Metrics {
     disk_total: u64,
     disk_used: u64,
     disk_free: u64,
-    /// RFC 3339.
+    /// The sample time in RFC 3339 format.
     timestamp: String,
     timestamp_unix: i64,
 }
 
 impl Metrics {
-    /// In the words of the second interface.
+    /// Converts to the API v2 format.
     pub fn for_v2(&self) -> serde_json::Value {
         serde_json::json!({
             "timestamp": self.timestamp,
@@ -75,7 +77,7 @@ struct Sample {
 }
 
 impl Sampler {
-    /// `used` is all processor time so far, `limit` in processors.
+    /// Returns CPU usage since the last sample. `used` is cumulative CPU time, and `limit` is in CPUs.
     fn used_pct(&self, now: Instant, used: Duration, limit: f64) -> f64 {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let used_pct = match *last {
@@ -92,12 +94,13 @@ impl Sampler {
     }
 }
 
-/// With `?history`, for the node. Daemons of earlier releases answer that with the present alone.
+/// The current metrics, plus the history if the node requests `?history`. Older daemons ignore that
+/// parameter.
 #[derive(Serialize)]
 pub struct Report {
     #[serde(flatten)]
     now: Metrics,
-    /// The oldest first.
+    /// Samples, oldest first.
     #[serde(skip_serializing_if = "Option::is_none")]
     history: Option<VecDeque<Metrics>>,
 }
@@ -115,9 +118,9 @@ pub async fn now(daemon: &Daemon) -> Result<Metrics, ApiError> {
     measure(daemon, &daemon.metrics).await
 }
 
-/// Never returns.
+/// Records the history. Never returns.
 pub async fn record(daemon: Arc<Daemon>) {
-    // Its own, so that each figure of the processor is of the whole time since the one before.
+    // Use a separate sampler, so that each CPU figure covers the whole interval.
     let own = Sampler::default();
     own.used_pct(Instant::now(), Duration::ZERO, 1.0);
     loop {
@@ -157,15 +160,15 @@ async fn measure(daemon: &Daemon, sampler: &Sampler) -> Result<Metrics, ApiError
     })
 }
 
-/// Processors that the runtime has promised to the sandbox.
+/// Returns the number of CPUs that the runtime has allocated to the sandbox.
 pub fn cpus() -> Option<u64> {
     shown_cpus().or_else(|| limit_of(CPUS_VARIABLE))
 }
 
-/// The runtime may put files of its own in the place of those that describe the machine. They follow a change of the sandbox's size; our
-/// environment is that of the start.
+/// Returns whether the runtime has replaced the files that describe the machine. Those files track resizes,
+/// while the environment has only the initial limits.
 fn is_shown() -> bool {
-    // Not by comparing with `sysinfo`, which visits every disk of the host.
+    // Avoid comparing with `sysinfo`, which iterates over every disk of the host.
     rustix::fs::statfs("/proc/meminfo").is_ok_and(|found| found.f_type != rustix::fs::PROC_SUPER_MAGIC)
 }
 
@@ -182,7 +185,7 @@ fn limit_of(variable: &str) -> Option<u64> {
     std::env::var(variable).ok()?.parse().ok().filter(|limit| *limit > 0)
 }
 
-/// In processors; `None` without a limit.
+/// Returns the cgroup's limit in CPUs, or `None` if it is unlimited.
 fn cpu_limit() -> Option<f64> {
     if let Some(text) = read("/sys/fs/cgroup/cpu.max") {
         let (quota, period) = text.trim().split_once(' ')?;
@@ -199,14 +202,14 @@ fn cpu_used() -> Option<Duration> {
     number("/sys/fs/cgroup/cpuacct/cpuacct.usage").map(Duration::from_nanos)
 }
 
-/// Total, used without cache, cache.
+/// Returns the total, used (excluding cache) and cached bytes.
 fn memory() -> (u64, u64, u64) {
     let meminfo = read("/proc/meminfo").unwrap_or_default();
     let of_host = |name| field(&meminfo, name).unwrap_or(0) * 1024;
     let total = of_host("MemTotal:");
     if let Some(limit) = limit_of(MEMORY_VARIABLE) {
         let limit = if is_shown() { total } else { limit };
-        // The host's cache is not the sandbox's.
+        // Do not report the host's page cache as the sandbox's.
         let cache = if total <= limit { of_host("Cached:") } else { 0 };
         return (limit, process_table::memory_used_bytes().min(limit), cache);
     }

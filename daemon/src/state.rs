@@ -38,7 +38,7 @@ pub struct Daemon {
     pub sockets: Arc<Sockets>,
     pub arrivals: Arc<Arrivals>,
     pub work_dir: PathBuf,
-    /// What the image says; the user's home is next.
+    /// The image's working directory, which takes precedence over the user's home.
     image_work_dir: Option<PathBuf>,
     accounts_dir: PathBuf,
     own_port: AtomicU16,
@@ -46,7 +46,7 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    #[allow(clippy::too_many_arguments, reason = "called once, at boot, where each has its name")]
+    #[allow(clippy::too_many_arguments, reason = "called once at startup, with named values")]
     pub fn new(
         launcher: Launcher,
         accounts_dir: PathBuf,
@@ -86,7 +86,7 @@ impl Daemon {
         })
     }
 
-    /// The same sandbox for another user and environment. What runs already goes on as it is.
+    /// Returns the state for another user and environment. Running processes are not affected.
     pub fn become_another(&self, user: &str, variables: &Variables) -> Result<Daemon, IdentityError> {
         let account = self.accounts().resolve(user)?;
         let is_same = account == *self.launcher.account();
@@ -125,7 +125,7 @@ impl Daemon {
         self.environment.exchange(before, after);
     }
 
-    /// The port, once it is known: 0 asks the kernel for one.
+    /// Records the bound port, which differs from the configured one if that was 0.
     pub fn listening_on(&self, port: u16) {
         self.own_port.store(port, Ordering::Relaxed);
     }
@@ -138,12 +138,12 @@ impl Daemon {
         self.web_terminal_port.store(port, Ordering::Relaxed);
     }
 
-    /// 0 when there is none.
+    /// Returns 0 if the web terminal is not running.
     pub fn web_terminal_port(&self) -> u16 {
         self.web_terminal_port.load(Ordering::Relaxed)
     }
 
-    /// Absolute paths stay; others are below the working directory; the empty one is that.
+    /// Resolves a path against the working directory. An empty path means the working directory itself.
     pub fn resolve(&self, path: &str) -> PathBuf {
         if path.is_empty() || path == "." {
             self.work_dir.clone()
@@ -152,12 +152,12 @@ impl Daemon {
         }
     }
 
-    /// As they are now: users come and go.
+    /// Rereads the account files, because users can be added and removed at any time.
     pub fn accounts(&self) -> Accounts {
         Accounts::read(&self.accounts_dir)
     }
 
-    /// A command that can't be started is the image's fault; the sandbox serves without it.
+    /// Starts the image's entrypoint. Failure is logged, and the sandbox runs without it.
     pub async fn start_entrypoint(&self, command: &[String]) {
         let Some((program, args)) = command.split_first() else { return };
         let launch = Launch {
@@ -179,13 +179,13 @@ impl Daemon {
     }
 }
 
-/// Why a sandbox cannot be for somebody else.
+/// The reason why changing the sandbox's user failed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The caller's: the image has no such user.
+    /// The image has no such user or group.
     #[error("{0}")]
     Account(#[from] AccountError),
-    /// The sandbox's: no threads, no rights.
+    /// The worker threads could not be spawned or could not switch credentials.
     #[error("start file workers as the user: {0}")]
     Workers(#[from] std::io::Error),
 }

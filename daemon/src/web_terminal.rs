@@ -1,12 +1,15 @@
-//! The web terminal: a page with a terminal emulator, and a WebSocket with a shell of the sandbox's user.
+//! The web terminal: a page with a terminal emulator, connected by WebSocket to a shell of the sandbox user.
 //!
-//! It listens on the loopback only. Previews reach it there as they reach any port, after the edge has seen that the caller may;
-//! the port is never public. It has no secret of its own, so what else is in the sandbox could connect too. Therefore a
-//! connection is served only when its other end belongs (see [`peer`]) to who gains nothing by a shell of the user's: the user,
-//! root, or somebody outside the sandbox, which is the node. Anybody else's is closed without a byte. A page of another site,
-//! open in the browser of who may, is told apart by its origin.
+//! It listens only on loopback. Browsers reach it through a preview URL after the edge has authorized them,
+//! and the port is never public.
 //!
-//! While nobody is connected this is one listening socket. Each WebSocket has a terminal of its own, which ends with it.
+//! There is no secret, so other processes in the sandbox can connect too. A connection is therefore served
+//! only if the shell gives its [`peer`] no new privileges: the peer must be the user, root, or the node
+//! outside the sandbox. Other connections are closed without a response. An `Origin` check blocks cross-site
+//! WebSocket connections.
+//!
+//! When idle, the web terminal costs one listening socket. Each WebSocket has its own terminal, which closes
+//! with it.
 
 mod pages;
 mod peer;
@@ -40,10 +43,10 @@ use crate::state::Daemon;
 const CONNECTIONS_MAX: usize = 64;
 const HEADER_DEADLINE: Duration = Duration::from_secs(30);
 const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
-/// Out of descriptors or memory: look again after this.
+/// Delay after `accept` fails, typically for lack of file descriptors or memory.
 const ACCEPT_BACK_OFF: Duration = Duration::from_millis(50);
 
-/// Serves until dropped.
+/// Serves connections until cancelled.
 pub async fn serve(listener: TcpListener, routers: Arc<Routers>) -> Infallible {
     let mut connections = JoinSet::new();
     loop {
@@ -66,7 +69,7 @@ pub async fn serve(listener: TcpListener, routers: Arc<Routers>) -> Infallible {
 async fn converse(stream: TcpStream, peer: SocketAddr, daemon: Arc<Daemon>) {
     let Ok(own) = stream.local_addr() else { return };
     if !peer::may_open(peer, own, daemon.launcher.account().uid) {
-        tracing::debug!("somebody in the sandbox may not open the web terminal");
+        tracing::debug!("rejected an unauthorized web terminal peer");
         return;
     }
     let _ = stream.set_nodelay(true);
@@ -82,7 +85,7 @@ async fn converse(stream: TcpStream, peer: SocketAddr, daemon: Arc<Daemon>) {
         .with_upgrades()
         .await;
     if let Err(error) = served {
-        tracing::debug!(%error, "connection of the web terminal ended");
+        tracing::debug!(%error, "web terminal connection failed");
     }
 }
 
@@ -108,12 +111,13 @@ async fn open(
     Ok(accept(upgrade, permit, socket::INPUT_BYTES_MAX, |socket| socket::converse(socket, daemon)))
 }
 
-/// A browser says which site opens a WebSocket, and sends the cookies of ours whichever it is. Who is no browser says nothing.
+/// Checks the `Origin` header, because browsers send cookies with cross-site WebSocket requests. Other
+/// clients send no origin and are allowed.
 fn is_own_page(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(header::ORIGIN) else { return true };
     let origin = origin.to_str().ok().and_then(|origin| origin.parse::<Uri>().ok());
     let Some(origin) = origin.as_ref().and_then(Uri::authority) else { return false };
-    // Proxies before us say which name the browser knows.
+    // Behind a proxy, the browser's host name is in `X-Forwarded-Host`.
     [header::HOST.as_str(), "x-forwarded-host"]
         .iter()
         .filter_map(|name| headers.get(*name)?.to_str().ok())

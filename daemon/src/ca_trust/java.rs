@@ -7,13 +7,13 @@ use base64::engine::general_purpose::STANDARD;
 use sha1::{Digest, Sha1};
 
 pub(super) const OPTIONS: &str = "JAVA_TOOL_OPTIONS";
-/// What everybody uses for stores without secrets in them.
+/// The conventional password for keystores that hold no secrets.
 const PASSWORD: &str = "changeit";
 const MAGIC: u32 = 0xfeed_feed;
 const VERSION: u32 = 2;
 const TRUSTED_CERTIFICATE: u32 = 2;
 
-/// `home` is `JAVA_HOME`.
+/// Returns whether Java is installed. `home` is the value of `JAVA_HOME`.
 pub(super) fn is_there(root: &Path, home: Option<String>) -> bool {
     let places = ["usr/bin", "usr/local/bin", "opt/java/openjdk/bin"].map(|folder| root.join(folder));
     let home =
@@ -21,7 +21,7 @@ pub(super) fn is_there(root: &Path, home: Option<String>) -> bool {
     places.into_iter().chain(home).any(|folder| folder.join("java").exists())
 }
 
-/// Whether somebody has named a store already, which they will have a reason for.
+/// Returns whether the user has already configured a trust store, which must not be overridden.
 pub(super) fn has_store(options: &str) -> bool {
     options.contains("-Djavax.net.ssl.trustStore=")
 }
@@ -31,7 +31,7 @@ pub(super) fn with_store(options: &str, store: &str) -> String {
     [options, &ours].join(" ").trim_start().to_owned()
 }
 
-/// A store in Java's own format (JKS) with all certificates of a list in PEM.
+/// Converts a PEM bundle to a JKS keystore.
 pub(super) fn store_of(authorities_pem: &str) -> Vec<u8> {
     let certificates = certificates(authorities_pem);
     let mut store: Vec<u8> = [MAGIC, VERSION, certificates.len() as u32].map(u32::to_be_bytes).concat();

@@ -1,4 +1,4 @@
-//! Frames on a byte stream: a kind, a length, a payload.
+//! Channel framing. Each frame consists of a kind, a length and a payload.
 
 use std::io;
 
@@ -28,7 +28,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         FrameReader(BufReader::new(reader))
     }
 
-    /// `None` at an end between frames. Not cancel-safe: a frame that was half read is lost.
+    /// Reads the next frame, or returns `None` on EOF at a frame boundary. Not cancel-safe: a partially read
+    /// frame is lost.
     pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         let mut header = [0; HEADER_BYTES];
         match self.0.read_exact(&mut header[..1]).await {
@@ -49,7 +50,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// Until all senders have gone; then says so by closing its direction. A writer that fails takes no more.
+/// Writes frames until all senders are dropped, then shuts down the writer. Stops at the first write error.
 pub async fn write_frames(mut writer: impl AsyncWrite + Unpin, mut waiting: mpsc::Receiver<Frame>) {
     while let Some(frame) = waiting.recv().await {
         if write_frame(&mut writer, &frame).await.is_err() {

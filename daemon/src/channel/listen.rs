@@ -1,5 +1,7 @@
-//! Places where programs of the sandbox reach the client of an SSH connection: a port or a socket for `-R`, the agent's for `-A`.
-//! They last as long as the channel that asked for them. Who connects waits here until the door takes it (see [`Arrivals`]).
+//! Listeners for SSH remote forwarding (`-R`) and agent forwarding (`-A`).
+//!
+//! A listener lives as long as the channel that requested it. Accepted connections wait in
+//! [`PendingConnections`] until the SSH gateway claims them.
 
 use std::collections::HashMap;
 use std::io;
@@ -24,13 +26,13 @@ use crate::state::Daemon;
 use crate::sys::accounts::Account;
 use crate::sys::as_user::as_user;
 
-/// Connections to one listener that the door has not taken yet. More wait with the kernel.
+/// Maximum number of unclaimed connections per listener. Further ones wait in the kernel's backlog.
 const WAITING_MAX: usize = 16;
-/// A door that takes a connection does so at once, unless its client has too many open.
+/// The gateway claims a connection immediately, unless its client has too many open.
 const TAKE_DEADLINE: Duration = Duration::from_secs(60);
 const ACCEPT_BACK_OFF: Duration = Duration::from_millis(50);
 
-/// Connections that were accepted and nobody carries yet.
+/// Accepted connections that the gateway has not claimed yet.
 #[derive(Default)]
 pub struct Arrivals {
     waiting: Mutex<HashMap<String, Waiting>>,
@@ -54,7 +56,7 @@ impl Arrivals {
     }
 }
 
-/// Returns a reason only when it cannot listen.
+/// Runs a listener until the channel closes. Fails only if it cannot listen.
 pub async fn run<R: AsyncRead + Unpin>(
     daemon: &Daemon,
     at: &ListenAt,
@@ -81,12 +83,12 @@ pub async fn run<R: AsyncRead + Unpin>(
     Ok(())
 }
 
-/// Until nobody hears it.
+/// Accepts connections and announces them to the gateway until the channel closes.
 async fn announce(listener: &Listener, queue: &Queue, output: &mpsc::Sender<Frame>) {
     let mut tick = tokio::time::interval(TAKE_DEADLINE / 2);
     loop {
         let arriving = async {
-            let place = queue.places.clone().acquire_owned().await.expect("nobody closes it");
+            let place = queue.places.clone().acquire_owned().await.expect("the semaphore is never closed");
             (listener.accept().await, place)
         };
         tokio::select! {
@@ -108,7 +110,7 @@ async fn announce(listener: &Listener, queue: &Queue, output: &mpsc::Sender<Fram
     }
 }
 
-/// What waits at one listener, and goes with it.
+/// The pending connections of one listener. Dropping the queue closes them.
 struct Queue {
     id: Uuid,
     arrivals: Arc<Arrivals>,
@@ -135,7 +137,7 @@ impl Drop for Queue {
 }
 
 enum Listener {
-    /// `localhost` is two addresses.
+    /// `localhost` needs two listeners, for IPv4 and IPv6.
     Tcp(TcpListener, Option<TcpListener>),
     Unix(UnixListener, SocketFile),
 }
@@ -193,7 +195,8 @@ impl Listener {
 
 type BoundTcp = (std::net::TcpListener, Option<std::net::TcpListener>);
 
-/// As sshd reads an address, with one difference: other names than `localhost` are refused instead of looked up.
+/// Binds an address as sshd does, except that host names other than `localhost` are rejected instead of
+/// resolved.
 fn bind_tcp(host: &str, port: u16) -> io::Result<BoundTcp> {
     let bind = |ip: IpAddr, port| {
         let listener = std::net::TcpListener::bind((ip, port))?;
@@ -220,7 +223,7 @@ fn bind_tcp(host: &str, port: u16) -> io::Result<BoundTcp> {
     }
 }
 
-/// A socket that nobody serves any more, as one that a stopped sandbox has left behind, gives way.
+/// Binds a Unix socket, replacing a stale socket file such as a stopped sandbox leaves behind.
 fn bind_unix(path: &Path) -> io::Result<(std::os::unix::net::UnixListener, Option<u64>)> {
     let bind = || std::os::unix::net::UnixListener::bind(path);
     let listener = match bind() {
@@ -243,8 +246,8 @@ fn is_left_behind(path: &Path) -> bool {
         };
         ask() == Err(Errno::CONNREFUSED)
     };
-    // First for datagrams: Linux says then that whoever serves connections there is of another kind, and they notice nothing. gVisor refuses that
-    // as if nobody were there, so only a connection tells.
+    // Probe with a datagram socket first: Linux reports a type mismatch without disturbing a live stream
+    // server. gVisor returns ECONNREFUSED instead, so only a real connection is conclusive there.
     std::fs::symlink_metadata(path).is_ok_and(|meta| meta.file_type().is_socket())
         && [SocketType::DGRAM, SocketType::STREAM, SocketType::SEQPACKET].into_iter().all(is_refused)
 }
@@ -254,11 +257,11 @@ fn give_to(account: &Account, socket: &Path) -> io::Result<()> {
     std::os::unix::fs::chown(socket, Some(account.uid), Some(account.gid))
 }
 
-/// Goes with its listener, unless something else has its name by then.
+/// Removes a socket file on drop, unless another file has replaced it.
 struct SocketFile {
     path: PathBuf,
     inode: Option<u64>,
-    /// Absent in our own folder.
+    /// Removes the file as the user. `None` for a socket in the daemon's own directory.
     user: Option<Workers>,
 }
 
@@ -295,7 +298,7 @@ mod tests {
         listener.set_nonblocking(true).unwrap();
 
         assert!(!is_left_behind(&path));
-        assert!(listener.accept().is_err(), "whoever serves it notices nothing");
+        assert!(listener.accept().is_err(), "the probe must not connect to the server");
         drop(listener);
         assert!(is_left_behind(&path));
 

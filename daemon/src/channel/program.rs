@@ -1,4 +1,4 @@
-//! A program on a channel: shell, command, SFTP server or a build's step, on a terminal or on pipes.
+//! Runs a shell, command, SFTP server or build step on a channel, attached to a PTY or to pipes.
 
 use std::io;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use crate::exec::pty::tty::{self, Master, Size};
 use crate::exec::reaper::{Exit, ExitWatch};
 use crate::state::Daemon;
 
-/// Frames of input that wait for the program, of at most 64 KiB each.
+/// Maximum number of queued input frames, each of at most 64 KiB.
 const INPUT_FRAMES_MAX: usize = 4;
 
 struct Program {
@@ -38,11 +38,11 @@ enum Streams {
 struct Pipes {
     stdin: Option<pipe::Sender>,
     stdout: Stream,
-    /// Absent when standard output has it too.
+    /// `None` if stderr is merged into stdout.
     stderr: Option<Stream>,
 }
 
-/// Returns a reason only when nothing was started.
+/// Runs the program until it exits or the channel closes. Fails only if the program cannot be started.
 pub async fn run<R: AsyncRead + Unpin>(
     daemon: &Daemon,
     open: &ChannelOpen,
@@ -51,7 +51,7 @@ pub async fn run<R: AsyncRead + Unpin>(
 ) -> Result<(), String> {
     let Program { leader, mut exit, streams } =
         start(daemon, open).map_err(|error| format!("could not start: {error}"))?;
-    // A door that has gone is noticed below.
+    // A disconnected gateway is detected below.
     let _ = output.send(Frame::new(FrameKind::Opened, Bytes::new())).await;
 
     let (typed, waiting) = mpsc::channel(INPUT_FRAMES_MAX);
@@ -96,7 +96,7 @@ pub async fn run<R: AsyncRead + Unpin>(
     Ok(())
 }
 
-/// Without a terminal the program notices by its pipes, as under sshd; with one, its session is told.
+/// Sends SIGHUP to a terminal session. As with sshd, a program without a terminal only sees its pipes close.
 fn hang_up(daemon: &Daemon, leader: Pid, has_terminal: bool) {
     if has_terminal {
         daemon.launcher.reaper.signal_session(leader, Signal::HUP);
@@ -124,7 +124,7 @@ fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
     let launch = match &open.program {
         ChannelProgram::Exec { command } => command_line::launch(login, command.clone(), env, cwd),
         ChannelProgram::Run(run) => return start_run(daemon, run),
-        // Our own binary: it need not be reachable by a path of the user's.
+        // Use `/proc/self/exe`, because the user may have no access to the daemon binary's path.
         ChannelProgram::Sftp => Launch {
             program: "/proc/self/exe".into(),
             arg0: None,
@@ -132,7 +132,7 @@ fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
             env,
             cwd,
         },
-        // Connections never come here.
+        // The forwarding variants never reach this function.
         ChannelProgram::Shell
         | ChannelProgram::Connect { .. }
         | ChannelProgram::ConnectUnix { .. }
@@ -165,7 +165,7 @@ fn start(daemon: &Daemon, open: &ChannelOpen) -> io::Result<Program> {
     }
 }
 
-/// Whoever calls acts for the node and not for the sandbox's user, so it may name any account.
+/// Starts a build step. The caller acts for the node, not the sandbox user, so it may choose any account.
 fn start_run(daemon: &Daemon, run: &RunProgram) -> io::Result<Program> {
     let [program, args @ ..] = run.argv.as_slice() else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "no program is named"));
@@ -195,7 +195,7 @@ enum Typed {
     Eof,
 }
 
-/// Until the door has gone, or breaks the protocol.
+/// Handles incoming frames until the gateway disconnects or violates the protocol.
 async fn listen<R: AsyncRead + Unpin>(
     daemon: &Daemon,
     leader: Pid,
@@ -209,14 +209,15 @@ async fn listen<R: AsyncRead + Unpin>(
             FrameKind::StdinEof => Typed::Eof,
             FrameKind::Resize => {
                 if let (Some(master), Ok(size)) = (terminal, serde_json::from_slice(&payload)) {
-                    // It may be closing.
+                    // The terminal may be closing.
                     let _ = master.resize(size_of(size));
                 }
                 continue;
             }
             FrameKind::Signal => {
                 if let Some(signal) = std::str::from_utf8(&payload).ok().and_then(parse_signal) {
-                    // On a terminal, who has the keyboard; its group is alive, or the kernel says so.
+                    // On a terminal, signal the foreground process group. The kernel reports an error if that
+                    // group no longer exists.
                     match terminal.and_then(Master::foreground) {
                         Some(group) => drop(rustix::process::kill_process_group(group, signal)),
                         None => daemon.launcher.reaper.signal_group(leader, signal),
@@ -225,7 +226,7 @@ async fn listen<R: AsyncRead + Unpin>(
                 continue;
             }
             _ => {
-                tracing::debug!(?kind, "frame that a door never sends");
+                tracing::debug!(?kind, "unexpected frame from the SSH gateway");
                 return;
             }
         };
@@ -235,7 +236,8 @@ async fn listen<R: AsyncRead + Unpin>(
     }
 }
 
-/// A program that has closed its input, or ended, loses what comes after; the rest of the frames must still be heard.
+/// Writes input to stdin. Once the program closes stdin or exits, input is discarded so that other frames are
+/// still processed.
 async fn feed_pipe(mut stdin: Option<pipe::Sender>, mut waiting: mpsc::Receiver<Typed>) {
     while let Some(typed) = waiting.recv().await {
         match (typed, &mut stdin) {
@@ -250,7 +252,8 @@ async fn feed_pipe(mut stdin: Option<pipe::Sender>, mut waiting: mpsc::Receiver<
     }
 }
 
-/// A terminal has no end of input, only keys; as under sshd the client's end changes nothing.
+/// Writes input to the terminal. As with sshd, the client's EOF is ignored, because a terminal only receives
+/// keystrokes.
 async fn feed_terminal(master: &Master, mut waiting: mpsc::Receiver<Typed>) {
     let mut is_open = true;
     while let Some(typed) = waiting.recv().await {
@@ -263,7 +266,7 @@ async fn feed_terminal(master: &Master, mut waiting: mpsc::Receiver<Typed>) {
 async fn show(mut stream: Stream, kind: FrameKind, output: &mpsc::Sender<Frame>) {
     while let Some(chunk) = stream.next().await {
         if output.send(Frame::new(kind, chunk.to_vec())).await.is_err() {
-            // Nobody reads any more: closing the pipe tells the program.
+            // The receiver is gone. Closing the pipe notifies the program.
             return;
         }
     }
@@ -287,7 +290,7 @@ fn channel_exit(exit: Exit) -> ChannelExit {
     }
 }
 
-/// The names of RFC 4254; others are not a client's business.
+/// Parses a signal name from RFC 4254. Clients may send no other signals.
 fn parse_signal(name: &str) -> Option<Signal> {
     Some(match name {
         "ABRT" => Signal::ABORT,

@@ -1,5 +1,7 @@
-//! Names to addresses without libc, whose resolver needs files that a static binary in a foreign image doesn't find:
-//! numbers, `localhost`, `/etc/hosts`, then the name servers of `/etc/resolv.conf` by UDP.
+//! Name resolution without libc, whose resolver needs files that a static binary cannot rely on in an
+//! arbitrary image.
+//!
+//! Tries IP literals, `/etc/hosts`, `localhost`, and then the name servers in `/etc/resolv.conf` over UDP.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -14,7 +16,7 @@ const TYPE_A: u16 = 1;
 const TYPE_AAAA: u16 = 28;
 const CLASS_IN: u16 = 1;
 
-/// Never empty.
+/// Resolves `host` to at least one address.
 pub async fn resolve(host: &str) -> Result<Vec<IpAddr>, String> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     if let Ok(address) = host.parse() {
@@ -55,7 +57,7 @@ fn servers(config: &str) -> Vec<SocketAddr> {
 }
 
 async fn ask(server: SocketAddr, host: &str, record_type: u16) -> Option<Vec<IpAddr>> {
-    // Unpredictable, with the kernel's random source port, against forged answers.
+    // A random ID and the kernel's random source port protect against spoofed responses.
     let id = uuid::Uuid::new_v4().as_u128() as u16;
     let question = question(id, host, record_type)?;
     let any: SocketAddr =
@@ -92,7 +94,7 @@ fn question(id: u16, host: &str, record_type: u16) -> Option<Vec<u8>> {
     Some(message)
 }
 
-/// `None` for what is no answer to `question`.
+/// Parses a DNS response. Returns `None` if it is malformed or does not match `question`.
 fn parse_answer(answer: &[u8], question: &[u8], record_type: u16) -> Option<Vec<IpAddr>> {
     const HEADER_BYTES: usize = 12;
     let is_ours = answer.get(..2)? == &question[..2]
@@ -120,7 +122,7 @@ fn parse_answer(answer: &[u8], question: &[u8], record_type: u16) -> Option<Vec<
     Some(addresses)
 }
 
-/// Names need not be read: an alias's address stands in the same answer.
+/// Skips a name without decoding it. The address of a CNAME's target is in the same response.
 fn skip_name(mut bytes: &[u8]) -> Option<&[u8]> {
     loop {
         match *bytes.first()? {

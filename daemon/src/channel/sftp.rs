@@ -1,5 +1,5 @@
-//! An SFTP version 3 server on standard input and output: a process of its own, which is already the user when it starts,
-//! so it may block on files and needs no checks but the kernel's.
+//! An SFTP version 3 server on stdin and stdout. It runs in a separate process as the sandbox user, so it may
+//! block on file I/O and can rely on the kernel's permission checks.
 
 use std::collections::HashMap;
 use std::fs::{self, File, Metadata, OpenOptions};
@@ -21,11 +21,11 @@ use tokio::sync::oneshot;
 
 use crate::sys::accounts::Accounts;
 
-/// What one packet may hold, with its head.
+/// Maximum packet size, including the header.
 const PACKET_BYTES_MAX: u32 = 256 * 1024;
 const DATA_BYTES_MAX: u32 = PACKET_BYTES_MAX - 1024;
 const HANDLES_MAX: usize = 1024;
-/// Names in one answer.
+/// Maximum number of directory entries per response.
 const NAMES_MAX: usize = 128;
 
 const LIMITS: &str = "limits@openssh.com";
@@ -33,7 +33,7 @@ const POSIX_RENAME: &str = "posix-rename@openssh.com";
 const HARDLINK: &str = "hardlink@openssh.com";
 const FSYNC: &str = "fsync@openssh.com";
 
-/// Until the client closes its side.
+/// Serves requests until the client closes stdin.
 pub fn serve_stdio() -> Result<()> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_io().build().context("start the runtime")?;
@@ -49,7 +49,7 @@ pub fn serve_stdio() -> Result<()> {
         };
         let config = Config { max_client_packet_len: PACKET_BYTES_MAX };
         russh_sftp::server::run_with_config(tokio::io::join(input, output), server, config).await;
-        // The library's task drops the server when the stream ends; that is how it says so.
+        // The library signals the end of the stream only by dropping the server.
         let _ = ended.await;
         Ok(())
     })
@@ -71,7 +71,7 @@ enum Open {
     Dir { path: PathBuf, entries: fs::ReadDir },
 }
 
-/// What the client reads when something fails.
+/// The error status sent to the client.
 struct Failure(StatusCode, Option<String>);
 
 impl From<Failure> for StatusReply {
@@ -207,7 +207,8 @@ impl Handler for Server {
             fs::set_permissions(&path, fs::Permissions::from_mode(mode & 0o7777))?;
         }
         if wanted.size.is_some() || wanted.mtime.is_some() {
-            // Writing needs a right that setting the time doesn't; so the time alone goes by path.
+            // Setting timestamps does not require write permission, so open the file for writing only to
+            // resize it.
             match wanted.size {
                 Some(size) => {
                     let file = OpenOptions::new().write(true).open(&path)?;
@@ -249,7 +250,7 @@ impl Handler for Server {
         if taken.is_empty() {
             return Err(StatusCode::Eof.into());
         }
-        // A file that vanishes meanwhile is not listed.
+        // Skip files that were deleted in the meantime.
         let files = taken
             .iter()
             .filter_map(|entry| {
@@ -275,7 +276,7 @@ impl Handler for Server {
         Ok(done(id))
     }
 
-    /// Also of what doesn't exist yet, if its folder does.
+    /// Also resolves a path that does not exist yet, provided that its parent does.
     async fn realpath(&mut self, id: u32, path: String) -> Reply<Name> {
         let path = PathBuf::from(if path.is_empty() { "." } else { &path });
         let real = match (fs::canonicalize(&path), path.parent(), path.file_name()) {
@@ -298,7 +299,7 @@ impl Handler for Server {
         Ok(Name { id, files: vec![NamedFile::dummy(target.to_string_lossy())] })
     }
 
-    /// Every client sends the two in the order that OpenSSH once got wrong: what the link says comes first.
+    /// All clients follow OpenSSH's reversed argument order, in which the target comes first.
     async fn symlink(&mut self, id: u32, target: String, link: String) -> Reply<Status> {
         std::os::unix::fs::symlink(target, link)?;
         Ok(done(id))
@@ -329,7 +330,7 @@ impl Handler for Server {
     }
 }
 
-/// Strings as SSH writes them: four bytes of length, then the bytes.
+/// Reads SSH strings: a four-byte length followed by the bytes.
 struct Strings<'a>(&'a [u8]);
 
 impl<'a> Strings<'a> {
@@ -349,7 +350,7 @@ fn done(id: u32) -> Status {
 }
 
 fn attributes(metadata: &Metadata) -> FileAttributes {
-    // Version 3 has 32 bits of seconds.
+    // Version 3 timestamps are 32-bit seconds.
     let seconds = |time: i64| Some(time.clamp(0, u32::MAX.into()) as u32);
     FileAttributes {
         size: Some(metadata.len()),

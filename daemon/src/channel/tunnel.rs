@@ -1,5 +1,5 @@
-//! One connection between the sandbox and the SSH door's client: made from inside for `-L`, or accepted inside for `-R` and `-A`.
-//! Either side may end its direction first and go on reading.
+//! Forwards one connection between the sandbox and an SSH client. The connection is opened in the sandbox for
+//! `-L`, or accepted there for `-R` and `-A`. Either side may half-close.
 
 use std::io;
 use std::path::Path;
@@ -30,7 +30,7 @@ pub async fn connect(host: &str, port: u16) -> Result<Connection, String> {
     TcpStream::connect(&addresses[..]).await.map(Connection::Tcp).map_err(|error| error.to_string())
 }
 
-/// As the user: what it may not open stays closed, and whoever listens sees the user.
+/// Connects as the user, so that the user's permissions apply and the server sees the user's credentials.
 pub async fn connect_unix(account: &Account, path: &str) -> Result<Connection, String> {
     let socket = path.to_owned();
     let connecting = as_user(account, move || connect_at_once(Path::new(&socket)));
@@ -38,7 +38,7 @@ pub async fn connect_unix(account: &Account, path: &str) -> Result<Connection, S
     UnixStream::from_std(stream).map(Connection::Unix).map_err(|error| error.to_string())
 }
 
-/// Fails instead of waiting for somebody who accepts no connection.
+/// Connects without blocking. Fails if the server is not accepting connections.
 fn connect_at_once(path: &Path) -> io::Result<std::os::unix::net::UnixStream> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
@@ -46,7 +46,7 @@ fn connect_at_once(path: &Path) -> io::Result<std::os::unix::net::UnixStream> {
     Ok(socket.into())
 }
 
-/// Returns a reason only when there is no connection.
+/// Forwards the connection until it closes. Fails only if it cannot be established.
 pub async fn run<R: AsyncRead + Unpin>(
     connecting: impl Future<Output = Result<Connection, String>>,
     frames: &mut FrameReader<R>,
@@ -57,7 +57,7 @@ pub async fn run<R: AsyncRead + Unpin>(
     let _ = output.send(Frame::new(FrameKind::Opened, Bytes::new())).await;
     match connection {
         Connection::Tcp(stream) => {
-            // A failure only costs time.
+            // Failure only affects latency.
             let _ = stream.set_nodelay(true);
             let (from, to) = stream.into_split();
             carry(from, to, frames, output).await;
@@ -76,7 +76,7 @@ async fn carry<R: AsyncRead + Unpin>(
     frames: &mut FrameReader<R>,
     output: &mpsc::Sender<Frame>,
 ) {
-    // The client has sent all, or nobody takes it any more.
+    // Notified when the client sends EOF or a write to the peer fails.
     let sent = Notify::new();
     let sending = async {
         let mut is_open = true;

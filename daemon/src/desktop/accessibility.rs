@@ -1,5 +1,5 @@
-//! What programs say of what they show. A Python program asks them over their bus, see `accessibility.py`: Debian's desktop has all
-//! that it needs, and a D-Bus library would be larger than the daemon.
+//! Accessibility queries over AT-SPI. They are implemented in `accessibility.py`, because Debian's desktop
+//! includes its dependencies and a D-Bus library would be larger than the daemon.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,12 +13,12 @@ use crate::http::errors::ApiError;
 use crate::sys::path_lookup::in_path;
 
 const SCRIPT: &str = include_str!("accessibility.py");
-/// Longer than what the script allows itself.
+/// Longer than the script's own timeout.
 const DEADLINE: Duration = Duration::from_secs(15);
-/// Debian's own knows Debian's modules; another, earlier in PATH, does not.
+/// Prefer the system Python. Another interpreter earlier in PATH would not find Debian's modules.
 const PYTHON: &str = "/usr/bin/python3";
 
-/// `question` names one of the script's operations.
+/// Sends `request`, which names one of the script's operations, and returns the result.
 pub async fn ask(live: &Live<'_>, question: &Value) -> Result<Box<RawValue>, ApiError> {
     let python = python(live).await?;
     let launch = || live.launch(python, &["-I", "-c", SCRIPT]);

@@ -1,6 +1,7 @@
-//! `atoll-daemon desktop-agent`: a process of the user that sees and drives an X server, and answers one question a line.
+//! `atoll-daemon desktop-agent`: a helper that runs as the user, queries and controls the X server, and
+//! handles one request per line.
 //!
-//! It ends when its input ends, and when the X server has gone; the daemon starts it again when it has another question.
+//! It exits when stdin closes or the X server disconnects. The daemon restarts it on the next request.
 
 mod keyboard;
 mod keys;
@@ -25,7 +26,7 @@ pub use pointer::Button;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ask {
-    /// Whether there is a window manager, and accessibility.
+    /// Checks whether the window manager and the accessibility bus are available.
     Seen,
     Display,
     Windows,
@@ -56,7 +57,7 @@ pub enum Ask {
         press: Press,
     },
     Type(String),
-    /// Pressed in this order, released the other way round.
+    /// Keys to press in order and release in reverse order.
     Chord(Vec<String>),
     Key {
         key: String,
@@ -88,10 +89,10 @@ pub enum Press {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Wanted {
-    /// The whole screen when absent.
+    /// Defaults to the whole screen.
     pub region: Option<Region>,
     pub format: Format,
-    /// Of a JPEG, 1 to 100.
+    /// JPEG quality, from 1 to 100.
     pub quality: u8,
     pub scale: f32,
     pub show_cursor: bool,
@@ -120,13 +121,13 @@ pub struct Seen {
     pub accessibility: bool,
 }
 
-/// Why there is no answer.
+/// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// The caller's.
+    /// The request is invalid.
     #[error("{0}")]
     Refused(String),
-    /// The X server's: it has gone, or it can't do that.
+    /// The X server has disconnected or does not support the operation.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -158,8 +159,8 @@ pub fn serve_stdio() -> Result<()> {
     let mut agent = None;
     let mut output = std::io::stdout().lock();
     for line in std::io::stdin().lock().lines() {
-        let line = line.context("read a question")?;
-        let ask: Ask = serde_json::from_str(&line).context("understand a question")?;
+        let line = line.context("read a request")?;
+        let ask: Ask = serde_json::from_str(&line).context("parse a request")?;
         let answer = match &mut agent {
             Some(agent) => Agent::answer(agent, &ask),
             None => match Agent::connect() {
@@ -172,8 +173,8 @@ pub fn serve_stdio() -> Result<()> {
             Err(AgentError::Refused(why)) => (json!({ "refused": why }), true),
             Err(AgentError::Unavailable(why)) => (json!({ "unavailable": why }), false),
         };
-        serde_json::to_writer(&mut output, &line).context("answer")?;
-        output.write_all(b"\n").and_then(|()| output.flush()).context("answer")?;
+        serde_json::to_writer(&mut output, &line).context("write a response")?;
+        output.write_all(b"\n").and_then(|()| output.flush()).context("write a response")?;
         if !goes_on {
             break;
         }
@@ -223,7 +224,7 @@ impl Agent {
         }
     }
 
-    /// Until the server has done all that it was told.
+    /// Waits until the X server has processed all previous requests.
     fn settle(&self) -> Result<(), AgentError> {
         self.connection.get_input_focus()?.reply()?;
         Ok(())

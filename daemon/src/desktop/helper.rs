@@ -1,5 +1,7 @@
-//! A child that answers questions, one JSON line for one JSON line. What speaks to programs of the sandbox (an X server, a bus)
-//! does so in such a child, as the user, so that neither their answers nor their silence can harm the daemon.
+//! A helper process that exchanges requests and responses as JSON lines.
+//!
+//! Communication with the X server and D-Bus goes through helpers that run as the user, so a malicious or
+//! unresponsive peer cannot harm the daemon.
 
 use std::time::Duration;
 
@@ -13,25 +15,25 @@ use tokio::net::unix::pipe;
 use crate::exec::launch::{Input, Launch, Launcher, Output};
 use crate::exec::reaper::Reaper;
 
-/// A picture of a large screen, in Base64, and more than any tree that is not cut off before.
+/// Large enough for a Base64 screenshot of a large screen, and for the largest accessibility tree.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 const CHUNK_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum HelperError {
-    /// The caller's, in the helper's words.
+    /// The helper rejected the request, with this message.
     #[error("{0}")]
     Refused(String),
-    /// The caller's: what is named is not there, or no more.
+    /// The requested object does not exist, or no longer does.
     #[error("{0}")]
     Unknown(String),
-    /// The sandbox's: what the helper speaks to does not answer, or is not there.
+    /// The service behind the helper is missing or unresponsive.
     #[error("{0}")]
     Unavailable(String),
 }
 
 pub struct Helper {
-    /// Absent before its first question and after it has failed at one.
+    /// `None` before the first request and after a failure.
     child: tokio::sync::Mutex<Option<Child>>,
 }
 
@@ -48,7 +50,7 @@ struct Child {
     stdout: pipe::Receiver,
 }
 
-/// What a line of it says.
+/// One line of the helper's output.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum HelperResponse {
@@ -59,8 +61,8 @@ enum HelperResponse {
 }
 
 impl Helper {
-    /// Started by `launch` when it does not run. A question that is not answered in time, or whose caller has gone, ends it: the
-    /// next one is not to read the former one's answer.
+    /// Sends a request, starting the helper with `launch` if necessary. A timeout or cancellation kills the
+    /// helper, so that the next request cannot read a stale response.
     pub async fn ask(
         &self,
         launcher: &Launcher,
@@ -76,7 +78,7 @@ impl Helper {
             };
             let answer = match child.exchange(question).await {
                 Ok(answer) => answer,
-                // It had ended since the last question; not asked twice, as it may have died of this one.
+                // The helper has exited. Do not retry, because this request may have crashed it.
                 Err(error) => return Err(HelperError::Unavailable(format!("the helper ended: {error}"))),
             };
             if !matches!(answer, HelperResponse::Unavailable(_)) {
@@ -95,7 +97,7 @@ impl Helper {
         })
     }
 
-    /// It is started anew when it is asked again.
+    /// Kills the helper. The next request restarts it.
     pub async fn end(&self) {
         self.child.lock().await.take();
     }

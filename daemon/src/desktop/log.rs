@@ -1,4 +1,4 @@
-//! The last of what a program wrote.
+//! A ring buffer with a program's most recent output.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -23,7 +23,7 @@ impl Log {
         String::from_utf8_lossy(kept.make_contiguous()).into_owned()
     }
 
-    /// That the program wrote: our own notes stand in brackets.
+    /// Returns the program's last meaningful line, skipping the daemon's own notes in brackets.
     pub fn last_line(&self) -> Option<String> {
         let is_its_own = |line: &&str| {
             !line.starts_with('[') && line.chars().filter(|char| char.is_alphabetic()).count() > 3

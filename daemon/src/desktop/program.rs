@@ -1,6 +1,7 @@
-//! One program of the desktop: started, started again when it ends by itself, and ended when it is asked to.
+//! Supervises one desktop program and restarts it when it exits.
 //!
-//! What others rest on is not started again here: they must go first, and come back after it (see `session`).
+//! A program that others depend on is not restarted here, because its dependents must be stopped first and
+//! started after it (see `session`).
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,27 +14,26 @@ use crate::exec::launch::{Input, Launch, Launcher, Output, Running};
 use crate::exec::output::Stream;
 use crate::exec::reaper::{ExitWatch, Reaper};
 
-/// Before the first new start; each further one waits twice as long,
+/// Initial restart delay, doubled after each restart.
 const RESTART_FIRST: Duration = Duration::from_millis(500);
-/// but no longer than this.
 const RESTART_MAX: Duration = Duration::from_secs(30);
-/// Who ran so long begins again with the shortest.
+/// A program that runs this long resets its backoff.
 const RAN_WELL: Duration = Duration::from_secs(60);
-/// Between SIGTERM and SIGKILL.
+/// Grace period between SIGTERM and SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Started again alone.
+    /// Restarted on its own.
     Alone,
-    /// With all that comes after it.
+    /// Restarted together with the programs that depend on it.
     Foundation,
 }
 
 pub struct Program {
     pub role: Role,
     pub name: &'static str,
-    /// Lower ones start first and stop last.
+    /// Programs with lower values start first and stop last.
     pub priority: u32,
     pub output: Arc<Log>,
     pub errors: Arc<Log>,
@@ -65,7 +65,7 @@ impl Program {
         current.as_ref().filter(|current| current.exit.now().is_none()).map(|current| current.leader)
     }
 
-    /// Until one that was kept has ended; at once when there is none.
+    /// Waits for the current process to exit. Returns immediately if there is none.
     pub async fn ended(&self) {
         let current = held(&self.current).clone();
         if let Some(mut current) = current {
@@ -73,7 +73,7 @@ impl Program {
         }
     }
 
-    /// Nothing happens when it is kept already.
+    /// Starts the program under supervision, unless it is already supervised.
     pub fn keep(&self, launcher: &Launcher, launch: Launch) {
         let mut keeper = held(&self.keeper);
         if keeper.as_ref().is_none_or(AbortHandle::is_finished) {
@@ -88,14 +88,14 @@ impl Program {
         }
     }
 
-    /// It is not started again.
+    /// Disables restarts, leaving the current process running.
     pub fn let_go(&self) {
         if let Some(keeper) = held(&self.keeper).take() {
             keeper.abort();
         }
     }
 
-    /// With all that it has started in its session.
+    /// Stops the program and all other processes in its session.
     pub async fn stop(&self, reaper: &Reaper) {
         self.let_go();
         let current = held(&self.current).take();
@@ -105,7 +105,7 @@ impl Program {
     }
 }
 
-/// Runs until it is aborted, which is what a stop does; for a foundation, until it has ended.
+/// Runs and restarts the program until this task is aborted. A [`Role::Required`] program runs only once.
 async fn keep(
     (name, role): (&'static str, Role),
     launcher: Launcher,
@@ -122,10 +122,10 @@ async fn keep(
                 *held(&current) = Some(Current { leader: running.pid, exit: running.exit.clone() });
                 let leader = running.pid;
                 let code = attend(running, &output, &errors).await;
-                // The next one is not to meet what this one has left.
+                // Kill leftover processes so that they do not interfere with the next instance.
                 launcher.reaper.signal_session(leader, Signal::KILL);
                 errors.push(format!("[{name} ended with exit code {code}]\n").as_bytes());
-                tracing::warn!(name, code, "a program of the desktop ended");
+                tracing::warn!(name, code, "desktop program exited");
             }
             Err(error) => {
                 let program = launch.program.display();
@@ -143,7 +143,7 @@ async fn keep(
     }
 }
 
-/// Writes down what it says until it has ended.
+/// Logs the process's output until it exits, and returns the exit code.
 async fn attend(running: Running, output: &Log, errors: &Log) -> i32 {
     let Running { mut exit, stdout, stderr, .. } = running;
     let listen = async |pipe: Option<tokio::net::unix::pipe::Receiver>, log: &Log| {

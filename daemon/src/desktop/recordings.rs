@@ -1,7 +1,9 @@
-//! Films of the screen: one ffmpeg each, asked to finish its file before it is ended.
+//! Screen recordings. Each is an ffmpeg process, which is stopped gracefully so that it finalizes its file.
 //!
-//!   recording ──stop, or a bound of time or size──▶ completed ──delete──▶ gone
-//!      └──ffmpeg ends with an error──▶ failed ───────┘
+//! ```text
+//! recording ──stop, or time or size limit──▶ completed ──delete──▶ removed
+//!     └───────ffmpeg fails─────────────────▶ failed ─────────────────┘
+//! ```
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,24 +25,23 @@ use crate::exec::reaper::{Exit, ExitWatch};
 use crate::state::Daemon;
 use crate::sys::path_lookup::first_in_path;
 
-/// Remembered; the file of each stays until it is deleted.
+/// Maximum number of recordings. Each file is kept until its recording is deleted.
 const RECORDINGS_MAX: usize = 100;
-/// At a time: each takes most of a processor when the screen changes.
+/// Maximum number of concurrent recordings. Each uses most of a CPU while the screen changes.
 const ACTIVE_MAX: usize = 2;
-/// Of one recording, which then ends as if it had been stopped.
+/// A recording stops normally when it reaches this duration or `BYTES_MAX`.
 const SECONDS_MAX: u32 = 2 * 60 * 60;
 const BYTES_MAX: u64 = 2 * 1024 * 1024 * 1024;
 const FRAMES_A_SECOND: u32 = 15;
-/// Until the file has its first bytes.
+/// Time allowed for ffmpeg to write its first bytes.
 const START_DEADLINE: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
-/// After SIGINT, for writing what players look for at the beginning of the file.
+/// Time allowed after SIGINT for ffmpeg to write the MP4 index at the start of the file.
 const STOP_DEADLINE: Duration = Duration::from_secs(30);
 const LABEL_CHARS_MAX: usize = 100;
 
 #[derive(Debug, thiserror::Error)]
 pub enum RecordingError {
-    /// The caller's.
     #[error("no recording {0:?}")]
     Unknown(String),
     #[error("the recording {0:?} is still active: stop it first")]
@@ -53,7 +54,6 @@ pub enum RecordingError {
     TooMany,
     #[error("at most {ACTIVE_MAX} recordings at a time: stop one")]
     TooManyActive,
-    /// The sandbox's.
     #[error(
         "ffmpeg is not in the sandbox's PATH; make the sandbox from the snapshot atoll-desktop, or install it"
     )]
@@ -82,14 +82,14 @@ pub struct Recording {
 #[derive(Default)]
 pub struct Recordings {
     entries: Mutex<BTreeMap<String, Arc<Entry>>>,
-    /// Held while one starts, so that the bounds hold.
+    /// Serializes starts, so that concurrent requests cannot exceed the limits.
     starting: tokio::sync::Mutex<()>,
 }
 
 struct Entry {
     id: String,
     path: PathBuf,
-    /// When ffmpeg was started, and when it had begun to film: a cold disk puts seconds between them.
+    /// When ffmpeg was spawned. With a cold disk cache, `capture_started` can be seconds later.
     started: OffsetDateTime,
     filming: OnceLock<OffsetDateTime>,
     leader: Pid,
@@ -143,7 +143,7 @@ impl Recordings {
             ended: Mutex::default(),
         });
         self.lock().insert(id.clone(), entry.clone());
-        // Ends with ffmpeg.
+        // The task exits with ffmpeg.
         tokio::spawn(watch(running, entry.clone()));
         if let Err(error) = entry.wait_until_it_writes(daemon).await {
             daemon.launcher.reaper.signal_group(entry.leader, Signal::KILL);
@@ -185,7 +185,7 @@ impl Recordings {
         Ok(self.find(id)?.describe(daemon).await)
     }
 
-    /// Where the file of one that is no longer written is.
+    /// Returns the path of a finished recording.
     pub fn finished(&self, id: &str) -> Result<PathBuf, RecordingError> {
         let entry = self.find(id)?;
         if entry.is_active() {
@@ -257,7 +257,7 @@ impl Entry {
             daemon.launcher.reaper.signal_group(self.leader, Signal::KILL);
             exit.exited().await;
         }
-        // `watch` notes the end right after it.
+        // Wait for `watch` to record the exit.
         while self.is_active() {
             tokio::time::sleep(POLL).await;
         }
@@ -298,7 +298,7 @@ async fn watch(running: Running, entry: Arc<Entry>) {
             entry.errors.push(bytes);
         }
     }
-    // After SIGINT it finishes the file and ends with 255.
+    // After SIGINT, ffmpeg finalizes the file and exits with code 255.
     let is_whole = matches!(exit.exited().await, Exit::Code(0 | 255));
     let ended = Ended { at: OffsetDateTime::now_utc(), is_whole };
     *entry.ended.lock().unwrap_or_else(PoisonError::into_inner) = Some(ended);
@@ -312,14 +312,14 @@ async fn make_folder(daemon: &Daemon) -> Result<PathBuf, RecordingError> {
     Ok(folder)
 }
 
-/// What a label says, as far as a file's name may; and no two alike.
+/// Builds a unique file name from the sanitized label.
 fn file_name(label: &str, began: OffsetDateTime, id: &str) -> String {
     let label: String = label
         .chars()
         .map(|char| if char.is_alphanumeric() || "-_.".contains(char) { char } else { '_' })
         .collect();
     let label = label.trim_start_matches('.');
-    // In bytes, of which a name has at most 255.
+    // File names are limited to 255 bytes.
     let end = boundary_at_most(label, 120);
     let (date, (hour, minute, second)) = (began.date(), began.to_hms());
     format!("{}_{date}_{hour:02}-{minute:02}-{second:02}_{}.mp4", &label[..end], &id[..8])
@@ -330,7 +330,7 @@ fn arguments(path: &Path) -> Vec<String> {
     let (seconds, bytes) = (SECONDS_MAX.to_string(), BYTES_MAX.to_string());
     let input =
         ["-hide_banner", "-nostdin", "-loglevel", "warning", "-f", "x11grab", "-framerate", &frames, "-i"];
-    // The usual colours of videos need even sides. Two threads, or a film would take the sandbox's other work its time.
+    // yuv420p requires even dimensions. Use only two threads, to leave CPU for the sandbox's other work.
     let output = [
         "-t",
         &seconds,

@@ -1,4 +1,4 @@
-//! `/computeruse/…`: translates between HTTP and the desktop.
+//! HTTP handlers for `/computeruse/…`.
 
 pub mod accessibility;
 mod input;
@@ -20,7 +20,7 @@ use crate::state::Daemon;
 type Reply<T> = Result<T, ApiError>;
 
 const JPEG_QUALITY: u8 = 85;
-/// Smaller than this nothing can be seen, larger than the screen there is nothing to see.
+/// Smaller images are illegible, and upscaling adds no detail.
 const SCALES: std::ops::RangeInclusive<f32> = 0.1..=1.0;
 
 pub fn router() -> Router<Arc<Daemon>> {
@@ -107,7 +107,7 @@ async fn restart(State(daemon): State<Arc<Daemon>>, Path(name): Path<String>) ->
     Ok(Json(json!({ "message": format!("{name} runs again"), "processName": name })))
 }
 
-/// Here as below, SDKs up to 0.110 write `show_cursor`.
+/// SDKs up to 0.110 send `show_cursor`, here and in the queries below.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct CursorQuery {
@@ -115,7 +115,7 @@ struct CursorQuery {
     show_cursor: Option<bool>,
 }
 
-/// Flat, because a query can't be taken apart by types within types.
+/// The fields are repeated because query strings cannot be deserialized into nested types.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RegionQuery {
@@ -218,7 +218,7 @@ struct Displays {
 #[derive(Serialize)]
 struct Windows {
     windows: Vec<Box<RawValue>>,
-    /// SDKs up to 0.110 take no answer without it.
+    /// Required by SDKs up to 0.110.
     count: usize,
 }
 
@@ -235,7 +235,7 @@ async fn windows(State(daemon): State<Arc<Daemon>>) -> Reply<Json<Windows>> {
     Ok(Json(Windows { count: windows.len(), windows }))
 }
 
-/// The answer is what the agent says, as it is.
+/// Sends a request to the agent and returns its response unchanged.
 async fn ask(daemon: &Daemon, ask: &Ask) -> Reply<Json<Box<RawValue>>> {
     let live = daemon.desktop.live(daemon).await?;
     daemon.desktop.ask(&live, ask).await.map(Json)

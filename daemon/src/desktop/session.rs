@@ -1,4 +1,4 @@
-//! The desktop as a whole: what runs, in which order it starts, and when each part is ready.
+//! The desktop's lifecycle: its programs, their startup order and their readiness checks.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -22,20 +22,20 @@ use crate::exec::launch::Launch;
 use crate::http::errors::ApiError;
 use crate::state::Daemon;
 
-/// Of each program, from its start.
+/// Time allowed for each program to become ready.
 const READY_DEADLINE: Duration = Duration::from_secs(20);
 const READY_POLL: Duration = Duration::from_millis(50);
-/// Between two attempts, if what it rests on ends again and again.
+/// Delay between desktop restarts if a required program keeps exiting.
 const REBUILD_PAUSE: Duration = Duration::from_secs(1);
-/// One question to the agent. A click takes as long as a person's, a picture of a large screen a second.
+/// Timeout for one agent request. Input runs at human speed, and a large screenshot takes about a second.
 const ASK_DEADLINE: Duration = Duration::from_secs(15);
 const SIZE: (u32, u32) = (1024, 768);
-/// What a picture's memory allows.
+/// Limits the memory that a screenshot needs.
 const SIDE_PIXELS_MAX: u32 = 3840;
-/// May say another size, as WIDTHxHEIGHT.
+/// Overrides the screen size, as WIDTHxHEIGHT.
 pub const SIZE_VARIABLE: &str = "VNC_RESOLUTION";
 
-/// Later processes find the desktop by these.
+/// Variables with which new sandbox processes find the desktop.
 const PUBLISHED: [&str; 2] = ["DISPLAY", "DBUS_SESSION_BUS_ADDRESS"];
 
 pub struct Desktop {
@@ -43,11 +43,11 @@ pub struct Desktop {
     pub agent: Helper,
     pub accessibility: Helper,
     pub recordings: Recordings,
-    /// Held by whoever starts, stops or restarts.
+    /// Serializes start, stop and restart.
     changing: tokio::sync::Mutex<()>,
-    /// The environment of everything on the desktop, while it is to run.
+    /// The environment of all desktop programs. `None` while the desktop is stopped.
     environment: Mutex<Option<Arc<Variables>>>,
-    /// Rebuilds it when what it rests on has ended.
+    /// The task that restarts the desktop when a required program exits.
     guard: Mutex<Option<AbortHandle>>,
 }
 
@@ -73,7 +73,7 @@ impl Default for Desktop {
             programs: [
                 Program::new("xvfb", 100, Role::Foundation),
                 Program::new("dbus", 120, Role::Foundation),
-                // Before anybody has the bus start another one.
+                // Start this before a client triggers D-Bus activation of a second instance.
                 Program::new("atspi", 150, Role::Alone),
                 Program::new("xfce4", 200, Role::Alone),
                 Program::new("x11vnc", 300, Role::Alone),
@@ -108,7 +108,7 @@ impl Desktop {
         self.programs.iter().map(|program| (program.name, status(program))).collect()
     }
 
-    /// In one word.
+    /// Returns the overall status: `active`, `partial` or `inactive`.
     pub fn status(&self) -> &'static str {
         match self.programs.iter().filter(|program| program.pid().is_some()).count() {
             0 => "inactive",
@@ -117,7 +117,7 @@ impl Desktop {
         }
     }
 
-    /// That it runs; otherwise what to do about it.
+    /// Returns the running desktop, or an error that explains how to start it.
     pub async fn live<'a>(&self, daemon: &'a Daemon) -> Result<Live<'a>, ApiError> {
         match self.environment() {
             Some(environment) => Ok(Live { daemon, environment }),
@@ -128,13 +128,14 @@ impl Desktop {
         }
     }
 
-    /// Of a sandbox without the programs nothing else is said.
+    /// Checks that the desktop programs are installed. This error takes precedence over others.
     pub async fn installed(&self, daemon: &Daemon) -> Result<Installed, ApiError> {
         let env = daemon.environment.with(&Variables::new());
         Installed::find(daemon, &env).await.map_err(|missing| not_installed(&missing))
     }
 
-    /// What runs already stays. When one does not become ready, those before it run on, and can be looked at.
+    /// Starts the programs that are not running yet. If one does not become ready, the earlier ones keep
+    /// running for inspection.
     pub async fn start(&self, daemon: &Arc<Daemon>) -> Result<(), ApiError> {
         let installed = self.installed(daemon).await?;
         let _changing = self.changing.lock().await;
@@ -168,7 +169,7 @@ impl Desktop {
     }
 
     pub async fn stop(&self, daemon: &Daemon) {
-        // First, or what it is just starting would have to become ready before it may be stopped.
+        // Abort the watchdog before locking. Otherwise a restart in progress would have to finish first.
         self.dismiss_guard();
         let _changing = self.changing.lock().await;
         self.dismiss_guard();
@@ -180,7 +181,8 @@ impl Desktop {
         self.stop_in_order(daemon).await;
     }
 
-    /// For the daemon's own end: nothing is started again, and whoever runs is ended with all the others.
+    /// Disables restarts during daemon shutdown, which terminates the programs along with all other
+    /// processes.
     pub fn let_go(&self) {
         self.dismiss_guard();
         self.programs.iter().for_each(Program::let_go);
@@ -200,7 +202,7 @@ impl Desktop {
         }
     }
 
-    /// Everything from the ground up: what has lost its display or its bus is of no use.
+    /// Restarts all programs, because they cannot recover from losing the display or the bus.
     async fn rebuild(&self, daemon: &Daemon) -> Result<(), ApiError> {
         let installed = self.installed(daemon).await?;
         let _changing = self.changing.lock().await;
@@ -210,7 +212,7 @@ impl Desktop {
         self.start_in_order(&installed, &live, &runtime_dir).await
     }
 
-    /// Alone, or with all that rests on it.
+    /// Restarts one program, or the whole desktop if others depend on that program.
     pub async fn restart(&self, name: &str, daemon: &Daemon) -> Result<(), ApiError> {
         let program = self.program(name)?;
         let installed = self.installed(daemon).await?;
@@ -224,7 +226,8 @@ impl Desktop {
         self.start_one(program, &installed, &live, &runtime_dir).await
     }
 
-    /// Until it is ready. Told again to run: a foundation may find its place still taken by a former one, and give up.
+    /// Starts a program and waits until it is ready. The start is retried, because a required program exits
+    /// if a previous instance still holds its display or socket.
     async fn start_one(
         &self,
         program: &Program,
@@ -275,7 +278,7 @@ impl Desktop {
 
     pub async fn ask(&self, live: &Live<'_>, ask: &Ask) -> Result<Box<RawValue>, ApiError> {
         let launch = || live.launch("/proc/self/exe".into(), &["desktop-agent"]);
-        let question = serde_json::to_value(ask).expect("a question has text and numbers only");
+        let question = serde_json::to_value(ask).expect("the request is serializable");
         let answer = self.agent.ask(&live.daemon.launcher, launch, &question, ASK_DEADLINE).await;
         answer.map_err(|error| match error {
             HelperError::Refused(why) | HelperError::Unknown(why) => ApiError::bad_request(why),
@@ -290,14 +293,14 @@ impl Desktop {
     }
 }
 
-/// Lives from start to stop.
+/// Restarts the desktop when a required program exits. Runs until the desktop is stopped.
 async fn guard(daemon: Arc<Daemon>) {
     let desktop = &daemon.desktop;
     let foundations = || desktop.programs.iter().filter(|program| program.role == Role::Foundation);
     loop {
         let ends = foundations().map(|program| Box::pin(program.ended()));
         futures_util::future::select_all(ends).await;
-        // Also when somebody restarts them just now: then this waits until that is done, and finds them running.
+        // The exit may be part of a requested restart. Wait for that to finish, then check again.
         let _ = desktop.changing.lock().await;
         if foundations().all(|program| program.pid().is_some()) {
             continue;
@@ -332,14 +335,14 @@ fn launch(name: &str, installed: &Installed, live: &Live<'_>, runtime_dir: &Path
     let (door, target) = (format!("127.0.0.1:{NOVNC_PORT}"), format!("127.0.0.1:{VNC_PORT}"));
     let bus = format!("--address=unix:path={}/bus", runtime_dir.display());
     match name {
-        // Whoever is in the sandbox may connect; from outside nobody can.
+        // Any process in the sandbox may connect. The server is unreachable from outside.
         "xvfb" => live.launch(
             installed.xvfb.clone(),
             &[DISPLAY, "-screen", "0", &screen, "-ac", "-nolisten", "tcp", "-noreset"],
         ),
         "dbus" => live.launch(installed.dbus.clone(), &["--session", "--nofork", "--nopidfile", &bus]),
         "xfce4" => live.launch(installed.session.clone(), &[]),
-        // Announced as switched on, or browsers would hide their contents.
+        // Advertise accessibility as enabled. Otherwise browsers do not expose their contents.
         "atspi" => live.launch(installed.atspi.clone(), &["--launch-immediately", "--a11y=1"]),
         "x11vnc" => {
             let args = [
@@ -361,7 +364,7 @@ fn launch(name: &str, installed: &Installed, live: &Live<'_>, runtime_dir: &Path
     }
 }
 
-/// Of everything on the desktop.
+/// Builds the environment of the desktop programs.
 fn environment(daemon: &Daemon, runtime_dir: &Path) -> Variables {
     let bus = format!("unix:path={}/bus", runtime_dir.display());
     let own = [
@@ -383,7 +386,7 @@ fn environment(daemon: &Daemon, runtime_dir: &Path) -> Variables {
     environment
 }
 
-/// What a user has set stays.
+/// Adds the desktop's variables to the sandbox environment, unless the user has set them.
 fn publish(daemon: &Daemon, environment: &Variables) {
     let present = daemon.environment.with(&Variables::new());
     let set = PUBLISHED.into_iter().filter(|name| !present.contains_key(*name));
@@ -398,7 +401,7 @@ fn withdraw(daemon: &Daemon, environment: &Variables) {
     daemon.environment.update(Update { set: Variables::new(), unset, unset_value_prefix: None });
 }
 
-/// What the next desktop has, in pixels.
+/// Returns the screen size in pixels for the next desktop start.
 pub fn size(environment: &Variables) -> (u32, u32) {
     let parse = |text: &str| {
         let (width, height) = text.split_once('x')?;
@@ -408,7 +411,7 @@ pub fn size(environment: &Variables) -> (u32, u32) {
     environment.get(SIZE_VARIABLE).and_then(|text| parse(text)).unwrap_or(SIZE)
 }
 
-/// The user's own, for sockets: made as the user, and nobody else's.
+/// Creates the user's private runtime directory for sockets, and verifies its owner and mode.
 async fn runtime_dir(daemon: &Daemon) -> Result<PathBuf, ApiError> {
     use std::os::unix::fs::{DirBuilderExt, MetadataExt};
     let uid = daemon.launcher.account().uid;
@@ -427,24 +430,25 @@ async fn runtime_dir(daemon: &Daemon) -> Result<PathBuf, ApiError> {
         settings::write(&made.join(settings::FOLDER))
     };
     let made = daemon.workers.run(make).await;
-    made.map_err(|error| ApiError::unavailable(format!("make {}: {error}", dir.display())))?;
+    made.map_err(|error| ApiError::unavailable(format!("cannot create {}: {error}", dir.display())))?;
     Ok(dir)
 }
 
-/// An X server that is not root's does not make it, and then listens where not everybody looks.
+/// Creates `/tmp/.X11-unix`. A non-root X server does not create it, and then listens where some clients do
+/// not look.
 fn make_socket_folder() {
     use rustix::fs::{Mode, OFlags};
     const FOLDER: &std::ffi::CStr = c"/tmp/.X11-unix";
-    // Only the last name is made, and an entry that exists, whatever it is, stays.
+    // Only the last component is created. An existing entry of any type is left alone.
     if rustix::fs::mkdir(FOLDER, Mode::from_raw_mode(0o755)).is_err() {
         return;
     }
-    // Ours, in a folder with the sticky bit: nobody can have put anything else there since.
+    // The daemon owns the directory and `/tmp` has the sticky bit, so the user cannot have replaced it.
     let opened =
         rustix::fs::open(FOLDER, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
     let opened = opened.and_then(|folder| rustix::fs::fchmod(folder, Mode::from_raw_mode(0o1777)));
     if let Err(error) = opened {
-        tracing::warn!(%error, "make /tmp/.X11-unix");
+        tracing::warn!(%error, "cannot set up /tmp/.X11-unix");
     }
 }
 

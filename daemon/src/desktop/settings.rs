@@ -1,14 +1,14 @@
-//! What Xfce is told before it starts, unless the user has told it otherwise: to ask nothing, and to leave nothing behind.
+//! Default Xfce settings, which suppress prompts and leftover processes. The user's settings take precedence.
 
 use std::io;
 use std::path::Path;
 
-/// Within the folder of the sockets; Xfce looks there before it looks at what its packages say.
+/// A subdirectory of the runtime directory, which Xfce searches before its packaged defaults.
 pub const FOLDER: &str = "xdg";
 const CHANNELS: &str = "xfce4/xfconf/xfce-perchannel-xml";
 
 const FILES: [(&str, &str); 3] = [
-    // Agents for keys would outlive the session, which nobody logs out of.
+    // The SSH and GPG agents would outlive the session, because it never logs out.
     (
         "xfce4-session.xml",
         r#"<channel name="xfce4-session" version="1.0">
@@ -20,7 +20,7 @@ const FILES: [(&str, &str); 3] = [
 </channel>
 "#,
     ),
-    // Shadows cost a processor here.
+    // Compositing is expensive on the CPU.
     (
         "xfwm4.xml",
         r#"<channel name="xfwm4" version="1.0">
@@ -28,7 +28,7 @@ const FILES: [(&str, &str); 3] = [
 </channel>
 "#,
     ),
-    // One panel, whose plugins all come with it: else it asks what it should be.
+    // Define one panel with built-in plugins. Otherwise Xfce prompts for a layout.
     (
         "xfce4-panel.xml",
         r#"<channel name="xfce4-panel" version="1.0">

@@ -12,18 +12,18 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Longer than the runner waits.
+/// Longer than the runner's own timeout.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(10);
 const OUT_OF_FILES_PAUSE: Duration = Duration::from_millis(50);
 const PIECE_BYTES: usize = 32 * 1024;
 
-/// The node bounds how many connections it has into a sandbox.
+/// Accepts connections from the runner. The node limits their number per sandbox.
 pub async fn serve(listener: TcpListener) -> Infallible {
     let mut relays = JoinSet::new();
     loop {
         match listener.accept().await {
             Ok((runner, from)) if from.ip() == RUNNER => drop(relays.spawn(relay(runner))),
-            // Containers have a loopback of their own, and no business on the sandbox's.
+            // Containers have their own loopback interface and must not reach the sandbox's.
             Ok(_) => {}
             Err(_) => sleep(OUT_OF_FILES_PAUSE).await,
         }

@@ -18,7 +18,7 @@ use super::launch::{Launch, WORD_BYTES_MAX, is_variable_too_long};
 use super::output::utf8::boundary_at_most;
 use super::shells::Family;
 
-/// `shell -c command`.
+/// Builds the equivalent of `shell -c command`.
 pub fn launch(shell: &Path, command: String, mut env: Variables, cwd: PathBuf) -> Launch {
     let long = take_long_variables(&mut env);
     let is_short = command.len() < WORD_BYTES_MAX && long.is_empty();
@@ -29,7 +29,7 @@ pub fn launch(shell: &Path, command: String, mut env: Variables, cwd: PathBuf) -
     Launch { program: shell.to_owned(), arg0: None, args, env, cwd }
 }
 
-/// Those that no program can be started with.
+/// Removes and returns the variables that are too long for `execve`.
 pub fn take_long_variables(env: &mut Variables) -> Variables {
     let (long, rest) =
         std::mem::take(env).into_iter().partition(|(name, value)| is_variable_too_long(name, value));
@@ -37,7 +37,8 @@ pub fn take_long_variables(env: &mut Variables) -> Variables {
     long
 }
 
-/// Older SDKs send `sh -c "echo '<base64>' | base64 -d | sh"` for every command. The inner `sh` would be refused what the outer one was given.
+/// Replaces the inner `sh -c` with `eval`. Older SDKs wrap every command as `sh -c "echo '<base64>' | base64
+/// -d | sh"`, and the inner `sh` would exceed the argument limit.
 fn without_inner_shell(command: &str) -> Cow<'_, str> {
     match command.strip_prefix("sh -c ") {
         Some(text) if text.starts_with('"') && text.ends_with("| base64 -d | sh\"") => {

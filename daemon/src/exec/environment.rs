@@ -18,14 +18,14 @@ const DEFAULTS: [(&str, &str); 3] = [
     ("TERM", "xterm-256color"),
 ];
 
-/// What OpenMP, BLAS and `nproc` read. Unless somebody sets it, it follows the sandbox's size.
+/// Read by OpenMP, BLAS and `nproc`. Defaults to the sandbox's current CPU count.
 const THREADS: &str = "OMP_NUM_THREADS";
 
 pub struct Environment {
     variables: Mutex<Variables>,
 }
 
-/// What `POST /env` asks for. Removals come first.
+/// The changes requested by `POST /env`. Removals are applied first.
 pub struct Update {
     pub set: Variables,
     pub unset: Vec<String>,
@@ -33,12 +33,12 @@ pub struct Update {
 }
 
 impl Environment {
-    /// As [`Environment::new`] in this very process.
+    /// Calls [`Environment::new`] with the daemon's own environment.
     pub fn of_user(account: &Account, shells: &Shells, sandbox: &Variables) -> Environment {
         Environment::new(std::env::vars_os(), account, &shells.login().to_string_lossy(), sandbox)
     }
 
-    /// `image` is the daemon's own environment, as the container engine made it from the image.
+    /// `image` is the daemon's own environment, which the container engine took from the image.
     pub fn new(
         image: impl Iterator<Item = (OsString, OsString)>,
         account: &Account,
@@ -47,7 +47,7 @@ impl Environment {
     ) -> Environment {
         let mut variables: Variables =
             DEFAULTS.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        // Variables that are not UTF-8 can't be named by any caller; they are left out.
+        // Skip variables that are not UTF-8, because no client can refer to them.
         variables.extend(
             image.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?))),
         );
@@ -63,7 +63,7 @@ impl Environment {
         Environment { variables: Mutex::new(variables) }
     }
 
-    /// For a process that is about to start; `extra` wins.
+    /// Returns the environment for a new process, with `extra` taking precedence.
     pub fn with(&self, extra: &Variables) -> Variables {
         let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner).clone();
         variables.extend(extra.clone());
@@ -75,14 +75,16 @@ impl Environment {
         variables
     }
 
-    /// For a client whose wishes count only where the sandbox says nothing.
+    /// Returns the environment for a new process, using `defaults` only for variables that the sandbox does
+    /// not set.
     pub fn beneath(&self, wishes: &Variables) -> Variables {
         let mut variables = wishes.clone();
         variables.extend(self.with(&Variables::new()));
         variables
     }
 
-    /// The sandbox has other variables than `before`. What its user has set meanwhile stays, and what the image has comes back.
+    /// Applies a change of the sandbox's variables from `before` to `after`. A removed variable reverts to
+    /// the image's value, unless the user has changed it.
     pub fn exchange(&self, before: &Variables, after: &Variables) {
         let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner);
         for (name, value) in before.iter().filter(|(name, _)| !after.contains_key(*name)) {
@@ -97,7 +99,7 @@ impl Environment {
         variables.extend(news.map(|(name, value)| (name.clone(), value.clone())));
     }
 
-    /// Affects processes that start from now on.
+    /// Applies an update. Running processes are not affected.
     pub fn update(&self, update: Update) {
         let mut variables = self.variables.lock().unwrap_or_else(PoisonError::into_inner);
         for name in &update.unset {
@@ -110,7 +112,7 @@ impl Environment {
     }
 }
 
-/// The first name or value that no process could be given.
+/// Returns the first variable with an invalid name or value.
 pub fn first_invalid(variables: &HashMap<String, String>) -> Option<&str> {
     variables
         .iter()
@@ -118,7 +120,8 @@ pub fn first_invalid(variables: &HashMap<String, String>) -> Option<&str> {
         .map(|(name, _)| name.as_str())
 }
 
-/// The first that no program can be started with. A command's shell has it all the same (see `command_line`).
+/// Returns the first variable that is too long for `execve`. A command's shell can still receive it (see
+/// `command_line`).
 pub fn first_too_long(variables: &Variables) -> Option<&str> {
     variables.iter().find(|(name, value)| is_variable_too_long(name, value)).map(|(name, _)| name.as_str())
 }

@@ -37,11 +37,11 @@ use crate::state::Daemon;
 pub use frames::Frame;
 use process::{Left, Process, StartError};
 
-/// Besides the default ones. Each is a process of some 10 MB, or 40 in JavaScript.
+/// Excludes the default contexts. Each context's process uses about 10 MB, or 40 MB for JavaScript.
 const CONTEXTS_MAX: usize = 64;
-/// Runs that wait for one context. Beyond it execute is refused.
+/// Maximum number of queued runs per context. Further runs are rejected.
 const QUEUE_MAX: usize = 32;
-/// Frames on their way to one client.
+/// Maximum number of frames buffered per client.
 const FRAMES_MAX: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
@@ -64,7 +64,8 @@ impl Language {
         }
     }
 
-    /// The context of whoever names none. It is made when first used, not listed and not deleted.
+    /// Returns the ID of the context used when a request names none. It is created on first use, and cannot
+    /// be listed or deleted.
     fn default_context(self) -> &'static str {
         match self {
             Language::Python => "default",
@@ -81,7 +82,7 @@ impl Language {
 impl FromStr for Language {
     type Err = InterpreterError;
 
-    /// Some clients send an empty text for none.
+    /// Some clients send an empty string for the default language.
     fn from_str(name: &str) -> Result<Language, InterpreterError> {
         let mut known = Language::ALL.into_iter();
         let found =
@@ -96,7 +97,6 @@ fn is_default(id: &str) -> bool {
 
 #[derive(Debug, thiserror::Error)]
 pub enum InterpreterError {
-    /// The caller's.
     #[error("no interpreter context {0:?}")]
     Unknown(String),
     #[error("interpreter context {0:?} already exists")]
@@ -109,7 +109,7 @@ pub enum InterpreterError {
     TooMany,
     #[error("the context already has {QUEUE_MAX} queued runs")]
     QueueFull,
-    /// The caller's folder, or the image's lack of an interpreter.
+    /// The working directory is invalid, or the image has no interpreter.
     #[error("{0}")]
     Start(#[from] StartError),
 }
@@ -123,7 +123,7 @@ pub struct Context {
     pub id: String,
     pub language: Language,
     pub cwd: PathBuf,
-    /// Of all its runs.
+    /// Variables that apply to every run.
     envs: Variables,
     pub created_at: OffsetDateTime,
     queue: mpsc::Sender<Run>,
@@ -133,25 +133,26 @@ pub struct Context {
 
 pub struct RunRequest {
     pub code: String,
-    /// For this run only, as is the folder.
+    /// Applies to this run only, as does `cwd`.
     pub envs: Variables,
     pub cwd: Option<PathBuf>,
     pub timeout: Option<Duration>,
-    /// Figures, and the value of the last expression, as [`Frame::Display`] and [`Frame::Result`].
+    /// Whether to report figures and the value of the last expression, as [`Frame::Display`] and
+    /// [`Frame::Result`].
     pub shows_results: bool,
 }
 
-/// One piece of code on its way through a context.
+/// A queued or executing run.
 pub struct Run {
     pub params: RunRequest,
-    /// As it was for the caller; a process that must be started anew becomes its user, in its environment.
+    /// The daemon state at submission. A restarted interpreter uses its user and environment.
     pub daemon: Arc<Daemon>,
     frames: mpsc::Sender<RunEvent>,
 }
 
 pub enum RunEvent {
     Frame(Frame),
-    /// The last.
+    /// The final event of a run.
     End(End),
 }
 
@@ -160,13 +161,14 @@ pub enum End {
     Done,
     TimedOut,
     TimedOutAndKilled,
-    /// With the reason.
+    /// The interpreter died, for the given reason.
     Died(String),
     Deleted,
 }
 
 impl Interpreters {
-    /// With its process, so that a folder or an image that can't have one is refused here.
+    /// Creates a context and starts its process, so that a bad directory or a missing interpreter is reported
+    /// now.
     pub async fn create(
         &self,
         daemon: &Daemon,
@@ -184,7 +186,7 @@ impl Interpreters {
         }
         let process = Process::start(daemon, language, &cwd).await?;
         let mut contexts = self.lock();
-        // Others may have come while it started; dropping the process ends it.
+        // Check again, because other contexts may have been created meanwhile. Dropping the process kills it.
         if contexts.keys().filter(|id| !is_default(id)).count() >= CONTEXTS_MAX {
             return Err(InterpreterError::TooMany);
         }
@@ -201,7 +203,7 @@ impl Interpreters {
         found.or_else(|| Language::of_default_context(id))
     }
 
-    /// Without the default ones.
+    /// Lists all contexts except the default ones.
     pub fn list(&self) -> Vec<Arc<Context>> {
         let mut listed: Vec<_> =
             self.lock().values().filter(|context| !is_default(&context.id)).cloned().collect();
@@ -209,7 +211,7 @@ impl Interpreters {
         listed
     }
 
-    /// Returns when its processes have been killed.
+    /// Deletes a context and waits until its processes have been killed.
     pub async fn delete(&self, id: &str) -> Result<(), InterpreterError> {
         if is_default(id) {
             return Err(InterpreterError::Reserved);
@@ -220,7 +222,8 @@ impl Interpreters {
         Ok(())
     }
 
-    /// Queues a run; what it says comes out of the receiver, and dropping that stops it. The language counts where no context is named.
+    /// Queues a run and returns its events. Dropping the receiver cancels the run. `language` selects the
+    /// default context if there is no `id`.
     pub fn submit(
         &self,
         daemon: &Arc<Daemon>,
@@ -271,7 +274,7 @@ impl Context {
         let (queue, waiting) = mpsc::channel(QUEUE_MAX);
         let (closing, is_closing) = watch::channel(false);
         let active = Arc::new(AtomicBool::new(process.is_some()));
-        // Ends when the context is deleted, or with the daemon.
+        // The task runs until the context is deleted.
         tokio::spawn(work(waiting, is_closing, process, (language, cwd.clone()), active.clone()));
         Arc::new(Context {
             id,
@@ -285,13 +288,13 @@ impl Context {
         })
     }
 
-    /// Whether it has a process.
+    /// Returns whether the context has a running process.
     pub fn is_active(&self) -> bool {
         self.active.load(Ordering::Relaxed)
     }
 }
 
-/// Owns a context's process: one run at a time, in the order they came.
+/// Owns a context's process and executes its runs in FIFO order.
 async fn work(
     mut waiting: mpsc::Receiver<Run>,
     mut closing: watch::Receiver<bool>,
@@ -317,10 +320,10 @@ async fn work(
             continue;
         }
         let end = perform(&mut process, &run, &mut closing, &next, &active).await;
-        // Bounded by the socket, which lets a slow client go.
+        // This cannot block forever, because the WebSocket handler disconnects slow clients.
         let _ = run.frames.send(RunEvent::End(end)).await;
     }
-    // Those who still wait find their channel closed.
+    // The clients of queued runs see their channel close.
     drop(process);
 }
 
@@ -356,6 +359,6 @@ async fn idle(process: &mut Option<Process>) {
 }
 
 async fn asked_to_close(closing: &mut watch::Receiver<bool>) {
-    // Also when the context itself has gone.
+    // An error means that the context was dropped, which also closes it.
     let _ = closing.wait_for(|closing| *closing).await;
 }

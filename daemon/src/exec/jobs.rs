@@ -33,12 +33,12 @@ use super::output::utf8::boundary_at_most;
 use super::pty::tty::Master;
 use super::reaper::Exit;
 
-/// Living ones, and those that are remembered. The oldest that has ended goes first.
+/// Maximum number of running and retained jobs. The oldest finished job is evicted first.
 const JOBS_MAX: usize = 1_000;
-/// Of what a record says that a job runs.
+/// Maximum length of the command or code stored in a job's record.
 const TEXT_BYTES_MAX: usize = 64 * 1024;
 const LIVING_MAX: usize = 256;
-/// For a job whose log is to be kept for a while.
+/// How long a finished job is retained, unless it is kept until cleanup.
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
@@ -65,7 +65,7 @@ pub enum Reason {
     Exited,
     Signaled,
     TimedOut,
-    /// It could not be run: the interpreter died, or there is none.
+    /// The job could not run, because the interpreter died or is missing.
     Failed,
 }
 
@@ -98,7 +98,7 @@ impl End {
     }
 }
 
-/// What the record repeats of the request.
+/// The request parameters stored in a job's record.
 #[derive(Debug, Clone)]
 pub struct JobSpec {
     pub kind: Kind,
@@ -117,7 +117,8 @@ pub struct JobSpec {
 }
 
 impl JobSpec {
-    /// Some send whole files in a command, and its record is kept for long. What runs has texts of its own.
+    /// Truncates the stored command, because clients embed whole files and records are long-lived. The
+    /// process uses its own complete copy.
     fn shortened(mut self) -> JobSpec {
         let (mut argv, mut left) = (self.argv.take(), TEXT_BYTES_MAX);
         if let Some(argv) = &mut argv {
@@ -145,7 +146,7 @@ pub struct Job {
     ended_at: Mutex<Option<Instant>>,
 }
 
-/// What the job is, and how it is spoken to.
+/// The resource behind a job, used for input and signals.
 pub enum Body {
     Program {
         leader: Pid,
@@ -153,14 +154,14 @@ pub enum Body {
     },
     Terminal {
         leader: Pid,
-        /// Gone with its last program: what it leaves behind loses its terminal.
+        /// Weak, so that the terminal closes when the job finishes, even if background processes remain.
         master: Weak<Master>,
     },
-    /// In an interpreter or a shell session. Whoever reads it passes signals on.
+    /// A run in an interpreter or shell session. The task that reads its output forwards signals.
     Guest {
         signals: watch::Sender<Option<Signal>>,
     },
-    /// A shell whose commands are jobs of their own.
+    /// A shell session, whose commands are separate jobs.
     Shell,
 }
 
@@ -169,10 +170,10 @@ impl Job {
         *self.end.borrow()
     }
 
-    /// Once its whole output is in the log.
+    /// Waits until the job has finished and all its output is in the log.
     pub async fn ended(&self) -> End {
         let mut end = self.end.subscribe();
-        // The sender lives in the job, which the caller holds.
+        // The channel cannot close, because `self` owns the sender.
         match end.wait_for(Option::is_some).await.as_deref() {
             Ok(Some((end, _))) => *end,
             _ => End::failed(),
@@ -192,7 +193,7 @@ impl Job {
         }
     }
 
-    /// To the program and its group; on a terminal, also to what Ctrl+C would reach.
+    /// Signals the job's process group and, on a terminal, also the foreground process group.
     pub fn signal(&self, launcher: &Launcher, signal: Signal) {
         match &self.body {
             Body::Program { leader, .. } => launcher.reaper.send_to_group(*leader, signal),
@@ -209,7 +210,7 @@ impl Job {
         }
     }
 
-    /// Everything that it has started and not moved to another session.
+    /// Kills all processes in the job's session.
     pub fn kill(&self, launcher: &Launcher) {
         self.signal(launcher, Signal::SIGKILL);
         if let Some(leader) = self.leader() {
@@ -241,7 +242,7 @@ pub enum JobError {
 }
 
 impl Jobs {
-    /// To be asked before anything is started.
+    /// Checks the name and the job limit, and evicts old jobs and logs. Call this before starting a job.
     pub fn judge(&self, name: Option<&str>) -> Result<(), JobError> {
         let mut jobs = held(&self.jobs);
         jobs.retain(|_, job| !job.is_forgotten());
@@ -281,7 +282,7 @@ impl Jobs {
         job
     }
 
-    /// By id, or by the name of a living one.
+    /// Finds a job by ID, or a running job by name.
     pub fn find(&self, id_or_name: &str) -> Result<Arc<Job>, JobError> {
         let jobs = held(&self.jobs);
         let named =
@@ -290,7 +291,7 @@ impl Jobs {
         found.ok_or_else(|| JobError::Unknown(id_or_name.to_owned()))
     }
 
-    /// The oldest first.
+    /// Lists the jobs, oldest first.
     pub fn list(&self) -> Vec<Arc<Job>> {
         let mut all: Vec<_> = held(&self.jobs).values().filter(|job| !job.is_forgotten()).cloned().collect();
         all.sort_by_key(|job| job.created_at);

@@ -20,13 +20,14 @@ use super::output::write_signals::WriteSignals;
 use super::reaper::{ExitWatch, Reaper};
 use crate::sys::accounts::Account;
 
-/// Of one argument, or one variable with its name, and the zero at its end. Linux gives a program none that is longer.
+/// Linux's limit for one argument or `NAME=value` string, including the terminating NUL.
 pub const WORD_BYTES_MAX: usize = 128 * 1024;
-/// Of all of them together Linux takes a quarter of what the stack may have, and never more than 6 MiB.
+/// Above this total, the stack limit is raised. Linux limits arguments and variables to a quarter of the
+/// stack limit, and at most 6 MiB.
 const WORDS_BYTES_USUAL: u64 = 1024 * 1024;
 const STACK_BYTES_FOR_MANY_WORDS: u64 = 32 * 1024 * 1024;
 
-/// Such a variable is left out wherever a program is started.
+/// Returns whether a variable exceeds the limit. Such variables are omitted when a process is spawned.
 pub fn is_variable_too_long(name: &str, value: &str) -> bool {
     name.len() + "=".len() + value.len() >= WORD_BYTES_MAX
 }
@@ -34,7 +35,7 @@ pub fn is_variable_too_long(name: &str, value: &str) -> bool {
 #[derive(Clone)]
 pub struct Launch {
     pub program: PathBuf,
-    /// What the process sees as its own name, when that differs: a login shell has a leading `-`.
+    /// Overrides `argv[0]`, for example with the leading `-` of a login shell.
     pub arg0: Option<String>,
     pub args: Vec<String>,
     pub env: Variables,
@@ -42,7 +43,7 @@ pub struct Launch {
 }
 
 impl Launch {
-    /// As the kernel counts arguments and variables: each with its end, and a pointer to it.
+    /// Returns the size of the arguments and variables as the kernel counts it, including NULs and pointers.
     fn words_bytes(&self) -> u64 {
         const AROUND: usize = 1 + size_of::<usize>();
         let args = self.args.iter().map(|arg| arg.len() + AROUND);
@@ -53,7 +54,7 @@ impl Launch {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Input {
-    /// Reads end at once.
+    /// Reads return EOF immediately.
     Empty,
     Piped,
 }
@@ -69,20 +70,20 @@ impl Input {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Output {
-    /// One pipe for both, so the order of writes is kept.
+    /// One pipe for both streams, which preserves the order of writes.
     Merged,
     /// Two pipes; order between them is lost.
     Split,
-    /// Only stdout is ours; stderr goes nowhere.
+    /// Captures stdout and discards stderr.
     StdoutOnly,
 }
 
-/// A running process, its ends of pipes in our hands. Dropping it neither kills nor waits.
+/// A running process and the parent's ends of its pipes. Dropping it neither kills nor waits for the process.
 pub struct Running {
     pub pid: Pid,
     pub exit: ExitWatch,
     pub stdin: Option<pipe::Sender>,
-    /// Both streams when merged.
+    /// Also carries stderr with [`Output::Merged`].
     pub stdout: Option<pipe::Receiver>,
     pub stderr: Option<pipe::Receiver>,
 }
@@ -99,7 +100,7 @@ impl Launcher {
         Launcher { account, reaper, writes }
     }
 
-    /// The same for another user.
+    /// Returns a launcher for another account.
     pub fn of(&self, account: Account) -> Launcher {
         Launcher { account, ..self.clone() }
     }
@@ -108,12 +109,12 @@ impl Launcher {
         &self.account
     }
 
-    /// Errors are those of fork, of changing to the directory (as the user) and of exec.
+    /// Spawns a process. Fails if `fork`, `chdir` (as the user) or `exec` fails.
     pub fn start(&self, launch: Launch, input: Input, output: Output) -> io::Result<Running> {
         self.start_with(launch, input, output, None)
     }
 
-    /// The process, and whatever it starts, also has `kept`, by the number that it has here.
+    /// Spawns a process that inherits `extra_fd` under the same number, as do its children.
     pub fn start_with(
         &self,
         launch: Launch,
@@ -139,7 +140,7 @@ impl Launcher {
             }
         };
         let (pid, exit, mut spawned) = self.fork(&mut command)?;
-        // Our copies of the writing ends go with it; a reader would wait for them for ever.
+        // Close the parent's copies of the write ends. Otherwise readers would never see EOF.
         drop(command);
         let stdout = match merged {
             Some(reader) => Some(pipe::Receiver::from_owned_fd(reader)?),
@@ -154,7 +155,7 @@ impl Launcher {
         })
     }
 
-    /// As [`Launcher::start_with`], both outputs apart and in the order in which they are written.
+    /// Like [`Launcher::start_with`], but reads stdout and stderr separately in the order of writes.
     pub fn start_interleaved(
         &self,
         launch: Launch,
@@ -170,7 +171,7 @@ impl Launcher {
         Ok((Running { pid, exit, stdin: sender(spawned.stdin.take())?, stdout: None, stderr: None }, reader))
     }
 
-    /// On a terminal, which becomes the controlling one of the new session.
+    /// Spawns a process with `terminal` as the controlling terminal of its new session.
     pub fn start_on_terminal(&self, launch: Launch, terminal: OwnedFd) -> io::Result<Running> {
         let mut command = self.command(&launch, child::Terminal::Controlling, None)?;
         command.stdin(terminal.try_clone()?).stdout(terminal.try_clone()?).stderr(terminal);
@@ -178,7 +179,7 @@ impl Launcher {
         Ok(Running { pid, exit, stdin: None, stdout: None, stderr: None })
     }
 
-    /// With a socket as its standard input, as inetd starts servers, and no output.
+    /// Spawns a process inetd-style, with a socket as stdin, and discards its output.
     pub fn start_on_socket(&self, launch: Launch, socket: OwnedFd) -> io::Result<ExitWatch> {
         let mut command = self.command(&launch, child::Terminal::None, None)?;
         command.stdin(socket).stdout(Stdio::null()).stderr(Stdio::null());
@@ -204,7 +205,7 @@ impl Launcher {
         Ok(command)
     }
 
-    /// Fork and adoption in one step without an await between them, as the reaper demands.
+    /// Spawns the child and registers it with the reaper, which requires that there is no await in between.
     fn fork(&self, command: &mut Command) -> io::Result<(Pid, ExitWatch, std::process::Child)> {
         let spawned = command.spawn()?;
         let pid = Pid::from_child(&spawned);

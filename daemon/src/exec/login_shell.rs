@@ -18,14 +18,14 @@ pub struct LoginShells {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShellInput {
-    /// Somebody at a terminal.
+    /// An interactive terminal.
     Terminal,
-    /// Whatever writes to its standard input.
+    /// Commands piped to stdin.
     Pipe,
 }
 
 impl LoginShells {
-    /// `dir` is ours, and users may pass through it.
+    /// Writes the startup script to `dir`, which the daemon owns and users may traverse.
     pub fn new(dir: &Path) -> io::Result<LoginShells> {
         let startup = dir.join("login.sh");
         let mut file =
@@ -37,13 +37,13 @@ impl LoginShells {
     pub fn launch(&self, shell: &Path, input: ShellInput, mut env: Variables, cwd: PathBuf) -> Launch {
         let family = Family::of(shell);
         let (arg0, args): (Option<String>, Vec<&str>) = match (family, input) {
-            // The only way in which bash is a login shell, reads the file of our choice, and no other.
+            // This is the only way to make bash a login shell that reads a custom startup file and no other.
             (Family::Bash, ShellInput::Terminal) => {
                 (Some("-bash".into()), vec!["--posix", "--noprofile", "--login", "-i"])
             }
             (Family::Plain, ShellInput::Terminal) => (None, vec!["-i"]),
             (Family::Bash | Family::Plain, ShellInput::Pipe) => (None, vec!["-c", r#". "$ENV"; exec "$0""#]),
-            // Their profiles leave PATH alone, mostly.
+            // The profiles of these shells usually leave PATH unchanged.
             (Family::Zsh | Family::Other, ShellInput::Terminal) => (None, vec!["-i", "-l"]),
             (Family::Zsh | Family::Other, ShellInput::Pipe) => (None, vec!["-l"]),
         };

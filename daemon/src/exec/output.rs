@@ -15,26 +15,29 @@ use tokio::net::unix::pipe;
 use super::reaper::ExitWatch;
 
 pub const CHUNK_BYTES: usize = 16 * 1024;
-/// A program has ended and its pipe is still open: a background child has it. This long without a byte is the end,
+/// If a background child keeps the pipe open after the process exits, reading stops after this much idle
+/// time.
 const QUIET: Duration = Duration::from_millis(100);
-/// and so is this long, or this much, whatever the child writes: what a shell has given to `tee` comes sooner.
+/// Time and size limits for output after exit, even if a child keeps writing. They suffice for output that
+/// passes through `tee`.
 const AFTER_EXIT_DEADLINE: Duration = Duration::from_millis(300);
 const AFTER_EXIT_BYTES_MAX: usize = 1024 * 1024;
 
 pub struct Stream {
-    /// Until its end.
+    /// `None` after EOF.
     pipe: Option<pipe::Receiver>,
     tail: Tail,
     buffer: Box<[u8]>,
 }
 
-/// When to stop reading from a process that has exited although its pipes are still open.
+/// Decides when to stop reading from a process that has exited but whose pipes are still open.
 pub struct Tail {
     exit: ExitWatch,
     after_exit: Option<AfterExit>,
 }
 
-/// What stood in the pipes when the program was seen to have ended is read however slowly we are asked for it.
+/// Read progress after exit. Bytes that were already in the pipes are always read, however slow the consumer
+/// is.
 struct AfterExit {
     owed_bytes: usize,
     more_bytes: usize,
@@ -46,7 +49,7 @@ impl Tail {
         Tail { exit, after_exit: None }
     }
 
-    /// `waiting_bytes` tells what stands in the pipes now.
+    /// Returns whether to stop reading. `buffered_bytes` returns the number of bytes currently in the pipes.
     pub fn is_over(&mut self, waiting_bytes: impl FnOnce() -> usize) -> bool {
         if self.exit.now().is_none() {
             return false;
@@ -75,7 +78,7 @@ impl Tail {
         self.exit.clone().exited().await;
     }
 
-    /// Resolves when the process has exited, and as long after that as a child of it may be silent.
+    /// Waits for the process to exit, and then for the idle timeout.
     pub async fn quiet(&self) {
         self.exited().await;
         tokio::time::sleep(QUIET).await;
@@ -87,7 +90,7 @@ impl Stream {
         Stream { pipe: Some(pipe), tail: Tail::new(exit), buffer: vec![0; CHUNK_BYTES].into() }
     }
 
-    /// `None` is the end. Cancel-safe.
+    /// Returns the next chunk, or `None` at the end of the output. Cancel-safe.
     pub async fn next(&mut self) -> Option<&[u8]> {
         let pipe = self.pipe.as_mut()?;
         if self.tail.is_over(|| rustix::io::ioctl_fionread(&*pipe).map_or(0, |bytes| bytes as usize)) {
@@ -106,8 +109,8 @@ impl Stream {
     }
 }
 
-/// A process that has not ended is told by its broken pipe that nobody listens. One that has ended has children perhaps, who
-/// are not to suffer for it.
+/// If the process is still running, the broken pipe tells it that the reader is gone. If it has exited, the
+/// pipe is drained so that its background children survive.
 impl Drop for Stream {
     fn drop(&mut self) {
         if self.tail.has_exited()
@@ -118,7 +121,7 @@ impl Drop for Stream {
     }
 }
 
-/// Keeps the beginning and the end of any amount of bytes.
+/// A bounded buffer that keeps the head and the tail of its input.
 pub struct Bounded {
     half_max: usize,
     head: Vec<u8>,
@@ -141,7 +144,7 @@ impl Bounded {
         self.omitted += over as u64;
     }
 
-    /// Invalid UTF-8 becomes U+FFFD; an omission is a line that says how much is missing.
+    /// Converts the buffer to text. Invalid UTF-8 becomes U+FFFD, and a marker line reports omitted bytes.
     pub fn into_text(self) -> String {
         let mut bytes = self.head;
         if self.omitted > 0 {

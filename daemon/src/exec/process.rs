@@ -37,23 +37,24 @@ use crate::http::json_stream::JsonStream;
 pub use transcript::OUTPUT_BYTES_MAX;
 use transcript::Transcript;
 
-/// The answer: `exitCode` is -1 when the program could not be started; `result` then says why, and `stderr` too.
+/// Builds the response for a program that could not be started. `result` and `stderr` both contain the
+/// reason.
 fn not_started(exit_code: i32, result: &str) -> Response {
     Json(json!({ "exitCode": exit_code, "result": result, "stdout": "", "stderr": result })).into_response()
 }
 
 pub struct Run {
     pub launch: Launch,
-    /// Written to its standard input, which then ends.
+    /// Written to stdin, which is then closed.
     pub input: Vec<u8>,
     pub timeout: Option<Duration>,
-    /// The middle of more is left out.
+    /// Beyond this size, the middle of the output is omitted.
     pub output_bytes_max: usize,
-    /// Where a program tells of its charts: its end and ours.
+    /// The write and read ends of the pipe on which the program reports charts.
     pub charts: Option<(OwnedFd, pipe::Receiver)>,
 }
 
-/// Everything the program started in its session goes with the request: at the timeout, and when the caller has gone.
+/// Kills the program's session if the request times out or the client disconnects.
 struct KillUnlessEnded<'a> {
     reaper: &'a Reaper,
     leader: Pid,
@@ -75,7 +76,7 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
     let (theirs, ours) = run.charts.unzip();
     let kept = theirs.as_ref().map(|descriptor| descriptor.as_fd());
     let started = launcher.start_interleaved(run.launch, input, kept);
-    // Or we would wait for ourselves to close it.
+    // Close the parent's copy of the write end, so that the reader sees EOF.
     drop(theirs);
     let (mut running, output) = match started {
         Ok(running) => running,
@@ -90,7 +91,7 @@ pub async fn run(launcher: &Launcher, run: Run) -> Result<Response, ApiError> {
     let stdin = running.stdin.take();
     let feed = async {
         if let Some(mut stdin) = stdin {
-            // The program may end, or close its input, before it has read everything.
+            // The program may exit or close stdin before it has read everything.
             let _ = stdin.write_all(&run.input).await;
         }
     };
@@ -145,7 +146,7 @@ async fn collect(mut output: Interleaved, bytes_max: usize) -> Transcript {
     transcript
 }
 
-/// Absent and 0 mean no limit.
+/// Parses a timeout in seconds. `None` and 0 mean no limit.
 fn timeout_of(seconds: Option<i64>) -> Result<Option<Duration>, ApiError> {
     match seconds {
         None | Some(0) => Ok(None),
@@ -166,7 +167,7 @@ pub fn checked_envs(
     }
 }
 
-/// For programs that are no command's shell.
+/// Like [`checked_envs`], but also rejects oversized variables, which only a command's shell can receive.
 pub fn checked_envs_of_program(
     envs: Option<HashMap<String, String>>,
 ) -> Result<super::environment::Variables, ApiError> {

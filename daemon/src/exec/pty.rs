@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Output is sent at the pace of the slowest client. A client that blocks for longer than
-//! [`SLOW_CLIENT_DEADLINE`] is disconnected.
+//! [`SLOW_CLIENT_TIMEOUT`] is disconnected.
 
 mod reader;
 pub mod routes;
@@ -34,12 +34,12 @@ use tty::{Master, Size};
 const TERMINALS_MAX: usize = 128;
 const ID_BYTES_MAX: usize = 256;
 const CLIENTS_MAX: usize = 64;
-/// Chunks of output that wait for one client.
+/// Maximum number of queued output chunks per client.
 const CLIENT_CHUNKS_MAX: usize = 32;
 const SLOW_CLIENT_DEADLINE: Duration = Duration::from_secs(5);
-/// Messages of input that wait for the program.
+/// Maximum number of queued input messages.
 const INPUT_MESSAGES_MAX: usize = 64;
-/// The last output, shown to a client that comes later: the prompt, most often.
+/// Recent output, usually the prompt, that is replayed to a newly attached client.
 const BACKLOG_BYTES_MAX: usize = 32 * 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -58,12 +58,12 @@ pub enum PtyError {
     TooManyClients,
     #[error("the PTY session has ended")]
     Ended,
-    /// The directory does not exist, or the sandbox has no shell or no terminals.
+    /// The directory does not exist, or the sandbox has no shell or no PTY support.
     #[error("could not start the shell: {0}")]
     Start(io::Error),
 }
 
-/// How a terminal ended, in the words of the protocol.
+/// A terminal's exit status, as the protocol reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PtyExit {
     pub code: i32,
@@ -88,7 +88,7 @@ impl From<Exit> for PtyExit {
 #[derive(Default)]
 pub struct Terminals {
     terminals: Mutex<BTreeMap<String, Arc<Terminal>>>,
-    /// Whose shells have ended by themselves, the latest last: whoever still holds the id is told so.
+    /// IDs of terminals whose shell has exited, oldest first. Distinguishes "ended" from "unknown".
     ended: Mutex<VecDeque<String>>,
 }
 
@@ -103,7 +103,7 @@ pub struct TerminalSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Start {
     Now,
-    /// When the first client attaches.
+    /// Start when the first client attaches.
     Lazily,
 }
 
@@ -141,7 +141,7 @@ struct Client {
     was_slow: Arc<AtomicBool>,
 }
 
-/// One client's side: output to read, and why it ended.
+/// A client's handle to a terminal's input, output and exit status.
 pub struct Attached {
     pub output: mpsc::Receiver<Bytes>,
     pub was_slow: Arc<AtomicBool>,
@@ -191,7 +191,7 @@ impl Terminals {
         self.lock().get(id).cloned().ok_or_else(|| PtyError::Unknown(id.to_owned()))
     }
 
-    /// As [`Terminals::find`], for who knows that there was one.
+    /// Like [`Terminals::find`], but returns [`PtyError::Ended`] for a terminal that exited recently.
     pub fn find_live(&self, id: &str) -> Result<Arc<Terminal>, PtyError> {
         self.find(id).map_err(|unknown| match held(&self.ended).iter().any(|ended| ended == id) {
             true => PtyError::Ended,
@@ -203,7 +203,7 @@ impl Terminals {
         self.lock().values().cloned().collect()
     }
 
-    /// Kills everything on it. The id is free at once.
+    /// Kills the terminal's processes. The ID can be reused immediately.
     pub fn delete(&self, id: &str, launcher: &Launcher) -> Result<(), PtyError> {
         let terminal = self.lock().remove(id).ok_or_else(|| PtyError::Unknown(id.to_owned()))?;
         match &*held(&terminal.running) {
@@ -211,13 +211,13 @@ impl Terminals {
                 launcher.reaper.signal_group(running.leader, Signal::KILL);
                 launcher.reaper.signal_session(running.leader, Signal::KILL);
             }
-            // It never started; nobody can be attached.
+            // The terminal never started, so no client is attached.
             None => terminal.end(Exit::Signal(Signal::KILL.as_raw())),
         }
         Ok(())
     }
 
-    /// Starts a lazy one. A terminal that can't start is forgotten.
+    /// Attaches a client, starting a lazy terminal first. A terminal that fails to start is removed.
     pub fn attach(
         self: &Arc<Self>,
         terminal: &Arc<Terminal>,
@@ -248,7 +248,7 @@ impl Terminals {
         Ok(())
     }
 
-    /// Owns the terminal's life: input and output until the shell has ended, then everyone is told.
+    /// Forwards input and output until the shell exits, then notifies the clients.
     async fn live(
         self: Arc<Self>,
         terminal: Arc<Terminal>,
@@ -274,13 +274,13 @@ impl Terminals {
             () = showing => {}
             () = typing => {}
         }
-        // The terminal may be closed before the shell has ended; it ends of that.
+        // If the shell is still running, closing the terminal makes it exit.
         held(&terminal.running).take();
         drop((master, shown));
         let exit = exit.exited().await;
         {
             let mut terminals = self.lock();
-            // The id may have been freed and taken by another meanwhile.
+            // The ID may have been reused by another terminal in the meantime.
             if terminals.get(&terminal.id).is_some_and(|current| Arc::ptr_eq(current, &terminal)) {
                 terminals.remove(&terminal.id);
                 let mut ended = held(&self.ended);
@@ -314,7 +314,7 @@ impl Terminal {
         *held(&self.size) = size;
         match &*held(&self.running) {
             Some(running) => running.master.resize(size).map_err(|_| PtyError::Ended),
-            // It will start with this size.
+            // A lazy terminal will start with this size.
             None if held(&self.launch).is_some() => Ok(()),
             None => Err(PtyError::Ended),
         }
@@ -331,7 +331,7 @@ impl Terminal {
         let was_slow = Arc::new(AtomicBool::new(false));
         if !clients.backlog.is_empty() {
             let backlog: Vec<u8> = clients.backlog.iter().copied().collect();
-            // A new channel has room.
+            // This cannot fail, because the channel is empty.
             let _ = sender.try_send(backlog.into());
         }
         clients.next += 1;
@@ -362,7 +362,7 @@ impl Terminal {
 
     fn end(&self, exit: Exit) {
         self.exited.send_replace(Some(exit.into()));
-        // Their channels end once what waits in them is read.
+        // Clients see their channel close after reading the buffered output.
         held(&self.clients).attached.clear();
     }
 }

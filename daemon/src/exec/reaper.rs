@@ -25,7 +25,7 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// As a shell says it: 128 + n for signal n.
+    /// Returns the exit code in shell convention: 128 + n for signal n.
     pub fn shell_code(self) -> i32 {
         match self {
             Exit::Code(code) => code,
@@ -39,7 +39,7 @@ pub struct Reaper {
     adopted: Arc<Mutex<HashMap<i32, watch::Sender<Option<Exit>>>>>,
 }
 
-/// Someone's interest in one process.
+/// Watches one process for its exit status.
 #[derive(Debug, Clone)]
 pub struct ExitWatch(watch::Receiver<Option<Exit>>);
 
@@ -47,7 +47,7 @@ impl ExitWatch {
     pub async fn exited(&mut self) -> Exit {
         match self.0.wait_for(Option::is_some).await {
             Ok(exit) => exit.expect("waited for Some"),
-            // The reaper is gone, so the daemon is ending.
+            // The reaper has been dropped, so the daemon is shutting down.
             Err(_) => Exit::Signal(Signal::KILL.as_raw()),
         }
     }
@@ -58,22 +58,22 @@ impl ExitWatch {
 }
 
 impl Reaper {
-    /// To be called right after the fork, see the module's rule.
+    /// Registers a child. This must be called right after the fork; see the module docs.
     pub fn adopt(&self, pid: Pid) -> ExitWatch {
         let (sender, receiver) = watch::channel(None);
         self.lock().insert(pid.as_raw_nonzero().get(), sender);
         ExitWatch(receiver)
     }
 
-    /// To the process and the group it leads; nothing happens when it has been reaped already.
+    /// Signals the process group of `leader`. Does nothing if the leader has already been reaped.
     pub fn signal_group(&self, leader: Pid, signal: Signal) {
         if self.lock().contains_key(&leader.as_raw_nonzero().get()) {
-            // The only failure left is ESRCH, for a zombie without living group members.
+            // The only possible error is ESRCH, if the leader is a zombie and its group has no live members.
             let _ = rustix::process::kill_process_group(leader, signal);
         }
     }
 
-    /// Any signal, as [`Reaper::signal_group`].
+    /// Like [`Reaper::signal_group`], but takes a `nix` signal.
     pub fn send_to_group(&self, leader: Pid, signal: nix::sys::signal::Signal) {
         let number = leader.as_raw_nonzero().get();
         if self.lock().contains_key(&number) {
@@ -81,23 +81,23 @@ impl Reaper {
         }
     }
 
-    /// To the session that `leader` began, without itself.
+    /// Signals every process in the session of `leader`, except the leader itself.
     pub fn signal_others_of_session(&self, leader: Pid, signal: Signal) {
         for pid in process_table::of_session(leader).into_iter().filter(|pid| *pid != leader) {
             let _ = rustix::process::kill_process(pid, signal);
         }
     }
 
-    /// To everything that still belongs to the session (setsid) which `leader` began, also after its own end: a session's number
-    /// is not given to a new process while members live.
+    /// Signals every process in the session of `leader`. This is safe after the leader exits, because a
+    /// session ID is not reused while the session has members.
     pub fn signal_session(&self, leader: Pid, signal: Signal) {
         for pid in process_table::of_session(leader) {
             let _ = rustix::process::kill_process(pid, signal);
         }
     }
 
-    /// Asks all of a session to end, as [`Reaper::signal_session`], and kills what is left after `grace`. Its leader may go long before
-    /// the others have tidied up.
+    /// Sends SIGTERM to a session, and SIGKILL after `grace`. Waits for all members, because the leader may
+    /// exit long before the others finish cleaning up.
     pub async fn end_session(&self, leader: Pid, grace: Duration) {
         self.signal_session(leader, Signal::TERM);
         let gone = async {
@@ -110,7 +110,8 @@ impl Reaper {
         }
     }
 
-    /// Runs for the daemon's life. `SIGCHLD` coalesces, so each one means "look until there is nothing".
+    /// Reaps children for the lifetime of the daemon. `SIGCHLD` coalesces, so each signal reaps all exited
+    /// children.
     pub async fn run(self) -> std::io::Result<()> {
         let mut children = signal(SignalKind::child())?;
         loop {
@@ -123,8 +124,8 @@ impl Reaper {
 
     fn reap(&self) {
         loop {
-            // Not nix's `waitpid`: it reaps a process that a real-time signal killed, then fails to decode the
-            // status and loses the pid.
+            // Avoid nix's `waitpid`: it reaps a process that a real-time signal killed, then fails to decode
+            // the status and loses the pid.
             let (pid, status) = match wait(WaitOptions::NOHANG) {
                 Ok(Some((pid, status))) => (pid.as_raw_nonzero().get(), status),
                 Ok(None) | Err(Errno::CHILD) => return,
@@ -137,7 +138,7 @@ impl Reaper {
             let exit = status.exit_status().map(Exit::Code).or(status.terminating_signal().map(Exit::Signal));
             let Some(exit) = exit else { continue };
             match self.lock().remove(&pid) {
-                // Nobody may be interested any more.
+                // All watchers may have been dropped.
                 Some(waiting) => drop(waiting.send(Some(exit))),
                 None => tracing::trace!(pid, ?exit, "orphan reaped"),
             }

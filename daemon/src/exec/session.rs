@@ -43,16 +43,16 @@ pub const ENTRYPOINT: &str = "entrypoint";
 const ENTRYPOINT_COMMAND: &str = "entrypoint_command";
 const SESSIONS_MAX: usize = 256;
 const SESSION_ID_BYTES_MAX: usize = 256;
-/// Waiting and running. Beyond it exec is refused.
+/// Maximum number of queued commands per session. Further commands are rejected.
 const QUEUE_MAX: usize = 128;
-/// Remembered with their logs, per session; the oldest finished one is forgotten first.
+/// Maximum number of retained commands per session. The oldest finished command and its log are evicted
+/// first.
 const COMMANDS_MAX: usize = 1000;
-/// Between SIGTERM and SIGKILL when a session is deleted.
+/// Grace period between SIGTERM and SIGKILL when a session is deleted.
 const DELETE_GRACE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum SessionError {
-    /// The caller's: the name is taken, unknown or not theirs.
     #[error("session {0:?} already exists")]
     Exists(String),
     #[error("no session {0:?}")]
@@ -65,10 +65,10 @@ pub enum SessionError {
     TooMany,
     #[error("the session already has {QUEUE_MAX} queued commands")]
     QueueFull,
-    /// Its shell has ended; only deleting it is left.
+    /// The shell has exited, so the session can only be deleted.
     #[error("the session's shell has ended")]
     Ended,
-    /// The sandbox's: no room for logs, no shell.
+    /// A sandbox problem, such as a full disk or a missing shell.
     #[error("{0}")]
     Io(#[from] io::Error),
 }
@@ -84,7 +84,7 @@ pub struct Session {
     dir: PathBuf,
     serial: AtomicU64,
     commands: Mutex<Vec<Arc<Command>>>,
-    /// Absent for the entrypoint's, which takes no commands.
+    /// `None` for the entrypoint session, which accepts no commands.
     shell: Option<Shell>,
 }
 
@@ -96,7 +96,8 @@ struct Shell {
 }
 
 impl Sessions {
-    /// `state_dir` is made, or emptied: nothing outlives the daemon. Users' shells may pass through it but not list it.
+    /// Recreates `state_dir`, because no state survives a daemon restart. The user's shells may traverse the
+    /// directory but not list it.
     pub fn new(state_dir: PathBuf) -> io::Result<Sessions> {
         match std::fs::remove_dir_all(&state_dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -104,7 +105,7 @@ impl Sessions {
         }
         make_passage(&state_dir)?;
         let sessions = Sessions { state_dir, serial: AtomicU64::new(0), sessions: Mutex::default() };
-        // Also where the image has no command to run: clients ask for it.
+        // Clients expect this session even if the image has no entrypoint.
         let entrypoint = Session::new(ENTRYPOINT, sessions.make_dir()?, None);
         sessions.lock().insert(ENTRYPOINT.into(), Arc::new(entrypoint));
         Ok(sessions)
@@ -143,7 +144,7 @@ impl Sessions {
         Ok(())
     }
 
-    /// The image's own command, run directly: the one command of a session that nobody can add to or delete.
+    /// Runs the image's entrypoint without a shell, as the only command of a reserved session.
     pub fn start_entrypoint(
         &self,
         launcher: &Launcher,
@@ -156,7 +157,7 @@ impl Sessions {
         let running = launcher.start(launch, Input::Empty, Output::Split)?;
         let command = Arc::new(Command::running(ENTRYPOINT_COMMAND.into(), text, log));
         session.commands.lock().unwrap_or_else(PoisonError::into_inner).push(command.clone());
-        // Ends with the program.
+        // The task exits with the program.
         tokio::spawn(shell::watch_program(running, command));
         Ok(())
     }
@@ -165,12 +166,12 @@ impl Sessions {
         self.lock().get(id).cloned().ok_or_else(|| SessionError::Unknown(id.to_owned()))
     }
 
-    /// The users' own, without the entrypoint.
+    /// Lists all sessions except the entrypoint session.
     pub fn list(&self) -> Vec<Arc<Session>> {
         self.lock().values().filter(|session| session.id != ENTRYPOINT).cloned().collect()
     }
 
-    /// With all that it has started. The id is free at once.
+    /// Deletes a session and terminates its processes. The ID can be reused immediately.
     pub async fn delete(&self, id: &str, launcher: &Launcher) -> Result<(), SessionError> {
         if id == ENTRYPOINT {
             return Err(SessionError::Reserved(id.to_owned()));
@@ -183,7 +184,7 @@ impl Sessions {
         for command in session.commands() {
             command.finish_if_running(exit.shell_code());
         }
-        // Whoever follows a log has its file open; the name may go.
+        // Log followers hold the files open, so unlinking them is safe.
         if let Err(error) = std::fs::remove_dir_all(&session.dir) {
             tracing::warn!(%error, dir = %session.dir.display(), "remove session logs");
         }
@@ -222,7 +223,7 @@ impl Session {
         self.commands().into_iter().find(|command| command.id == command_id)
     }
 
-    /// A command without input.
+    /// Queues a command with empty stdin.
     pub fn run(
         &self,
         text: String,
@@ -232,7 +233,8 @@ impl Session {
         self.submit(text, Stdin::Empty, launcher, workers)
     }
 
-    /// A command that waits will not run. Of the one that runs, everything that the shell has started is told, and not the shell.
+    /// Cancels a queued command. For a running command, signals every process in the session except the
+    /// shell.
     pub fn signal(&self, command: &Command, signal: nix::sys::signal::Signal, launcher: &Launcher) {
         let has_waited = command.withdraw(128 + signal as i32);
         if let Some(shell) = self.shell.as_ref().filter(|_| !has_waited && command.exit_code().is_none())
@@ -242,14 +244,14 @@ impl Session {
         }
     }
 
-    /// With its shell, which ends it.
+    /// Kills all of the session's processes, including its shell.
     pub fn kill(&self, launcher: &Launcher) {
         if let Some(shell) = &self.shell {
             launcher.reaper.signal_session(shell.leader, Signal::KILL);
         }
     }
 
-    /// `None` for the entrypoint's.
+    /// Waits for the shell to exit. Returns `None` for the entrypoint session.
     pub async fn ended(&self) -> Option<Exit> {
         match &self.shell {
             Some(shell) => Some(shell.exit.clone().exited().await),
@@ -257,7 +259,7 @@ impl Session {
         }
     }
 
-    /// Queues a command. Its place in the queue is its place in the shell.
+    /// Queues a command. The shell runs commands in queue order.
     fn submit(
         &self,
         text: String,
@@ -291,7 +293,7 @@ impl Session {
     }
 }
 
-/// A root-owned folder that others may pass through.
+/// Creates a root-owned directory that other users can traverse but not list.
 fn make_passage(dir: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new().recursive(true).mode(0o711).create(dir)

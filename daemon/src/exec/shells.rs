@@ -20,7 +20,7 @@ impl Shells {
     }
 
     fn choose(listed: &str, account: Option<&Path>, exists: impl Fn(&Path) -> bool) -> Shells {
-        // An account closed to logins still runs commands: who calls has already been let in.
+        // An account with logins disabled may still run commands, because the client is already authorized.
         let account =
             account.filter(|shell| !shell.ends_with("nologin") && !shell.ends_with("false") && exists(shell));
         let named = |name: &str| {
@@ -32,25 +32,25 @@ impl Shells {
         Shells { login: account.map_or_else(|| command.clone(), Path::to_owned), command }
     }
 
-    /// Runs commands of the toolbox.
+    /// Returns the shell for toolbox commands.
     pub fn command(&self) -> &Path {
         &self.command
     }
 
-    /// The account's own, for terminals and SSH.
+    /// Returns the account's login shell, for terminals and SSH.
     pub fn login(&self) -> &Path {
         &self.login
     }
 }
 
-/// Shells that are started, or spoken to, alike.
+/// A group of shells with the same options and syntax.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Family {
     Bash,
     Zsh,
-    /// Of the standard, and not much more.
+    /// A minimal POSIX shell.
     Plain,
-    /// With a language of its own, perhaps.
+    /// An unknown shell, which may not use POSIX syntax.
     Other,
 }
 

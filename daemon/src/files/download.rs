@@ -1,4 +1,4 @@
-//! Sends a file: opened as the user, read in steps, exactly as long as was announced.
+//! File downloads. A file is opened as the user and streamed in chunks, with exactly the announced length.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,7 +13,7 @@ use rustix::fs::OFlags;
 use super::workers::Workers;
 
 const STEP_BYTES: u64 = 64 * 1024;
-/// Files of /proc say they are empty; this much of such a file is read to see.
+/// Files in `/proc` report a size of 0, so up to this much is read into memory to find the length.
 const SIZELESS_BYTES_MAX: u64 = 1024 * 1024;
 
 pub struct Download {
@@ -31,7 +31,7 @@ enum Content {
 impl Download {
     pub async fn open(workers: &Workers, path: PathBuf) -> io::Result<Download> {
         let open = move || {
-            // Not blocking, or a FIFO would hold a worker for ever.
+            // Without `O_NONBLOCK`, a FIFO would block a worker forever.
             let file =
                 OpenOptions::new().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path)?;
             let metadata = file.metadata()?;
@@ -53,7 +53,8 @@ impl Download {
         Ok(Download { workers: workers.clone(), content, length })
     }
 
-    /// Fails if the file has become shorter, so that the receiver sees a broken answer and not a short file.
+    /// Streams the contents. Fails if the file has shrunk, so that the client sees an error instead of a
+    /// truncated file.
     pub fn stream(self) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
         futures_util::stream::try_unfold(0, move |offset| {
             let (content, workers, length) = (self.content.clone(), self.workers.clone(), self.length);

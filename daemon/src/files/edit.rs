@@ -1,4 +1,4 @@
-//! Replaces text in files, in pieces: neither a large file nor a large replacement is ever in memory.
+//! Streaming search and replace, which holds neither the file nor the result in memory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Read, Seek, Write};
@@ -10,11 +10,11 @@ use rustix::fs::OFlags;
 
 use super::search::is_binary;
 
-/// Larger files are not edited, nor made by editing: a worker is held for as long as it takes.
+/// Maximum file size before and after an edit, because the edit occupies a worker throughout.
 const EDIT_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const STEP_BYTES: usize = 64 * 1024;
 
-/// Every occurrence, literally, from left to right. The file is replaced whole or not at all, and keeps its mode.
+/// Replaces every literal occurrence, from left to right. The file is replaced atomically and keeps its mode.
 pub fn replace(path: &Path, pattern: &str, new_value: &str) -> io::Result<()> {
     let flags = OFlags::NONBLOCK.bits() as i32;
     let mut file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
@@ -72,7 +72,7 @@ enum Piece<'a> {
     Occurrence,
 }
 
-/// All of a text, cut at the occurrences.
+/// Splits the input at each match and passes every segment to `emit`.
 fn pieces(
     from: &mut impl Read,
     finder: &Finder,
@@ -81,7 +81,7 @@ fn pieces(
     let length = finder.needle().len();
     let mut held = Vec::new();
     loop {
-        // More than the pattern at once, or a long one would be looked for again with every step.
+        // Read at least the pattern's length, or a long pattern would cause repeated scans of the same bytes.
         let read = from.by_ref().take(STEP_BYTES.max(length) as u64).read_to_end(&mut held)?;
         let mut at = 0;
         while let Some(before) = finder.find(&held[at..]) {
@@ -89,7 +89,7 @@ fn pieces(
             take(Piece::Occurrence)?;
             at += before + length;
         }
-        // The beginning of an occurrence may be the end of what is here.
+        // Keep the end of the buffer, which may be the start of a match.
         let kept = if read == 0 { 0 } else { (length - 1).min(held.len() - at) };
         let end = held.len() - kept;
         take(Piece::Between(&held[at..end]))?;
@@ -100,14 +100,14 @@ fn pieces(
     }
 }
 
-/// A new file that will take the place of `path`: hidden, in the folder of what `path` leads to.
+/// Creates a hidden temporary file to replace `path`, in the same directory as its resolved target.
 pub fn create_beside(path: &Path) -> io::Result<(PathBuf, File)> {
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let name = format!(".atoll-{}.tmp", uuid::Uuid::new_v4().simple());
     let temporary = target.parent().unwrap_or(Path::new("/")).join(name);
     let file = OpenOptions::new().write(true).create_new(true).open(&temporary)?;
     if let Ok(metadata) = fs::metadata(&target) {
-        // A file that is overwritten keeps its mode; who may not set it may still write.
+        // Preserve the mode of an existing file, on a best-effort basis.
         let _ = file.set_permissions(fs::Permissions::from_mode(metadata.permissions().mode() & 0o7777));
     }
     Ok((temporary, file))
@@ -126,7 +126,7 @@ mod tests {
             ("a", "ab", "x", "a"),
         ] {
             let mut replaced = Vec::new();
-            // One byte a time is the worst that a reader can do.
+            // Single-byte reads are the worst case.
             let mut reader = OneByOne(text.as_bytes());
             pieces(&mut reader, &Finder::new(pattern), |piece| {
                 replaced.extend_from_slice(match piece {

@@ -1,4 +1,4 @@
-//! Shell patterns on one name: `*`, `?`, `[a-z]`, `[^a]`, `\x`.
+//! Glob patterns for a single file name: `*`, `?`, `[a-z]`, `[^a]`, `\x`.
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Glob(Vec<Token>);
@@ -50,7 +50,7 @@ impl Glob {
                         if chars.peek() == Some(&'-') {
                             chars.next();
                             match chars.next().ok_or(BadPattern)? {
-                                // A dash at the end is itself.
+                                // A trailing dash is literal.
                                 ']' => {
                                     ranges.extend([(low, low), ('-', '-')]);
                                     break;
@@ -69,7 +69,7 @@ impl Glob {
         Ok(Glob(tokens))
     }
 
-    /// In time of at most pattern × name: only the last star is ever tried again.
+    /// Matches in O(pattern × name) time, by backtracking only to the last star.
     pub fn matches(&self, name: &str) -> bool {
         let name: Vec<char> = name.chars().collect();
         let (mut token, mut at) = (0, 0);

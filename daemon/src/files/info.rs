@@ -1,4 +1,4 @@
-//! What is told about one file.
+//! File metadata, as the API returns it.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -16,18 +16,18 @@ use crate::sys::accounts::Accounts;
 pub struct FileInfo {
     pub name: String,
     pub size: u64,
-    /// As `ls` writes it, with Go's letters for what isn't a plain file: `-rw-r--r--`, `drwxr-xr-x`, `Lrwxrwxrwx`.
+    /// The mode in Go's `FileMode` format: `-rw-r--r--`, `drwxr-xr-x`, `Lrwxrwxrwx`.
     pub mode: String,
-    /// For old clients; no standard format.
+    /// The modification time in a nonstandard format, for old clients.
     pub mod_time: String,
-    /// RFC 3339.
+    /// The modification time in RFC 3339 format.
     pub modified_at: String,
     pub is_dir: bool,
     pub owner: String,
     pub group: String,
-    /// Octal, four digits.
+    /// Four octal digits.
     pub permissions: String,
-    /// The whole path; only where entries of several folders are listed.
+    /// The full path. In API v1, only recursive listings include it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Lists a folder, to a depth.
+//! Lists a directory up to a given depth.
 
 use std::path::Path;
 
@@ -6,13 +6,13 @@ use super::info::FileInfo;
 use super::walk::{Visit, walk};
 use crate::sys::accounts::Accounts;
 
-/// Of one answer; a folder with more is cut.
+/// Maximum number of entries per response. Longer listings are truncated.
 const LISTED_MAX: usize = 100_000;
-/// Below the folder itself; its own entries are depth 1.
+/// Maximum listing depth. The directory's own entries have depth 1.
 pub const DEPTH_MAX: usize = 64;
 
 pub fn list(dir: &Path, depth: usize, accounts: &Accounts) -> std::io::Result<Vec<FileInfo>> {
-    // The walk passes over what it can't read; the folder that was asked for must be readable.
+    // The walk skips unreadable directories, but the requested one must be readable.
     std::fs::read_dir(dir)?;
     let mut infos = Vec::new();
     walk(dir, Some(depth), |path, metadata| {

@@ -1,4 +1,5 @@
-//! The framing of `POST /files/bulk-download`: one part per path, `file` or `error`, and the boundary that closes.
+//! Multipart framing for `POST /files/bulk-download`: one `file` or `error` part per path, then the closing
+//! boundary.
 
 use std::fmt::Write;
 
@@ -7,7 +8,7 @@ pub struct Framing {
 }
 
 impl Framing {
-    /// The suffix keeps a file's own bytes from being taken for a boundary.
+    /// Generates a boundary with a random suffix, so that it cannot collide with file contents.
     pub fn new() -> Framing {
         Framing { boundary: format!("DAYTONA-FILE-BOUNDARY-{}", uuid::Uuid::new_v4().simple()) }
     }
@@ -16,7 +17,7 @@ impl Framing {
         format!("multipart/form-data; boundary={}", self.boundary)
     }
 
-    /// Stands before a part's bytes. The requested path is the name by which the client finds its part.
+    /// Returns a part's header. The client identifies the part by the requested path.
     pub fn part(&self, name: &str, requested: &str, content_type: &str, length: u64) -> String {
         format!(
             "--{}\r\nContent-Disposition: form-data; name=\"{name}\"; {}\r\nContent-Type: {content_type}\r\nContent-Length: {length}\r\n\r\n",
@@ -34,7 +35,7 @@ impl Framing {
     }
 }
 
-/// `filename="…"; filename*=utf-8''…`, of which no byte can end the header.
+/// Formats `filename="…"; filename*=utf-8''…`, escaped to prevent header injection.
 pub fn filename(name: &str) -> String {
     let mut quoted = String::with_capacity(name.len());
     for char in name.chars() {

@@ -1,4 +1,4 @@
-//! `/files…`: translates between HTTP and the file operations beside it.
+//! HTTP handlers for `/files…`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,11 +28,11 @@ use super::{PATH_BYTES_MAX, base_name, edit, is_root, listing, parse_mode, parse
 use crate::http::errors::{ApiError, JsonBody, Params, Verbatim, drain};
 use crate::state::Daemon;
 
-/// Of one bulk request.
+/// Maximum number of files per bulk request.
 const BULK_FILES_MAX: usize = 100_000;
-/// Of one bulk upload's answer.
+/// Maximum number of errors in a bulk upload response.
 const BULK_ERRORS_MAX: usize = 1000;
-/// Says that a search was cut by time or number.
+/// The response header that marks a search as truncated by its time or result limit.
 pub const TRUNCATED: (&str, HeaderValue) = ("x-atoll-truncated", HeaderValue::from_static("true"));
 
 type Reply<T> = Result<T, ApiError>;
@@ -57,12 +57,12 @@ pub async fn list(
         Some(depth) if depth >= 1 => usize::try_from(depth).unwrap_or(usize::MAX).min(listing::DEPTH_MAX),
         Some(_) => return Err(ApiError::bad_request("depth must be at least 1")),
     };
-    // The working directory when none is named.
+    // Default to the working directory.
     let path = query.path.filter(|path| !path.is_empty()).unwrap_or_else(|| ".".into());
     list_dir(&daemon, parse_path(&daemon, &path)?, depth).await.map(Json)
 }
 
-/// Each entry with its whole path, as the second interface has it.
+/// Lists a directory with the full path of each entry, for API v2.
 pub async fn list_with_paths(
     state: State<Arc<Daemon>>,
     Params(query): Params<ListQuery>,
@@ -162,7 +162,7 @@ pub async fn rename(
     let destination = parse_path(&daemon, &query.destination)?;
     let target = destination.clone();
     let moved = daemon.workers.run(move || {
-        // To tell which of the two is missing.
+        // Check the source first, so that the error names the right path.
         std::fs::symlink_metadata(&source).map_err(|error| (error, source.clone()))?;
         tree::move_to(&source, &target).map_err(|error| (error, target.clone()))
     });
@@ -199,7 +199,7 @@ pub async fn set_permissions(
     on_file(&daemon, path, move |path| {
         use std::os::unix::fs::{PermissionsExt, chown};
         std::fs::metadata(path)?;
-        // Owner first: a change of owner takes set-id bits away.
+        // Change the owner first, because that clears the setuid and setgid bits.
         if owner.is_some() || group.is_some() {
             chown(path, owner, group)?;
         }
@@ -239,7 +239,7 @@ pub async fn search(
     Ok(cut_or_not(Json(BTreeMap::from([("files", files)])), ended))
 }
 
-/// The second interface wants to know what could not be looked into, and gets no list here.
+/// The API v2 search. Its response requires a `skipped` list, which is always empty.
 pub async fn search_with_skipped(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<SearchQuery>,
@@ -347,7 +347,7 @@ pub async fn upload(
     receive(&daemon, path, request).await.map(Json)
 }
 
-/// The Go client takes nothing in the answer.
+/// Uploads a file and returns an empty body, as the Go client requires.
 pub async fn upload_for_older_clients(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<PathQuery>,
@@ -357,7 +357,7 @@ pub async fn upload_for_older_clients(
     receive(&daemon, path, request).await.map(drop)
 }
 
-/// Multipart with a field `file`, or the body as it is.
+/// Stores the `file` field of a multipart body, or else the raw body.
 async fn receive(daemon: &Daemon, path: PathBuf, request: Request) -> Reply<Uploaded> {
     let shown = path.to_string_lossy().into_owned();
     if !is_multipart(request.headers()) {
@@ -405,16 +405,16 @@ async fn store(
     }
 }
 
-/// In place of whatever was there. Says how long it is.
+/// Creates or overwrites a file, and returns its length.
 pub async fn write_text(daemon: &Daemon, path: &str, text: String) -> Reply<u64> {
     let whole = stream::once(std::future::ready(Ok(bytes::Bytes::from(text)))).boxed();
     store(daemon, parse_path(daemon, path)?, path, whole).await
 }
 
 enum Refusal {
-    /// The sandbox can't take the file; the caller may still be sending it.
+    /// The file could not be written. The client may still be sending it.
     File(io::Error),
-    /// The caller stopped, or made no sense.
+    /// The request body is truncated or malformed.
     Body(ApiError),
 }
 
@@ -431,8 +431,8 @@ struct BulkFile {
     bytes: u64,
 }
 
-/// Pairs of `files[N].path` and `files[N].file`. One that fails doesn't stop the others, and the whole body is read before the
-/// answer: a client that is still sending would see a broken connection instead of it.
+/// Stores pairs of `files[N].path` and `files[N].file`, continuing after failures. The whole body is read
+/// first, because a client that is still sending would see a reset instead of the response.
 pub async fn bulk_upload(State(daemon): State<Arc<Daemon>>, request: Request) -> Reply<Response> {
     let done = receive_all(&daemon, request).await?;
     let status = if done.errors.is_empty() { StatusCode::OK } else { StatusCode::BAD_REQUEST };
@@ -441,7 +441,7 @@ pub async fn bulk_upload(State(daemon): State<Arc<Daemon>>, request: Request) ->
     Ok(response)
 }
 
-/// The same where some that failed are no failure.
+/// Like [`bulk_upload`], but responds with 200 even if some files failed.
 pub async fn bulk_upload_in_part(State(daemon): State<Arc<Daemon>>, request: Request) -> Reply<Json<Value>> {
     let BulkUploaded { errors, files } = receive_all(&daemon, request).await?;
     Ok(Json(json!({ "errors": errors, "files": files })))
@@ -476,7 +476,7 @@ async fn receive_all(daemon: &Daemon, request: Request) -> Reply<BulkUploaded> {
                 Some(path) => receive_one(daemon, &path, field).await,
                 None => Err(format!("files[{number}].file: its path must come before it")),
             },
-            // Fields that are not ours are skipped.
+            // Skip unknown fields.
             None => continue,
         };
         match received {
@@ -529,7 +529,7 @@ async fn receive_one(daemon: &Daemon, path: &str, field: Field<'_>) -> Result<Bu
     };
     stored.map(|bytes| BulkFile { path: path.to_owned(), bytes }).map_err(|error| {
         let text = error.to_string();
-        // What the file system said names the path already.
+        // File system errors already include the path.
         if text.ends_with(path) { text } else { format!("{path}: {text}") }
     })
 }
@@ -547,9 +547,9 @@ pub async fn bulk_download(
         return Err(ApiError::bad_request(format!("1 to {BULK_FILES_MAX} paths")));
     }
     let framing = Arc::new(Framing::new());
-    let content_type = HeaderValue::from_str(&framing.content_type()).expect("letters, digits and dashes");
+    let content_type = HeaderValue::from_str(&framing.content_type()).expect("the content type is a valid header value");
     let end = stream::once(std::future::ready(Ok(framing.end().into())));
-    // Each part is opened when its turn comes; a part that breaks ends the answer without the closing boundary.
+    // Files are opened lazily. A read error aborts the response without the closing boundary.
     let parts =
         stream::iter(request.paths).then(move |path| part(daemon.clone(), framing.clone(), path)).flatten();
     let mut response = Response::new(Body::from_stream(parts.chain(end)));
@@ -585,7 +585,7 @@ async fn part(
     }
 }
 
-/// `GET /files/{path}`: a file's bytes, or a folder's list.
+/// `GET /files/{path}`: downloads a file or lists a directory.
 pub async fn get_tail(State(daemon): State<Arc<Daemon>>, Path(tail): Path<String>) -> Reply<Response> {
     let path = parse_tail(&daemon, &tail).await?;
     let dir = path.clone();
@@ -618,7 +618,7 @@ pub async fn delete_tail(
     remove(&daemon, parse_tail(&daemon, &tail).await?, recursive).await
 }
 
-/// Runs `work` as the user; its failure becomes what the caller reads.
+/// Runs `work` as the user and maps I/O errors to API errors.
 async fn on_file<T: Send + 'static>(
     daemon: &Daemon,
     path: PathBuf,

@@ -14,24 +14,24 @@ use super::glob::Glob;
 use super::walk::{Ended, Visit, WALK_DEADLINE, walk};
 
 const MATCHES_MAX: usize = 10_000;
-/// Of all matches together; a few lines of a minified file are as much as thousands of others.
+/// Maximum total size of all matches. A few lines of a minified file can outweigh thousands of ordinary ones.
 const MATCHED_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// A longer line is searched and shown only this far.
+/// Longer lines are truncated before they are searched.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
-/// A file with a zero byte this early is binary.
+/// A file with a NUL byte in this prefix counts as binary.
 const PROBE_BYTES: usize = 8 * 1024;
-/// No one file is read further.
+/// Maximum number of bytes searched per file.
 const FILE_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Match {
     pub file: String,
-    /// From 1.
+    /// The 1-based line number.
     pub line: u64,
     pub content: String,
 }
 
-/// Lines that contain `pattern`, in text files at or below `root`.
+/// Returns the lines that contain `pattern`, in text files at or below `root`.
 pub fn find_text(root: &Path, pattern: &str) -> (Vec<Match>, Ended) {
     let mut search = Search {
         finder: Finder::new(pattern),
@@ -41,7 +41,7 @@ pub fn find_text(root: &Path, pattern: &str) -> (Vec<Match>, Ended) {
     };
     let ended = walk(root, None, |path, metadata| {
         if metadata.is_file() {
-            // A file that can't be read has no lines for this user.
+            // Skip files that the user cannot read.
             let _ = search.look_into(path);
         }
         if search.has_enough() { Visit::Enough } else { Visit::Continue }
@@ -64,7 +64,7 @@ impl Search<'_> {
     }
 
     fn look_into(&mut self, path: &Path) -> io::Result<()> {
-        // Not blocking: it may have become a FIFO since it was looked at.
+        // Use `O_NONBLOCK` in case the file has been replaced by a FIFO since the walk saw it.
         let flags = (OFlags::NONBLOCK | OFlags::NOFOLLOW).bits() as i32;
         let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
         if !file.metadata()?.is_file() || is_binary(&file)? {
@@ -94,14 +94,14 @@ impl Search<'_> {
     }
 }
 
-/// Looks at the beginning, and leaves the file's position where it is.
+/// Checks the start of the file for NUL bytes, without moving the file position.
 pub fn is_binary(file: &File) -> io::Result<bool> {
     let mut probe = [0; PROBE_BYTES];
     let read = file.read_at(&mut probe, 0)?;
     Ok(probe[..read].contains(&0))
 }
 
-/// Paths below `root` whose last name matches.
+/// Returns the paths below `root` whose file name matches `glob`.
 pub fn find_names(root: &Path, glob: &Glob) -> (Vec<String>, Ended) {
     let mut files = Vec::new();
     let ended = walk(root, None, |path, _| {

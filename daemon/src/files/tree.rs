@@ -1,4 +1,4 @@
-//! Makes, moves and removes files and folders.
+//! Creates, moves and removes files and directories.
 
 use std::ffi::CString;
 use std::fs;
@@ -13,7 +13,8 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// With its parents, which get the usual mode; an existing folder is fine. The mode is exact, whatever the umask.
+/// Creates a directory with exactly `mode`, ignoring the umask. Missing parents get the default mode. An
+/// existing directory is not an error.
 pub fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
@@ -25,12 +26,14 @@ pub fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
     }
 }
 
-/// Never over something that exists. Across file systems (and for a folder of a lower image layer, which can't be renamed) it is
-/// a copy, which keeps modes and times, and a removal; a copy that fails leaves the source and no destination.
+/// Moves a path without overwriting the destination.
+///
+/// Across file systems, and for directories in a lower overlay layer, this copies the source with its modes
+/// and times and then removes it. A failed copy keeps the source and leaves no destination.
 pub fn move_to(source: &Path, destination: &Path) -> io::Result<()> {
     match renameat_with(CWD, source, CWD, destination, RenameFlags::NOREPLACE) {
         Ok(()) => Ok(()),
-        // A file system without that flag.
+        // The file system does not support `RENAME_NOREPLACE`.
         Err(Errno::INVAL | Errno::NOSYS)
             if !exists(destination) && exists(source) && !destination.starts_with(source) =>
         {
@@ -52,10 +55,11 @@ fn copy_and_remove(source: &Path, destination: &Path) -> io::Result<()> {
     remove(source, Recursive::Yes)
 }
 
-/// What is left of a copy. A list and not a recursion, as a tree may be deeper than a thread's stack.
+/// A pending step of a copy. An explicit stack avoids overflowing the thread's stack on deep trees.
 enum Step {
     Copy(PathBuf, PathBuf),
-    /// Of a folder, once all in it is copied: that changes its time, and its mode may forbid writing.
+    /// Restores a directory's times and mode. This comes last, because copying changes the times and the mode
+    /// may forbid writing.
     Finish(PathBuf, fs::Metadata),
 }
 
@@ -90,7 +94,8 @@ fn copy(source: &Path, destination: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Of an owner's own file, which a copy is. By path, as the file may not be open for writing.
+/// Copies timestamps, which is permitted because the user owns the copy. Uses the path, because the file may
+/// not be writable.
 fn keep_time(of: &fs::Metadata, destination: &Path) -> io::Result<()> {
     let time = |seconds, nanoseconds| Timespec { tv_sec: seconds, tv_nsec: nanoseconds };
     let times = Timestamps {
@@ -103,7 +108,7 @@ fn keep_time(of: &fs::Metadata, destination: &Path) -> io::Result<()> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recursive {
     Yes,
-    /// Also an empty folder is refused.
+    /// Rejects all directories, even empty ones.
     No,
 }
 
@@ -115,15 +120,15 @@ pub fn remove(path: &Path, recursive: Recursive) -> io::Result<()> {
     }
 }
 
-/// A folder on the way down, by what it was when it was entered.
+/// The name of an entered directory, and the identity of its parent at that time.
 struct Entered {
     name: CString,
     device: u64,
     inode: u64,
 }
 
-/// Neither the stack nor the number of descriptors grows with the depth, nor does any path: a tree may be deeper than a path
-/// can be long. No link is followed.
+/// Removes a tree without following symlinks. Stack use, open descriptors and path lengths do not grow with
+/// depth, because a tree can be deeper than `PATH_MAX` allows.
 fn remove_tree(root: &Path) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut at = openat(CWD, root, flags, Mode::empty())?;
@@ -149,7 +154,7 @@ fn remove_tree(root: &Path) -> io::Result<()> {
     fs::remove_dir(root)
 }
 
-/// Removes all in a folder up to the first folder in it that is not empty.
+/// Removes a directory's entries until it finds a non-empty subdirectory, and returns that name.
 fn first_full_folder(folder: &OwnedFd) -> io::Result<Option<CString>> {
     for entry in Dir::read_from(folder)? {
         let entry = entry?;
@@ -159,7 +164,7 @@ fn first_full_folder(folder: &OwnedFd) -> io::Result<Option<CString>> {
         }
         match unlinkat(folder, name, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => continue,
-            // Linux says the one of a folder, POSIX the other.
+            // For a directory, Linux returns EISDIR and POSIX specifies EPERM.
             Err(Errno::ISDIR | Errno::PERM) => {}
             Err(errno) => return Err(errno.into()),
         }
@@ -198,7 +203,7 @@ mod tests {
         assert_eq!(fs::metadata(destination.join("sub")).unwrap().permissions().mode() & 0o777, 0o500);
     }
 
-    /// Deeper than a path can be long, on a stack like that of a file worker.
+    /// Uses a tree deeper than `PATH_MAX` allows, and a small stack like a file worker's.
     #[test]
     fn the_depth_of_a_tree_costs_no_stack() {
         const DEPTH: usize = 5_000;

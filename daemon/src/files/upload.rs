@@ -1,6 +1,7 @@
-//! Receives a file: streamed into a hidden one beside it, put in place when whole. Nobody ever sees half a file.
+//! Atomic file uploads. Data is streamed to a hidden sibling file, which is renamed when complete.
 //!
-//! While one batch is written the next one is received; a chunk by itself would be too little work to hand to another thread.
+//! One batch is written while the next is received. Single chunks are too small to be worth sending to a
+//! worker.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -10,24 +11,27 @@ use std::sync::Arc;
 use super::edit::create_beside;
 use super::workers::{Running, Workers};
 
-/// Received before it is written; twice this is the most that one upload holds.
+/// The size of a write batch. An upload buffers at most two batches.
 const BATCH_BYTES: usize = 256 * 1024;
 
-/// An upload that has begun. Dropping it without [`Upload::commit`] removes what was written.
+/// An upload in progress. Dropping it without [`Upload::commit`] removes the temporary file.
 pub struct Upload {
     workers: Workers,
     target: PathBuf,
     temporary: Option<PathBuf>,
     file: Arc<File>,
-    /// Copied together: many small pieces would hold more than their bytes.
+    /// Chunks are copied into one buffer, because many small chunks would retain more memory than their
+    /// length.
     batch: Vec<u8>,
-    /// Gives its batch back: fresh memory for each costs as much as the copying.
+    /// The write in progress. It returns its buffer for reuse, because a new allocation costs as much as the
+    /// copy.
     writing: Option<Running<io::Result<Vec<u8>>>>,
     bytes: u64,
 }
 
 impl Upload {
-    /// Parents are made. An existing file is replaced at the end; anything else that exists is refused.
+    /// Starts an upload and creates missing parent directories. An existing regular file is replaced on
+    /// commit; other file types are rejected.
     pub async fn begin(workers: &Workers, target: PathBuf) -> io::Result<Upload> {
         let path = target.clone();
         let begun = move || {
@@ -55,7 +59,7 @@ impl Upload {
         })
     }
 
-    /// An error may be that of an earlier chunk.
+    /// Buffers a chunk. An error may come from the write of an earlier chunk.
     pub async fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         self.bytes += chunk.len() as u64;
         if self.batch.len() + chunk.len() >= BATCH_BYTES {
@@ -65,7 +69,7 @@ impl Upload {
         if self.batch.len() >= BATCH_BYTES { self.flush().await } else { Ok(()) }
     }
 
-    /// One batch after the other: they are one stream.
+    /// Starts writing the current batch after the previous one has finished, to preserve their order.
     async fn flush(&mut self) -> io::Result<()> {
         let mut next = self.written().await?;
         next.clear();
@@ -82,7 +86,7 @@ impl Upload {
         }
     }
 
-    /// The number of bytes in place.
+    /// Renames the file into place and returns its size.
     pub async fn commit(mut self) -> io::Result<u64> {
         self.flush().await?;
         self.written().await?;
@@ -95,7 +99,7 @@ impl Upload {
     }
 }
 
-/// Through a symlink, as a write to it would go.
+/// Resolves symlinks, as an ordinary write would.
 fn destination(target: &Path) -> PathBuf {
     fs::canonicalize(target).unwrap_or_else(|_| target.to_owned())
 }

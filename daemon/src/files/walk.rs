@@ -1,23 +1,23 @@
-//! Walks a tree without following symlinks, within a number of entries and a time.
+//! Walks a directory tree without following symlinks, with limits on entries and time.
 
 use std::ffi::OsString;
 use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Of one walk, whatever it looks for.
+/// Maximum number of entries per walk.
 pub const ENTRIES_MAX: usize = 1_000_000;
-/// A walk holds a worker; nobody waits longer for it.
+/// Limits how long a walk occupies a worker.
 pub const WALK_DEADLINE: Duration = Duration::from_secs(30);
-/// Deeper trees are loops or attacks; what lies below is not seen.
+/// Deeper levels are skipped, because they indicate a loop or an attack.
 const DEPTH_MAX: usize = 256;
-/// Not files, and some of them wait for events when read.
+/// Pseudo file systems, in which reads can block.
 const KERNEL_TREES: [&str; 2] = ["/proc", "/sys"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
     Complete,
-    /// By entries, by time, or because the visitor had enough.
+    /// Stopped by the entry limit, the timeout or the visitor.
     Cut,
 }
 
@@ -26,8 +26,8 @@ pub enum Visit {
     Enough,
 }
 
-/// Visits `root` itself when it is a file, else everything below it, parents first, folders sorted by name.
-/// Folders that can't be read are passed over.
+/// Visits `root` if it is a file, or else everything below it, parents first and sorted by name. Unreadable
+/// directories are skipped.
 pub fn walk(
     root: &Path,
     depth_max: Option<usize>,
@@ -45,7 +45,7 @@ pub fn walk(
     let depth_max = depth_max.unwrap_or(DEPTH_MAX).min(DEPTH_MAX);
     while let Some((dir, depth)) = waiting.pop() {
         let Ok(entries) = std::fs::read_dir(&dir) else { continue };
-        // Names, not paths: a folder may have very many.
+        // Store names instead of paths, to save memory in large directories.
         let mut names: Vec<OsString> = entries.flatten().take(left).map(|entry| entry.file_name()).collect();
         names.sort_unstable();
         let mut folders = Vec::new();
@@ -64,7 +64,7 @@ pub fn walk(
                 folders.push((path, depth + 1));
             }
         }
-        // The stack gives the last one first.
+        // Reverse the directories so that the stack pops them in order.
         waiting.extend(folders.into_iter().rev());
     }
     Ended::Complete

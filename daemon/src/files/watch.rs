@@ -1,4 +1,4 @@
-//! `GET /v2/files/watch`: what changes in a folder, as server-sent events, told by the kernel.
+//! `GET /v2/files/watch`: streams a directory's inotify events as server-sent events.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -28,10 +28,10 @@ use crate::http::errors::{ApiError, Params};
 use crate::state::Daemon;
 use crate::sys::async_fd;
 
-/// With its own. The kernel has a limit for each user, too.
+/// Maximum number of directories per watch, including the root. The kernel also has a per-user limit.
 const FOLDERS_MAX: usize = 4_096;
 const BUFFER_BYTES: usize = 16 * 1024;
-/// So that nobody between takes a quiet folder for a broken connection.
+/// Keeps proxies from closing the connection while nothing changes.
 const STILL_THERE_EVERY: Duration = Duration::from_secs(15);
 
 #[derive(Deserialize)]
@@ -62,19 +62,19 @@ pub async fn watch(
 struct Watch {
     root: PathBuf,
     is_recursive: bool,
-    /// By the kernel's numbers.
+    /// Watched directories, by watch descriptor.
     folders: HashMap<i32, PathBuf>,
 }
 
 struct Change {
     kind: &'static str,
-    /// Within the folder that is watched.
+    /// The path relative to the watched root.
     name: String,
     is_dir: bool,
 }
 
 impl Watch {
-    /// As the user: who may not look into a folder may not watch it.
+    /// Starts watching. This must run as the user, so that directory permissions apply.
     fn begin(root: PathBuf, is_recursive: bool) -> io::Result<(Watch, OwnedFd)> {
         let changes = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
         let mut watch = Watch { root: root.clone(), is_recursive, folders: HashMap::new() };
@@ -82,7 +82,7 @@ impl Watch {
         Ok((watch, changes))
     }
 
-    /// `found` gets what is in it already.
+    /// Watches a directory. In a recursive watch, existing entries are reported to `found`.
     fn add(
         &mut self,
         changes: impl AsFd,
@@ -107,7 +107,7 @@ impl Watch {
             }
             match inotify::add_watch(changes, &folder, wanted) {
                 Ok(number) => drop(self.folders.insert(number, folder.clone())),
-                // Others may come and go meanwhile, or be closed to us.
+                // A subdirectory may have been removed, or may be inaccessible.
                 Err(_) if folder != self.root => continue,
                 Err(error) => return Err(error.into()),
             }
@@ -126,7 +126,7 @@ impl Watch {
         Ok(())
     }
 
-    /// What the kernel has to tell now, and how often it could not keep up.
+    /// Reads pending events. Returns the changes, the new directories and the number of queue overflows.
     fn read(&mut self, changes: impl AsFd) -> io::Result<(Vec<Change>, Vec<PathBuf>, u64)> {
         let changes = changes.as_fd();
         let mut buffer = [MaybeUninit::uninit(); BUFFER_BYTES];
@@ -160,7 +160,7 @@ impl Watch {
                 break;
             }
         }
-        // Where it is now it is a new one, or none of ours.
+        // Unwatch moved directories. If they are still within the root, they are added again as new ones.
         self.folders.retain(|number, folder| {
             let is_here = !gone.iter().any(|gone| folder.starts_with(gone));
             is_here || inotify::remove_watch(changes, *number).is_err()
@@ -201,7 +201,7 @@ async fn next(
         (watch, found) = workers
             .run(move || {
                 for folder in new_folders {
-                    // One too many is not watched, and the others go on.
+                    // A directory beyond the limit is skipped, and the existing watches continue.
                     let _ = watch.add(&descriptor, folder, Some(&mut found));
                 }
                 (watch, found)

@@ -1,9 +1,9 @@
-//! The few threads that touch files for callers. Their file-system credentials are the user's, so neither a symlink nor a race
-//! reaches what the user could not; the daemon's other threads keep root.
+//! A thread pool that performs file I/O with the user's credentials, so that no symlink or race can reach a
+//! file that the user cannot. The daemon's other threads remain root.
 //!
-//! Only the fs ids change (setfsuid, setfsgid), with the groups, or on kernels without those calls (gVisor) the effective ids. The kernel then takes
-//! the file-related capabilities from the thread. The real and saved ids stay root's, without which the user could signal, or trace, a thread of this
-//! process.
+//! Only the groups and the file system IDs (setfsuid, setfsgid) change, or the effective IDs on kernels
+//! without those calls (gVisor). The kernel then drops the thread's file-related capabilities. The real and
+//! saved IDs remain root, so the user cannot signal or trace these threads.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -47,28 +47,29 @@ impl Workers {
                 },
             )?;
         }
-        // Not one file is touched before every thread is the user.
+        // Wait until every thread has switched credentials before accepting work.
         for started in starting {
             started.recv().unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()))?;
         }
         Ok(Workers { jobs })
     }
 
-    /// Runs `work` on one of the threads. It should be short: a step of a stream, not the stream.
+    /// Runs `work` on a worker. It should be short, such as one chunk of a stream.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         self.submit(work).await.result().await
     }
 
-    /// As [`Workers::run`], and the caller may do something else meanwhile. Resolves when the work is queued.
+    /// Like [`Workers::run`], but returns as soon as the work is queued.
     pub async fn submit<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Running<T> {
         let (done, result) = oneshot::channel();
         let job: Job = Box::new(move || drop(done.send(work())));
-        // The threads end when the last sender has gone, and we are one; the binary aborts on panic.
+        // Workers exit only when all senders are dropped, and a panic aborts the process.
         self.jobs.send(job).await.unwrap_or_else(|_| unreachable!("file workers outlive their handles"));
         Running(result)
     }
 
-    /// For cleaning up from `drop`. When too much waits, on a task of its own.
+    /// Queues work without waiting, for cleanup in `drop`. If the queue is full, a spawned task waits for
+    /// capacity.
     pub fn detach(&self, work: impl FnOnce() + Send + 'static) {
         if let Err(mpsc::error::TrySendError::Full(job)) = self.jobs.try_send(Box::new(work)) {
             let jobs = self.jobs.clone();
@@ -77,16 +78,16 @@ impl Workers {
     }
 }
 
-/// Work that goes on whether or not anybody waits for it.
+/// A handle to submitted work. Dropping it does not cancel the work.
 pub struct Running<T>(oneshot::Receiver<T>);
 
 impl<T> Running<T> {
     pub async fn result(self) -> T {
-        self.0.await.expect("a job always runs to its end")
+        self.0.await.expect("jobs always run to completion")
     }
 }
 
-/// Until the last handle has gone.
+/// Runs jobs until the last handle is dropped.
 fn work_through(waiting: &Mutex<mpsc::Receiver<Job>>) {
     loop {
         let job = waiting.lock().unwrap_or_else(PoisonError::into_inner).blocking_recv();
@@ -97,14 +98,15 @@ fn work_through(waiting: &Mutex<mpsc::Receiver<Job>>) {
     }
 }
 
-/// Acts on the calling thread only: raw system calls, not glibc's that change the whole process.
+/// Switches the credentials of the calling thread only. Uses raw system calls, because glibc's wrappers
+/// affect the whole process.
 fn act_as(account: &Account) -> io::Result<()> {
     if account.uid == 0 {
         return Ok(());
     }
     let groups: Vec<_> = account.groups.iter().copied().map(Gid::from_raw).collect();
     set_thread_groups(&groups)?;
-    // They answer with the former id, never with an error: ask again to know.
+    // These calls return the previous ID and never an error, so call them again to verify the change.
     let (gid, uid) = (nix::unistd::Gid::from_raw(account.gid), nix::unistd::Uid::from_raw(account.uid));
     setfsgid(gid);
     setfsuid(uid);

@@ -1,4 +1,4 @@
-//! Where a remote is, apart from the credentials that a URL may carry: those never reach an argument or a config file.
+//! Parses remote URLs and extracts their credentials, which must never appear in arguments or config files.
 
 use serde::Deserialize;
 
@@ -14,7 +14,7 @@ pub struct Address {
     embedded: Option<Credentials>,
 }
 
-/// `https://host:port`: whom credentials are for, and nobody else.
+/// The origin (`https://host:port`) to which credentials are restricted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin(String);
 
@@ -25,12 +25,12 @@ impl Origin {
 }
 
 impl Address {
-    /// As git may see it.
+    /// Returns the URL without credentials, which is safe to pass to git.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Absent where nothing asks for a user and password: SSH, folders.
+    /// Returns `None` for remotes without password authentication, such as SSH and local paths.
     pub fn origin(&self) -> Option<&Origin> {
         self.origin.as_ref()
     }
@@ -39,7 +39,7 @@ impl Address {
         self.embedded.as_ref()
     }
 
-    /// No message repeats the text, which may be a secret.
+    /// Parses a URL. Errors never include the input, which may contain a secret.
     pub fn parse(text: &str) -> Result<Address, &'static str> {
         if text.is_empty() {
             return Err("url is empty");
@@ -57,7 +57,7 @@ impl Address {
             if text.to_ascii_lowercase().starts_with("http") && text.contains(":/") {
                 return Err("not a url: after the scheme come \":\" and two slashes");
             }
-            // A folder, or SSH's own short form, whose part before the `@` is a user's name and no secret.
+            // A local path or an scp-style SSH address. The part before `@` is a user name, not a secret.
             return Ok(Address { url: text.to_owned(), origin: None, embedded: None });
         };
         if !is_scheme(scheme) {
@@ -75,7 +75,7 @@ impl Address {
             return Err("the url has no host that git could connect to");
         }
         let kept = match user {
-            // SSH needs to know as whom; it takes no password from a URL.
+            // SSH needs the user name, but does not take a password from the URL.
             Some(user) if !is_http => match user.split(':').next().unwrap_or_default() {
                 "" => String::new(),
                 name => format!("{name}@"),
@@ -123,7 +123,7 @@ fn decoded(text: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-/// `ext::sh -c …`, and `https::https://user:password@…`.
+/// Detects remote helper syntax, such as `ext::sh -c …` and `https::https://user:password@…`.
 fn is_remote_helper(text: &str) -> bool {
     text.split_once("::").is_some_and(|(name, _)| name.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }
@@ -133,7 +133,7 @@ fn is_scheme(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
 }
 
-/// `host`, `host:port`, `[::1]:port`.
+/// Accepts `host`, `host:port` and `[::1]:port`.
 pub fn is_host(text: &str) -> bool {
     let is_port = |port: &str| port.parse::<u16>().is_ok() && port.bytes().all(|byte| byte.is_ascii_digit());
     if let Some(rest) = text.strip_prefix('[') {
@@ -218,7 +218,7 @@ mod tests {
             " https://u:secret@host/",
             "https:/u:secret@host/",
         ] {
-            let refusal = Address::parse(bad).err().unwrap_or_else(|| panic!("{bad:?} was taken"));
+            let refusal = Address::parse(bad).err().unwrap_or_else(|| panic!("{bad:?} was accepted"));
             assert!(!refusal.contains("secret"), "{bad:?}");
         }
     }

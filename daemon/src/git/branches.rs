@@ -21,7 +21,7 @@ pub struct Query {
 #[derive(Serialize)]
 pub struct Branches {
     branches: Vec<String>,
-    /// Empty when HEAD is on none.
+    /// Empty if HEAD is detached.
     current: String,
 }
 
@@ -71,7 +71,7 @@ pub async fn create(
     daemon.git.run(Kind::Local, work).await
 }
 
-/// Whether it has been merged or not: the interface has no way to insist.
+/// Deletes a branch even if it is unmerged, because the API has no force option.
 pub async fn delete(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Named>,
@@ -85,7 +85,7 @@ pub async fn delete(
     daemon.git.run(Kind::Local, work).await
 }
 
-/// A branch of here, one of the remote's that becomes one of here, or a commit.
+/// Checks out a local branch, a remote branch (creating a local one) or a commit.
 pub async fn checkout(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Checkout>,
@@ -93,14 +93,14 @@ pub async fn checkout(
     let here = daemon.clone();
     let work = async move {
         let git = Git::open(&here, &request.path, Kind::Local).await?;
-        // The end of options comes last: what is after it would be a file.
+        // The trailing `--` stops git from treating the revision as a path.
         git.run(Call::new(["checkout", "--quiet", request.branch.as_str(), "--"])).await?;
         Ok(())
     };
     daemon.git.run(Kind::Local, work).await
 }
 
-/// The branch that HEAD is on, also when it has no commit yet.
+/// Returns the current branch, even if it has no commits yet.
 pub async fn current(git: &Git) -> Result<Option<String>, ApiError> {
     let ran = git.try_run(Call::new(["symbolic-ref", "--quiet", "HEAD"])).await?;
     match ran.code {

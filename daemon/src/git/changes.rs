@@ -1,4 +1,4 @@
-//! What changes a repository of here: init, add, commit, reset, restore.
+//! Operations that modify a local repository: init, add, commit, reset and restore.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use crate::files::parse_path;
 use crate::http::errors::{ApiError, JsonBody};
 use crate::state::Daemon;
 
-/// Before the command. A file's name is no pattern; said so for these commands only, as a hook would inherit it.
+/// Disables pathspec globbing. It precedes the subcommand, and is used only where needed because hooks
+/// inherit it.
 const AS_THEY_ARE: &str = "--literal-pathspecs";
 const FILES_FROM_INPUT: [&str; 2] = ["--pathspec-from-file=-", "--pathspec-file-nul"];
 
@@ -56,7 +57,7 @@ pub struct Reset {
     files: Option<Vec<String>>,
 }
 
-/// One that git has.
+/// A valid `git reset` mode.
 struct Mode(&'static str);
 
 impl TryFrom<String> for Mode {
@@ -130,7 +131,7 @@ pub async fn commit(
         if allow_empty == Some(true) {
             call = call.arg("--allow-empty");
         }
-        // A merge that waits to be concluded is concluded by this one too.
+        // This commit also concludes a merge in progress.
         for role in ["AUTHOR", "COMMITTER"] {
             call = call.env(&format!("GIT_{role}_NAME"), &author).env(&format!("GIT_{role}_EMAIL"), &email);
         }

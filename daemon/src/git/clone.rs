@@ -1,7 +1,7 @@
-//! `POST /git/clone`: a whole folder, or none.
+//! `POST /git/clone`: clones a repository, or leaves nothing behind.
 //!
-//!   free? ─▶ clone ─▶ (commit here? ─no─▶ fetch it) ─▶ check it out ─▶ done
-//!               └───────────────┴───────────────────────┴─▶ failed: what was made is removed, then the answer
+//! The handler checks that the target is free, clones, fetches the requested commit if it is missing, and
+//! checks it out. If a step fails, everything that was created is removed before the response is sent.
 
 use std::fs;
 use std::io;
@@ -34,14 +34,14 @@ pub struct Request {
     username: Option<Secret>,
     password: Option<Secret>,
     insecure_skip_tls: Option<bool>,
-    /// Commits; 0 is all.
+    /// The number of commits to fetch, or 0 for the full history.
     depth: Option<i64>,
 }
 
-/// The folder-to-be, before it was touched.
+/// The state of the target directory before the clone.
 enum Before {
     Empty,
-    /// With the topmost of the folders that have to be made.
+    /// Holds the topmost directory that must be created.
     Missing(PathBuf),
 }
 
@@ -94,11 +94,11 @@ pub async fn clone(
 
 enum Outcome {
     Cloned,
-    /// By somebody else, after we looked: what is there is not ours to remove.
+    /// Another process filled the target after the check, so its contents must not be removed.
     Occupied(ApiError),
 }
 
-/// As the user.
+/// Checks that the target is empty or missing. This must run as the user.
 fn look_at(target: &Path) -> Result<Before, ApiError> {
     let shown = target.to_string_lossy();
     match fs::read_dir(target) {
@@ -155,7 +155,7 @@ impl Clone {
         Ok(Outcome::Cloned)
     }
 
-    /// Of a history cut short, or on no branch.
+    /// Fetches a commit that is outside the shallow history or on no branch.
     async fn fetch(&self, git: &mut Git, address: &Address, commit_id: &CommitId) -> Result<(), ApiError> {
         let id = commit_id.as_str();
         if !commit_id.is_whole() {
@@ -182,7 +182,8 @@ impl Clone {
         Ok(call)
     }
 
-    /// Whom git will ask: the user may have configured another place (`url.….insteadOf`), and credentials are for one only.
+    /// Applies the user's `url.….insteadOf` rules, because credentials are restricted to the origin that git
+    /// actually contacts.
     async fn rewritten(&self, git: &Git) -> Result<Address, ApiError> {
         if self.credentials.is_none() {
             return Ok(self.url.clone());
@@ -192,10 +193,12 @@ impl Clone {
         Ok(Address::parse(text.trim_end_matches('\n')).unwrap_or_else(|_| self.url.clone()))
     }
 
-    /// Git removes what it made when it fails or is asked to stop; this is for what it could not, and for the commit's checkout.
+    /// Cleans up after a failure. Git normally does so itself, but not if it is killed or the later checkout
+    /// fails.
     async fn undo(&self, target: &Path, before: Before) {
         let folder = target.to_string_lossy();
-        // Child processes and no worker: how deep the tree is, a stranger has chosen.
+        // Use a child process instead of a file worker, because an untrusted remote controls the depth of the
+        // tree.
         let removed = match before {
             Before::Empty => self.git.clean_up("find", &[&folder, "-mindepth", "1", "-delete"]).await,
             Before::Missing(_) => self.git.clean_up("rm", &["-rf", "--", &folder]).await,
@@ -207,7 +210,7 @@ impl Clone {
         }
         if let Before::Missing(topmost) = before {
             let target = target.to_owned();
-            // Those that are not empty have become somebody else's.
+            // Keep parent directories that are not empty, because something else now uses them.
             let remove = move || {
                 let made = target.ancestors().skip(1).take_while(|folder| folder.starts_with(&topmost));
                 made.map(fs::remove_dir).take_while(Result::is_ok).count()

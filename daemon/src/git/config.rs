@@ -1,4 +1,4 @@
-//! `/git/config…` and `/git/credentials`: settings in git's own files.
+//! `/git/config…` and `/git/credentials`: reads and writes git's configuration files.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::program::{Call, Git};
 use crate::http::errors::{ApiError, JsonBody, Params};
 use crate::state::Daemon;
 
-/// Which of git's files.
+/// Selects a git configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scope {
     Global,
@@ -55,7 +55,7 @@ pub struct Query {
 
 #[derive(Serialize)]
 pub struct Value {
-    /// Null when the key is not set there.
+    /// Null if the key is not set in that scope.
     value: Option<String>,
 }
 
@@ -132,7 +132,8 @@ pub async fn set_user(
     daemon.git.run(Kind::Local, work).await
 }
 
-/// On purpose in plain text, in the user's home, for all later operations: that is what the caller asks for.
+/// Stores credentials for all later operations. By design, they are kept in plain text in the user's home
+/// directory.
 pub async fn store_credentials(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Store>,
@@ -186,7 +187,7 @@ async fn open(
     Ok((git, scope))
 }
 
-/// In place of all values that the key may have there.
+/// Sets a key, replacing all of its values in that scope.
 async fn write(git: &Git, scope: Scope, key: &str, value: &str) -> Result<(), ApiError> {
     git.run(Call::new(["config", scope.flag(), "--replace-all", key, value])).await?;
     Ok(())

@@ -1,8 +1,8 @@
-//! A user and password, and how git learns them: from a piece of memory that only its own processes can open.
+//! Passes a user name and password to git through a sealed memfd.
 //!
-//! Arguments and environments are read by others, and files outlive a crash. So git inherits a sealed memory file, and is told
-//! of a credential helper that prints it; both are gone with the last of its processes. Like anything that a process of the user
-//! knows, the user's other processes could read it while the operation runs; nobody else can.
+//! Other processes can read arguments and environments, and files survive a crash. Git therefore inherits a
+//! memfd and uses a credential helper that prints it, and both disappear with git's last process. Other
+//! processes of the same user could read the memfd during the operation, but other users cannot.
 
 use std::io::Write;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -15,11 +15,12 @@ use super::address::Origin;
 use crate::http::errors::ApiError;
 use crate::sys::accounts::Account;
 
-/// With a token for a password the servers want any name, but one.
+/// When the password is a token, servers accept any non-empty user name.
 const ANY_USERNAME: &str = "git";
 const BYTES_MAX: usize = 64 * 1024;
 
-/// A text that is never shown: it has no `Debug`, and a wrong type is refused without repeating it.
+/// A string that is never displayed. It does not implement `Debug`, and deserialization errors omit the
+/// value.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -50,7 +51,7 @@ pub struct Credentials {
 
 impl Credentials {
     pub fn new(username: String, password: Secret) -> Result<Credentials, ApiError> {
-        // Lines of `name=value` are all that a helper can say.
+        // The credential helper protocol consists of `name=value` lines.
         let is_bad = |text: &str| text.len() > BYTES_MAX || text.contains(['\n', '\r', '\0']);
         if is_bad(&username) || is_bad(&password.0) {
             return Err(ApiError::bad_request("username and password must each be a single line of text"));
@@ -59,7 +60,7 @@ impl Credentials {
         Ok(Credentials { username: Secret(username), password })
     }
 
-    /// What a request said beside its URL; both empty is nothing.
+    /// Builds credentials from a request's fields. Returns `None` if both are empty.
     pub fn of_request(
         username: Option<Secret>,
         password: Option<Secret>,
@@ -80,19 +81,20 @@ impl Credentials {
         &self.password
     }
 
-    /// What no message may contain. A name without a password is often a token.
+    /// Returns the values to redact from messages. A user name without a password is often a token.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         let secret = if self.password.0.is_empty() { &self.username } else { &self.password };
         std::iter::once(secret.reveal())
     }
 
-    /// To the processes of one call of git, and there to this origin only: neither a redirect nor a submodule elsewhere gets it.
+    /// Creates a helper for one git invocation, restricted to `origin` so that redirects and submodules on
+    /// other hosts do not receive the credentials.
     pub fn offer(&self, origin: &Origin, account: &Account) -> std::io::Result<Offer> {
         let memory = memfd_create("git-credentials", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         let mut memory = std::fs::File::from(memory);
         write!(memory, "username={}\npassword={}\n", self.username.0, self.password.0)?;
         fcntl_add_seals(&memory, SealFlags::WRITE | SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL)?;
-        // The helper opens it anew, to read it from its beginning each time it is asked.
+        // The helper reopens the file on each call to read it from the start, so the user must own it.
         fchmod(&memory, Mode::RUSR)?;
         fchown(&memory, Some(Uid::from_raw(account.uid)), Some(Gid::from_raw(account.gid)))?;
         let memory = OwnedFd::from(memory);
@@ -101,7 +103,7 @@ impl Credentials {
             origin.as_str(),
             memory.as_raw_fd()
         );
-        // A name alone is the last thing to try: the user's own helpers may know its password.
+        // Without a password, try the user's own helpers first, because they may have one.
         let config = match self.password.0.is_empty() {
             true => vec![helper],
             false => vec!["credential.helper=".to_owned(), helper],
@@ -112,7 +114,7 @@ impl Credentials {
 
 pub struct Offer {
     memory: OwnedFd,
-    /// For `-c`.
+    /// Settings to pass with `git -c`.
     pub config: Vec<String>,
 }
 

@@ -1,4 +1,5 @@
-//! What git said when it failed, in words for the caller: a documented code, and git's own lines. Reads the C locale's sentences.
+//! Maps git's error output to a documented error code, keeping git's message. The patterns assume the C
+//! locale.
 
 use crate::http::errors::ApiError;
 
@@ -6,7 +7,7 @@ const MESSAGE_CHARS_MAX: usize = 2000;
 
 struct Meaning {
     refusal: fn(String) -> ApiError,
-    /// Parts of git's sentences, each of which says it.
+    /// The rule matches if any of these substrings occurs.
     said_by: &'static [&'static str],
     advice: Option<&'static str>,
 }
@@ -22,7 +23,7 @@ impl Meaning {
     }
 }
 
-/// The first that fits holds, so the more telling stand before the general.
+/// The first match wins, so specific rules precede general ones.
 const MEANINGS: &[Meaning] = &[
     meaning(
         ApiError::git_repo_not_found,
@@ -173,7 +174,7 @@ const MEANINGS: &[Meaning] = &[
 pub fn explain(complaint: &str, code: i32) -> ApiError {
     let lines = || complaint.lines().filter(|line| is_telling(line));
     let message = message(complaint, code);
-    // Whole sentences: their parts could be anything.
+    // Match both ends of these messages, because either part alone is ambiguous.
     let is_said = |begin: &str, end: &str| {
         lines().any(|line| line.starts_with(begin) && line.trim_end_matches('.').ends_with(end))
     };
@@ -192,12 +193,13 @@ pub fn explain(complaint: &str, code: i32) -> ApiError {
     }
 }
 
-/// What a server says (`remote: …`) and names of files (indented) decide nothing; ` ! [rejected]` does.
+/// Returns whether a line may determine the error code. Server output (`remote: …`) and indented file names
+/// may not, but ` ! [rejected]` may.
 fn is_telling(line: &str) -> bool {
     line.starts_with(" !") || !(line.starts_with("remote:") || line.starts_with(['\t', ' ']))
 }
 
-/// Without advice that only helps at a terminal.
+/// Builds the error message, dropping hints that only apply at a terminal.
 fn message(complaint: &str, code: i32) -> String {
     let is_wanted = |line: &&str| {
         !line.is_empty() && !line.starts_with("hint:") && !line.starts_with("To ") && *line != "Done"

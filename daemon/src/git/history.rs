@@ -1,4 +1,4 @@
-//! `GET /git/history`: the commits below HEAD, newest first.
+//! `GET /git/history`: the commits reachable from HEAD, newest first.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::program::{Call, Git};
 use crate::http::errors::{ApiError, Params};
 use crate::state::Daemon;
 
-/// The interface has no pages, so the oldest of more are left out.
+/// The API has no pagination, so older commits are omitted.
 const COMMITS_MAX: usize = 10_000;
 
 #[derive(Deserialize)]
@@ -26,7 +26,7 @@ pub struct Commit {
     author: String,
     email: String,
     message: String,
-    /// RFC 3339, of the author.
+    /// The author date, in RFC 3339 format.
     timestamp: String,
 }
 
@@ -48,7 +48,7 @@ pub async fn history(
         let ran = git.run(call).await?;
         let mut commits = ran.stdout.split(|&byte| byte == 0).filter(|record| !record.is_empty());
         if ran.is_cut {
-            // Half a commit is none.
+            // Drop the incomplete last record.
             commits.next_back();
         }
         Ok(Json(commits.filter_map(parse).collect()))

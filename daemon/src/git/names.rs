@@ -1,4 +1,4 @@
-//! Words of a caller that become arguments of git. What git would take for an option, or cut in two, is no such word.
+//! Validated git arguments. Values that git could parse as an option or split into two are rejected.
 
 use serde::{Deserialize, Deserializer};
 
@@ -31,7 +31,7 @@ macro_rules! words {
 }
 
 words! {
-    /// As below `refs/heads/`. What else git demands of a name, git says.
+    /// A name below `refs/heads/`. Git enforces its remaining naming rules itself.
     Branch = "a branch";
     /// Anything that names a commit.
     Revision = "a revision";
@@ -57,7 +57,7 @@ impl Branch {
     }
 }
 
-/// A commit's hash, or its beginning.
+/// A full or abbreviated commit hash.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct CommitId(String);
@@ -67,7 +67,7 @@ impl CommitId {
         &self.0
     }
 
-    /// Only whole ones can be asked of a remote.
+    /// Returns whether this is a full hash, which fetching from a remote requires.
     pub fn is_whole(&self) -> bool {
         matches!(self.0.len(), 40 | 64)
     }
@@ -82,7 +82,7 @@ impl TryFrom<String> for CommitId {
     }
 }
 
-/// `section.name` or `section.anything.name`.
+/// `section.name` or `section.subsection.name`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct ConfigKey(String);
@@ -110,13 +110,13 @@ impl TryFrom<String> for ConfigKey {
     }
 }
 
-/// Paths as they are named, no patterns: `.` means all. They travel by standard input, so there may be any number.
+/// Literal paths, where `.` means everything. They are passed on stdin, so their number is unlimited.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "Vec<String>")]
 pub struct Files(Vec<String>);
 
 impl Files {
-    /// For `--pathspec-from-file=- --pathspec-file-nul`.
+    /// Encodes the paths for `--pathspec-from-file=- --pathspec-file-nul`.
     pub fn to_input(&self) -> Vec<u8> {
         self.0.iter().flat_map(|file| [file.as_bytes(), b"\0"]).flatten().copied().collect()
     }
@@ -136,7 +136,7 @@ impl TryFrom<Vec<String>> for Files {
     }
 }
 
-/// What a person is called in a commit: one line, as git keeps it in one.
+/// Validates a commit identity, which git stores on a single line.
 pub fn check_identity(name: &str, email: &str) -> Result<(), ApiError> {
     let is_bad =
         |text: &str| text.trim().is_empty() || text.chars().any(|c| c.is_control() || "<>".contains(c));
@@ -146,7 +146,7 @@ pub fn check_identity(name: &str, email: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Some clients send the empty text for what they leave out.
+/// Deserializes an empty string as `None`, because some clients send one for omitted fields.
 pub fn unless_empty<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     D: Deserializer<'de>,

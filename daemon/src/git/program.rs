@@ -1,4 +1,4 @@
-//! Runs git as the sandbox's user: one process after another, in one folder, until one deadline.
+//! Runs the git processes of one operation as the sandbox user, with a shared directory and deadline.
 
 use std::io;
 use std::path::PathBuf;
@@ -21,34 +21,35 @@ use crate::http::errors::ApiError;
 use crate::state::Daemon;
 use crate::sys::process_table;
 
-/// For all processes of one operation together. A sandbox with larger repositories sets the variable, in seconds.
+/// Total time for all processes of an operation. `TIMEOUT_VARIABLE` overrides it, in seconds, for large
+/// repositories.
 const LOCAL_DEADLINE: Duration = Duration::from_secs(10 * 60);
 const REMOTE_DEADLINE: Duration = Duration::from_secs(60 * 60);
 const DEADLINE_VARIABLE: &str = "ATOLL_GIT_DEADLINE_SECONDS";
 const DEADLINE_SECONDS_MAX: u64 = 24 * 60 * 60;
-/// Between SIGTERM, at which git removes its locks and what it has half made, and SIGKILL.
+/// Grace period between SIGTERM, on which git removes its locks and partial files, and SIGKILL.
 const GRACE: Duration = Duration::from_secs(3);
-/// After SIGKILL, until nothing of the session is left.
+/// How long to wait for the session's processes to exit after SIGKILL.
 const GONE_DEADLINE: Duration = Duration::from_secs(2);
 const GONE_POLL: Duration = Duration::from_millis(10);
-/// Of what a git tells us, to be understood.
+/// Maximum amount of stdout that is captured for parsing.
 const OUTPUT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Of the last words of a git that failed.
+/// Maximum amount of output that is kept for an error message.
 const COMPLAINT_BYTES_MAX: usize = 16 * 1024;
 
-/// Where the sandbox's own environment says nothing.
+/// Variables that apply unless the sandbox sets them.
 const DEFAULTS: [(&str, &str); 4] = [
-    // Who asks by a window would wait for ever.
+    // A graphical password prompt would hang forever.
     ("GIT_ASKPASS", ""),
     ("SSH_ASKPASS_REQUIRE", "never"),
-    // A server that has not said a byte for so long is not going to.
+    // Give up on a server that has sent nothing for this long.
     ("GIT_HTTP_LOW_SPEED_LIMIT", "1"),
     ("GIT_HTTP_LOW_SPEED_TIME", "120"),
 ];
-/// Whatever the sandbox's own environment says.
+/// Variables that override the sandbox's environment.
 const DEMANDS: [(&str, &str); 7] = [
     ("GIT_TERMINAL_PROMPT", "0"),
-    // [`failure`] reads what git says.
+    // [`failure`] parses git's untranslated messages.
     ("LC_ALL", "C"),
     ("LANGUAGE", ""),
     ("GIT_EDITOR", ":"),
@@ -56,7 +57,7 @@ const DEMANDS: [(&str, &str); 7] = [
     ("GIT_MERGE_AUTOEDIT", "no"),
     ("GIT_PAGER", "cat"),
 ];
-/// They would make git work on another repository than the one asked for, or tell on standard error what it does.
+/// Variables that would redirect git to another repository or make it trace to stderr.
 const UNWANTED: [&str; 14] = [
     "GIT_DIR",
     "GIT_WORK_TREE",
@@ -75,7 +76,7 @@ const UNWANTED: [&str; 14] = [
 ];
 const TRACES: &str = "GIT_TRACE";
 
-/// A folder, and the time that is left to work there.
+/// The context of one operation, including its working directory and deadline.
 #[derive(Clone)]
 pub struct Git {
     daemon: Arc<Daemon>,
@@ -87,7 +88,7 @@ pub struct Git {
     secrets: Vec<String>,
 }
 
-/// One process to be.
+/// A builder for one git invocation.
 #[derive(Default)]
 pub struct Call {
     config: Vec<String>,
@@ -97,13 +98,13 @@ pub struct Call {
     offer: Option<Offer>,
 }
 
-/// One process that has ended.
+/// The result of a finished process.
 pub struct Ran {
     pub code: i32,
     pub stdout: Vec<u8>,
-    /// There was more than fits into an answer.
+    /// Whether stdout exceeded `OUTPUT_BYTES_MAX`.
     pub is_cut: bool,
-    /// What it said on standard error, without secrets.
+    /// Standard error, with secrets redacted.
     pub stderr: String,
 }
 
@@ -127,7 +128,7 @@ impl Call {
         self
     }
 
-    /// Written to its standard input, which then ends.
+    /// Sets the bytes to write to stdin before it is closed.
     pub fn input(mut self, input: Vec<u8>) -> Call {
         self.input = input;
         self
@@ -140,7 +141,7 @@ impl Call {
 }
 
 impl Git {
-    /// In a repository that a caller has named. That it is one, git says.
+    /// Prepares to run git in a client-supplied directory. Git itself checks that it is a repository.
     pub async fn open(daemon: &Arc<Daemon>, path: &str, kind: Kind) -> Result<Git, ApiError> {
         Git::at(daemon, parse_path(daemon, path)?, kind).await
     }
@@ -159,12 +160,12 @@ impl Git {
         Ok(Git { daemon: daemon.clone(), program, env, cwd, deadline, until, secrets: Vec::new() })
     }
 
-    /// The same time in another folder.
+    /// Returns a copy with another working directory and the same deadline.
     pub fn moved_to(&self, cwd: PathBuf) -> Git {
         Git { cwd, ..self.clone() }
     }
 
-    /// No message will contain them.
+    /// Redacts these credentials from all later messages.
     pub fn keep_secret(&mut self, credentials: &Credentials) {
         self.secrets.extend(credentials.secrets().filter(|secret| !secret.is_empty()).map(str::to_owned));
     }
@@ -173,18 +174,18 @@ impl Git {
         self.daemon.launcher.account()
     }
 
-    /// Files, as the user.
+    /// Runs file I/O as the user.
     pub async fn on_worker<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         self.daemon.workers.run(work).await
     }
 
-    /// Runs to its end, and makes its failure an error.
+    /// Runs git to completion, and returns an error for a nonzero exit code.
     pub async fn run(&self, call: Call) -> Result<Ran, ApiError> {
         let ran = self.try_run(call).await?;
         if ran.code == 0 { Ok(ran) } else { Err(self.explain(&ran)) }
     }
 
-    /// For calls whose exit codes have a meaning.
+    /// Runs git to completion, leaving the exit code for the caller to interpret.
     pub async fn try_run(&self, call: Call) -> Result<Ran, ApiError> {
         let Call { config, args, env: extra, input, offer } = call;
         let mut env = self.env.clone();
@@ -196,7 +197,7 @@ impl Git {
         self.process(launch, input, offer).await
     }
 
-    /// Another program than git, as part of the operation, whose deadline has passed perhaps.
+    /// Runs a cleanup program with a new deadline, because the operation's deadline may have passed.
     pub async fn clean_up(&self, program: &str, args: &[&str]) -> Result<Ran, ApiError> {
         let launch = Launch {
             program: program.into(),
@@ -226,7 +227,7 @@ impl Git {
         let stdin = running.stdin.take();
         let feed = async {
             if let Some(mut stdin) = stdin {
-                // It may end before it has read everything.
+                // The process may exit before it has read everything.
                 let _ = stdin.write_all(&input).await;
             }
         };
@@ -275,7 +276,7 @@ impl Git {
     }
 }
 
-/// The first process of a call, which leads its session and group.
+/// The session and process group leader of an invocation.
 struct Leader<'a> {
     reaper: &'a Reaper,
     pid: Pid,
@@ -288,7 +289,7 @@ impl Leader<'_> {
         self.reaper.signal_session(self.pid, signal);
     }
 
-    /// Nothing of it is left afterwards, and nothing writes any more.
+    /// Terminates the session and waits for its processes to exit, so that none is still writing files.
     async fn end(&mut self, mut exit: crate::exec::reaper::ExitWatch) {
         self.signal(Signal::TERM);
         let _ = tokio::time::timeout(GRACE, exit.exited()).await;
@@ -314,7 +315,8 @@ impl Drop for Leader<'_> {
     }
 }
 
-/// The beginning, whole or not. What is beyond is read and thrown away, so that git goes on.
+/// Returns the start of the output and whether it was truncated. The rest is discarded so that git does not
+/// block.
 async fn capture(stream: Option<Stream>) -> (Vec<u8>, bool) {
     let (mut bytes, mut is_cut) = (Vec::new(), false);
     let Some(mut stream) = stream else { return (bytes, is_cut) };

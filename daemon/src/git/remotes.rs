@@ -40,9 +40,9 @@ pub struct Add {
     overwrite: Option<bool>,
 }
 
-/// `git remote` says so.
+/// The exit code of `git remote add` if the remote exists.
 const EXISTS_CODE: i32 = 3;
-/// `git config` says that there was nothing to unset.
+/// The exit code of `git config` if there is nothing to unset.
 const UNSET_CODE: i32 = 5;
 
 pub async fn list(
@@ -64,7 +64,7 @@ pub async fn list(
     daemon.git.run(Kind::Local, work).await
 }
 
-/// `key\nvalue\0`. A remote may have several URLs, of which the first is fetched from.
+/// Parses `key\nvalue\0` records. If a remote has several URLs, git fetches from the first.
 fn parse(records: &str) -> Vec<Remote> {
     let mut remotes: Vec<Remote> = Vec::new();
     for record in records.split('\0') {
@@ -77,7 +77,7 @@ fn parse(records: &str) -> Vec<Remote> {
     remotes
 }
 
-/// Credentials in the URL serve the fetch that is asked for, and are not kept.
+/// Adds a remote. Credentials in the URL are used for the optional fetch but are not stored.
 pub async fn add(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Add>,
@@ -104,7 +104,7 @@ pub async fn add(
             let offer = offer(&mut git, url.embedded(), &url)?;
             let fetched = git.run(Call::new(["fetch", "--quiet", "--", &name]).offer(offer)).await;
             if fetched.is_err() && is_new {
-                // Asked again, it shall not be refused because it exists.
+                // Remove the remote so that a retry does not fail with a conflict.
                 git.run(Call::new(["remote", "remove", &name])).await?;
             }
             fetched?;
@@ -114,7 +114,7 @@ pub async fn add(
     daemon.git.run(kind, work).await
 }
 
-/// Its branches, and what tracks them, stay.
+/// Changes a remote's URL, preserving its branches and their tracking configuration.
 async fn replace(git: &Git, name: &str, url: &str) -> Result<(), ApiError> {
     let (fetch, push) = (format!("remote.{name}.url"), format!("remote.{name}.pushurl"));
     git.run(Call::new(["config", "--local", "--replace-all", &fetch, url])).await?;
@@ -122,7 +122,7 @@ async fn replace(git: &Git, name: &str, url: &str) -> Result<(), ApiError> {
     if ran.code == 0 || ran.code == UNSET_CODE { Ok(()) } else { Err(git.explain(&ran)) }
 }
 
-/// Where a configured remote really is.
+/// Selects a remote's fetch URL or push URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     Fetch,
@@ -145,7 +145,7 @@ pub async fn address_of(git: &Git, name: &str, direction: Direction) -> Result<O
     }
 }
 
-/// For the next call only. Where nobody asks for credentials there is none.
+/// Creates a credential helper for the next invocation, or `None` if no credentials apply.
 pub fn offer(
     git: &mut Git,
     credentials: Option<&Credentials>,
@@ -155,7 +155,7 @@ pub fn offer(
     git.keep_secret(credentials);
     let Some(origin) = address.origin() else { return Ok(None) };
     let offer = credentials.offer(origin, git.account());
-    offer.map(Some).map_err(|error| ApiError::internal(format!("keep the credentials for git: {error}")))
+    offer.map(Some).map_err(|error| ApiError::internal(format!("cannot pass the credentials to git: {error}")))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `GET /git/status`: the branch, how it stands to its upstream, and every file that differs.
+//! `GET /git/status`: the current branch, its distance from the upstream, and all changed files.
 
 use std::sync::Arc;
 
@@ -19,12 +19,12 @@ pub struct Query {
 #[derive(Debug, Serialize, PartialEq, Eq, Default)]
 #[serde(rename_all = "camelCase")]
 pub struct Status {
-    /// `HEAD` when that is on no branch.
+    /// `HEAD` if detached.
     current_branch: String,
     detached: bool,
-    /// Empty when there is none.
+    /// Empty if the branch has no upstream.
     upstream: String,
-    /// 0 without an upstream: clients compare them with 0.
+    /// Both counts are 0 without an upstream, because clients compare them with 0.
     ahead: i64,
     behind: i64,
     /// Whether a remote is known to have the branch.
@@ -32,13 +32,13 @@ pub struct Status {
     file_status: Vec<FileStatus>,
 }
 
-/// Names that are not UTF-8 have U+FFFD in place of what is not.
+/// The status of one file. Invalid UTF-8 in its name becomes U+FFFD.
 #[derive(Debug, Serialize, PartialEq, Eq)]
 struct FileStatus {
     name: String,
     staging: Word,
     worktree: Word,
-    /// Where a renamed or copied file comes from.
+    /// The original path of a renamed or copied file.
     extra: String,
 }
 
@@ -62,7 +62,7 @@ pub async fn status(
     let here = daemon.clone();
     let work = async move {
         let git = Git::open(&here, &query.path, Kind::Local).await?;
-        // Looking must not be in the way of who is working.
+        // Avoid taking locks that would disturb other git processes.
         let call = Call::new(["status", "--porcelain=v2", "-z", "--branch", "--untracked-files=all"])
             .env("GIT_OPTIONAL_LOCKS", "0");
         let ran = git.run(call).await?;
@@ -83,7 +83,8 @@ pub async fn status(
     daemon.git.run(Kind::Local, work).await
 }
 
-/// Records of `--porcelain=v2 -z`: `# name value`, `1 XY …`, `2 XY …` and the former name in a record of its own, `u XY …`, `? name`.
+/// Parses `--porcelain=v2 -z` records: `# name value`, `1 XY …`, `2 XY …` (followed by a record with the old
+/// name), `u XY …` and `? name`.
 fn parse(records: &[u8]) -> Option<Status> {
     let mut status = Status::default();
     let mut records = records.split(|&byte| byte == 0).filter(|record| !record.is_empty());
@@ -93,7 +94,7 @@ fn parse(records: &[u8]) -> Option<Status> {
             b'#' => status.header(&String::from_utf8_lossy(rest))?,
             b'1' => status.push(rest, 7, String::new())?,
             b'2' => status.push(rest, 8, String::from_utf8_lossy(records.next()?).into_owned())?,
-            // Which of the two sides did what is for tools that merge; here it is one thing to be resolved.
+            // The API reports all kinds of conflict as one status.
             b'u' => {
                 let name = field(rest, 9)?;
                 status.file_status.push(FileStatus {
@@ -125,7 +126,7 @@ impl Status {
             }
             "branch.head" => self.current_branch = value.to_owned(),
             "branch.upstream" => self.upstream = value.to_owned(),
-            // Absent when the upstream's branch is not there.
+            // This header is missing if the upstream branch does not exist.
             "branch.ab" => {
                 let (ahead, behind) = value.split_once(' ')?;
                 self.ahead = ahead.strip_prefix('+')?.parse().ok()?;
@@ -137,7 +138,7 @@ impl Status {
         Some(())
     }
 
-    /// `XY` and more fields, then the name.
+    /// Adds a file from a record that has `fields` fields, starting with `XY`, before the name.
     fn push(&mut self, rest: &[u8], fields: usize, extra: String) -> Option<()> {
         let (staging, worktree) = (Word::of(*rest.first()?)?, Word::of(*rest.get(1)?)?);
         self.file_status.push(FileStatus { name: field(rest, fields)?, staging, worktree, extra });
@@ -145,7 +146,7 @@ impl Status {
     }
 }
 
-/// What is after `before` fields, spaces included.
+/// Returns the rest of the record after `before` fields, including spaces.
 fn field(record: &[u8], before: usize) -> Option<String> {
     let name = record.splitn(before + 1, |&byte| byte == b' ').nth(before)?;
     Some(String::from_utf8_lossy(name).into_owned())
@@ -155,7 +156,7 @@ impl Word {
     fn of(letter: u8) -> Option<Word> {
         match letter {
             b'.' => Some(Word::Unmodified),
-            // Also a file that became a link.
+            // `T` is a type change, such as from a file to a symlink.
             b'M' | b'T' => Some(Word::Modified),
             b'A' => Some(Word::Added),
             b'D' => Some(Word::Deleted),

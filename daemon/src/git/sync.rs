@@ -1,4 +1,4 @@
-//! `POST /git/push` and `/git/pull`: one branch, one remote.
+//! `POST /git/push` and `POST /git/pull`, each for one branch and one remote.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ pub async fn push(
     daemon.git.run(Kind::Remote, work).await
 }
 
-/// Merges what was fetched, unless the user has configured how to bring both together. A conflict stays in the working tree.
+/// Pulls a branch, merging unless the user has configured a strategy. Conflicts are left in the working tree.
 pub async fn pull(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<Request>,
@@ -68,7 +68,7 @@ pub async fn pull(
         let habits = Habits::of(&git, on.as_deref()).await?;
         let remote = match (&remote, &habits.remote) {
             (Some(remote), _) => remote.as_str().to_owned(),
-            // The branch's own upstream, unless the caller means another one. A branch of here may track one of here.
+            // Use the upstream's remote, unless the client named a branch or the upstream is local (`.`).
             (None, Some(upstream)) if branch.is_none() && upstream != "." => upstream.clone(),
             (None, _) => ORIGIN.to_owned(),
         };
@@ -100,7 +100,7 @@ async fn offer_to(
 ) -> Result<Option<Offer>, ApiError> {
     match address_of(git, remote, direction).await? {
         Some(address) => offer(git, credentials, &address),
-        // Git will say what is wrong with it.
+        // Let git report the invalid URL.
         None => Ok(None),
     }
 }
@@ -109,7 +109,7 @@ fn no_branch() -> ApiError {
     ApiError::bad_request("HEAD is detached: name the branch, or check one out")
 }
 
-/// What the repository's configuration says about pulling.
+/// The repository's pull configuration.
 struct Habits {
     remote: Option<String>,
     merge: Option<String>,
@@ -129,7 +129,7 @@ impl Habits {
             return Err(git.explain(&ran));
         }
         let text = String::from_utf8_lossy(&ran.stdout);
-        // The last one holds, as in git.
+        // The last value wins, as in git.
         let settings: HashMap<&str, &str> =
             text.split('\0').filter_map(|record| record.split_once('\n')).collect();
         let of_branch = |name: &str| {

@@ -22,7 +22,8 @@ struct Entry {
     activity: ActivityGuard,
 }
 
-/// Held once by the guest, once by its connection, and once by each request until its answer is sent.
+/// A reference count held by the table entry, by the connection, and by each request until its response is
+/// sent.
 #[derive(Clone, Default)]
 pub struct ActivityGuard(Arc<()>);
 
@@ -33,7 +34,7 @@ impl Entry {
 }
 
 impl ConnectionTable {
-    /// Whether one more may come in.
+    /// Returns whether a new connection can be admitted, evicting an idle one if necessary.
     pub fn reserve(&mut self) -> bool {
         if self.oldest_first.len() < CONNECTIONS_MAX {
             return true;
@@ -54,7 +55,7 @@ impl ConnectionTable {
     }
 }
 
-/// An answer's body: the request is not over before it is.
+/// A response body that keeps its connection marked as active.
 pub struct TrackedBody {
     pub body: Body,
     pub _activity: ActivityGuard,

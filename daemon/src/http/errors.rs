@@ -13,13 +13,13 @@ use serde::de::DeserializeOwned;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// JSON bodies beyond this are refused; files travel by the upload routes, which have no such limit.
+/// Maximum size of a JSON body. The file upload routes have no such limit.
 pub const JSON_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Who sends more after it was refused sees its connection break.
+/// Maximum amount of a rejected body to drain. A client that sends more has its connection reset.
 const DRAIN_BYTES_MAX: usize = 256 * 1024 * 1024;
 const DRAIN_DEADLINE: Duration = Duration::from_secs(30);
 
-/// A refusal: what the caller did, or what the sandbox can't do. Rendered by [`describe`], which knows the request.
+/// An API error. [`render_errors`] adds the request's details and builds the body.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
@@ -28,7 +28,7 @@ pub struct ApiError {
     message: String,
 }
 
-/// Marks an answer as complete: [`describe`] leaves it alone whatever its status.
+/// Marks a response that [`render_errors`] must not change, whatever its status.
 #[derive(Clone, Copy)]
 pub struct Verbatim;
 
@@ -55,7 +55,7 @@ refusals! {
     file_not_found = NOT_FOUND "FILE_NOT_FOUND";
     file_access_denied = FORBIDDEN "FILE_ACCESS_DENIED";
     file_read_failed = INTERNAL_SERVER_ERROR "FILE_READ_FAILED";
-    /// Also a full disk: the request was fine, the sandbox has no room for it.
+    /// The request is valid but cannot be carried out, for example because the disk is full.
     unprocessable = UNPROCESSABLE_ENTITY "UNPROCESSABLE_ENTITY";
     execution_timeout = REQUEST_TIMEOUT "PROCESS_EXECUTION_TIMEOUT";
     process_start_failed = BAD_REQUEST "PROCESS_START_FAILED";
@@ -65,24 +65,24 @@ refusals! {
     name_conflict = CONFLICT "NAME_CONFLICT";
     invalid_cursor = BAD_REQUEST "INVALID_CURSOR";
     session_not_found = NOT_FOUND "SESSION_NOT_FOUND";
-    /// What no sandbox of ours does.
+    /// Atoll does not support the operation.
     unsupported = BAD_REQUEST "UNSUPPORTED_OPERATION";
     process_not_found = NOT_FOUND "PROCESS_NOT_FOUND";
     session_ended = GONE "SESSION_ENDED";
     command_completed = GONE "COMMAND_ALREADY_COMPLETED";
     forbidden = FORBIDDEN "FORBIDDEN";
-    /// The remote wants credentials, or other ones.
+    /// The credentials for the remote are missing or wrong.
     git_auth_failed = UNAUTHORIZED "GIT_AUTH_FAILED";
-    /// A folder that is no repository, a remote that is none or that nobody configured.
+    /// The directory or remote is not a repository, or the remote is not configured.
     git_repo_not_found = NOT_FOUND "GIT_REPO_NOT_FOUND";
-    /// Also a tag, commit or other revision.
+    /// Also used for a missing tag, commit or other revision.
     git_branch_not_found = NOT_FOUND "GIT_BRANCH_NOT_FOUND";
     git_branch_exists = CONFLICT "GIT_BRANCH_EXISTS";
     git_push_rejected = CONFLICT "GIT_PUSH_REJECTED";
     git_dirty_worktree = CONFLICT "GIT_DIRTY_WORKTREE";
     git_merge_conflict = CONFLICT "GIT_MERGE_CONFLICT";
     git_transport_failed = BAD_GATEWAY "GIT_TRANSPORT_FAILED";
-    /// By its hooks, its rules or its size limits.
+    /// The remote's hooks, policies or size limits rejected the push.
     git_remote_rejected = UNPROCESSABLE_ENTITY "GIT_REMOTE_REJECTED";
     lsp_not_initialized = BAD_REQUEST "LSP_SERVER_NOT_INITIALIZED";
     addon_unavailable = SERVICE_UNAVAILABLE "ADDON_UNAVAILABLE";
@@ -90,15 +90,15 @@ refusals! {
     recording_capture_failed = CONFLICT "RECORDING_CAPTURE_FAILED";
     recording_still_active = CONFLICT "RECORDING_STILL_ACTIVE";
     recording_ffmpeg_not_found = SERVICE_UNAVAILABLE "RECORDING_FFMPEG_NOT_FOUND";
-    /// The sandbox lacks programs that this needs, or they don't answer.
+    /// A required program is missing or unresponsive.
     unavailable = SERVICE_UNAVAILABLE "SERVICE_UNAVAILABLE";
-    /// Nothing in the sandbox answers on the proxied port.
+    /// No server responds on the proxied port.
     bad_gateway = BAD_GATEWAY "BAD_GATEWAY";
     internal = INTERNAL_SERVER_ERROR "INTERNAL_SERVER_ERROR";
 }
 
 impl ApiError {
-    /// What the file system said about `path`, in words for the one who named it.
+    /// Maps a file system error for `path` to an API error.
     pub fn from_io(error: &std::io::Error, path: &str) -> ApiError {
         use std::io::ErrorKind::*;
         match error.kind() {
@@ -115,17 +115,17 @@ impl ApiError {
         }
     }
 
-    /// The same, in the words of the second interface for an image without these programs.
+    /// Converts to API v2's error code for an image that lacks the required programs.
     pub fn into_addon_unavailable(self) -> ApiError {
         ApiError::addon_unavailable(self.message)
     }
 
-    /// The same, in the words for a caller who wanted to know what programs show.
+    /// Converts to the error code for accessibility requests.
     pub fn into_a11y_unavailable(self) -> ApiError {
         ApiError::a11y_unavailable(self.message)
     }
 
-    /// The same, in the words for a caller who wanted to film a desktop that does not run. Of one that is not there, nothing else is said.
+    /// Converts "desktop not running" to the error code for recordings. Other errors are unchanged.
     pub fn into_recording_capture_failed(self) -> ApiError {
         if self.status == StatusCode::CONFLICT {
             ApiError::recording_capture_failed(self.message)
@@ -134,7 +134,7 @@ impl ApiError {
         }
     }
 
-    /// The documented error object.
+    /// Builds the documented error body.
     pub fn body(&self, method: &str, path: &str) -> ErrorBody {
         ErrorBody {
             status_code: self.status.as_u16(),
@@ -168,7 +168,8 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// Gives every refusal its documented body. Failures that arise below our handlers get a plain one of the same shape.
+/// Middleware that gives every error response the documented body. Errors from the framework get a generic
+/// message.
 pub async fn describe(request: Request, next: Next) -> Response {
     let method = request.method().to_string();
     let path = request.uri().path().to_owned();
@@ -199,7 +200,7 @@ pub async fn unknown_method() -> ApiError {
     ApiError::method_not_allowed("method not allowed for this route")
 }
 
-/// A JSON body of at most [`JSON_BYTES_MAX`], whatever its content type says.
+/// Extracts a JSON body of at most [`JSON_BYTES_MAX`], regardless of the content type.
 pub struct JsonBody<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
@@ -218,7 +219,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
             }
             bytes.extend_from_slice(&chunk);
         }
-        // No body at all is what an optional one may be.
+        // Treat an empty body as `null` if the body is optional.
         let none = if bytes.is_empty() { serde_json::from_str("null").ok() } else { None };
         none.map_or_else(|| serde_json::from_slice(&bytes), Ok)
             .map(JsonBody)
@@ -226,7 +227,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     }
 }
 
-/// Reads what a refused caller is still sending: a connection closed before that is reset, and the refusal lost with it.
+/// Discards the rest of a rejected body. Closing with unread data would reset the connection and lose the
+/// response.
 pub async fn drain<T, E>(chunks: &mut (impl Stream<Item = Result<T, E>> + Unpin))
 where
     T: AsRef<[u8]>,
@@ -243,7 +245,7 @@ where
     .await;
 }
 
-/// The query string, parsed.
+/// Extracts the query parameters.
 pub struct Params<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {

@@ -23,7 +23,7 @@ use crate::ca_trust;
 use crate::exec::environment::Variables;
 use crate::state::{Daemon, IdentityError};
 
-/// Which of them a connection has shown the preamble of.
+/// The role that a connection authenticated as in its preamble.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     Client,
@@ -58,12 +58,12 @@ impl Routers {
         Routers { toolbox, owner }
     }
 
-    /// As it is for whom the sandbox is now.
+    /// Returns the daemon state for the current identity.
     pub fn daemon(&self) -> Arc<Daemon> {
         self.toolbox.lock().unwrap_or_else(PoisonError::into_inner).daemon.clone()
     }
 
-    /// Asked for each request: a connection that stays open does not keep the identity of its beginning.
+    /// Returns the current router. This is called per request, so open connections see identity changes.
     pub fn router(&self, role: Role) -> Router {
         match role {
             Role::Client => self.toolbox.lock().unwrap_or_else(PoisonError::into_inner).router.clone(),
@@ -72,7 +72,7 @@ impl Routers {
     }
 }
 
-/// Those that its programs get, once they trust whom they have to.
+/// Installs the sandbox's CA, and returns the identity's variables together with those for the CA.
 pub fn variables(identity: &Identity) -> Variables {
     let mut variables = identity.env.clone();
     variables.extend(ca_trust::install(identity.trust.as_ref(), &identity.env));
@@ -89,7 +89,7 @@ async fn take_secret(
     }
 }
 
-/// Said again it changes nothing, so that what users have set meanwhile (`POST /env`) stays.
+/// Applies an identity. Repeating the current one is a no-op, which preserves changes from `POST /env`.
 async fn take_identity(
     State(toolbox): State<Arc<Mutex<Toolbox>>>,
     JsonBody(identity): JsonBody<Identity>,

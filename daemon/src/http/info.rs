@@ -33,7 +33,7 @@ pub async fn home_dir(State(daemon): State<Arc<Daemon>>) -> Json<Dir> {
 
 #[derive(Deserialize)]
 pub struct InitRequest {
-    /// For telemetry, which this daemon doesn't send.
+    /// A telemetry token. It is ignored, because this daemon sends no telemetry.
     #[serde(rename = "token")]
     _token: Option<String>,
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::exec::output::utf8::Decoder;
 
-/// What is not longer is sent in one piece, with its length.
+/// Bodies up to this size are buffered and sent with a `Content-Length`.
 const WHOLE_BYTES_MAX: usize = 256 * 1024;
 
 pub struct JsonStream {
@@ -20,19 +20,19 @@ pub struct JsonStream {
 }
 
 impl JsonStream {
-    /// `{` and the fields of it; more may follow.
+    /// Starts an empty object.
     pub fn new() -> JsonStream {
         JsonStream { parts: Vec::new() }
     }
 
     pub fn field(mut self, name: &str, value: &impl Serialize) -> JsonStream {
         let mut text = self.key(name);
-        text += &serde_json::to_string(value).expect("numbers, texts and lists of them are always JSON");
+        text += &serde_json::to_string(value).expect("the value is serializable");
         self.parts.push(stream::once(async { Ok(text.into_bytes()) }).boxed());
         self
     }
 
-    /// Bytes that are no UTF-8 become U+FFFD.
+    /// Adds a streamed string field. Invalid UTF-8 becomes U+FFFD.
     pub fn text(
         mut self,
         name: &str,
@@ -58,7 +58,7 @@ impl JsonStream {
     }
 }
 
-/// The same for a text that stands alone.
+/// Streams a plain-text response in the same way.
 pub async fn plain_text(pieces: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static) -> Response {
     let body = body(decoded(pieces).map(|text| text.map(String::into_bytes))).await;
     ([(CONTENT_TYPE, "text/plain; charset=utf-8")], body).into_response()
@@ -71,7 +71,7 @@ async fn body(pieces: impl Stream<Item = io::Result<Vec<u8>>> + Send + 'static) 
         match pieces.next().await {
             None => return Body::from(begun),
             Some(Ok(piece)) => begun.extend_from_slice(&piece),
-            // The connection breaks there, which is how the caller learns that this is not the end.
+            // The error aborts the connection, which tells the client that the body is incomplete.
             Some(Err(error)) => return Body::from_stream(stream::iter([Ok(begun), Err(error)]).map(bytes)),
         }
     }
@@ -95,9 +95,9 @@ fn decoded(
     })
 }
 
-/// As it stands between the quotation marks.
+/// Escapes text for a JSON string, without the surrounding quotes.
 fn escaped(text: &str) -> Vec<u8> {
-    let mut quoted = serde_json::to_vec(text).expect("a text is always JSON");
+    let mut quoted = serde_json::to_vec(text).expect("a string is serializable");
     quoted.pop();
     quoted.remove(0);
     quoted

@@ -13,14 +13,14 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-/// What a refused sender may still send, and for how long.
+/// Limits on how much input is discarded, and for how long.
 const THROWN_AWAY_BYTES_MAX: usize = 64 * 1024 * 1024;
 const LINGER_DEADLINE: Duration = Duration::from_secs(2);
 const SCRATCH_BYTES: usize = 16 * 1024;
 
 pub struct Lingering<S> {
     stream: S,
-    /// Set once our end is closed.
+    /// Set once the write half is closed.
     farewell: Option<Farewell>,
 }
 
@@ -69,7 +69,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Lingering<S> {
             let mut buf = ReadBuf::new(&mut scratch);
             match ready!(Pin::new(&mut *stream).poll_read(cx, &mut buf)) {
                 Ok(()) if !buf.filled().is_empty() => farewell.thrown_away_bytes += buf.filled().len(),
-                // They have closed too, or broken off: nobody waits any more.
+                // The peer has closed or reset the connection.
                 Ok(()) | Err(_) => break,
             }
             if farewell.thrown_away_bytes >= THROWN_AWAY_BYTES_MAX {

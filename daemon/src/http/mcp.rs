@@ -24,21 +24,21 @@ use crate::exec::process;
 use crate::files::routes as files;
 use crate::state::Daemon;
 
-/// The newest first. Clients take what they are given if they know it.
+/// Supported protocol versions, newest first. A client accepts any version that it knows.
 const VERSIONS: [&str; 4] = ["2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05"];
-/// Of one request, as the version of March 2025 has it.
+/// Maximum number of messages per batch. Version 2025-03-26 allows batches.
 const BATCH_MAX: usize = 32;
-/// Clients are told to wait a minute longer than this.
+/// The default and maximum tool timeout. Clients are configured to wait one minute longer.
 const TIMEOUT_S: u64 = 600;
-/// Of an answer. A model reads no more.
+/// Maximum size of a tool result. A model cannot make use of more.
 const TEXT_BYTES_MAX: usize = 256 * 1024;
-/// Of what a program prints, which has a line in it that says what is missing.
+/// Maximum size of a program's output. Longer output gets an omission marker.
 const PRINTED_BYTES_MAX: usize = TEXT_BYTES_MAX / 2;
-/// Of a list, before it is shortened.
+/// Maximum size of a handler's response, before it is truncated.
 const ANSWER_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Of a file that is read through for its beginning and its end.
+/// Maximum size of a file for `read_file`, which scans it and keeps its head and tail.
 const READ_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// Of a file that is edited, which is held whole.
+/// Maximum size of a file for `edit_file`, which loads it into memory.
 const EDITED_BYTES_MAX: usize = 8 * 1024 * 1024;
 const VERSION_HEADER: &str = "mcp-protocol-version";
 
@@ -179,13 +179,13 @@ pub async fn answer(
     })
 }
 
-/// `None` for what wants no reply.
+/// Handles one message. Returns `None` if it needs no response.
 async fn reply(daemon: &Arc<Daemon>, message: Value) -> Option<Value> {
     let is_request = message.get("method").is_some();
     let id = match message.get("id") {
         Some(id) if is_request => id.clone(),
         None if is_request => return None,
-        // A reply to something that we never asked.
+        // Ignore responses, because this server sends no requests.
         _ if message.get("result").is_some() || message.get("error").is_some() => return None,
         _ => Value::Null,
     };
@@ -215,7 +215,8 @@ fn welcome(params: &Value) -> Value {
     })
 }
 
-/// What a tool says against its arguments, or of its failure, is for the model to read, and no error of the protocol.
+/// Calls a tool. Invalid arguments and tool failures are returned as results for the model, not as protocol
+/// errors.
 async fn call(daemon: &Arc<Daemon>, params: &Value) -> Result<Value, (i32, String)> {
     let name = params["name"].as_str().unwrap_or_default();
     let tool = TOOLS.iter().find(|tool| tool.name == name);
@@ -227,7 +228,7 @@ async fn call(daemon: &Arc<Daemon>, params: &Value) -> Result<Value, (i32, Strin
     Ok(json!({ "content": [{ "type": "text", "text": shortened(text) }], "isError": is_error }))
 }
 
-/// The text, and whether it tells of a failure.
+/// Runs a tool, and returns its text and whether it failed.
 async fn perform(daemon: &Arc<Daemon>, tool: &str, mut arguments: Value) -> Result<(String, bool), ApiError> {
     let state = State(daemon.clone());
     if tool.starts_with("run_") && arguments.is_object() {
@@ -252,7 +253,7 @@ async fn perform(daemon: &Arc<Daemon>, tool: &str, mut arguments: Value) -> Resu
             (format!("{bytes} bytes are written to {path}"), false)
         }
         "edit_file" => {
-            /// An agent may edit a file in several places at once.
+            /// Serializes edits, because an agent may edit one file concurrently.
             static EDITING: Mutex<()> = Mutex::const_new(());
             let Edit { path, old, new } = read(arguments)?;
             let file = read(json!({ "path": path }))?;
@@ -321,7 +322,7 @@ async fn answer_of(response: Response) -> Result<Value, ApiError> {
         .map_err(|error| ApiError::internal(format!("a handler's response: {error}")))
 }
 
-/// Of a long file the beginning and the end, whatever its length.
+/// Reads a text file, keeping only the head and tail of a long one.
 async fn text_of(response: Response) -> Result<String, ApiError> {
     let length =
         response.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
@@ -340,7 +341,7 @@ async fn text_of(response: Response) -> Result<String, ApiError> {
     Ok(text.into_text())
 }
 
-/// Nothing of it may be lost when it is written back.
+/// Reads a whole file as strict UTF-8, so that writing it back is lossless.
 async fn whole_text_of(response: Response) -> Result<String, ApiError> {
     let bytes = to_bytes(response.into_body(), EDITED_BYTES_MAX).await.map_err(|_| too_much())?;
     String::from_utf8(bytes.into()).map_err(|_| no_text())
@@ -354,7 +355,7 @@ fn no_text() -> ApiError {
     ApiError::bad_request("the file is not text; use run_command to inspect it")
 }
 
-/// What a search adds to its answer when it had no time for everything.
+/// Returns the notice to append if a search was truncated.
 fn cut_off(response: &Response) -> &'static str {
     match response.headers().contains_key(files::TRUNCATED.0) {
         true => "\n[there may be more: look in a smaller folder]",
@@ -379,7 +380,7 @@ fn lines(list: &Value, line: impl Fn(&Value) -> String) -> String {
     if lines.is_empty() { "nothing".to_owned() } else { lines.join("\n") }
 }
 
-/// The middle of a long text is left out.
+/// Omits the middle of oversized text.
 fn shortened(text: String) -> String {
     if text.len() <= TEXT_BYTES_MAX {
         return text;

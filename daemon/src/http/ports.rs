@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 use super::errors::ApiError;
 use crate::state::Daemon;
 
-/// The only ones that may be asked about singly.
+/// The ports that can be queried individually.
 const ASKABLE: std::ops::RangeInclusive<u16> = 3000..=9999;
 const LISTEN: &str = "0A";
 
 pub async fn list(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
     let mut ports = listening();
-    // Ours are not programs of the user's.
+    // Hide the daemon's own ports.
     ports.remove(&daemon.own_port());
     ports.remove(&daemon.web_terminal_port());
     Json(json!({ "ports": ports }))
@@ -31,13 +31,13 @@ pub async fn is_in_use(Path(port): Path<String>) -> Result<Json<Value>, ApiError
 fn listening() -> BTreeSet<u16> {
     ["/proc/self/net/tcp", "/proc/self/net/tcp6"]
         .iter()
-        // Without IPv6 there is no such table.
+        // The `tcp6` table is missing if IPv6 is disabled.
         .filter_map(|table| std::fs::read_to_string(table).ok())
         .flat_map(|table| parse(&table))
         .collect()
 }
 
-/// `sl local_address rem_address st …`, addresses as `hex:hexport`.
+/// Parses lines of `sl local_address rem_address st …`, where addresses and ports are hexadecimal.
 fn parse(table: &str) -> Vec<u16> {
     let line = |line: &str| {
         let mut fields = line.split_ascii_whitespace().skip(1);

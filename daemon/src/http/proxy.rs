@@ -16,7 +16,7 @@ use super::errors::{ApiError, Verbatim};
 use crate::state::Daemon;
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-/// They speak of one connection, and there are two.
+/// Headers that apply to one connection and must not be forwarded.
 const HOP_BY_HOP: [HeaderName; 5] = [
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
@@ -35,7 +35,7 @@ pub async fn forward(State(daemon): State<Arc<Daemon>>, mut request: Request) ->
         |error: hyper::Error| ApiError::bad_gateway(format!("port {port} did not respond: {error}"));
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake::<_, Body>(TokioIo::new(stream)).await.map_err(refused)?;
-    // Ends with the exchange: both its handle and its streams are ours.
+    // The task exits when the sender and the body streams are dropped.
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, port, "proxied connection ended");
@@ -49,7 +49,7 @@ pub async fn forward(State(daemon): State<Arc<Daemon>>, mut request: Request) ->
     parts.uri = uri;
     parts.version = Version::HTTP_11;
     clean(&mut parts.headers, upgrade.as_ref());
-    let host = HeaderValue::from_str(&format!("localhost:{port}")).expect("digits");
+    let host = HeaderValue::from_str(&format!("localhost:{port}")).expect("the host is a valid header value");
     parts.headers.insert(header::HOST, host);
     let mut response = sender.send_request(Request::from_parts(parts, body)).await.map_err(refused)?;
 
@@ -60,7 +60,7 @@ pub async fn forward(State(daemon): State<Arc<Daemon>>, mut request: Request) ->
             let _permit = permit;
             let Ok((downstream, upstream)) = tokio::try_join!(downstream, upstream) else { return };
             let (mut downstream, mut upstream) = (TokioIo::new(downstream), TokioIo::new(upstream));
-            // How it ended is between the two.
+            // A tunnel error concerns only the two endpoints.
             let _ = tokio::io::copy_bidirectional(&mut downstream, &mut upstream).await;
         });
     }
@@ -69,7 +69,7 @@ pub async fn forward(State(daemon): State<Arc<Daemon>>, mut request: Request) ->
     Ok(response.map(Body::new))
 }
 
-/// The path below `/proxy/{port}` as it was written, with the query.
+/// Returns the port, and the unmodified path and query after `/proxy/{port}`.
 fn target(uri: &Uri) -> Result<(u16, Uri), ApiError> {
     let rest = uri.path().strip_prefix("/proxy/").unwrap_or_default();
     let (port, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -83,7 +83,7 @@ fn target(uri: &Uri) -> Result<(u16, Uri), ApiError> {
     Ok((port, uri.map_err(|_| ApiError::bad_request("not a path"))?))
 }
 
-/// What listens on `localhost` may listen on either.
+/// Tries IPv4 and IPv6, because a server on `localhost` may use either.
 async fn connect(port: u16) -> Result<TcpStream, ApiError> {
     let addresses =
         [SocketAddr::from((Ipv4Addr::LOCALHOST, port)), SocketAddr::from((Ipv6Addr::LOCALHOST, port))];

@@ -25,13 +25,13 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
         .route(atoll_api::channel::CHANNEL_PATH, get(channel::open))
         .with_state(daemon)
         .fallback_service(v1)
-        // JSON bodies have their own limit; what is streamed to disk is limited by the disk.
+        // JSON bodies have their own limit, and uploads are limited by disk space.
         .layer(DefaultBodyLimit::disable())
         .layer(from_fn(errors::describe))
         .layer(from_fn(trace))
 }
 
-/// The id that the edge gave the request, into the logs and back.
+/// Adds the edge's request ID to the tracing span and to the response.
 async fn trace(request: Request, next: Next) -> Response {
     let request_id = request.headers().get(REQUEST_ID).filter(|id| is_request_id(id)).cloned();
     let span = tracing::info_span!(
@@ -41,7 +41,7 @@ async fn trace(request: Request, next: Next) -> Response {
         path = request.uri().path(),
     );
     let mut response = next.run(request).instrument(span.clone()).await;
-    span.in_scope(|| tracing::debug!(status = response.status().as_u16(), "answered"));
+    span.in_scope(|| tracing::debug!(status = response.status().as_u16(), "request completed"));
     if let Some(request_id) = request_id {
         response.headers_mut().insert(REQUEST_ID, request_id);
     }

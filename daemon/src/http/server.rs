@@ -2,8 +2,8 @@
 //! preamble determines the connection's [`Role`].
 //!
 //! Any process in the sandbox can connect to the port. A connection without a valid preamble is closed
-//! without a response. Such connections cannot lock out the node: when [`GREETING_MAX`] of them are pending,
-//! the oldest is closed.
+//! without a response. Such connections cannot lock out the node: when [`HANDSHAKES_MAX`] of them are
+//! pending, the oldest is closed.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -26,14 +26,14 @@ use super::linger::Lingering;
 
 const PREAMBLE_DEADLINE: Duration = Duration::from_secs(5);
 const GREETING_MAX: usize = 64;
-/// Also how long an idle kept-alive connection is held. Longer than any pool of the node keeps one.
+/// Also the keep-alive idle timeout. It is longer than that of the node's connection pools.
 const HEADER_DEADLINE: Duration = Duration::from_secs(120);
-/// Headers and the pieces of a body are read in buffers of at most this.
+/// Maximum buffer size for headers and body chunks.
 const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
-/// Out of descriptors or memory: look again after this.
+/// Delay after `accept` fails, typically for lack of file descriptors or memory.
 const ACCEPT_BACK_OFF: Duration = Duration::from_millis(50);
 
-/// Serves until dropped.
+/// Serves connections until cancelled.
 pub async fn serve(listener: TcpListener, secret: Arc<Secret>, routers: Arc<Routers>) -> Infallible {
     let mut greeting: JoinSet<Option<(TcpStream, Role)>> = JoinSet::new();
     let mut oldest_first: VecDeque<AbortHandle> = VecDeque::new();
@@ -42,7 +42,8 @@ pub async fn serve(listener: TcpListener, secret: Arc<Secret>, routers: Arc<Rout
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
-                // Of a burst, none has had its turn when the last is accepted.
+                // Exempt connections that have sent a preamble from eviction. In a burst, their tasks may not
+                // have run yet.
                 Ok((stream, _)) if has_spoken(&stream) => drop(greeting.spawn(authenticate(stream, secret.clone()))),
                 Ok((stream, _)) => {
                     oldest_first.retain(|greeting| !greeting.is_finished());
@@ -58,7 +59,7 @@ pub async fn serve(listener: TcpListener, secret: Arc<Secret>, routers: Arc<Rout
             },
             Some(greeted) = greeting.join_next() => {
                 match greeted {
-                    // The owner comes in also when everybody else has filled the house.
+                    // The owner is exempt from the connection limit.
                     Ok(Some((stream, Role::Owner))) => {
                         connections.spawn(serve_connection(stream, Role::Owner, routers.clone(), ActivityGuard::default()));
                     }
@@ -67,7 +68,7 @@ pub async fn serve(listener: TcpListener, secret: Arc<Secret>, routers: Arc<Rout
                         let connection = serve_connection(stream, role, routers.clone(), activity.clone());
                         table.add(connections.spawn(connection), activity);
                     }
-                    Ok(Some(_)) => tracing::debug!("everybody in a full house is being answered"),
+                    Ok(Some(_)) => tracing::debug!("connection rejected: the limit is reached and none is idle"),
                     Ok(None) | Err(_) => {}
                 }
             }
@@ -76,16 +77,17 @@ pub async fn serve(listener: TcpListener, secret: Arc<Secret>, routers: Arc<Rout
     }
 }
 
-/// What the sandbox's node knows and nobody else. See [`super::identity`] for when it changes.
+/// The secret shared with the sandbox's node. See [`super::identity`] for when it changes.
 pub struct Secret(Mutex<Preambles>);
 
 impl Secret {
-    /// `None` unless it is 64 hex digits.
+    /// Returns `None` unless `text` is 64 hex digits.
     pub fn new(text: &str) -> Option<Secret> {
         Preambles::new(text).map(|preambles| Secret(Mutex::new(preambles)))
     }
 
-    /// For connections that begin from now on. Returns `false`, and changes nothing, unless it is 64 hex digits.
+    /// Replaces the secret for new connections. Returns `false` and changes nothing unless `text` is 64 hex
+    /// digits.
     pub fn replace(&self, text: &str) -> bool {
         let preambles = Preambles::new(text);
         let is_one = preambles.is_some();
@@ -100,7 +102,7 @@ impl Secret {
     }
 }
 
-/// What a connection may begin with.
+/// The valid preamble for each role.
 struct Preambles {
     client: Vec<u8>,
     owner: Vec<u8>,
@@ -125,7 +127,8 @@ impl Preambles {
     }
 }
 
-/// Whether as much as a preamble has come. The kernel is asked, as tokio knows nothing of a new connection yet.
+/// Returns whether enough bytes for a preamble have arrived. Peeks directly, because Tokio has no readiness
+/// information for a new connection yet.
 fn has_spoken(stream: &TcpStream) -> bool {
     let peeked = rustix::net::recv(stream, &mut [0; PREAMBLE_BYTES], RecvFlags::PEEK | RecvFlags::DONTWAIT);
     peeked.is_ok_and(|(bytes, _)| bytes == PREAMBLE_BYTES)
@@ -141,14 +144,14 @@ async fn authenticate(mut stream: TcpStream, secret: Arc<Secret>) -> Option<(Tcp
     Some((stream, role?))
 }
 
-/// The time taken depends on the lengths only.
+/// Compares two slices in a time that depends only on their lengths.
 fn equal_in_constant_time(a: &[u8], b: &[u8]) -> bool {
     let difference = a.iter().zip(b).fold(0, |difference, (a, b)| std::hint::black_box(difference | (a ^ b)));
     a.len() == b.len() && difference == 0
 }
 
 async fn serve_connection(stream: TcpStream, role: Role, routers: Arc<Routers>, activity: ActivityGuard) {
-    // Answers are small and latency counts; a failure only costs time.
+    // Responses are small and latency-sensitive. Failure only affects latency.
     let _ = stream.set_nodelay(true);
     let service = hyper::service::service_fn(move |request: hyper::Request<Incoming>| {
         let _activity = activity.clone();

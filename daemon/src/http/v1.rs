@@ -84,7 +84,7 @@ pub fn router(daemon: Arc<Daemon>) -> Router {
         .route("/lsp/completions", post(lsp::routes::complete))
         .route("/lsp/document-symbols", get(lsp::routes::document_symbols))
         .route("/lsp/workspacesymbols", get(lsp::routes::workspace_symbols))
-        // As SDKs up to 0.110 call it.
+        // The path that SDKs up to 0.110 use.
         .route("/lsp/workspace-symbols", get(lsp::routes::workspace_symbols));
     Router::new()
         .route("/version", get(info::version))

@@ -84,7 +84,7 @@ async fn show_metrics(State(daemon): State<Arc<Daemon>>) -> Result<Json<Value>, 
     Ok(Json(now.for_v2()))
 }
 
-/// Docker runs in no sandbox of ours by itself.
+/// Reports only whether `dockerd` is installed, never that the daemon manages it.
 async fn docker_status(State(daemon): State<Arc<Daemon>>) -> Json<Value> {
     let env = daemon.environment.with(&Default::default());
     let state = match first_in_path(&daemon, &env, &["dockerd"]).await {
@@ -100,7 +100,7 @@ struct PullRequest {
     request_id: Option<String>,
 }
 
-/// All sandboxes see the same files of a volume at any time.
+/// Does nothing, because all sandboxes always see a volume's current contents.
 async fn pull_volume(
     Path(_volume): Path<String>,
     JsonBody(PullRequest { request_id }): JsonBody<PullRequest>,
@@ -200,7 +200,7 @@ struct ContextRequest {
 const CONTEXT_ID_BYTES_MAX: usize = 256;
 
 impl ApiError {
-    /// In the second interface a context is a session.
+    /// Maps an interpreter error for API v2, which calls contexts "sessions".
     pub fn of_context(error: InterpreterError) -> ApiError {
         match error {
             InterpreterError::Unknown(_) => ApiError::session_not_found(error.to_string()),

@@ -10,16 +10,17 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::errors::ApiError;
 use crate::exec::output::utf8::boundary_at_most;
 
-/// Open at a time, of all routes together. The door counts a connection no more once it is a WebSocket.
+/// Maximum number of open WebSockets across all routes. Upgraded connections no longer count towards the HTTP
+/// connection limit.
 const OPEN_MAX: usize = 512;
-/// Taken for each when it opens, and the default is sixteen times this. A longer message takes more while it comes in.
+/// Allocated per socket; the default is sixteen times larger. The buffer grows for longer messages.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
 
 const CLOSE_DEADLINE: Duration = Duration::from_secs(5);
-/// What one close frame may carry, by the protocol.
+/// The protocol's limit for a close reason.
 const REASON_BYTES_MAX: usize = 123;
 
-/// Which of our connections are WebSockets.
+/// Limits the number of open WebSockets.
 pub struct Sockets(Arc<Semaphore>);
 
 /// Held for as long as the WebSocket is open.
@@ -61,7 +62,8 @@ pub fn accept<F: Future<Output = ()> + Send + 'static>(
         })
 }
 
-/// A client that offers subprotocols gives up when none is chosen; some offer only a note of their version.
+/// Selects the first offered subprotocol. Some clients offer one only to report their version, but fail the
+/// handshake if none is selected.
 pub fn choose_first_protocol(upgrade: &mut WebSocketUpgrade) {
     let first = upgrade.requested_protocols().next().cloned();
     if let Some(first) = first {
@@ -73,7 +75,7 @@ pub async fn close(mut socket: WebSocket, code: u16, mut reason: String) {
     reason.truncate(boundary_at_most(&reason, REASON_BYTES_MAX));
     let _ = tokio::time::timeout(CLOSE_DEADLINE, async {
         socket.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await?;
-        // Until the client has answered: dropping the socket earlier may lose the last bytes.
+        // Wait for the client's close frame. Dropping the socket earlier may lose the last bytes.
         while let Some(Ok(_)) = socket.recv().await {}
         Ok::<_, axum::Error>(())
     })

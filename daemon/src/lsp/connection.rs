@@ -1,6 +1,8 @@
-//! JSON-RPC with one language server: our requests and their answers, and its requests, which are answered here.
+//! A JSON-RPC connection to a language server. It matches responses to requests and handles the server's own
+//! requests.
 //!
-//! Messages stay text until somebody who waits for one takes it: what nobody asked for (logs, diagnostics) costs no memory.
+//! Payloads stay raw JSON until a caller parses them, so unsolicited messages (logs, diagnostics) retain no
+//! memory.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,47 +19,47 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::framing;
 
-/// Messages that wait for the server to read them.
+/// Maximum number of queued outgoing messages.
 const OUTGOING_MAX: usize = 64;
-/// Requests that wait for an answer.
+/// Maximum number of requests in flight.
 const PENDING_MAX: usize = 64;
-/// How long one message may wait for a server that does not read.
+/// Timeout for writing one message to the server.
 const WRITE_DEADLINE: Duration = Duration::from_secs(30);
 const READ_BUFFER_BYTES: usize = 16 * 1024;
-/// Of one question about settings; answers are one `null` each.
+/// Maximum number of items per `workspace/configuration` request. Each gets `null`.
 const SETTINGS_MAX: usize = 1000;
 const METHOD_NOT_FOUND: i64 = -32601;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The caller's, or somebody's who asks without waiting for answers.
+    /// Too many requests are in flight, from this client or others.
     #[error("the language server already has {PENDING_MAX} pending requests; try again later")]
     Busy,
     #[error("the language server did not respond within {} s", .0.as_secs())]
     Deadline(Duration),
-    /// What the server says of a request that it does not like.
+    /// The server returned a JSON-RPC error.
     #[error("the language server returned an error: {0}")]
     Refused(String),
     #[error("the language server does not speak the protocol: {0}")]
     Malformed(String),
-    /// It has ended; how is known to whoever watches the process.
+    /// The server has exited. The supervising task records the reason.
     #[error("the language server has ended")]
     Ended,
 }
 
 type RpcResult = Result<Box<RawValue>, CallError>;
 
-/// Our side. Dropping the last one ends the conversation, and with it the server.
+/// The handle for sending messages. Dropping it closes the connection and stops the server.
 pub struct Connection {
     outgoing: mpsc::Sender<Vec<u8>>,
     pending: Arc<Mutex<Pending>>,
     next: AtomicU64,
 }
 
-/// The other side, to be driven by whoever owns the process.
+/// The I/O half of a connection, driven by the task that owns the process.
 pub struct Wire {
     outgoing: mpsc::Receiver<Vec<u8>>,
-    /// Weak, as ours is the last strong one.
+    /// Weak, so that dropping the [`Connection`] closes the channel.
     answers: mpsc::WeakSender<Vec<u8>>,
     pending: Arc<Mutex<Pending>>,
     folder: Value,
@@ -69,7 +71,7 @@ struct Pending {
     is_closed: bool,
 }
 
-/// `folder` is what the server hears when it asks for its workspace folders.
+/// Creates a connection. `workspace` is returned for `workspace/workspaceFolders`.
 pub fn pair(folder: Value) -> (Connection, Wire) {
     let (sender, outgoing) = mpsc::channel(OUTGOING_MAX);
     let pending = Arc::<Mutex<Pending>>::default();
@@ -77,7 +79,7 @@ pub fn pair(folder: Value) -> (Connection, Wire) {
     (Connection { outgoing: sender, pending, next: AtomicU64::new(1) }, wire)
 }
 
-/// Forgets a request whose caller has gone.
+/// Cancels a request if its caller is dropped.
 struct Waiting<'a> {
     connection: &'a Connection,
     id: u64,
@@ -87,7 +89,7 @@ impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let was_waiting = held(&self.connection.pending).waiting.remove(&self.id).is_some();
         if was_waiting {
-            // It need not go on with it. When there is no room for saying so, it does.
+            // Cancellation is best effort, and is skipped if the queue is full.
             let cancel =
                 json!({ "jsonrpc": "2.0", "method": "$/cancelRequest", "params": { "id": self.id } });
             let _ = self.connection.outgoing.try_send(framing::framed(cancel.to_string().as_bytes()));
@@ -135,7 +137,7 @@ impl Connection {
 }
 
 impl Wire {
-    /// Until one of the two ends, or the server breaks the rules; says which.
+    /// Exchanges messages until either side closes or the server violates the protocol. Returns the reason.
     pub async fn carry(&mut self, stdin: pipe::Sender, stdout: pipe::Receiver) -> String {
         let Wire { outgoing, answers, pending, folder } = self;
         tokio::select! {
@@ -164,7 +166,7 @@ async fn write(outgoing: &mut mpsc::Receiver<Vec<u8>>, mut stdin: pipe::Sender) 
     "it is no longer in use".to_owned()
 }
 
-/// A message, as far as it has to be understood here.
+/// The envelope of a JSON-RPC message.
 #[derive(Deserialize)]
 struct Message<'a> {
     #[serde(borrow, default)]
@@ -211,7 +213,7 @@ async fn read(
                     Err(error) => json!({ "jsonrpc": "2.0", "id": id, "error": error }),
                 };
                 let framed = framing::framed(answer.to_string().as_bytes());
-                // Waiting here for room could mean waiting for each other: it writes, and reads nothing.
+                // Waiting for queue capacity could deadlock with a server that writes but does not read.
                 if answers.upgrade().is_none_or(|answers| answers.try_send(framed).is_err()) {
                     return "it sends requests without reading the responses".to_owned();
                 }
@@ -224,7 +226,7 @@ async fn read(
                     None => Ok(message.result.map_or_else(null, ToOwned::to_owned)),
                 };
                 if let Some(waiting) = waiting {
-                    // Its caller may just have gone.
+                    // The caller may just have been cancelled.
                     let _ = waiting.send(answer);
                 }
             }
@@ -233,7 +235,8 @@ async fn read(
     }
 }
 
-/// To what servers ask their editor. There is nobody to show anything to, and no setting that differs from a server's own default.
+/// Handles a request from the server. There is no user interface, and all settings keep the server's
+/// defaults.
 fn answer_to(method: &str, params: Option<&RawValue>, folder: &Value) -> Result<Value, Value> {
     #[derive(Deserialize)]
     struct Settings {

@@ -1,14 +1,14 @@
-//! Messages of the Language Server Protocol on a pipe: a few header lines, an empty one, and as many bytes as they said.
+//! Language Server Protocol framing: header lines, an empty line, and a body of `Content-Length` bytes.
 
 use std::io;
 
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
-/// A server that sends more in one message has lost its way, and is ended.
+/// A server that sends a larger message is considered broken and is killed.
 pub const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
 const HEADER_BYTES_MAX: u64 = 4 * 1024;
 
-/// `None` is the end between two messages.
+/// Reads one message. Returns `None` on EOF at a message boundary.
 pub async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
     let mut length = None;
     let mut header = reader.take(HEADER_BYTES_MAX);
@@ -25,7 +25,7 @@ pub async fn read(reader: &mut (impl AsyncBufRead + Unpin)) -> io::Result<Option
         match text.trim_end() {
             "" => break,
             text => {
-                // Another header, or a line that some library printed: neither matters.
+                // Ignore other headers, and stray lines printed by libraries.
                 if let Some((name, value)) = text.split_once(':')
                     && name.eq_ignore_ascii_case("content-length")
                 {

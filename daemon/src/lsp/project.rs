@@ -1,13 +1,13 @@
-//! The sources of a project, found without reading them: for servers that look only at what is opened.
+//! Lists a project's source files, for servers that analyse only open documents.
 
 use std::path::{Path, PathBuf};
 
-/// Looked at per walk, so that a walk stays a short piece of work.
+/// Maximum number of entries per walk, to keep it short.
 const ENTRIES_MAX: usize = 20_000;
-/// What people don't write themselves.
+/// Directories with dependencies or generated files.
 const PASSED_OVER: [&str; 6] = ["node_modules", "__pycache__", "site-packages", "venv", "target", "dist"];
 
-/// At most `files_max` with one of the extensions, those near the root first. Symlinks are not followed.
+/// Returns up to `files_max` files with one of the extensions, breadth-first. Symlinks are not followed.
 pub fn sources(root: &Path, extensions: &[&str], files_max: usize) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut entries_left = ENTRIES_MAX;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// Of one answer; with more, `isIncomplete` says that there are more.
+/// Maximum number of completions per response. A truncated list sets `isIncomplete`.
 const ITEMS_MAX: usize = 5000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ pub struct Location {
     pub range: Range,
 }
 
-/// Either a flat one with its place, or one of a tree within its document.
+/// A flat `SymbolInformation` or a hierarchical `DocumentSymbol`.
 #[derive(Deserialize)]
 pub struct AnySymbol {
     name: String,
@@ -44,11 +44,11 @@ pub struct AnySymbol {
 #[derive(Deserialize)]
 struct AnyLocation {
     uri: String,
-    /// Some answer with the document alone.
+    /// Some servers return only the URI.
     range: Option<Range>,
 }
 
-/// Trees become lists, parents before their children. `document` is where those without a place of their own are.
+/// Flattens symbol trees in pre-order. Symbols without a location are attributed to `document`.
 pub fn symbols(answer: Option<Vec<AnySymbol>>, document: &str) -> Vec<Symbol> {
     let mut flat = Vec::new();
     let mut waiting: Vec<AnySymbol> = answer.unwrap_or_default();
@@ -131,7 +131,7 @@ pub fn completions(answer: Option<AnyCompletions>) -> Completions {
         label: item.label,
         kind: item.kind,
         detail: item.detail,
-        // Clients take an object only, and servers also send a string, which is plain text.
+        // Clients accept only an object, but servers may also send a plain string.
         documentation: match item.documentation {
             Some(Value::String(value)) => Some(json!({ "kind": "plaintext", "value": value })),
             documentation => documentation.filter(Value::is_object),

@@ -1,4 +1,4 @@
-//! `/lsp/…`: translates between HTTP and the language servers.
+//! HTTP handlers for `/lsp/…`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ use crate::state::Daemon;
 
 type Reply<T> = Result<T, ApiError>;
 
-/// Of a project whose server looks at one document at a time: as many are asked about,
+/// Maximum number of files to query if the server does not support workspace symbols.
 const FILES_MAX: usize = 500;
-/// for at most so long.
+/// Time limit for that file-by-file search.
 const SEARCH_DEADLINE: Duration = Duration::from_secs(25);
-/// In one answer.
+/// Maximum number of symbols per response.
 const SYMBOLS_MAX: usize = 2000;
 
 impl From<LspError> for ApiError {
@@ -165,7 +165,7 @@ pub async fn workspace_symbols(
     let key = key(&daemon, &query.language_id, &query.path_to_project)?;
     let server = daemon.language_servers.find(&key).await?;
     let mut found = if server.finds_symbols_itself() {
-        // It knows a project by the documents that are open.
+        // The server discovers a project through its open documents.
         if !server.has_open_documents().await
             && let Some(first) = sources(&daemon, &key, 1).await.first()
         {
@@ -182,7 +182,7 @@ pub async fn workspace_symbols(
     Ok(Json(found))
 }
 
-/// For a server that knows symbols of single documents only.
+/// Searches file by file, for servers that support only document symbols.
 async fn search(server: &Server, files: &[PathBuf], wanted: &str) -> Reply<Vec<Symbol>> {
     let until = Instant::now() + SEARCH_DEADLINE;
     let wanted = wanted.to_lowercase();
@@ -193,7 +193,7 @@ async fn search(server: &Server, files: &[PathBuf], wanted: &str) -> Reply<Vec<S
         }
         let symbols = match symbols_in(server, &uri::of(file)).await {
             Ok(symbols) => symbols,
-            // One file that it can't read is no reason to say nothing of the others.
+            // Skip a file that the server cannot process.
             Err(LspError::Call(CallError::Refused(_))) => continue,
             Err(error) => return Err(error.into()),
         };

@@ -1,7 +1,7 @@
-//! One language server: a child of the sandbox's user, the documents that it has open, and how it ended.
+//! A language server process that runs as the sandbox user, with its open documents and exit reason.
 //!
-//! Documents are what stands on disk: the toolbox's callers change files and have no way to send unsaved text. So before each
-//! question about a document its file is read, and the server is told when it differs from what it knows.
+//! Clients cannot send unsaved text, so the file on disk is authoritative. It is read before each request,
+//! and the server is notified if it has changed.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -23,16 +23,16 @@ use crate::exec::output::Stream;
 use crate::exec::reaper::{Exit, ExitWatch, Reaper};
 use crate::files::workers::Workers;
 
-/// From its start to its answer to `initialize`.
+/// Time allowed from spawn until the response to `initialize`.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
-/// Each of: answering `shutdown`, ending after `exit`.
+/// Time allowed for the response to `shutdown`, and again for exiting after `exit`.
 const STOP_DEADLINE: Duration = Duration::from_secs(2);
-/// After its end, for what it still has to say of it.
+/// Time allowed for collecting the exit status and the remaining stderr.
 const LAST_WORDS_DEADLINE: Duration = Duration::from_secs(1);
 const LAST_WORDS_BYTES_MAX: usize = 1024;
 const DOCUMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Open at a time; the one opened first is closed for another.
+/// Maximum number of open documents. The oldest is closed first.
 const DOCUMENTS_MAX: usize = 128;
 
 pub struct Server {
@@ -43,7 +43,7 @@ pub struct Server {
     exit: ExitWatch,
     obituary: Arc<Mutex<Option<String>>>,
     finds_symbols_itself: bool,
-    /// Held while the server is told about one, so that what it hears is in the order of what was read.
+    /// Locked from reading a file until notifying the server, so that updates arrive in order.
     documents: tokio::sync::Mutex<VecDeque<Document>>,
 }
 
@@ -61,13 +61,13 @@ struct Initialized {
 
 #[derive(Deserialize, Default)]
 struct Capabilities {
-    /// Absent, a bool, or options.
+    /// A boolean or an options object, if present.
     #[serde(default, rename = "workspaceSymbolProvider")]
     workspace_symbols: Option<Value>,
 }
 
 impl Server {
-    /// Dropped before it is ready, it is killed.
+    /// Starts and initializes a server. Cancelling this future kills the process.
     pub async fn start(
         launcher: &Launcher,
         launch: Launch,
@@ -92,7 +92,7 @@ impl Server {
             finds_symbols_itself: false,
             documents: tokio::sync::Mutex::default(),
         };
-        // Ends with the process, which ends with the connection.
+        // The task exits with the process, which is killed when the connection closes.
         tokio::spawn(live(running, wire, server.reaper.clone(), server.obituary.clone()));
         let asked = server.initialize(&root, folder);
         let capabilities = match timeout(START_DEADLINE, asked).await {
@@ -113,7 +113,7 @@ impl Server {
 
     async fn initialize(&self, root: &str, folder: Value) -> Result<Capabilities, CallError> {
         let params = json!({
-            // No parent to watch: a server that may not see our process would take it for dead.
+            // Send no parent PID. A server that cannot see the daemon would assume that it has exited.
             "processId": null,
             "clientInfo": { "name": "atoll" },
             "rootUri": root,
@@ -146,9 +146,9 @@ impl Server {
         self.finds_symbols_itself
     }
 
-    /// How it ended, once it has.
+    /// Describes why the server exited.
     pub async fn obituary(&self) -> String {
-        // `live` writes it within its own deadline after the end.
+        // `supervise` records the reason within `EXIT_REPORT_TIMEOUT` of the exit.
         let _ = timeout(LAST_WORDS_DEADLINE * 2, async {
             while self.written_obituary().is_none() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -173,7 +173,7 @@ impl Server {
         }
     }
 
-    /// Tells the server what the file holds now, if it doesn't know yet. The URI by which the server knows it.
+    /// Sends the file's contents to the server if they are new or changed, and returns its URI.
     pub async fn open(&self, path: &Path, workers: &Workers) -> Result<String, LspError> {
         let uri = uri::of(path);
         let mut documents = self.documents.lock().await;
@@ -206,7 +206,7 @@ impl Server {
         Ok(uri)
     }
 
-    /// One that is not open stays so.
+    /// Closes a document. Does nothing if it is not open.
     pub async fn close(&self, path: &Path) -> Result<(), LspError> {
         let mut documents = self.documents.lock().await;
         match documents.iter().position(|document| document.path == path) {
@@ -233,7 +233,7 @@ impl Server {
         }
     }
 
-    /// Asks it to end, and ends it.
+    /// Shuts the server down gracefully, then kills any remaining processes.
     pub async fn stop(&self) {
         let polite = async {
             self.connection.request::<IgnoredAny>("shutdown", Value::Null, STOP_DEADLINE).await?;
@@ -253,13 +253,13 @@ impl Drop for Server {
     }
 }
 
-/// With all that it has started, which is more than one process for some.
+/// Kills the server and its child processes.
 fn kill(reaper: &Reaper, leader: Pid) {
     reaper.signal_group(leader, Signal::KILL);
     reaper.signal_session(leader, Signal::KILL);
 }
 
-/// Carries messages until an end, sees to it that it is the end of everything, and writes down how it came.
+/// Drives the transport until it closes or the server exits, then kills the session and records the reason.
 async fn live(running: Running, mut wire: Wire, reaper: Reaper, obituary: Arc<Mutex<Option<String>>>) {
     let Running { pid, mut exit, stdin, stdout, stderr } = running;
     let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
@@ -282,12 +282,12 @@ async fn live(running: Running, mut wire: Wire, reaper: Reaper, obituary: Arc<Mu
         let why = loop {
             tokio::select! {
                 why = &mut carry => break why,
-                // A process that it has started may hold its pipes open.
+                // A child of the server may keep the pipes open.
                 _ = watched.exited() => break String::new(),
                 () = &mut listen, if !has_fallen_silent => has_fallen_silent = true,
             }
         };
-        // Its pipes are closed most often because it is about to end by itself, and then the code is worth knowing.
+        // Closed pipes usually mean that the server is exiting, so wait briefly for its exit status.
         let own_end = timeout(LAST_WORDS_DEADLINE / 2, exit.exited()).await;
         kill(&reaper, pid);
         if !has_fallen_silent {
@@ -304,14 +304,14 @@ async fn live(running: Running, mut wire: Wire, reaper: Reaper, obituary: Arc<Mu
     let words = words.trim();
     let text = if words.is_empty() { why } else { format!("{why}; last output: {words}") };
     *obituary.lock().unwrap_or_else(PoisonError::into_inner) = Some(text);
-    // Whoever waits for an answer hears of the end now, and finds the reason.
+    // Fail the pending requests only after the reason has been recorded.
     drop(wire);
 }
 
 fn read_text(path: &Path) -> Result<String, LspError> {
     use std::os::unix::fs::OpenOptionsExt;
     let failed = |error: std::io::Error| LspError::Unreadable(error, path.display().to_string());
-    // Not blocking, or a FIFO would hold a worker for ever.
+    // Without `O_NONBLOCK`, a FIFO would block a worker forever.
     let nonblocking = rustix::fs::OFlags::NONBLOCK.bits() as i32;
     let file = std::fs::OpenOptions::new().read(true).custom_flags(nonblocking).open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;

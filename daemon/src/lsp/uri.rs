@@ -1,4 +1,4 @@
-//! Paths as `file://` URIs and back.
+//! Converts between paths and `file://` URIs.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -8,8 +8,8 @@ use crate::http::errors::ApiError;
 
 const PATH_BYTES_MAX: usize = 4096;
 
-/// The clients put `file://` before whatever path they are given: nothing in it is encoded, and one that is not absolute means a
-/// file of the project. So `#` and `?` are part of it, and so is a `%` that begins no escape.
+/// Parses a URI leniently, because clients prepend `file://` to a path without encoding it. `#`, `?` and a
+/// `%` that starts no escape are literal. A relative path is resolved against the project.
 pub fn parse(uri: &str, project: &Path) -> Result<PathBuf, ApiError> {
     let rest =
         uri.get(..7).filter(|scheme| scheme.eq_ignore_ascii_case("file://")).map(|_| &uri[7..]).ok_or_else(
@@ -39,7 +39,7 @@ pub fn of(path: &Path) -> String {
     uri
 }
 
-/// As a server that compares URIs does it, whatever the folders on the way are.
+/// Resolves `.` and `..` lexically, as servers do when they compare URIs.
 pub fn without_dots(path: &Path) -> PathBuf {
     let mut plain = PathBuf::from("/");
     for component in path.components() {

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-/// Files larger than this are not account files.
+/// Maximum number of bytes read from an account file.
 const ACCOUNT_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,23 +11,23 @@ pub struct Account {
     pub name: String,
     pub uid: u32,
     pub gid: u32,
-    /// Supplementary groups, the primary one included.
+    /// The supplementary groups, including the primary group.
     pub groups: Vec<u32>,
     pub home: PathBuf,
-    /// As the passwd entry has it; absent when there is no entry or it is empty.
+    /// The shell in the passwd entry, or `None` if it is missing or empty.
     pub shell: Option<PathBuf>,
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccountError {
-    /// The image or the spec is at fault: it names someone the image doesn't know.
+    /// The image or the sandbox spec names a user that does not exist.
     #[error("the image has no user {0:?}")]
     UnknownUser(String),
     #[error("the image has no group {0:?}")]
     UnknownGroup(String),
 }
 
-/// The two account files as they were when read. Names change seldom and files are small: read anew for each request.
+/// A snapshot of `passwd` and `group`. The files are small, so they are reread for each request.
 #[derive(Debug, Clone, Default)]
 pub struct Accounts {
     passwd: String,
@@ -35,12 +35,14 @@ pub struct Accounts {
 }
 
 impl Accounts {
-    /// A missing or unreadable file counts as empty: such images exist (`FROM scratch`) and numeric ids still work.
+    /// Reads both files. A missing or unreadable file counts as empty, so numeric IDs still work in `FROM
+    /// scratch` images.
     pub fn read(etc: &Path) -> Accounts {
         Accounts { passwd: read_small(&etc.join("passwd")), group: read_small(&etc.join("group")) }
     }
 
-    /// `user` is what an image's USER may be: a name, an id, `name:group` or `uid:gid`; empty means root.
+    /// Resolves a Dockerfile `USER` value: a name, an ID, `name:group` or `uid:gid`. An empty string means
+    /// root.
     pub fn resolve(&self, user: &str) -> Result<Account, AccountError> {
         let (user, group) = match user.split_once(':') {
             Some((user, group)) => (user, Some(group)),
@@ -50,7 +52,7 @@ impl Accounts {
         let mut account = match self.users().find(|entry| entry.name == user) {
             Some(entry) => entry.account(),
             None => {
-                // Nodes name root for an image that names no user, and such an image may have no accounts at all.
+                // Nodes pass "root" for an image without a `USER`, which may have no account files at all.
                 let id = if user == "root" { "0" } else { user };
                 let uid: u32 = id.parse().map_err(|_| AccountError::UnknownUser(user.to_owned()))?;
                 self.users().find(|entry| entry.uid == uid).map(|entry| entry.account()).unwrap_or_else(
@@ -77,7 +79,7 @@ impl Accounts {
         Ok(account)
     }
 
-    /// The name, or the number when nobody has it.
+    /// Returns the user's name, or the numeric ID if it has no entry.
     pub fn user_name(&self, uid: u32) -> String {
         self.users()
             .find(|entry| entry.uid == uid)
@@ -150,7 +152,7 @@ fn read_small(path: &Path) -> String {
     use std::io::Read;
     let mut bytes = Vec::new();
     if let Ok(file) = std::fs::File::open(path) {
-        // A failed read leaves what was read so far, which is the best there is.
+        // On error, use the bytes read so far.
         let _ = file.take(ACCOUNT_FILE_BYTES_MAX).read_to_end(&mut bytes);
     }
     String::from_utf8_lossy(&bytes).into_owned()

@@ -14,7 +14,7 @@ use super::accounts::Account;
 
 const STACK_BYTES: usize = 64 * 1024;
 
-/// Runs `work` on a thread of its own, which ends with it. It must not block.
+/// Runs `work` on a temporary thread with the user's effective IDs. `work` must not block.
 pub async fn as_user<T: Send + 'static>(
     account: &Account,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -22,14 +22,14 @@ pub async fn as_user<T: Send + 'static>(
     let account = account.clone();
     let (done, result) = oneshot::channel();
     std::thread::Builder::new().name("as-user".into()).stack_size(STACK_BYTES).spawn(move || {
-        // Whoever asked may have gone.
+        // The caller may have been cancelled.
         let _ = done.send(take_effective_ids(&account).and_then(|()| work()));
     })?;
     result.await.unwrap_or_else(|_| Err(io::ErrorKind::BrokenPipe.into()))
 }
 
-/// Of the calling thread only: raw system calls, not glibc's that change the whole process. The real and saved ids stay root's, without
-/// which the user could signal, or trace, a thread of this process.
+/// Sets the effective IDs of the calling thread only, with raw system calls because glibc's wrappers affect
+/// the whole process. The real and saved IDs remain root, so the user cannot signal or trace the thread.
 pub fn take_effective_ids(account: &Account) -> io::Result<()> {
     if account.uid == 0 {
         return Ok(());

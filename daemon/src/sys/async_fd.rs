@@ -9,12 +9,12 @@ use nix::sys::signalfd::SignalFd;
 use tokio::io::unix::AsyncFd;
 
 pub fn descriptor(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: an `OwnedFd` names the same open descriptor until it is dropped, and `AsyncFd`, which owns it from here on,
-    // deregisters first.
+    // SAFETY: an `OwnedFd` refers to the same open descriptor until it is dropped. `AsyncFd` takes ownership
+    // and deregisters it before that.
     unsafe { AsyncFd::register(fd) }.map_err(Into::into)
 }
 
 pub fn signals(fd: SignalFd) -> io::Result<AsyncFd<SignalFd>> {
-    // SAFETY: a `SignalFd` is an `OwnedFd` that it never gives away; then as above.
+    // SAFETY: a `SignalFd` wraps an `OwnedFd` and never releases it, so the reasoning above applies.
     unsafe { AsyncFd::register(fd) }.map_err(Into::into)
 }

@@ -4,26 +4,28 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
-/// Each may be taken once. Closed on exec from now on.
+/// Takes ownership of a descriptor and marks it close-on-exec. Each descriptor may be taken only once.
 pub fn take(number: RawFd) -> io::Result<OwnedFd> {
     if number <= nix::libc::STDERR_FILENO {
         return take_standard(number);
     }
-    // SAFETY: asks about a number and changes the flag of it; fails when it is not open.
+    // SAFETY: `F_SETFD` only sets a flag, and fails if the descriptor is not open.
     let marked = unsafe { nix::libc::fcntl(number, nix::libc::F_SETFD, nix::libc::FD_CLOEXEC) };
     if marked < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: it is open, as was just seen; it was left to us by number, and by its contract nobody else takes it.
+    // SAFETY: the call above shows that the descriptor is open. It was inherited, and by this function's
+    // contract has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
-/// Older releases of gVisor hand over no others. `/dev/null` takes its place, so that nothing else gets the number.
+/// Takes a standard descriptor, because older gVisor releases pass no others. `/dev/null` replaces it so that
+/// the number is not reused.
 fn take_standard(number: RawFd) -> io::Result<OwnedFd> {
-    // SAFETY: Rust's runtime sees to it that the standard descriptors are open.
+    // SAFETY: the Rust runtime ensures that the standard descriptors are open.
     let taken = unsafe { BorrowedFd::borrow_raw(number) }.try_clone_to_owned()?;
     let null = std::fs::File::options().read(true).write(true).open("/dev/null")?;
-    // SAFETY: both are open, and the number stays so.
+    // SAFETY: both descriptors are open, and the target remains open after `dup2`.
     match unsafe { nix::libc::dup2(null.as_raw_fd(), number) } {
         ..0 => Err(io::Error::last_os_error()),
         _ => Ok(taken),

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use crate::exec::environment::Variables;
 use crate::state::Daemon;
 
-/// Looked for as the user: a PATH may begin with folders that only root may enter.
+/// Returns the first of `names` that is in PATH. Searches as the user, because PATH may contain root-only
+/// directories.
 pub async fn first_in_path(
     daemon: &Daemon,
     env: &Variables,
@@ -17,7 +18,7 @@ pub async fn first_in_path(
     daemon.workers.run(find).await
 }
 
-/// To be called where the user's rights hold.
+/// Searches `path` for an executable. Call this with the user's credentials.
 pub fn in_path(path: &str, name: &str) -> Option<PathBuf> {
     let is_program = |path: &PathBuf| {
         std::fs::metadata(path)

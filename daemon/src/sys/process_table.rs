@@ -12,14 +12,14 @@ struct Entry {
     parent: i32,
     session: i32,
     has_terminal: bool,
-    /// Its own and that of its children that have ended and been waited for.
+    /// CPU time of the process and its reaped children.
     cpu_ticks: u64,
 }
 
-/// What the kernel counts in for programs, on every Linux.
+/// `USER_HZ`, the unit of CPU times in `/proc`.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// Living processes of the session that `leader` began.
+/// Returns the live processes in the session of `leader`.
 pub fn of_session(leader: Pid) -> Vec<Pid> {
     let session = leader.as_raw_nonzero().get();
     table()
@@ -28,7 +28,7 @@ pub fn of_session(leader: Pid) -> Vec<Pid> {
         .collect()
 }
 
-/// Whether any process has this uid, in whichever of its four.
+/// Returns whether any process has `uid` as its real, effective, saved or file system UID.
 pub fn has_process_of(uid: u32) -> bool {
     std::fs::read_dir("/proc").into_iter().flatten().flatten().any(|entry| {
         let is_process = entry.file_name().to_str().is_some_and(|name| name.parse::<i32>().is_ok());
@@ -42,7 +42,8 @@ fn is_of(status: &str, uid: u32) -> bool {
     uids.split_ascii_whitespace().any(|text| text.parse() == Ok(uid))
 }
 
-/// Of this process and all below it. Time of the dead is with whoever waited for them, so it never gets lost, as long as someone did.
+/// Returns the CPU time of the daemon and its descendants. An exited process's time is included in that of
+/// the parent that reaped it.
 pub fn cpu_used() -> Duration {
     let own = rustix::process::getpid().as_raw_nonzero().get();
     let entries: Vec<Entry> = table().collect();
@@ -52,7 +53,8 @@ pub fn cpu_used() -> Duration {
     Duration::from_millis(ticks * 1000 / TICKS_PER_SECOND)
 }
 
-/// Of this process and all below it: what is theirs alone, and once what they share. Copies that a fork has not written to yet count twice.
+/// Estimates the memory of the daemon and its descendants: all private memory, plus shared memory once.
+/// Copy-on-write pages count once per process.
 pub fn memory_used_bytes() -> u64 {
     let (mut own_kib, mut shared_kib) = (0, 0);
     for pid in descendants().into_iter().chain([rustix::process::getpid()]) {
@@ -62,14 +64,14 @@ pub fn memory_used_bytes() -> u64 {
             let line = status.lines().find_map(|line| line.strip_prefix(name))?;
             line.split_ascii_whitespace().next()?.parse::<u64>().ok()
         };
-        // gVisor does not tell them from pages of files.
+        // gVisor does not distinguish anonymous from file-backed pages.
         own_kib += field("RssAnon:").or_else(|| field("VmRSS:")).unwrap_or(0);
         shared_kib = field("RssShmem:").unwrap_or(0).max(shared_kib);
     }
     (own_kib + shared_kib) * 1024
 }
 
-/// Those of [`descendants`] that began the session of a terminal: mostly shells.
+/// Returns the [`descendants`] that lead a terminal session, which are usually shells.
 pub fn at_terminals() -> Vec<Pid> {
     let own = rustix::process::getpid().as_raw_nonzero().get();
     let entries: Vec<Entry> = table().collect();
@@ -79,8 +81,8 @@ pub fn at_terminals() -> Vec<Pid> {
         .collect()
 }
 
-/// Living processes below this one. As the daemon adopts every orphan, these are all processes of the sandbox, except what an
-/// engine put beside it from outside.
+/// Returns the daemon's live descendants. Because it adopts orphans, these are all sandbox processes except
+/// those that a container engine started from outside.
 pub fn descendants() -> Vec<Pid> {
     let own = rustix::process::getpid().as_raw_nonzero().get();
     let entries: Vec<Entry> = table().collect();
@@ -98,7 +100,7 @@ fn below(ancestor: i32, entries: &[Entry]) -> impl Iterator<Item = &Entry> {
     let mut found = Vec::new();
     let mut parents = vec![ancestor];
     while let Some(parent) = parents.pop() {
-        // `remove` also makes a cycle, which a table read while it changes may show, harmless.
+        // `remove` also breaks cycles, which can appear if the table changes while it is read.
         for child in children.remove(&parent).unwrap_or_default() {
             parents.push(child.pid);
             found.push(child);
@@ -114,7 +116,8 @@ fn table() -> impl Iterator<Item = Entry> {
     })
 }
 
-/// `pid (name) state ppid pgrp session …`, the times from the eighth after that; the name may hold anything, also `) `.
+/// Parses `pid (name) state ppid pgrp session …`, with the CPU times from field 14. The name may contain
+/// anything, including `) `.
 fn parse_stat(stat: &str) -> Option<Entry> {
     let (pid, rest) = stat.split_once(" (")?;
     let mut fields = rest.rsplit_once(") ")?.1.split(' ');
@@ -122,7 +125,7 @@ fn parse_stat(stat: &str) -> Option<Entry> {
     let parent = fields.next()?.parse().ok()?;
     let session = fields.nth(1)?.parse().ok()?;
     let has_terminal = fields.next()? != "0";
-    // Those of dead children may be below zero, says the manual.
+    // According to proc(5), the times of reaped children are signed.
     let times = fields.skip(6).take(4).map(|ticks| ticks.parse::<u64>().unwrap_or(0));
     Some(Entry { pid: pid.parse().ok()?, state, parent, session, has_terminal, cpu_ticks: times.sum() })
 }

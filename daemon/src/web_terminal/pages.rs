@@ -1,4 +1,4 @@
-//! The page and what it needs, all of it from here: nothing is fetched from elsewhere.
+//! The web terminal's embedded assets. The page loads no external resources.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const JS: &str = "text/javascript; charset=utf-8";
 
-/// Path, type, text.
+/// The path, content type and contents of each asset.
 const PAGES: [(&str, &str, &str); 6] = [
     ("/", HTML, include_str!("page.html")),
     ("/page.css", CSS, include_str!("page.css")),
@@ -23,7 +23,7 @@ const PAGES: [(&str, &str, &str); 6] = [
     ("/addon-fit.js", JS, include_str!("xterm/addon-fit.js")),
 ];
 
-/// The emulator makes style elements of its own.
+/// Allows inline styles, because xterm.js creates its own style elements.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; connect-src 'self'; \
                       img-src 'self' data:; base-uri 'none'; form-action 'none'";
 

@@ -1,28 +1,31 @@
-//! Whose the other end of a loopback connection is. The kernel lists both ends, with the uid that made each.
+//! Identifies the peer of a loopback connection. The kernel's socket table lists both ends with their owners'
+//! UIDs.
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::sys::process_table;
 
-/// What the kernel shows for a uid that this user namespace has no number for.
+/// The UID that the kernel reports for a user who is not mapped in this user namespace.
 const OVERFLOW: u32 = 65534;
 const UID_FIELD: usize = 7;
 
-/// The node's end is root's where the sandbox shares the host's ids, and of a uid without a number here where it has its own. That
-/// looks like the sandbox's own `nobody`; so as long as a process runs as that, nobody comes in this way.
+/// Returns whether the peer is the user, root or the node.
+///
+/// The node appears as root if the sandbox shares the host's IDs, and as the overflow UID otherwise. The
+/// sandbox's `nobody` has the same UID, so it is rejected while any process runs as that user.
 pub fn may_open(peer: SocketAddr, own: SocketAddr, user: u32) -> bool {
     let Some(uid) = uid_of(peer, own) else { return false };
     let has_outside = || {
-        // All ids there are: nobody is without one.
+        // If the map covers the whole range, there are no unmapped users.
         let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
         map.split_ascii_whitespace().nth(2) != Some("4294967295")
     };
     uid == 0 || uid == user || (uid == OVERFLOW && has_outside() && !process_table::has_process_of(OVERFLOW))
 }
 
-/// `None` when the connection has gone meanwhile.
+/// Returns the peer's UID, or `None` if the connection has closed.
 fn uid_of(peer: SocketAddr, own: SocketAddr) -> Option<u32> {
-    // A socket of IPv6 may speak with IPv4; it is in the other table.
+    // An IPv6 socket can connect over IPv4, but is listed in `tcp6`.
     ["/proc/self/net/tcp", "/proc/self/net/tcp6"].iter().find_map(|table| {
         let table = std::fs::read_to_string(table).ok()?;
         find(&table, peer, own)
@@ -38,7 +41,7 @@ fn find(table: &str, peer: SocketAddr, own: SocketAddr) -> Option<u32> {
     })
 }
 
-/// As the kernel writes it: the address as a number of the machine, the port as a number.
+/// Formats an address as `/proc/net/tcp` does: hexadecimal, with the IP in native byte order.
 fn written(address: SocketAddr) -> Option<String> {
     match address.ip() {
         IpAddr::V4(ip) => Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(ip.octets()), address.port())),

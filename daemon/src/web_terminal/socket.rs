@@ -1,4 +1,5 @@
-//! One WebSocket with one terminal: text that says a size resizes it, anything else is typed; output comes as text.
+//! Connects a WebSocket to a terminal. A JSON size message resizes the terminal, and any other message is
+//! input. Output is sent as text.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,9 +15,9 @@ use crate::exec::pty::{Attached, PtyExit, Terminal, routes};
 use crate::http::websocket::close;
 use crate::state::Daemon;
 
-/// Of one message.
+/// Maximum size of a client message.
 pub const INPUT_BYTES_MAX: usize = 64 * 1024;
-/// A browser that takes nothing for this long is gone.
+/// A browser that reads nothing for this long is disconnected.
 const SEND_DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
@@ -26,7 +27,7 @@ struct Resize {
     cols: u16,
 }
 
-/// The terminal goes with its page, and whatever runs on it.
+/// Deletes the terminal and kills its processes when the page disconnects.
 struct Opened {
     daemon: Arc<Daemon>,
     terminal: Arc<Terminal>,
@@ -34,7 +35,7 @@ struct Opened {
 
 impl Drop for Opened {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The shell may already have exited.
         let _ = self.daemon.terminals.delete(&self.terminal.id, &self.daemon.launcher);
     }
 }
@@ -70,7 +71,7 @@ async fn show(socket: WebSocket, terminal: &Terminal, attached: Attached) {
                 Message::Close(_) => break,
             };
             if input.send(bytes).await.is_err() {
-                // The terminal is ending; the other half says so.
+                // The terminal is closing. The write loop reports that to the client.
                 std::future::pending::<()>().await;
             }
         }

@@ -1,5 +1,5 @@
-//! What nobody means: paths that climb, fields without measure, garbage in sockets, connections by the thousand. The daemon says what
-//! is wrong, stays small, and goes on.
+//! Hostile input: path traversal, oversized fields, invalid WebSocket data and connection floods. The daemon
+//! must report errors, bound its memory and keep serving.
 
 use axum::body::Body;
 use futures_util::{SinkExt, StreamExt};
@@ -15,7 +15,7 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use crate::processes::status_kib;
 use crate::world::{DEADLINE, Setup, Socket, World, eventually};
 
-/// Of a build without optimization, after anything in here.
+/// Memory limit for a debug build after any of these tests.
 const RESIDENT_KIB_MAX: u64 = 96 * 1024;
 const CONNECTIONS: usize = 10_000;
 
@@ -24,7 +24,7 @@ impl World {
         self.get("/version").await.expect(200);
         assert_eq!(self.execute("echo well").await["result"], "well\n");
         let resident = status_kib(self.pid(), "VmRSS");
-        assert!(resident < RESIDENT_KIB_MAX, "the daemon takes {resident} KiB");
+        assert!(resident < RESIDENT_KIB_MAX, "the daemon uses {resident} KiB");
     }
 }
 
@@ -136,7 +136,7 @@ async fn a_field_without_measure_is_refused_or_borne() {
             );
         }
     }
-    // Headers and targets have their measure, too.
+    // Headers and request targets are limited too.
     for request in [
         format!("GET /{} HTTP/1.1\r\nHost: x\r\n\r\n", "y".repeat(1024 * 1024)),
         format!("GET /version HTTP/1.1\r\nHost: x\r\nX-Long: {}\r\n\r\n", "y".repeat(1024 * 1024)),
@@ -152,12 +152,12 @@ async fn a_field_without_measure_is_refused_or_borne() {
     world.is_well().await;
 }
 
-/// What comes back until the other end closes.
+/// Sends raw bytes and reads until the daemon closes the connection.
 async fn said_to(mut stream: TcpStream, bytes: &[u8]) -> String {
-    // Refused halfway, writing fails; the answer may be there all the same.
+    // The write fails if the request is rejected midway, but there may still be a response.
     let _ = stream.write_all(bytes).await;
     let mut said = Vec::new();
-    let _ = tokio::time::timeout(DEADLINE, stream.read_to_end(&mut said)).await.expect("it closes");
+    let _ = tokio::time::timeout(DEADLINE, stream.read_to_end(&mut said)).await.expect("the daemon closes the connection");
     String::from_utf8_lossy(&said).into_owned()
 }
 
@@ -190,16 +190,16 @@ async fn garbage_in_a_socket_ends_that_socket_and_nothing_else() {
                 1 => socket.send(Message::Text("{\"code\":1,\"rows\":".repeat(1000).into())).await,
                 2 => socket.send(Message::Binary(vec![0; 17 * 1024 * 1024].into())).await,
                 3 => socket.send(Message::Ping(noise.bytes(125).into())).await,
-                // Not even frames: neither masked nor of a known kind.
+                // Random bytes instead of valid frames.
                 4 => socket.get_mut().write_all(&noise.bytes(100_000)).await.map_err(Into::into),
-                // The head of a frame of 2^62 bytes, and no more.
+                // Only the header of a frame of 2^62 bytes.
                 _ => socket
                     .get_mut()
                     .write_all(&[0x82, 0xff, 0x40, 0, 0, 0, 0, 0, 0, 0, 1, 2, 3, 4])
                     .await
                     .map_err(Into::into),
             };
-            // It may have been closed while we were still writing.
+            // The daemon may have closed the socket during the write.
             drop(sent);
             if matches!(garbage, 2 | 4 | 5) {
                 expect_end(&mut socket, &format!("{path} with garbage {garbage}")).await;
@@ -225,10 +225,10 @@ async fn opened(world: &World, path: &str) -> Socket {
 
 async fn expect_end(socket: &mut Socket, what: &str) {
     let end = async { while let Some(Ok(_)) = socket.next().await {} };
-    tokio::time::timeout(DEADLINE, end).await.unwrap_or_else(|_| panic!("{what}: not ended"));
+    tokio::time::timeout(DEADLINE, end).await.unwrap_or_else(|_| panic!("{what}: the socket was not closed"));
 }
 
-/// The same each time.
+/// A deterministic pseudorandom generator.
 struct Noise(u64);
 
 impl Noise {
@@ -262,7 +262,7 @@ async fn requests_that_never_end_keep_nobody_out() {
         }
         world.is_well().await;
     }
-    // Their other halves never come: who has gone is forgotten.
+    // Disconnect without completing the requests.
     drop(held);
     world.is_well().await;
 }
@@ -285,7 +285,7 @@ async fn ten_thousand_idle_connections_neither_fill_the_memory_nor_the_house() {
     }
 
     let owner = hyper::Request::get("/version").header("host", "sandbox").body(Body::empty()).unwrap();
-    // Who serves nothing there says so.
+    // The owner is still served. Its router has no such route.
     world.send_as_owner(owner).await.expect(404);
     world.is_well().await;
     drop(idle);
@@ -301,7 +301,7 @@ async fn a_busy_connection_is_not_the_one_that_gives_way() {
         waiting.await.expect(200).json()
     };
     let crowd = async {
-        // Not before it waits.
+        // Wait until the command is blocked.
         let is_there = "while ! pgrep -f '[r]ead line' >/dev/null; do sleep 0.01; done";
         world.execute(is_there).await;
         let mut idle = Vec::new();
@@ -357,9 +357,9 @@ async fn sockets_beyond_their_number_are_refused_and_cost_little() {
     world.is_well().await;
     assert_eq!(world.get("/process/pty").await.expect(200).json(), json!({ "sessions": [] }));
 
-    // A place that one leaves is another's.
+    // Closing a socket releases its permit.
     followers.pop().unwrap().close(None).await.unwrap();
-    eventually("there is a place again", async || {
+    eventually("a new WebSocket is accepted", async || {
         world.call(Method::GET, follow, Body::empty(), &headers).await.status == 101
     })
     .await;

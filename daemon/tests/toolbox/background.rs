@@ -1,4 +1,4 @@
-//! What a command leaves behind when it is answered: servers and jobs that go on, and go on printing.
+//! Background processes that outlive their command and keep writing output.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,8 @@ use serde_json::json;
 use crate::channels::{Channel, exec};
 use crate::world::{World, eventually};
 
-/// Of a command whose child keeps its output. The first must come before the child says a word.
+/// Time limit for a command whose child keeps its pipes open. The response must arrive before the child's
+/// first output.
 const AT_ONCE: Duration = Duration::from_secs(3);
 
 async fn ends_with(world: &World, file: &str, text: &str) {
@@ -49,7 +50,7 @@ async fn a_child_lives_on_when_its_command_is_answered() {
 #[tokio::test]
 async fn a_server_in_the_background_serves() {
     let world = World::new().await;
-    // It writes a line for each request.
+    // The server logs a line for each request.
     let server = "import http.server as h; s = h.ThreadingHTTPServer(('127.0.0.1', 0), h.SimpleHTTPRequestHandler); open('port', 'w').write(str(s.server_port) + '\\n'); s.serve_forever()";
     world.execute(&format!("python3 -u -c \"{server}\" &")).await;
     ends_with(&world, "port", "\n").await;
@@ -60,7 +61,7 @@ async fn a_server_in_the_background_serves() {
     }
 }
 
-/// A daemon that has left the session on purpose.
+/// Covers a process that daemonizes with `setsid`.
 #[tokio::test]
 async fn who_has_left_a_session_outlives_it() {
     let world = World::new().await;
@@ -84,7 +85,7 @@ async fn nothing_is_left_of_commands_whose_children_have_ended() {
     for _ in 0..20 {
         world.execute("while [ ! -e go ]; do sleep 0.05; done & echo started").await;
     }
-    assert!(open_files(&world) > before, "the pipes of those that run are open");
+    assert!(open_files(&world) > before, "the pipes of running children stay open");
     world.execute("touch go").await;
 
     eventually("all pipes are closed", async || open_files(&world) <= before).await;
@@ -107,7 +108,7 @@ async fn who_prints_without_end_in_the_background_costs_little() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let share = (ticks().await - before) as f64 / 100.0 / begin.elapsed().as_secs_f64();
 
-    assert!(share < 0.5, "the daemon takes {share:.2} of a processor");
+    assert!(share < 0.5, "the daemon uses {share:.2} CPUs");
     assert!(crate::processes::status_kib(world.pid(), "VmRSS") < 40 * 1024);
 }
 

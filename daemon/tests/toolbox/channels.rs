@@ -1,4 +1,4 @@
-//! The framed channel that the SSH door uses.
+//! The framed channel that the SSH gateway uses.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -62,11 +62,11 @@ impl Channel {
         tokio::time::timeout(DEADLINE, reading).await.expect("a frame in time")
     }
 
-    /// Stdout, stderr and how it ended; then the end of the connection.
+    /// Returns stdout, stderr and the exit status, and checks that the connection then closes.
     pub async fn finish(mut self) -> (String, String, ChannelExit) {
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         loop {
-            match self.next().await.expect("an exit before the end") {
+            match self.next().await.expect("an exit frame before EOF") {
                 (FrameKind::Stdout, bytes) => stdout.extend(bytes),
                 (FrameKind::Stderr, bytes) => stderr.extend(bytes),
                 (FrameKind::StdoutEof, _) => {}
@@ -240,7 +240,7 @@ async fn much_data_goes_both_ways_and_nobody_reads_ahead() {
     assert_eq!(received, BYTES / FRAME_BYTES_MAX * FRAME_BYTES_MAX);
     assert_eq!(serde_json::from_slice::<ChannelExit>(&exit).unwrap(), ChannelExit::Code(0));
     let peak = crate::processes::status_kib(world.pid(), "VmHWM");
-    assert!(peak < 40 * 1024, "the daemon took {peak} KiB for it");
+    assert!(peak < 40 * 1024, "peak memory was {peak} KiB");
 }
 
 #[tokio::test]
@@ -254,7 +254,7 @@ async fn a_door_that_goes_hangs_up_the_terminal() {
     drop(channel);
 
     let process = format!("/proc/{}", pid.trim());
-    crate::world::eventually("it is gone", async || !std::path::Path::new(&process).exists()).await;
+    crate::world::eventually("the process has exited", async || !std::path::Path::new(&process).exists()).await;
 }
 
 #[tokio::test]
@@ -298,7 +298,7 @@ async fn what_is_no_protocol_is_refused() {
     assert_eq!(channel.next().await.unwrap().0, FrameKind::Refused);
 }
 
-/// A request or an answer of SFTP: length, type, body.
+/// Encodes an SFTP packet: length, type and body.
 fn sftp(kind: u8, body: &[u8]) -> Vec<u8> {
     let mut packet = (body.len() as u32 + 1).to_be_bytes().to_vec();
     packet.push(kind);
@@ -379,7 +379,7 @@ fn program(program: ChannelProgram) -> ChannelOpen {
     ChannelOpen { program, env: BTreeMap::new(), pty: None }
 }
 
-/// A channel that listens, and where.
+/// Opens a listener, and returns its channel and address.
 async fn listening(world: &World, at: ListenAt) -> (Channel, Listening) {
     let mut channel = Channel::open(world, &program(ChannelProgram::Listen(at))).await;
     let (kind, opened) = channel.next().await.unwrap();
@@ -423,7 +423,7 @@ async fn a_forwarded_socket_is_the_users_and_gives_way_only_when_nobody_serves_i
     let world = World::new().await;
     let path = world.home().join("forwarded.sock");
     let at = || ListenAt::Unix { path: path.to_str().unwrap().into() };
-    // As a sandbox that was stopped leaves it.
+    // Create a stale socket, as a stopped sandbox would leave.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     std::os::unix::fs::chown(&path, Some(UID), None).unwrap();
 
@@ -441,7 +441,7 @@ async fn a_forwarded_socket_is_the_users_and_gives_way_only_when_nobody_serves_i
     crate::world::eventually("the socket is gone", async || !path.exists()).await;
 }
 
-/// Postgres and D-Bus let people in by it.
+/// Postgres and D-Bus authenticate clients by their peer credentials.
 #[tokio::test]
 async fn a_socket_sees_the_user_and_is_closed_where_the_user_may_not_go() {
     let world = World::new().await;

@@ -1,4 +1,4 @@
-//! Figures of Python programs, drawn by the real matplotlib.
+//! Charts from Python programs, using the real matplotlib.
 
 use base64::Engine;
 use serde_json::{Value, json};
@@ -21,7 +21,7 @@ async fn run(world: &World, code: &str) -> Value {
     run_with(world, json!({ "code": format!("import matplotlib.pyplot as plt\n{code}") })).await
 }
 
-/// The only chart of a program that went well and wrote nothing.
+/// Asserts that the program succeeded with no output and exactly one chart, and returns that chart.
 #[track_caller]
 fn only_chart(ended: &Value) -> &Value {
     assert_eq!((&ended["exitCode"], &ended["result"]), (&json!(0), &json!("")), "{ended}");
@@ -224,7 +224,7 @@ async fn charts_are_bounded_and_what_is_none_is_left_out() {
     let many = run(&world, "plt.plot(range(1_000_000), range(1_000_000))").await;
     let points = only_chart(&many)["elements"][0]["points"].as_array().unwrap();
     assert_eq!((points.len(), &points[19_999]), (20_000, &json!([999_999.0, 999_999.0])));
-    // A program may find the descriptor and write what it likes: that is at most no chart, and never an endless one.
+    // A program can write arbitrary data to the chart pipe. Invalid or oversized data must be ignored.
     let forged = "import os, stat
 for n in range(3, 20):
     try:
@@ -237,10 +237,10 @@ print('done')";
     assert_eq!(ended["result"], "done\n");
     assert_eq!(ended["artifacts"]["charts"], json!([{ "type": "line", "title": "own", "elements": [] }]));
     let peak = crate::processes::status_kib(world.pid(), "VmHWM");
-    assert!(peak < 100 * 1024, "the daemon took {peak} KiB for it");
+    assert!(peak < 100 * 1024, "peak memory was {peak} KiB");
 }
 
-/// Reads answers as the unmodified client does, and says which classes it made of them.
+/// Parses responses with the unmodified SDK and prints the resulting chart classes.
 const CLIENT: &str = "
 import json, sys
 from daytona.common.charts import parse_chart

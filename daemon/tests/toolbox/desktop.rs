@@ -1,4 +1,4 @@
-//! Computer use: the real programs on the real display `:1`, of which a machine has one. So these tests wait for each other.
+//! Computer use with the real desktop programs. The tests run serially, because they share display `:1`.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -18,7 +18,7 @@ use crate::world::{Setup, World, eventually, require_programs};
 
 static DISPLAY: Mutex<()> = Mutex::const_new(());
 
-/// The bus wants somebody whom the machine knows: every Debian has `games`.
+/// D-Bus requires a user that exists on the host. Every Debian system has `games`.
 const UID: u32 = 5;
 const PROGRAMS: [&str; 5] = ["Xvfb", "dbus-daemon", "xfce4-session", "x11vnc", "websockify"];
 const NAMES: [&str; 6] = ["xvfb", "dbus", "xfce4", "atspi", "x11vnc", "novnc"];
@@ -46,7 +46,8 @@ impl Desk {
         let _alone = DISPLAY.lock().await;
         let desk = Desk { _alone, world: World::with(Setup { uid: UID, ..setup }).await };
         desk.tell("start", json!({})).await;
-        // It is ready when windows can be managed; these come up a moment later, above whatever is there.
+        // Readiness covers only the window manager. These windows appear slightly later, on top of any
+        // others.
         eventually("the panel and the background are there", async || {
             let windows = desk.show("display/windows").await;
             let titles: Vec<_> =
@@ -73,7 +74,7 @@ impl Desk {
         (image::load_from_memory(&bytes).unwrap().into_rgb8(), answer)
     }
 
-    /// In the background, on the desktop.
+    /// Starts a program on the desktop in the background.
     async fn open(&self, command: &str) {
         self.execute(&format!("setsid {command} >/dev/null 2>&1 </dev/null &")).await;
     }
@@ -129,12 +130,12 @@ async fn the_desktop_starts_is_kept_alive_and_leaves_nothing_behind() {
     let owner = desk.execute(&format!("stat -c %U /proc/{}", before["xvfb"])).await;
     assert_ne!(owner["result"], "root\n");
 
-    // One that is restarted, and one that ends by itself.
+    // Restart one program through the API, and kill another.
     let restarted = desk.tell("process/x11vnc/restart", json!({})).await;
     assert_eq!(restarted["processName"], "x11vnc");
     let pid = rustix::process::Pid::from_raw(before["novnc"] as i32).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
-    eventually("its death is noticed", async || {
+    eventually("novnc's exit is logged", async || {
         desk.show("process/novnc/errors").await["errors"].as_str().unwrap().contains("exit code 137")
     })
     .await;
@@ -185,7 +186,7 @@ async fn pictures_show_what_is_on_the_screen() {
     assert_eq!(region.dimensions(), (301, 200));
     assert!(is_red(&region));
 
-    // Only near the pointer does it make a difference.
+    // Drawing the cursor changes only the pixels near the pointer.
     let (with_cursor, _) = desk.picture("screenshot?showCursor=true").await;
     let differs = |x: u32, y: u32| with_cursor.get_pixel(x, y) != whole.get_pixel(x, y);
     let different: Vec<(u32, u32)> =
@@ -247,7 +248,7 @@ async fn the_mouse_does_what_it_is_told() {
     let down = events.iter().position(|event| matches!(event, Event::Button { down: true, .. })).unwrap();
     let up = events.iter().position(|event| matches!(event, Event::Button { down: false, .. })).unwrap();
     let moves = events[down..up].iter().filter(|event| matches!(event, Event::Motion)).count();
-    assert!(moves >= 5, "the way is seen: {moves}");
+    assert!(moves >= 5, "too few motion events: {moves}");
     assert_eq!(events[down].to_string(), "down 1 10,20");
     assert_eq!(events[up].to_string(), "up 1 400,300");
 
@@ -285,10 +286,10 @@ async fn the_keyboard_does_what_it_is_told() {
 
     desk.tell("keyboard/type", json!({ "text": "aB!" })).await;
     assert_eq!(canvas.text(), "aB!");
-    // Far more characters than there are keys without a meaning.
+    // Use far more characters than there are spare keycodes.
     let letters: String =
         ('\u{410}'..'\u{450}').chain('\u{4e00}'..'\u{4e60}').chain("é€ß😀".chars()).collect();
-    // Bit by bit: a program that is held up while its keys get other meanings reads other letters.
+    // Type in small batches. A client that is delayed while keycodes are remapped reads the wrong characters.
     for part in letters.chars().collect::<Vec<_>>().chunks(8) {
         let part: String = part.iter().collect();
         desk.tell("keyboard/type", json!({ "text": part })).await;
@@ -312,7 +313,7 @@ async fn a_terminal_gets_what_is_typed_and_windows_are_listed_and_moved() {
     let text = "Grüße, мир! {}[]|\\~ \"x\" 日本\n";
     desk.tell("keyboard/type", json!({ "text": text })).await;
     desk.tell("keyboard/hotkey", json!({ "keys": "ctrl+d" })).await;
-    eventually("it is in the file", async || std::fs::read_to_string(&file).is_ok_and(|is| is == text)).await;
+    eventually("the typed text is in the file", async || std::fs::read_to_string(&file).is_ok_and(|is| is == text)).await;
     eventually("the terminal is closed", async || {
         let windows = desk.show("display/windows").await;
         windows["windows"].as_array().unwrap().iter().all(|other| other["id"] != window["id"])
@@ -323,11 +324,11 @@ async fn a_terminal_gets_what_is_typed_and_windows_are_listed_and_moved() {
     let before = desk.window("Mousepad").await;
     let of = |window: &Value, side: &str| window[side].as_i64().unwrap();
     assert!(of(&before, "width") > 100 && of(&before, "height") > 100);
-    // By its title, which is above what belongs to the program.
+    // Drag the title bar, which is above the client area.
     let (x, y) = (of(&before, "x") + of(&before, "width") / 2, of(&before, "y") - 8);
     let drag = json!({ "startX": x, "startY": y, "endX": x + 60, "endY": y + 40 });
     desk.tell("mouse/drag", drag).await;
-    eventually("it is elsewhere", async || {
+    eventually("the window has moved", async || {
         let after = desk.window("Mousepad").await;
         of(&after, "x") - of(&before, "x") > 30 && of(&after, "y") - of(&before, "y") > 20
     })
@@ -346,7 +347,7 @@ async fn what_programs_show_can_be_read_and_changed() {
 
     let find = async |query: Value| desk.tell("a11y/find", query).await["matches"].clone();
     let mut text = Value::Null;
-    eventually("the editor describes itself", async || {
+    eventually("the editor is in the accessibility tree", async || {
         let found =
             desk.post("/computeruse/a11y/find", json!({ "role": "text", "states": ["editable"] })).await;
         text = if found.status == 200 { found.json()["matches"][0].clone() } else { Value::Null };
@@ -358,7 +359,7 @@ async fn what_programs_show_can_be_read_and_changed() {
     desk.tell("a11y/node/value", json!({ "id": id, "value": "new grüße" })).await;
     desk.tell("a11y/node/focus", json!({ "id": id })).await;
     desk.tell("keyboard/hotkey", json!({ "keys": "ctrl+s" })).await;
-    eventually("it is saved", async || std::fs::read_to_string(&file).unwrap().trim() == "new grüße").await;
+    eventually("the file is saved", async || std::fs::read_to_string(&file).unwrap().trim() == "new grüße").await;
 
     let tree = desk.show("a11y/tree").await;
     assert_eq!((&tree["root"]["name"], &tree["root"]["role"]), (&json!("mousepad"), &json!("application")));
@@ -415,7 +416,7 @@ async fn what_programs_show_can_be_read_and_changed() {
 #[ignore = "deploy/test.sh desktop"]
 async fn a_recording_can_be_played() {
     require_programs(&["ffmpeg", "ffprobe"]);
-    // As from a cold disk: what passes before ffmpeg films is no part of a recording.
+    // Simulate a cold disk. ffmpeg's startup time must not count towards the duration.
     let slow = tempfile::tempdir().unwrap();
     let program = slow.path().join("ffmpeg");
     let real = String::from_utf8(std::process::Command::new("which").arg("ffmpeg").output().unwrap().stdout);
@@ -436,7 +437,7 @@ async fn a_recording_can_be_played() {
     desk.delete(&one).await.expect_error(409, "RECORDING_STILL_ACTIVE");
     desk.get(&format!("{one}/download")).await.expect_error(409, "RECORDING_STILL_ACTIVE");
     let canvas = Canvas::open(0x2288cc);
-    eventually("it has some length", async || {
+    eventually("the recording exceeds 1.5 seconds", async || {
         desk.get(&one).await.expect(200).json()["durationSeconds"].as_f64().unwrap() > 1.5
     })
     .await;
@@ -490,7 +491,7 @@ async fn a_recording_can_be_played() {
     let recordings = desk.show("recordings").await;
     let statuses: Vec<_> =
         recordings["recordings"].as_array().unwrap().iter().map(|one| &one["status"]).collect();
-    assert_eq!(statuses, ["completed", "completed"], "a stop finishes them: {recordings}");
+    assert_eq!(statuses, ["completed", "completed"], "stopping the desktop finishes recordings: {recordings}");
 }
 
 #[tokio::test]
@@ -572,7 +573,7 @@ async fn what_makes_no_sense_to_the_desktop_is_refused() {
     desk.get("/computeruse/recordings/odd").await.expect_error(404, "NOT_FOUND");
     let raw = desk.call(Method::POST, "/computeruse/mouse/click", Body::from("{"), &[]).await;
     raw.expect_error(400, "INVALID_REQUEST_BODY");
-    // And it goes on.
+    // The desktop still works afterwards.
     desk.tell("mouse/move", json!({ "x": 1023, "y": 767 })).await;
     desk.picture("screenshot/region?x=1023&y=767&width=1&height=1").await;
 
@@ -583,7 +584,7 @@ async fn what_makes_no_sense_to_the_desktop_is_refused() {
     desk.post("/computeruse/process/xvfb/restart", json!({})).await.expect_error(409, "CONFLICT");
 }
 
-/// A server that is none, as a process of the sandbox may put one there, and one that has gone.
+/// Covers an unresponsive X server, and then one that has exited.
 #[tokio::test]
 #[ignore = "deploy/test.sh desktop"]
 async fn a_display_that_is_lost_is_said_and_comes_back() {
@@ -594,9 +595,9 @@ async fn a_display_that_is_lost_is_said_and_comes_back() {
     desk.get("/computeruse/screenshot").await.expect_error(503, "SERVICE_UNAVAILABLE");
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
 
-    eventually("there is a picture again", async || desk.get("/computeruse/screenshot").await.status == 200)
+    eventually("screenshots work again", async || desk.get("/computeruse/screenshot").await.status == 200)
         .await;
-    eventually("all of it runs again", async || desk.show("status").await["status"] == "active").await;
+    eventually("all programs are running again", async || desk.show("status").await["status"] == "active").await;
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Files: everything as the user, uploads whole or not at all.
+//! File operations, including permission checks and atomic uploads.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
@@ -14,7 +14,7 @@ async fn upload(world: &World, path: &str, content: impl Into<Body>) -> Answer {
     world.call(Method::POST, &format!("/files/upload-v2?path={path}"), content.into(), &headers).await
 }
 
-/// One body of `multipart/form-data`: name, file name, content.
+/// Posts a `multipart/form-data` body. Each field has a name, an optional file name and its content.
 async fn multipart(world: &World, path: &str, fields: &[(&str, Option<&str>, &[u8])]) -> Answer {
     let mut body = Vec::new();
     for (name, file, content) in fields {
@@ -105,7 +105,7 @@ async fn uploads_arrive_by_every_route_and_belong_to_the_user() {
     let raw = upload(&world, "new/raw.bin", vec![0u8, 1, 2]).await.expect(200).json();
     multipart(&world, "/files/upload-v2?path=multi", &fields).await.expect(200);
     let answer = multipart(&world, "/files/upload?path=legacy", &fields).await.expect(200);
-    assert!(answer.body.unwrap().is_empty(), "the Go client fails at anything else");
+    assert!(answer.body.unwrap().is_empty(), "the Go client requires an empty body");
     world.call(Method::PUT, "/files/alias/put", Body::from("put"), &[]).await.expect(200);
 
     let path = world.home().join("new/raw.bin");
@@ -160,7 +160,7 @@ async fn an_upload_that_breaks_leaves_the_old_file_and_nothing_else() {
     eventually("the upload has begun", async || names().len() == 2).await;
     drop(stream);
 
-    eventually("its trace is gone", async || names() == ["f"]).await;
+    eventually("the temporary file is removed", async || names() == ["f"]).await;
     assert_eq!(std::fs::read_to_string(world.home().join("f")).unwrap(), "old");
     upload(&world, "f", "new").await.expect(200);
     let metadata = std::fs::metadata(world.home().join("f")).unwrap();
@@ -180,7 +180,7 @@ async fn large_files_go_both_ways() {
     let disposition = answer.headers["content-disposition"].to_str().unwrap();
     assert_eq!(disposition, "attachment; filename=\"big\"; filename*=utf-8''big");
     let peak = crate::processes::status_kib(world.pid(), "VmHWM");
-    assert!(peak < 40 * 1024, "the daemon took {peak} KiB for it");
+    assert!(peak < 40 * 1024, "peak memory was {peak} KiB");
 }
 
 #[tokio::test]
@@ -332,7 +332,7 @@ async fn what_is_no_plain_file_holds_nothing_up() {
 #[tokio::test]
 async fn a_large_tree_is_searched_in_little_memory_and_time() {
     let world = World::new().await;
-    // 20,000 files in 200 folders, loops of symlinks, binaries and a folder that nobody may read.
+    // Create 20,000 files in 200 directories, with symlink loops, binary files and an unreadable directory.
     let script = "python3 -c '
 import os
 for d in range(200):
@@ -365,7 +365,7 @@ os.makedirs(\"t/closed\", 0)
     assert!(begin.elapsed() < crate::world::DEADLINE * 2, "{:?}", begin.elapsed());
     let peak = crate::processes::status_kib(world.pid(), "VmHWM");
     assert!(peak < before + 60 * 1024, "from {before} KiB to {peak} KiB");
-    // Too many matches are cut, and that is said.
+    // Excess matches are truncated, and a header reports that.
     let many = world.get("/files/find?path=t&pattern=filler").await.expect(200);
     assert_eq!(
         (many.json().as_array().unwrap().len(), &many.headers["x-atoll-truncated"]),

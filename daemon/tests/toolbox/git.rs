@@ -1,4 +1,4 @@
-//! Repositories: by the sandbox's git, against a server that speaks as the world's do.
+//! Git operations, using the real git executable and a smart HTTP server.
 
 mod limits;
 mod local;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use self::server::{PASSWORD, USERNAME};
 use crate::world::{Answer, Setup, World};
 
-/// A daemon whose user has a name for commits.
+/// Starts a daemon whose user has a git identity.
 async fn world() -> World {
     world_with(Setup::default()).await
 }
@@ -30,14 +30,14 @@ async fn world_with(setup: Setup) -> World {
     world
 }
 
-/// As the user, in the repository `r`. What it prints.
+/// Runs a script as the user in the repository `r`, and returns its output.
 async fn sh(world: &World, script: &str) -> String {
     let ended = world.execute(&format!("set -e; cd {}/r; {script}", world.home().display())).await;
     assert_eq!(ended["exitCode"], 0, "{script}: {ended}");
     ended["result"].as_str().unwrap().trim_end().to_owned()
 }
 
-/// A repository `r` with one commit on `main`, which has the files `a` and `b`.
+/// Creates the repository `r` with the files `a` and `b` in one commit on `main`.
 async fn small(world: &World) {
     world.post("/git/init", json!({ "path": "r", "initial_branch": "main" })).await.expect(201);
     sh(world, "echo a >a; seq 100 >b").await;
@@ -66,7 +66,7 @@ async fn status(world: &World) -> Value {
     world.get("/git/status?path=r").await.expect(200).json()
 }
 
-/// `name: staging/worktree`, with `<extra` where there is one.
+/// Formats each file as `name: staging/worktree`, with `<extra` after the name if it is set.
 fn words(status: &Value) -> Vec<String> {
     let files = status["fileStatus"].as_array().unwrap().iter().map(|file| {
         let text = |field: &str| file[field].as_str().unwrap().to_owned();

@@ -1,4 +1,4 @@
-//! A sandbox that was started before anybody had asked for it becomes somebody's.
+//! Changing the identity and secret of a running sandbox, as warm pools and forks do.
 
 use atoll_api::daemon::{IDENTITY_PATH, Identity, SECRET_PATH};
 use axum::body::Body;
@@ -29,7 +29,7 @@ async fn what_starts_afterwards_is_the_new_users_in_the_new_environment() {
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
     let ran = world.post("/process/session/s/exec", json!({ "command": WHO })).await.expect(200).json();
     assert!(ran["output"].as_str().unwrap().contains("0 root /root blue none"), "{ran}");
-    // Files are touched as the new user too: the folder above the home is root's.
+    // File operations use the new user too. Only root can write to this directory.
     let folder = world.dir.path().join("of-root");
     let path = format!("/files/folder?path={}&mode=755", folder.display());
     world.call(Method::POST, &path, Body::empty(), &[]).await.expect(201);
@@ -118,10 +118,10 @@ async fn a_daemon_that_goes_on_elsewhere_obeys_only_who_knows_its_new_secret() {
 
     let mut closed = Vec::new();
     let _ = world.connect().await.read_to_end(&mut closed).await;
-    assert!(closed.is_empty(), "who knows the old secret only is not answered");
+    assert!(closed.is_empty(), "the old secret gets no response");
     world.say(&new);
     world.get("/version").await.expect(200);
-    // Whoever has missed the answer asks again.
+    // A retry after a lost response succeeds.
     renew(&world, &new).await.expect(200);
     world.post(SECRET_PATH, json!({ "secret": old })).await.expect_error(404, "NOT_FOUND");
 }

@@ -1,4 +1,4 @@
-//! Interpreter contexts: variables that stay, frames, ends.
+//! Interpreter contexts: persistent variables, output frames and termination.
 
 use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ async fn next_frame(socket: &mut Socket) -> Value {
     serde_json::from_str(message.to_text().unwrap()).unwrap()
 }
 
-/// Everything until the close.
+/// Collects frames until the socket closes.
 async fn ended(mut socket: Socket) -> Ran {
     let mut ran = Ran::default();
     let reading = async {
@@ -57,7 +57,7 @@ async fn ended(mut socket: Socket) -> Ran {
             }
         }
     };
-    (ran.code, ran.reason) = tokio::time::timeout(DEADLINE * 2, reading).await.expect("it ends");
+    (ran.code, ran.reason) = tokio::time::timeout(DEADLINE * 2, reading).await.expect("the socket closes");
     ran
 }
 
@@ -69,7 +69,7 @@ async fn run(world: &World, code: &str) -> Ran {
     run_with(world, json!({ "code": code })).await
 }
 
-/// Runs it and expects that all went well.
+/// Runs code, asserts that it succeeded, and returns its stdout.
 async fn stdout(world: &World, code: &str) -> String {
     let ran = run(world, code).await;
     assert_eq!((ran.code, &ran.error), (1000, &Value::Null), "{code}: {ran:?}");
@@ -119,7 +119,7 @@ async fn contexts_are_made_listed_and_deleted() {
     assert!(deleted["message"].is_string());
 
     let process = format!("/proc/{pid}");
-    eventually("its process is gone", async || !std::path::Path::new(&process).exists()).await;
+    eventually("the interpreter has exited", async || !std::path::Path::new(&process).exists()).await;
     assert_eq!(world.get("/process/interpreter/context").await.json(), json!({ "contexts": [] }));
     let again = world.delete(&format!("/process/interpreter/context/{id}")).await;
     again.expect_error(404, "PROCESS_NOT_FOUND");
@@ -174,7 +174,7 @@ async fn output_comes_while_the_code_runs() {
     assert_eq!(ran.stdout.len(), 3001);
 }
 
-/// A client that keeps ten messages for who reads them afterwards must not wait for ever.
+/// Some clients buffer only ten unread messages, and would hang on more.
 #[tokio::test]
 async fn what_is_written_together_is_one_message() {
     let world = World::new().await;
@@ -188,7 +188,7 @@ async fn what_is_written_together_is_one_message() {
         let begin = std::time::Instant::now();
         let ran = run(&world, code).await;
         assert_eq!(ran.stdout.lines().count(), 200);
-        // One for each time that output is gathered.
+        // Allow one frame per batching interval.
         let most = 4 + begin.elapsed().as_millis() as usize / 10;
         assert!(ran.frames.len() <= most, "{code}: {} messages", ran.frames.len());
     }
@@ -204,7 +204,7 @@ async fn what_is_printed_is_never_taken_for_a_report() {
 
     assert_eq!(ran.controls, ["completed"]);
     assert_eq!(ran.stdout, format!("{forged}\non\n"));
-    // And no child process has the channel: 3 is the one that lists them.
+    // Child processes do not inherit the control socket. Descriptor 3 is the directory that `ls` reads.
     let children = "import subprocess; print(subprocess.run(['ls', '/proc/self/fd'], close_fds=False, capture_output=True, text=True).stdout.split())";
     assert_eq!(stdout(&world, children).await, "['0', '1', '2', '3']\n");
 }
@@ -251,7 +251,7 @@ async fn input_is_at_its_end_and_exits_are_normal() {
         );
     }
     assert_eq!(run(&world, "import sys; sys.exit('because')").await.stderr, "because\n");
-    // Nothing of that stays.
+    // Later runs are not affected.
     assert_eq!(run(&world, "input()").await.error["name"], "EOFError");
     run(&world, "import os, sys; sys.stdout.close(); sys.stderr.close(); os.close(0)").await;
     assert_eq!(stdout(&world, "print('still here')").await, "still here\n");
@@ -296,7 +296,7 @@ async fn runs_of_one_context_wait_for_each_other_in_order() {
     for number in 2..6 {
         let code = format!("seen.append({number}); print(seen)");
         let mut socket = submitted(&world, &json!({ "code": code })).await;
-        // The answer to a ping comes after what was sent before it has been read.
+        // The pong confirms that the daemon has read the request.
         socket.send(Message::Ping("p".into())).await.unwrap();
         assert_eq!(socket.next().await.unwrap().unwrap(), Message::Pong("p".into()));
         rest.push(socket);
@@ -331,7 +331,7 @@ async fn too_many_waiting_runs_are_refused() {
         }
     }
 
-    let refused = refused.expect("one is refused");
+    let refused = refused.expect("a run is rejected");
     assert_eq!(u16::from(refused.code), 1008);
     assert!(refused.reason.contains("queued runs"), "{}", refused.reason);
 }
@@ -346,7 +346,7 @@ async fn a_timeout_interrupts_and_the_context_goes_on() {
         assert_eq!((ran.code, &ran.error["name"]), (4008, &json!("KeyboardInterrupt")), "{code}: {ran:?}");
         assert_eq!(ran.controls, ["interrupted"]);
     }
-    // Its child is what the interruption ends, and the code is told of that.
+    // SIGINT kills the child, and the code sees its exit status.
     let shell = json!({ "code": "import os; print(os.system('exec sleep 300') & 127)", "timeout": 1 });
     let ran = run_with(&world, shell).await;
     assert_eq!((ran.code, ran.stdout.as_str()), (4008, "2\n"));
@@ -370,7 +370,7 @@ while True:
     assert_eq!((ran.code, ran.controls), (4008, vec!["interrupted".to_owned()]));
     assert!(ran.reason.contains("variables are lost"), "{}", ran.reason);
     let child = format!("/proc/{}", ran.stdout.trim());
-    eventually("its child is gone", async || !std::path::Path::new(&child).exists()).await;
+    eventually("the child has exited", async || !std::path::Path::new(&child).exists()).await;
     assert_eq!(run(&world, "print(kept)").await.error["name"], "NameError");
 
     let default = "import signal; signal.signal(signal.SIGINT, signal.SIG_DFL)\nwhile True: pass";
@@ -397,9 +397,9 @@ async fn a_process_that_dies_says_so_and_the_next_run_has_another() {
     assert!(killed.reason.contains("signal 9"), "{}", killed.reason);
     assert_eq!(silent.code, 1011, "{silent:?}");
     assert_eq!(run("print('again')").await.stdout, "again\n");
-    // Also when nobody runs anything.
+    // An exit between runs is detected too.
     run("import os, threading, time; threading.Timer(0.05, lambda: os._exit(1)).start()").await;
-    eventually("the list knows", async || {
+    eventually("the context is listed as inactive", async || {
         world.get("/process/interpreter/context").await.json()["contexts"][0]["active"] == false
     })
     .await;
@@ -454,7 +454,7 @@ async fn what_is_no_request_is_refused() {
     ] {
         let shown: String = message.to_string().chars().take(40).collect();
         let (mut socket, _) = world.websocket(PATH, "").await;
-        // One that is too long may be refused before it is sent.
+        // An oversized message may be rejected while it is being sent.
         let _ = socket.send(message).await;
         assert_eq!(ended(socket).await.code, code, "{shown}");
     }
@@ -469,13 +469,13 @@ async fn a_client_that_takes_nothing_is_let_go_and_its_run_stopped() {
 
     let code = "try:\n    while True: print('x' * 1000)\nfinally: stopped = True";
     let sleeper = submitted(&world, &json!({ "code": code })).await;
-    // The next run's turn comes when the first has been stopped.
+    // The second run starts once the first has been cancelled.
     let after = submitted(&world, &json!({ "code": "print(stopped)" })).await;
 
     assert_eq!(ended(after).await.stdout, "True\n");
     assert_eq!(ended(sleeper).await.code, 1008);
     let peak = crate::processes::status_kib(world.pid(), "VmHWM");
-    assert!(peak < 40 * 1024, "the daemon took {peak} KiB for it");
+    assert!(peak < 40 * 1024, "peak memory was {peak} KiB");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! `/v2/processes`: one record and one log for whatever runs.
+//! `/v2/processes`: the records and logs of all kinds of job.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +38,7 @@ async fn one_request_runs_a_command_and_has_its_output() {
     let channels: Vec<_> =
         process["logs"]["frames"].as_array().unwrap().iter().map(|f| &f["channel"]).collect();
     assert_eq!(channels, ["stdout", "stderr"]);
-    // What it leaves behind goes on, and keeps nobody waiting.
+    // A background child does not delay the response.
     let begin = Instant::now();
     assert_eq!(printed(&ran(&world, "(sleep 20; echo late) & echo now").await["logs"]), "now\n");
     assert!(begin.elapsed() < Duration::from_secs(5), "{:?}", begin.elapsed());
@@ -83,7 +83,7 @@ async fn what_takes_too_long_ends_with_everything_that_it_has_started() {
     assert_eq!(end["reason"], "timed_out");
     let log = world.get(&format!("{}/logs", path(&process))).await.expect(200).json();
     let child = format!("kill -0 {}", printed(&log).trim());
-    eventually("its child has ended", async || world.execute(&child).await["exitCode"] != 0).await;
+    eventually("the child has exited", async || world.execute(&child).await["exitCode"] != 0).await;
 }
 
 #[tokio::test]
@@ -124,13 +124,13 @@ async fn a_sessions_commands_are_stopped_one_by_one() {
     let second = run("echo never", 0).await;
     let slow = run("sleep 1000", 1500).await;
 
-    // It waits for its turn, which is not to come.
+    // Signalling a queued command cancels it.
     world.post(&format!("{}/signals", path(&second)), json!({ "signal": "SIGTERM" })).await.expect(204);
     std::fs::write(world.home().join("go"), "").unwrap();
     assert_eq!(end(&second).await["exitCode"], 143);
     assert_eq!(end(&first).await["exitCode"], 0);
     assert_eq!(end(&slow).await["reason"], "timed_out");
-    // A loop of the shell itself ends with its shell.
+    // A loop in the shell itself can only be stopped by killing the shell.
     assert_eq!(end(&run("while :; do :; done", 300).await).await["reason"], "timed_out");
     let request = json!({ "shellCommand": "true", "sessionId": session["id"] });
     assert_eq!(world.post("/v2/processes", request).await.status, 410);
@@ -224,13 +224,13 @@ async fn javascript_that_is_interrupted_as_it_begins_keeps_its_variables() {
     let start = async |code| started(&world, json!({ "code": code, "language": "javascript" })).await;
     let end =
         async |process| world.get(&format!("{}/wait?timeoutMs=0", path(&process))).await.expect(200).json();
-    // Widens the moment in which Node.js has no handler for the signal.
+    // Widen the window in which Node.js has no SIGINT handler.
     let slow = "const x = 1; process.once('removeListener', () => { require('fs').writeFileSync('now', ''); \
         Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 60) })";
     assert_eq!(end(start(slow).await).await["exitCode"], 0);
 
     let endless = start("await new Promise(() => {})").await;
-    eventually("the moment has come", async || world.home().join("now").exists()).await;
+    eventually("Node.js has removed its handler", async || world.home().join("now").exists()).await;
     world.post(&format!("{}/signals", path(&endless)), json!({ "signal": "SIGINT" })).await.expect(204);
 
     assert_eq!(end(endless).await["reason"], "signaled");

@@ -1,4 +1,4 @@
-//! Commands, variables and outputs that are longer than what people type: frameworks write whole files by a command.
+//! Very long commands, variables and output. Frameworks embed whole files in commands.
 
 use axum::body::Body;
 use hyper::Method;
@@ -28,7 +28,7 @@ async fn a_command_has_no_length_that_matters() {
     }
 }
 
-/// As the same command without the padding.
+/// Compares each command with and without padding.
 #[tokio::test]
 async fn a_long_command_means_what_a_short_one_means() {
     for login_shell in ["/bin/bash", "/bin/sh"] {
@@ -69,7 +69,7 @@ async fn a_long_command_means_what_a_short_one_means() {
     }
 }
 
-/// As SDKs up to 0.15x send it, with a variable of the caller's.
+/// Uses the wrapper that SDKs up to 0.15x send, with a client variable.
 #[tokio::test]
 async fn a_long_command_of_an_older_client_runs() {
     use base64::Engine;
@@ -100,7 +100,7 @@ async fn a_long_variable_is_the_shells() {
     std::fs::write(world.home().join("expected"), &long).unwrap();
     let sum = world.execute("sha256sum < expected").await["result"].as_str().unwrap().to_owned();
     assert_eq!((&ended["exitCode"], &ended["result"]), (&json!(3), &json!(format!("{sum}s\n"))));
-    // What is no shell says that it can't.
+    // Endpoints that do not run a command shell reject the variable.
     let request = json!({ "code": "pass", "language": "python", "envs": { "LONG": long } });
     world.post("/process/code-run", request).await.expect_error(413, "BAD_REQUEST");
     world
@@ -108,7 +108,7 @@ async fn a_long_variable_is_the_shells() {
         .await
         .expect_error(413, "BAD_REQUEST");
 
-    // Of the sandbox it keeps nothing from starting.
+    // An oversized sandbox variable does not prevent processes from starting.
     world.post("/env", json!({ "set": { "LONG": long } })).await.expect(200);
     let short = "printf %s \"$LONG\" | sha256sum";
     assert_eq!(world.execute(short).await["result"], sum);
@@ -179,6 +179,6 @@ async fn endless_output_is_cut_in_the_middle_and_the_answer_says_so() {
         assert!((omitted + result.len()).abs_diff(50_000_012) < 100, "{omitted}");
     }
     let peak = status_kib(world.pid(), "VmHWM");
-    assert!(peak < 60 * 1024, "the daemon took {peak} KiB for it");
-    eventually("the memory is given back", async || status_kib(world.pid(), "VmRSS") < 25 * 1024).await;
+    assert!(peak < 60 * 1024, "peak memory was {peak} KiB");
+    eventually("the memory is released", async || status_kib(world.pid(), "VmRSS") < 25 * 1024).await;
 }

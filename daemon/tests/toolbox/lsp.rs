@@ -1,4 +1,4 @@
-//! Language servers: the real ones, over real projects.
+//! The LSP endpoints, using real language servers.
 
 use std::path::Path;
 
@@ -64,7 +64,7 @@ fn names(symbols: &Value) -> Vec<&str> {
     symbols.as_array().unwrap().iter().map(|symbol| symbol["name"].as_str().unwrap()).collect()
 }
 
-/// What every server is expected to do.
+/// Checks the behaviour that is common to all servers.
 async fn check(project: &Project<'_>, file: &str, broken_line: u32, column: u32) {
     project.post("start", json!({})).await.expect(200);
     project.post("start", json!({})).await.expect(200);
@@ -139,7 +139,7 @@ async fn what_is_on_disk_counts_also_when_it_changed_or_was_never_opened() {
     let project = Project::of(&world, "python", &[("a b.py", "first = 1\n"), ("100%.py", "odd = 1\n")]);
     project.post("start", json!({})).await.expect(200);
 
-    // As the clients write it: nothing encoded, and relative to the project.
+    // Clients send unencoded paths relative to the project.
     let symbols = project.document_symbols("file://a b.py").await.expect(200).json();
     assert_eq!(names(&symbols), ["first"]);
     let odd = project.document_symbols("file://100%.py").await.expect(200).json();
@@ -161,7 +161,7 @@ async fn a_server_that_died_is_reported_once_and_can_be_started_again() {
     let pid = rustix::process::Pid::from_raw(pid).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
 
-    eventually("it is gone", async || std::fs::read_to_string(&children).unwrap().trim().is_empty()).await;
+    eventually("the server has exited", async || std::fs::read_to_string(&children).unwrap().trim().is_empty()).await;
     let answer = project.document_symbols(&project.uri("turtle.py")).await;
     assert!(answer.text().contains("killed by signal 9"), "{}", answer.text());
     answer.expect_error(400, "LSP_SERVER_NOT_INITIALIZED");
@@ -171,7 +171,7 @@ async fn a_server_that_died_is_reported_once_and_can_be_started_again() {
     project.document_symbols(&project.uri("turtle.py")).await.expect(200);
 }
 
-/// Programs that stand in for a server and are none.
+/// Uses scripts in place of a real server.
 #[tokio::test]
 async fn a_program_that_is_missing_or_no_server_is_named_and_leaves_nothing_behind() {
     let world = World::new().await;
@@ -182,7 +182,7 @@ async fn a_program_that_is_missing_or_no_server_is_named_and_leaves_nothing_behi
     let pretend = |script: &str| {
         use std::os::unix::fs::PermissionsExt;
         let file = bin.join("pylsp");
-        // Not written in place: the former one may still be running.
+        // Replace the file instead of overwriting it, because the previous script may still be running.
         let _ = std::fs::remove_file(&file);
         std::fs::write(&file, format!("#!/bin/sh\n{script}\n")).unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o755)).unwrap();

@@ -1,4 +1,5 @@
-//! Drives the real daemon over its real socket, as the node does. Needs root, as the daemon in a sandbox has it.
+//! Integration tests that run the daemon binary and connect to it as a node does. They require root, because
+//! the daemon does.
 
 mod abuse;
 mod background;

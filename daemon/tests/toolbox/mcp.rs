@@ -1,4 +1,4 @@
-//! `/v2/mcp`, as an agent's client speaks to it.
+//! `/v2/mcp`, from an MCP client's perspective.
 
 use axum::body::Body;
 use futures_util::FutureExt;
@@ -14,7 +14,7 @@ async fn ask(world: &World, method: &str, params: Value) -> Value {
     reply
 }
 
-/// The text, and whether it tells of a failure.
+/// Calls a tool, and returns its text and `isError`.
 async fn call(world: &World, tool: &str, arguments: Value) -> (String, bool) {
     let result = &ask(world, "tools/call", json!({ "name": tool, "arguments": arguments })).await["result"];
     (result["content"][0]["text"].as_str().unwrap().to_owned(), result["isError"].as_bool().unwrap())

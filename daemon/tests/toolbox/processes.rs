@@ -105,7 +105,7 @@ async fn bad_input_is_a_documented_refusal() {
     world.get("/process/pty/x/connect").await.expect_error(400, "BAD_REQUEST");
     world.get("/files/%FF%FE/x").await.expect_error(400, "BAD_REQUEST");
     world.post("/process/execute", json!({ "command": "\u{0}" })).await.expect(200);
-    // And it goes on.
+    // The daemon still works afterwards.
     assert_eq!(world.execute("echo on").await["result"], "on\n");
 }
 
@@ -124,7 +124,7 @@ async fn both_streams_come_in_the_order_they_were_written() {
     assert_eq!(ended, expected);
 }
 
-/// As many writes as the pipes hold, with nothing between them, some longer than what is kept apart.
+/// Makes as many back-to-back writes as the pipes can hold, some larger than one packet.
 const FAST_WRITES: &str = r#"
 import os
 for i in range(300):
@@ -166,7 +166,7 @@ async fn the_order_of_writes_is_exact_however_fast_they_come() {
     }
 }
 
-/// A busy machine lets the daemon wait while the program runs.
+/// Simulates a loaded machine, on which the daemon is descheduled while the program runs.
 #[tokio::test]
 async fn the_order_of_writes_is_exact_although_the_daemon_was_held_up() {
     let world = World::new().await;
@@ -180,7 +180,7 @@ async fn the_order_of_writes_is_exact_although_the_daemon_was_held_up() {
             eventually("the program starts", async || started.exists()).await;
             world.signal(Signal::STOP);
             eventually("the program has written", async || started.with_extension("done").exists()).await;
-            // Longer than the daemon waits for a word of writes.
+            // Wait longer than the daemon's fallback polling interval.
             tokio::time::sleep(Duration::from_millis(300)).await;
             world.signal(Signal::CONT);
         };
@@ -192,7 +192,7 @@ async fn the_order_of_writes_is_exact_although_the_daemon_was_held_up() {
     }
 }
 
-/// Such a program does not wait for room, and forgets what it could not write when it exits.
+/// Node.js writes without blocking, and drops unwritten output when it exits.
 #[tokio::test]
 async fn a_program_that_exits_without_waiting_loses_nothing() {
     let world = World::new().await;
@@ -221,7 +221,7 @@ async fn a_program_that_exits_without_waiting_loses_nothing() {
 async fn no_byte_of_either_stream_is_lost() {
     let world = World::new().await;
 
-    // The second half is written by two at once, and through descriptors that are opened anew.
+    // The second half uses concurrent writers and reopened descriptors.
     let command = "seq 1 100000; seq 1 100000 >&2; seq 1 9 >/dev/stdout & seq 1 9 >/dev/stderr; wait";
     let ended = world.execute(command).await;
 
@@ -242,7 +242,7 @@ async fn a_command_is_the_user_in_the_users_environment() {
     assert_eq!(ended["result"], expected);
 }
 
-/// Though whoever started the daemon ignores some of them.
+/// The test harness starts the daemon with some signals ignored.
 #[tokio::test]
 async fn a_command_neither_ignores_nor_blocks_a_signal() {
     let world = World::new().await;
@@ -250,7 +250,7 @@ async fn a_command_neither_ignores_nor_blocks_a_signal() {
     let ended = world.execute("sed -n 's/^Sig\\(Blk\\|Ign\\):\\t//p' /proc/self/status").await;
 
     let sets = ended["result"].as_str().unwrap().lines();
-    // Two above those with names are the C library's own.
+    // Ignore real-time signals, two of which the C library reserves.
     let sets: Vec<u64> = sets.map(|set| u64::from_str_radix(set, 16).unwrap() & 0x7fff_ffff).collect();
     assert_eq!(sets, [0, 0]);
 }
@@ -308,13 +308,13 @@ async fn a_caller_who_goes_takes_the_command_along() {
     let head =
         format!("POST /process/execute HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     stream.write_all(head.as_bytes()).await.unwrap();
-    eventually("it runs", async || std::fs::read_to_string(&marker).is_ok_and(|pid| pid.ends_with('\n')))
+    eventually("the command has started", async || std::fs::read_to_string(&marker).is_ok_and(|pid| pid.ends_with('\n')))
         .await;
 
     drop(stream);
 
     let pid = std::fs::read_to_string(&marker).unwrap();
-    eventually("it is gone", async || !std::path::Path::new(&format!("/proc/{}", pid.trim())).exists()).await;
+    eventually("the command has exited", async || !std::path::Path::new(&format!("/proc/{}", pid.trim())).exists()).await;
 }
 
 #[tokio::test]
@@ -356,7 +356,7 @@ async fn later_processes_see_a_changed_environment() {
     let reconciled = json!({ "set": { "S2": "secret-3" }, "unsetValuePrefix": "secret-" });
     world.post("/env", reconciled).await.expect(200);
     assert_eq!(world.execute("echo [$S1] [$S2] [$NEW]").await["result"], "[] [secret-3] [1]\n");
-    // Sessions and terminals that start from now on, too.
+    // The change also applies to new sessions and terminals.
     world.post("/process/session", json!({ "sessionId": "s" })).await.expect(201);
     let exec = world.post("/process/session/s/exec", json!({ "command": "echo $S2" })).await.expect(200);
     assert_eq!(exec.json()["output"], "secret-3\n");
@@ -378,7 +378,7 @@ async fn one_may_ask_for_a_single_port() {
 
     assert_eq!(world.get(&path).await.expect(200).json(), json!({ "isInUse": true }));
     drop(listener);
-    eventually("it is free", async || world.get(&path).await.json() == json!({ "isInUse": false })).await;
+    eventually("the port is free", async || world.get(&path).await.json() == json!({ "isInUse": false })).await;
     world.get("/port/2999/in-use").await.expect_error(400, "BAD_REQUEST");
 }
 
@@ -392,7 +392,7 @@ async fn the_entrypoint_runs_and_its_log_can_be_read() {
         world.call(Method::GET, path, Body::empty(), &[crate::world::NEW_SDK]).await.expect(200).json()
     };
 
-    eventually("it has written", async || {
+    eventually("the entrypoint's output is logged", async || {
         let logs = logs().await;
         logs["stdout"] == format!("up\n{UID}\n") && logs["stderr"] == "oh\n"
     })
@@ -459,7 +459,7 @@ async fn upgrades_go_through_the_proxy() {
     assert_eq!(socket.next().await.unwrap().unwrap().to_text().unwrap(), "ping");
 }
 
-/// A line of `/proc/<pid>/status`, in KiB.
+/// Returns a field of `/proc/<pid>/status`, in KiB.
 pub fn status_kib(pid: i32, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).unwrap();
@@ -470,7 +470,7 @@ pub fn status_kib(pid: i32, field: &str) -> u64 {
 async fn typescript_runs_with_a_projects_own_ts_node() {
     let world = World::new().await;
     let modules = std::env::var("ATOLL_NODE_MODULES").expect("deploy/test.sh sets ATOLL_NODE_MODULES");
-    // As the user could have installed it.
+    // Simulate a project-local installation.
     std::os::unix::fs::symlink(&modules, world.home().join("node_modules")).unwrap();
 
     let code = "interface Pair { a: number }\nconst pair: Pair = { a: 1 };\nimport * as os from 'os';\nconsole.log(pair.a, typeof os.hostname(), process.argv.slice(2), process.env.V); process.exit(3)";

@@ -1,4 +1,4 @@
-//! What protects the daemon from the sandbox, and the node from waiting: the door, the reaper, the stop, the size.
+//! Authentication, isolation from the sandbox user, reaping, shutdown and memory footprint.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::processes::status_kib;
 use crate::world::{DEADLINE, Setup, World, eventually};
 
-/// What the daemon may take when nothing happens, built as it is shipped.
+/// Memory limit for an idle release build.
 const IDLE_RSS_KIB_MAX: u64 = 5 * 1024;
 const BINARY_BYTES_MAX: u64 = 12 * 1024 * 1024;
 
@@ -22,7 +22,7 @@ async fn who_does_not_know_the_secret_is_closed_without_a_byte() {
         let mut stream = world.stranger().await;
         stream.write_all(bytes.as_bytes()).await.unwrap();
         let mut answer = Vec::new();
-        // Closed with bytes of ours unread, the end may be a reset.
+        // Closing with unread data may cause a reset instead of EOF.
         let _ = tokio::time::timeout(DEADLINE, stream.read_to_end(&mut answer)).await.unwrap();
         assert_eq!(answer, b"");
     }
@@ -65,7 +65,7 @@ async fn the_user_can_neither_kill_nor_read_the_daemon() {
     world.get("/version").await.expect(200);
 }
 
-/// tgkill reaches single threads, of which the file workers act as the user.
+/// `tgkill` targets individual threads, and the file workers use the user's file system IDs.
 #[tokio::test]
 async fn the_user_cannot_kill_a_thread_of_the_daemon() {
     let world = World::new().await;
@@ -85,7 +85,7 @@ async fn the_user_cannot_kill_a_thread_of_the_daemon() {
 async fn a_child_gets_no_descriptor_and_no_protection_of_ours() {
     let world = World::new().await;
 
-    // The fourth is the folder that `ls` reads.
+    // Descriptor 3 is the directory that `ls` reads.
     assert_eq!(world.execute("exec ls /proc/self/fd").await["result"], "0\n1\n2\n3\n");
     assert_eq!(world.execute("exec cat /proc/self/oom_score_adj").await["result"], "500\n");
     let blocked = world.execute("exec grep SigBlk /proc/self/status").await;
@@ -95,7 +95,7 @@ async fn a_child_gets_no_descriptor_and_no_protection_of_ours() {
 #[tokio::test]
 async fn orphans_are_reaped_and_own_children_keep_their_exit_codes() {
     let world = World::new().await;
-    // Each leaves a grandchild that ends later, below the daemon.
+    // Each command leaves grandchildren that are reparented to the daemon and exit later.
     let orphan = "(setsid sh -c 'sleep 0.0$$; exit 9' >/dev/null 2>&1 </dev/null &)";
 
     let runs = (0..20).map(|number| {
@@ -136,7 +136,7 @@ async fn a_stop_ends_everything_in_the_sandbox() {
     for pid in pids {
         let process = format!("/proc/{pid}/stat");
         let is_gone = || std::fs::read_to_string(&process).map_or(true, |stat| stat.contains(") Z "));
-        eventually("it is gone", async || is_gone()).await;
+        eventually("the process has exited", async || is_gone()).await;
     }
     assert!(!world.dir.path().join("state").exists());
 }

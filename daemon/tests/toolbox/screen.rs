@@ -1,4 +1,4 @@
-//! A window over the whole of display `:1` that remembers what happens to it.
+//! A full-screen window on display `:1` that records input events.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -58,18 +58,18 @@ impl Canvas {
         connection.map_window(window).unwrap();
         let marker = connection.intern_atom(false, b"ATOLL_MARK").unwrap().reply().unwrap().atom;
         let (connection, seen) = (Arc::new(connection), Arc::<Mutex<Seen>>::default());
-        // As a program does it: events are taken, and the keyboard's map asked for, as they come.
+        // Like a real application, handle events and reload the keyboard map as they arrive.
         let listener = std::thread::spawn({
             let (connection, seen) = (connection.clone(), seen.clone());
             move || listen(&connection, &seen)
         });
         let canvas = Canvas { connection, window, marker, marks: 0, seen, listener: Some(listener) };
-        canvas.wait("it is shown", |seen| seen.is_exposed);
+        canvas.wait("the window is exposed", |seen| seen.is_exposed);
         canvas.grab();
         canvas
     }
 
-    /// Whatever else comes up on the desktop meanwhile, what happens is ours.
+    /// Grabs the pointer and keyboard, so that other windows cannot steal events.
     fn grab(&self) {
         let (pointer, now) = (
             EventMask::BUTTON_PRESS | EventMask::BUTTON_RELEASE | EventMask::POINTER_MOTION,
@@ -94,7 +94,7 @@ impl Canvas {
             if (pointer, keyboard) == (GrabStatus::SUCCESS, GrabStatus::SUCCESS) {
                 return;
             }
-            assert!(Instant::now() < until, "somebody else has grabbed them");
+            assert!(Instant::now() < until, "another client holds the grab");
             std::thread::sleep(Duration::from_millis(2));
         }
     }
@@ -102,7 +102,7 @@ impl Canvas {
     fn wait(&self, what: &str, holds: impl Fn(&Seen) -> bool) {
         let until = Instant::now() + DEADLINE;
         while !holds(&self.seen.lock().unwrap()) {
-            assert!(Instant::now() < until, "never: {what}");
+            assert!(Instant::now() < until, "timed out waiting for condition: {what}");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -117,14 +117,14 @@ impl Canvas {
         self.events();
     }
 
-    /// All that has happened until now: a mark sent to ourselves comes after it.
+    /// Returns all events so far, using a message to this window as a barrier.
     pub fn events(&mut self) -> Vec<Event> {
         self.marks += 1;
         let mark = ClientMessageEvent::new(32, self.window, self.marker, [0_u32; 5]);
         self.connection.send_event(false, self.window, EventMask::NO_EVENT, mark).unwrap();
         self.connection.flush().unwrap();
         let marks = self.marks;
-        self.wait("the mark comes back", |seen| seen.marks >= marks);
+        self.wait("the barrier message arrives", |seen| seen.marks >= marks);
         std::mem::take(&mut self.seen.lock().unwrap().events)
     }
 
@@ -142,7 +142,7 @@ impl Canvas {
         self.keys().into_iter().filter(|key| key.starts_with("down")).collect()
     }
 
-    /// What a program would have been given, with the map as it was at each key.
+    /// Returns the typed text, decoded with the keyboard map at the time of each key press.
     pub fn text(&mut self) -> String {
         let chars = self.events().into_iter().filter_map(|event| match event {
             Event::Key { down: true, symbols, state } => {
@@ -237,7 +237,7 @@ impl fmt::Display for Event {
         match self {
             Event::Key { down, symbols, state } => {
                 write!(f, "{} {}", word(down), name(symbols[0]))?;
-                // Released keys say no more than which.
+                // Show modifiers only for key presses.
                 if *down && state.contains(KeyButMask::CONTROL) {
                     write!(f, "+ctrl")?;
                 }

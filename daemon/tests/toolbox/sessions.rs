@@ -1,4 +1,4 @@
-//! Sessions: one shell each, sequential, with logs that can be followed.
+//! Shell sessions: sequential commands, input and log streaming.
 
 use axum::body::Body;
 use futures_util::{SinkExt, StreamExt};
@@ -15,7 +15,7 @@ async fn with_session() -> World {
     world
 }
 
-/// As a new SDK.
+/// Runs a command with the headers of a current SDK.
 async fn exec(world: &World, command: &str) -> Value {
     let body = Body::from(json!({ "command": command }).to_string());
     world.call(Method::POST, "/process/session/s/exec", body, &[NEW_SDK]).await.expect(200).json()
@@ -117,7 +117,7 @@ async fn an_asynchronous_command_takes_input_until_it_ends() {
     assert_eq!(exit_code(&world, &command).await, None);
     world.post(&input, json!({ "data": "two\n" })).await.expect(204);
 
-    eventually("it ends", async || exit_code(&world, &command).await == Some(0)).await;
+    eventually("the command has exited", async || exit_code(&world, &command).await == Some(0)).await;
     let stdout = logs(&world, &command, &[NEW_SDK]).await.json()["stdout"].as_str().unwrap().to_owned();
     assert_eq!(stdout, "one\ntwo\ngot one two\n");
     world.post(&input, json!({ "data": "late" })).await.expect_error(410, "COMMAND_ALREADY_COMPLETED");
@@ -141,7 +141,7 @@ async fn commands_run_one_after_the_other() {
 async fn logs_have_the_shape_of_the_sdk() {
     let world = with_session().await;
     let command = exec_async(&world, "echo out; sleep 0.05; echo err >&2").await;
-    eventually("it ends", async || exit_code(&world, &command).await.is_some()).await;
+    eventually("the command has exited", async || exit_code(&world, &command).await.is_some()).await;
 
     let marked = "\x01\x01\x01out\n\x02\x02\x02err\n";
     assert_eq!(
@@ -154,7 +154,7 @@ async fn logs_have_the_shape_of_the_sdk() {
     assert_eq!(logs(&world, &command, &[("X-Daytona-Split-Output", "true")]).await.text(), marked);
 }
 
-/// Everything until the close, and its code.
+/// Reads the log until the socket closes, and returns it with the close code.
 async fn follow(mut socket: Socket) -> (Vec<u8>, CloseCode) {
     let mut log = Vec::new();
     loop {
@@ -186,7 +186,7 @@ async fn a_follower_sees_all_and_is_told_the_end() {
 
     assert_eq!(code, CloseCode::Normal);
     assert_eq!(String::from_utf8(log).unwrap(), "\x01\x01\x01go\n\x01\x01\x01after\n\x02\x02\x02tail");
-    // Who comes later sees it all at once.
+    // A late follower receives the whole log.
     let (log, code) = follow(world.websocket(&path, "").await.0).await;
     assert_eq!((log.len() > 30, code), (true, CloseCode::Normal));
 }
@@ -212,7 +212,7 @@ async fn deleting_a_session_ends_all_that_is_in_it() {
         exec_async(&world, "trap '' TERM; sh -c 'trap \"\" TERM; echo $$ > pid; sleep 300' & sleep 300")
             .await;
     let marker = world.home().join("pid");
-    eventually("it runs", async || std::fs::read_to_string(&marker).is_ok_and(|pid| pid.ends_with('\n')))
+    eventually("the command has started", async || std::fs::read_to_string(&marker).is_ok_and(|pid| pid.ends_with('\n')))
         .await;
     let path = format!("/process/session/s/command/{command}/logs?follow=true");
     let (socket, _) = world.websocket(&path, "").await;
@@ -220,7 +220,7 @@ async fn deleting_a_session_ends_all_that_is_in_it() {
     world.delete("/process/session/s").await.expect(204);
 
     let pid = std::fs::read_to_string(marker).unwrap();
-    eventually("its children are gone", async || {
+    eventually("the children have exited", async || {
         !std::path::Path::new(&format!("/proc/{}", pid.trim())).exists()
     })
     .await;
@@ -234,11 +234,11 @@ async fn a_session_that_is_deleted_may_say_goodbye() {
     let world = with_session().await;
     let command = "python3 -c \"import signal, sys, time; signal.signal(signal.SIGTERM, lambda *_: (time.sleep(0.3), open('bye', 'w').close(), sys.exit())); open('up', 'w').close(); time.sleep(300)\"";
     exec_async(&world, command).await;
-    eventually("it runs", async || world.home().join("up").exists()).await;
+    eventually("the command has started", async || world.home().join("up").exists()).await;
 
     world.delete("/process/session/s").await.expect(204);
 
-    assert!(world.home().join("bye").exists(), "also when its shell has gone before it");
+    assert!(world.home().join("bye").exists(), "cleanup finishes even if the shell exits first");
 }
 
 #[tokio::test]
@@ -254,7 +254,7 @@ async fn no_command_needs_the_client_that_sent_it() {
             body.len()
         );
         stream.write_all(head.as_bytes()).await.unwrap();
-        eventually("it is queued", async || {
+        eventually("the command is queued", async || {
             world.get("/process/session/s").await.json()["commands"].as_array().unwrap().len() == number
         })
         .await;
@@ -263,7 +263,7 @@ async fn no_command_needs_the_client_that_sent_it() {
 
     for number in [1, 2] {
         let file = world.home().join(format!("done{number}"));
-        eventually("it ran to its end", async || file.exists()).await;
+        eventually("the command has completed", async || file.exists()).await;
     }
 }
 

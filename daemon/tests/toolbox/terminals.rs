@@ -16,7 +16,7 @@ struct Seen {
     close: Option<CloseFrame>,
 }
 
-/// Reads until `enough`, or the close.
+/// Reads until `is_done` returns true or the socket closes.
 async fn watch(socket: &mut Socket, enough: impl Fn(&str) -> bool) -> Seen {
     let mut seen = Seen { text: String::new(), controls: Vec::new(), close: None };
     let watching = async {
@@ -36,7 +36,7 @@ async fn watch(socket: &mut Socket, enough: impl Fn(&str) -> bool) -> Seen {
     };
     if tokio::time::timeout(DEADLINE * 2, watching).await.is_err() {
         let tail = seen.text.len().saturating_sub(1000);
-        panic!("never seen; last {:?}", seen.text.get(tail..));
+        panic!("timed out; last output: {:?}", seen.text.get(tail..));
     }
     seen
 }
@@ -118,7 +118,7 @@ async fn a_terminal_is_created_listed_resized_shared_and_killed() {
     world.delete("/process/pty/t").await.expect_error(404, "PROCESS_NOT_FOUND");
 }
 
-/// As bash does it, in slow motion.
+/// Reproduces bash's read and write-back of the window size, with a pause in between.
 const PREPARES_ITS_TERMINAL: &str = r#"
 import fcntl, sys, termios
 size = fcntl.ioctl(0, termios.TIOCGWINSZ, bytes(8))
@@ -139,7 +139,7 @@ async fn a_new_size_stays_when_a_shell_writes_the_old_one_back() {
 
     world.post("/process/pty/t/resize", json!({ "cols": 132, "rows": 50 })).await.expect(200);
     socket.send(Message::Text("\n".into())).await.unwrap();
-    // The daemon notices when it reads that, and not before.
+    // The daemon restores the size only when it reads this output.
     watch(&mut socket, |text| text.contains("written")).await;
 
     socket.send(Message::Text("stty size\n".into())).await.unwrap();
@@ -198,7 +198,7 @@ async fn ctrl_c_reaches_the_program_and_pings_are_answered_meanwhile() {
     let pong = async { while !matches!(socket.next().await.unwrap().unwrap(), Message::Pong(_)) {} };
     tokio::time::timeout(DEADLINE, pong).await.unwrap();
     socket.send(Message::Binary(vec![3].into())).await.unwrap();
-    // What is typed before the shell has taken the terminal back may be thrown away with the signal.
+    // Input sent before the shell regains the terminal may be flushed by the signal.
     let is_back = |text: &str| {
         let since = text.rsplit_once("^C").map(|(_, since)| since);
         since.is_some_and(|since| since.contains("$ ") || since.contains("# "))
@@ -219,7 +219,8 @@ async fn a_client_that_reads_nothing_is_let_go_and_others_stay() {
     let near_its_end = |text: &str| {
         text.as_bytes()[text.len().saturating_sub(300)..].windows(5).any(|end| end == b"end\r\n")
     };
-    // More than the sockets hold, so the sleeper has been given up. It is told why for a short time only.
+    // This exceeds the socket buffers, so the slow client has been dropped. Its close frame is available only
+    // briefly.
     watch(&mut reader, |text| text.len() > 12_000_000).await;
     let (_, seen) = tokio::join!(watch(&mut reader, near_its_end), watch(&mut sleeper, |_| false));
 

@@ -1,4 +1,4 @@
-//! The web terminal's page and its WebSocket, and who may open them.
+//! The web terminal's page, WebSocket and access control.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -21,7 +21,7 @@ async fn type_in(socket: &mut Socket, text: &str) {
     socket.send(Message::Text(text.into())).await.unwrap();
 }
 
-/// All text until `enough`, or the close.
+/// Reads text until `is_done` returns true or the socket closes.
 async fn watch(socket: &mut Socket, enough: impl Fn(&str) -> bool) -> (String, Option<CloseFrame>) {
     let mut seen = String::new();
     let watching = async {
@@ -36,7 +36,7 @@ async fn watch(socket: &mut Socket, enough: impl Fn(&str) -> bool) -> (String, O
         None
     };
     let close = tokio::time::timeout(DEADLINE, watching).await;
-    (seen.clone(), close.unwrap_or_else(|_| panic!("never seen: {seen:?}")))
+    (seen.clone(), close.unwrap_or_else(|_| panic!("timed out; output: {seen:?}")))
 }
 
 #[tokio::test]
@@ -50,7 +50,7 @@ async fn the_page_brings_all_that_it_needs() {
     let parts: Vec<_> = parts.collect();
     assert_eq!(parts.len(), 5);
     for part in parts {
-        assert!(!part.contains("//"), "{part} is not from here");
+        assert!(!part.contains("//"), "{part} is an external asset");
         assert!(world.web_page(&format!("/{part}")).await.expect(200).bytes().len() > 50, "{part}");
     }
     world.web_page("/none").await.expect_error(404, "NOT_FOUND");
@@ -67,7 +67,7 @@ async fn a_socket_is_a_shell_of_the_user_and_takes_sizes() {
     type_in(&mut socket, r#"{"rows": 41, "cols": 123}"#).await;
     type_in(&mut socket, "echo I am $(whoami 2>/dev/null || id -u) $USER; stty size\n").await;
     watch(&mut socket, |text| text.contains("41 123\r\n") && text.contains(&format!("{USER}\r\n"))).await;
-    // Not a size, so it is typed.
+    // This is not a resize message, so it is treated as input.
     type_in(&mut socket, r#"echo '{"rows": 1}'"#).await;
     type_in(&mut socket, "\n").await;
     watch(&mut socket, |text| text.contains("{\"rows\": 1}\r\n")).await;
@@ -107,7 +107,7 @@ async fn a_terminal_goes_with_its_page() {
     drop(socket);
 
     let process = format!("/proc/{pid}");
-    eventually("its shell is gone", async || !std::path::Path::new(&process).exists()).await;
+    eventually("the shell has exited", async || !std::path::Path::new(&process).exists()).await;
     assert_eq!(world.get("/process/pty").await.json(), json!({ "sessions": [] }));
 }
 

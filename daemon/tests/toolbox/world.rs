@@ -1,4 +1,4 @@
-//! A daemon of its own for each test: own folder, own user, own address of the loopback network.
+//! The test harness. Each test gets its own daemon, directory, account files and loopback address.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -24,7 +24,7 @@ pub const USER: &str = "tester";
 pub const UID: u32 = 54321;
 pub const SECOND_GROUP: u32 = 54322;
 pub const NEW_SDK: (&str, &str) = ("X-Daytona-SDK-Version", "0.226.1");
-/// No condition in these tests takes longer.
+/// Timeout for any condition that a test waits for.
 pub const DEADLINE: Duration = Duration::from_secs(15);
 
 pub type Socket = WebSocketStream<TcpStream>;
@@ -38,15 +38,15 @@ pub struct World {
 }
 
 pub struct Setup {
-    /// What the image lists, and what the user has.
+    /// The contents of the image's `/etc/shells`.
     pub shells: &'static str,
     pub login_shell: &'static str,
     pub entrypoint: Vec<String>,
     pub binary: PathBuf,
-    /// Where the daemon's own words go; beside the tests' when absent.
+    /// The daemon's log file. Defaults to the test's stderr.
     pub log: Option<std::fs::File>,
     pub uid: u32,
-    /// Of the daemon itself, as the image has it.
+    /// The daemon's own environment, as an image would set it.
     pub env: Vec<(&'static str, String)>,
 }
 
@@ -103,14 +103,14 @@ impl World {
         std::fs::write(&config_path, serde_json::to_vec(&config).unwrap()).unwrap();
         std::fs::set_permissions(&config_path, std::fs::Permissions::from_mode(0o600)).unwrap();
 
-        // The whole of 127/8 is loopback: an address per daemon, and no race for ports.
+        // All of 127/8 is loopback. One address per daemon avoids races for ports.
         static NEXT: AtomicU8 = AtomicU8::new(1);
         let [_, _, a, b] = std::process::id().to_be_bytes();
         let address = SocketAddr::from(([127, a | 1, b, NEXT.fetch_add(1, Ordering::Relaxed)], 2280));
 
         let hello_path = dir.path().join("hello.sock");
         let listener = UnixListener::bind(&hello_path).unwrap();
-        // As a shell starts what it runs in the background, under nohup.
+        // Ignore the signals that a background job under nohup would ignore.
         let daemon = Command::new("sh")
             .args(["-c", r#"trap "" HUP INT QUIT; exec "$0" "$@""#])
             .arg(&setup.binary)
@@ -130,7 +130,7 @@ impl World {
             BufReader::new(stream).read_line(&mut line).await.unwrap();
             serde_json::from_str(&line).unwrap()
         });
-        let hello = hello.await.expect("the daemon says hello");
+        let hello = hello.await.expect("the daemon reports readiness");
         World { dir, hello, address, secret, daemon }
     }
 
@@ -146,7 +146,7 @@ impl World {
         &self.secret
     }
 
-    /// From now on, connections begin with this one.
+    /// Sets the secret for new connections.
     pub fn say(&mut self, secret: &str) {
         self.secret = secret.to_owned();
     }
@@ -161,7 +161,7 @@ impl World {
         self.send_on(stream, request).await
     }
 
-    /// Without the preamble.
+    /// Connects without sending the preamble.
     pub async fn stranger(&self) -> TcpStream {
         TcpStream::connect(self.address).await.unwrap()
     }
@@ -176,7 +176,7 @@ impl World {
         self.send_on(self.connect().await, request).await
     }
 
-    /// As the node itself, and not for one of its callers.
+    /// Sends a request with the owner's preamble instead of a client's.
     pub async fn send_as_owner(&self, request: Request<Body>) -> Answer {
         let mut stream = self.stranger().await;
         stream.write_all(owner_preamble(&self.secret).as_bytes()).await.unwrap();
@@ -199,7 +199,7 @@ impl World {
                 body: body.map_err(drop),
             }
         };
-        tokio::time::timeout(DEADLINE * 4, exchange).await.unwrap_or_else(|_| panic!("{what}: no answer"))
+        tokio::time::timeout(DEADLINE * 4, exchange).await.unwrap_or_else(|_| panic!("{what}: no response"))
     }
 
     pub async fn get(&self, path: &str) -> Answer {
@@ -245,20 +245,21 @@ impl World {
         rustix::process::kill_process(pid, signal).unwrap();
     }
 
-    /// Its exit code, once it has ended.
+    /// Waits for the daemon to exit and returns its exit code.
     pub fn wait(&mut self) -> Option<i32> {
         let until = Instant::now() + DEADLINE;
         loop {
             match self.daemon.try_wait().unwrap() {
                 Some(status) => return status.code(),
-                None => assert!(Instant::now() < until, "the daemon does not end"),
+                None => assert!(Instant::now() < until, "the daemon did not exit"),
             }
             std::thread::sleep(Duration::from_millis(5));
         }
     }
 }
 
-/// The daemon ends whatever it has started. No test ends programs by their name or user: its neighbours have the same ones.
+/// Stops the daemon, which terminates its own descendants. Tests must not kill by name or user, because
+/// concurrent tests share those.
 impl Drop for World {
     fn drop(&mut self) {
         let ends_within = |daemon: &mut Child, time: Duration| {
@@ -275,12 +276,12 @@ impl Drop for World {
             return;
         }
         self.signal(rustix::process::Signal::TERM);
-        // A test that failed may have left it stopped.
+        // A failed test may have left the daemon suspended.
         self.signal(rustix::process::Signal::CONT);
         if !ends_within(&mut self.daemon, DEADLINE) {
             self.daemon.kill().unwrap();
             self.daemon.wait().unwrap();
-            assert!(std::thread::panicking(), "the daemon does not end");
+            assert!(std::thread::panicking(), "the daemon did not exit");
         }
     }
 }
@@ -289,7 +290,7 @@ pub struct Answer {
     what: String,
     pub status: StatusCode,
     pub headers: HeaderMap,
-    /// `Err` when the connection broke before the body's end.
+    /// `Err` if the connection failed before the end of the body.
     pub body: Result<Bytes, ()>,
 }
 
@@ -300,7 +301,7 @@ impl Answer {
         self
     }
 
-    /// Also that it has the documented shape.
+    /// Asserts the status, the error code and the documented body format.
     #[track_caller]
     pub fn expect_error(self, status: u16, code: &str) {
         let answer = self.expect(status);
@@ -325,15 +326,15 @@ impl Answer {
 
     #[track_caller]
     pub fn bytes(&self) -> &Bytes {
-        self.body.as_ref().expect("the body is whole")
+        self.body.as_ref().expect("the body is complete")
     }
 }
 
-/// Asks again until it holds.
+/// Polls until the condition holds, and panics on timeout.
 pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let until = Instant::now() + DEADLINE;
     while !holds().await {
-        assert!(Instant::now() < until, "never: {what}");
+        assert!(Instant::now() < until, "timed out waiting for condition: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -351,7 +352,7 @@ pub fn open_to_all(path: &Path) {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// As a query value.
+/// Encodes a path as a query parameter value.
 pub fn encoded(path: &Path) -> String {
     path.to_str().unwrap().replace('%', "%25").replace(' ', "%20").replace('#', "%23").replace('&', "%26")
 }

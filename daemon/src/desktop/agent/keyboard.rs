@@ -1,4 +1,4 @@
-//! Keys, pressed by their symbols. A symbol that no key has is lent a key that has none.
+//! Keyboard input by keysym. A keysym that is missing from the keyboard map is mapped to a spare keycode.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -11,18 +11,19 @@ use x11rb::rust_connection::RustConnection;
 use super::keys::{self, SHIFT, UNICODE};
 use super::{Agent, AgentError, Point, Press};
 
-/// A program that is told of a changed key asks for the map a moment later. Before a key is lent again, it should have.
+/// Delay before reusing a remapped keycode. X clients fetch the map shortly after a change, and must have
+/// seen the previous mapping.
 const LENT_AGAIN_PAUSE: Duration = Duration::from_millis(150);
-/// Before the first use of a key just lent.
+/// Delay between remapping a keycode and pressing it.
 const LENT_PAUSE: Duration = Duration::from_millis(15);
-/// Between two keys: input methods lose keys that come all at once.
+/// Delay between keystrokes. Input methods drop keys that arrive in a burst.
 const TYPE_PAUSE: Duration = Duration::from_millis(2);
 
 pub struct Keyboard {
     first: Keycode,
     symbols_a_key: usize,
     map: Vec<Keysym>,
-    /// Keys without a symbol, and those that were lent one, the longest ago first.
+    /// Unused and remapped keycodes, least recently remapped first.
     spare: Vec<Keycode>,
 }
 
@@ -39,7 +40,7 @@ impl Keyboard {
         let reply = connection.get_keyboard_mapping(first, last - first + 1)?.reply()?;
         let symbols_a_key = usize::from(reply.keysyms_per_keycode).max(1);
         let mut keyboard = Keyboard { first, symbols_a_key, map: reply.keysyms, spare: Vec::new() };
-        // Also what an earlier agent has lent: keys with nothing but one symbol beyond Latin-1.
+        // Include keycodes that a previous agent remapped, which have a single keysym beyond Latin-1.
         let is_spare = |symbols: &[Keysym]| {
             symbols.iter().all(|symbol| *symbol == 0 || (*symbol & UNICODE != 0 && *symbol == symbols[0]))
         };
@@ -56,7 +57,7 @@ impl Keyboard {
         };
         match find(0) {
             Some(code) => Some((code, Level::Plain)),
-            // A letter key with one symbol only has its capital by shift, too.
+            // Otherwise, look for the keysym at the Shift level.
             None => find(1).map(|code| (code, Level::Shifted)),
         }
     }
@@ -72,7 +73,7 @@ impl Agent {
         let symbols: Vec<Keysym> = text.chars().map(keys::symbol_of).collect();
         let mut rest = symbols.as_slice();
         while !rest.is_empty() {
-            // As many as there are keys to lend; most often that is all.
+            // Take the longest prefix for which there are enough spare keycodes, usually the whole text.
             let (lendable, mut missing) = (self.keyboard.spare.len(), Vec::new());
             let fits = |symbol: &Keysym| {
                 if self.keyboard.find(*symbol).is_none() && !missing.contains(symbol) {
@@ -126,7 +127,7 @@ impl Agent {
         self.while_holding(&symbols, act)
     }
 
-    /// Whatever comes of it, they are released.
+    /// Runs `action` with the keys held down, and releases them even if it fails.
     fn while_holding(
         &self,
         symbols: &[Keysym],
@@ -163,7 +164,7 @@ impl Agent {
         }
     }
 
-    /// Gives each symbol that has no key one of the spare ones.
+    /// Maps each keysym that has no keycode to a spare one.
     fn lend(&mut self, symbols: &[Keysym]) -> Result<(), AgentError> {
         let mut has_lent = false;
         let mut has_lent_again = false;
@@ -171,7 +172,7 @@ impl Agent {
             if self.keyboard.find(*symbol).is_some() {
                 continue;
             }
-            // Of those that were lent already, none that is needed now.
+            // Do not reuse a keycode whose current keysym is needed in this batch.
             let at = self.keyboard.spare.iter().position(|code| {
                 let current =
                     self.keyboard.map[usize::from(code - self.keyboard.first) * self.keyboard.symbols_a_key];

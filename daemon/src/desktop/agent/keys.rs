@@ -1,7 +1,8 @@
-//! The names of keys, and which symbols they mean. Pure: what a caller says is judged before any server is asked.
+//! Maps key names to X11 keysyms. There is no I/O here, so requests can be validated before they reach the X
+//! server.
 
-/// A key by its name: one of the named ones, in any case and with or without underscores, or a single character. Of a letter the key
-/// is meant, so its case doesn't matter.
+/// Parses a key name (ignoring case and underscores) or a single character. A letter identifies its key, so
+/// its case is ignored too.
 pub fn key(name: &str) -> Result<u32, String> {
     let mut chars = name.chars();
     if let (Some(char), None) = (chars.next(), chars.next())
@@ -26,7 +27,7 @@ pub fn key(name: &str) -> Result<u32, String> {
     }
 }
 
-/// What is held while something else is pressed.
+/// Checks that every name is a modifier key.
 pub fn modifiers(names: &[String]) -> Result<Vec<String>, String> {
     let check = |name: &String| match key(name) {
         Ok(symbol) if is_modifier(symbol) => Ok(name.clone()),
@@ -38,7 +39,7 @@ pub fn modifiers(names: &[String]) -> Result<Vec<String>, String> {
     names.iter().map(check).collect()
 }
 
-/// `ctrl+shift+t`, with or without spaces. A plus itself is the last one: `ctrl++`.
+/// Parses a hotkey such as `ctrl+shift+t`, with optional spaces. A literal plus must come last: `ctrl++`.
 pub fn chord(keys: &str) -> Result<Vec<String>, String> {
     const KEYS_MAX: usize = 8;
     let (front, last) = match keys.trim().strip_suffix('+') {
@@ -69,7 +70,7 @@ pub fn is_modifier(symbol: u32) -> bool {
     (0xffe1..=0xffee).contains(&symbol) || symbol == ISO_LEVEL_3
 }
 
-/// Latin-1 characters are their own symbols, all others are so beyond an offset.
+/// Returns a character's keysym: the code point for Latin-1, and the code point plus an offset otherwise.
 pub fn symbol_of(char: char) -> u32 {
     match char {
         '\n' | '\r' => 0xff0d,
@@ -86,7 +87,7 @@ pub const UNICODE: u32 = 0x0100_0000;
 pub const SHIFT: u32 = 0xffe1;
 const ISO_LEVEL_3: u32 = 0xfe03;
 
-/// Without underscores, all that mean the same in one line.
+/// Space-separated aliases for each keysym, without underscores.
 const NAMED: [(&str, u32); 48] = [
     ("enter return", 0xff0d),
     ("escape esc", 0xff1b),

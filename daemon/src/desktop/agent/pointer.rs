@@ -1,4 +1,4 @@
-//! The pointer and its buttons.
+//! Mouse input.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use x11rb::protocol::xproto::{
 
 use super::{Agent, AgentError, Direction, Point, Press};
 
-/// Between two clicks: well within what counts as a double click.
+/// Delay between clicks, well below the double-click threshold.
 const CLICK_PAUSE: Duration = Duration::from_millis(40);
-/// Programs take a drag for one when they see the way, not only its ends.
+/// Applications recognize a drag only if they see intermediate motion events.
 const DRAG_STEPS: i32 = 12;
 const DRAG_PAUSE: Duration = Duration::from_millis(12);
-/// Some programs take several notches at once for one.
+/// Some applications coalesce scroll events that arrive together.
 const SCROLL_PAUSE: Duration = Duration::from_millis(4);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,7 +72,7 @@ impl Agent {
     }
 
     pub(super) fn drag(&self, from: Point, to: Point, button: Button) -> Result<(), AgentError> {
-        // Refused before the button is down.
+        // Validate both endpoints before pressing the button.
         self.move_to(to)?;
         self.move_to(from)?;
         self.button(button.number(), Press::Down)?;

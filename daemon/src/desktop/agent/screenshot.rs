@@ -68,7 +68,7 @@ impl Agent {
         let pixels = width as usize * height as usize;
         if !is_known || reply.data.len() != pixels * BYTES_A_PIXEL {
             return Err(AgentError::Refused(format!(
-                "a screen of {} bits a pixel is not understood",
+                "unsupported screen depth of {} bits per pixel",
                 reply.depth
             )));
         }
@@ -77,7 +77,7 @@ impl Agent {
         Ok(RgbImage::from_raw(width as u32, height as u32, rgb).expect("three bytes for each pixel"))
     }
 
-    /// The server keeps it out of the screen's own image.
+    /// Draws the cursor, which the X server omits from the screen image.
     fn draw_cursor(&self, image: &mut RgbImage, region: Region) -> Result<(), AgentError> {
         self.connection.xfixes_query_version(5, 0)?.reply()?;
         let cursor = self.connection.xfixes_get_cursor_image()?.reply()?;
@@ -90,7 +90,7 @@ impl Agent {
             let (x, y) = (corner.x + (at % width) as i32, corner.y + (at / width) as i32);
             let (Ok(x), Ok(y)) = (u32::try_from(x), u32::try_from(y)) else { continue };
             let Some(under) = image.get_pixel_mut_checked(x, y) else { continue };
-            // Colours are multiplied by their opacity already.
+            // The colours have premultiplied alpha.
             let [blue, green, red, alpha] = pixel.to_le_bytes();
             for (under, over) in under.0.iter_mut().zip([red, green, blue]) {
                 let rest = u32::from(*under) * (255 - u32::from(alpha)) / 255;
@@ -104,14 +104,15 @@ impl Agent {
 fn encode(image: &RgbImage, format: Format, quality: u8) -> image::ImageResult<Vec<u8>> {
     let mut bytes = Cursor::new(Vec::new());
     match format {
-        // What is on screens has large even areas; more effort would take longer than sending what it saves.
+        // Screenshots have large uniform areas. Stronger compression would cost more time than it saves in
+        // transfer.
         Format::Png => image.write_with_encoder(PngEncoder::new_with_quality(
             &mut bytes,
             CompressionType::Fast,
             FilterType::Adaptive,
         ))?,
         Format::Jpeg => image.write_with_encoder(JpegEncoder::new_with_quality(&mut bytes, quality))?,
-        // Nothing is lost in it, whatever the quality: there is no other in Rust.
+        // The quality is ignored, because the only pure-Rust WebP encoder is lossless.
         Format::Webp => image.write_with_encoder(WebPEncoder::new_lossless(&mut bytes))?,
     }
     Ok(bytes.into_inner())

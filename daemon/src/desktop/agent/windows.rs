@@ -1,4 +1,4 @@
-//! Which windows there are, as the window manager says it.
+//! Lists the windows that the window manager reports.
 
 use std::os::unix::net::UnixStream;
 
@@ -8,7 +8,7 @@ use x11rb::protocol::xproto::{AtomEnum, ConnectionExt as _, Window};
 use super::{Agent, AgentError, Seen};
 
 const WINDOWS_MAX: u32 = 500;
-/// In the unit of the protocol, which is four bytes.
+/// Maximum title length, in the protocol's four-byte units.
 const TITLE_WORDS_MAX: u32 = 256;
 
 impl Agent {
@@ -26,7 +26,7 @@ impl Agent {
         let windows = self.words(self.screen.root, "_NET_CLIENT_LIST", WINDOWS_MAX)?;
         let described = windows.into_iter().filter_map(|window| {
             match self.describe(window, active == Some(window)) {
-                // Closed since it was listed.
+                // The window closed after it was listed.
                 Err(AgentError::Refused(_)) => None,
                 described => Some(described),
             }
@@ -68,7 +68,8 @@ impl Agent {
     }
 }
 
-/// A former bus may have left its address, like `unix:path=/…/bus_1,guid=…`.
+/// Returns whether the bus at `address` (`unix:path=/…/bus_1,guid=…`) accepts connections. The address may be
+/// left over from a previous bus.
 fn answers(address: &str) -> bool {
     let path = address.split(',').find_map(|part| part.strip_prefix("unix:path="));
     path.is_some_and(|path| UnixStream::connect(path).is_ok())

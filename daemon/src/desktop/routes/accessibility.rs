@@ -1,4 +1,4 @@
-//! The tree of what programs show.
+//! HTTP handlers for the accessibility tree.
 
 use std::sync::Arc;
 
@@ -64,7 +64,7 @@ pub async fn find(
     answer(&daemon, "find", &request).await.map(Json)
 }
 
-/// The second interface's clients want a place of everything, also of what is nowhere on the screen.
+/// API v2 clients require bounds for every node, including those that are not on screen.
 pub async fn tree_with_bounds(
     State(daemon): State<Arc<Daemon>>,
     Params(query): Params<Tree>,
@@ -114,7 +114,7 @@ fn done(_: Box<RawValue>) -> Json<Value> {
 
 async fn answer(daemon: &Daemon, operation: &str, request: &impl Serialize) -> Reply<Box<RawValue>> {
     let live = daemon.desktop.live(daemon).await.map_err(ApiError::into_a11y_unavailable)?;
-    let mut question = serde_json::to_value(request).expect("a request has text and numbers only");
+    let mut question = serde_json::to_value(request).expect("the request is serializable");
     question["op"] = operation.into();
     ask(&live, &question).await
 }

@@ -1,4 +1,4 @@
-//! Mouse and keyboard. What can be judged without the screen is judged here.
+//! HTTP handlers for mouse and keyboard input. They perform all validation that does not need the screen.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use crate::state::Daemon;
 const CLICKS_MAX: u32 = 10;
 const SCROLL_MAX: u32 = 100;
 const TEXT_CHARS_MAX: usize = 20_000;
-/// Typed at a time, so that nobody else who drives the desktop waits for long.
+/// Characters typed per agent request, so that long text does not block other clients.
 const TYPED_CHARS: usize = 200;
-/// Of one request: what all the pauses between keys may take.
+/// Maximum total keystroke delay of one request.
 const TYPING_MAX: Duration = Duration::from_secs(120);
 const COORDINATES: std::ops::RangeInclusive<i32> = 0..=32_767;
 
@@ -181,7 +181,7 @@ pub async fn type_text(
         return Err(ApiError::bad_request(format!("with this delay the text takes more than {seconds} s")));
     }
     let at_a_time = if delay.is_zero() { TYPED_CHARS } else { 1 };
-    // Also of an empty text: is there a desktop?
+    // Check that the desktop is running, even if the text is empty.
     tell(&daemon, &Ask::Type(String::new())).await?;
     for (number, some) in chars.chunks(at_a_time).enumerate() {
         if number > 0 && !delay.is_zero() {
@@ -248,7 +248,7 @@ fn point(x: Option<i32>, y: Option<i32>, names: &str) -> Reply<Point> {
     }
 }
 
-/// Where the pointer is, when neither is said.
+/// Returns `None`, meaning the current pointer position, if both coordinates are omitted.
 fn point_or_here(x: Option<i32>, y: Option<i32>) -> Reply<Option<Point>> {
     match (x, y) {
         (None, None) => Ok(None),

@@ -1,4 +1,4 @@
-//! Recordings of the screen.
+//! HTTP handlers for screen recordings.
 
 use std::sync::Arc;
 

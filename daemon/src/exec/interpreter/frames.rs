@@ -8,10 +8,10 @@ use serde_json::Value;
 
 use crate::exec::output::utf8::{Decoder, boundary_at_most};
 
-/// Of one message's text. Escaped it is still far below what a client takes.
+/// Maximum text per message. Even after escaping, this is far below the clients' limits.
 pub const TEXT_BYTES_MAX: usize = 64 * 1024;
 
-/// One message to the client. Fields that say nothing are left out.
+/// One message to the client. Unused fields are omitted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum Frame {
@@ -21,11 +21,11 @@ pub enum Frame {
     Stderr {
         text: String,
     },
-    /// Something to see, by kinds of content. Only for who asks for it.
+    /// Rich output, keyed by MIME type. Sent only on request.
     Display {
         data: Value,
     },
-    /// What the code comes to; the same.
+    /// The value of the last expression, in the same format. Sent only on request.
     Result {
         data: Value,
     },
@@ -60,7 +60,7 @@ impl Source {
         }
     }
 
-    /// What the frame says, if it is of this stream.
+    /// Returns the frame's text if it belongs to this stream.
     fn text_of(self, frame: &mut Frame) -> Option<&mut String> {
         match (self, frame) {
             (Source::Stdout, Frame::Stdout { text }) | (Source::Stderr, Frame::Stderr { text }) => Some(text),
@@ -69,7 +69,7 @@ impl Source {
     }
 }
 
-/// Makes frames of one stream's bytes. What has no newline yet is sent as it is: whoever flushed it wants it seen.
+/// Converts one stream's bytes into frames. Partial lines are not buffered, because the program flushed them.
 pub struct Cutter {
     source: Source,
     decoder: Decoder,
@@ -80,7 +80,7 @@ impl Cutter {
         Cutter { source, decoder: Decoder::default() }
     }
 
-    /// Goes on in the last frame, if that is of this stream and has room.
+    /// Appends output, extending the last frame if it belongs to this stream and is not full.
     pub fn cut(&mut self, bytes: &[u8], frames: &mut VecDeque<Frame>) {
         let text = self.decoder.decode(bytes);
         self.say(&text, frames);

@@ -30,7 +30,7 @@ use crate::exec::reaper::{Exit, ExitWatch, Reaper};
 use crate::state::Daemon;
 use crate::sys::path_lookup::first_in_path;
 
-/// What its program is called, and what that runs.
+/// Returns the candidate executable names and the driver script for a language.
 fn interpreter(language: Language) -> (&'static [&'static str], &'static str) {
     match language {
         Language::Python => (&["python3", "python"], include_str!("driver.py")),
@@ -38,35 +38,36 @@ fn interpreter(language: Language) -> (&'static [&'static str], &'static str) {
     }
 }
 
-/// Between SIGINT and SIGKILL.
+/// Grace period between SIGINT and SIGKILL.
 const INTERRUPT_GRACE: Duration = Duration::from_secs(2);
-/// The first may come before the code has begun, and is then for nobody. Whoever has heard one takes no second.
+/// SIGINT is repeated because the first may arrive before the code starts. The driver acts on only one.
 const INTERRUPT_EVERY: Duration = Duration::from_millis(300);
-/// Node.js changes its handlers as code begins, and a SIGINT in between ends it. Who interrupts at once would hit that moment.
+/// Node.js swaps its signal handlers when a run starts, and a SIGINT in that window kills it. Interrupts are
+/// delayed past the window.
 const NODE_UNINTERRUPTED: Duration = Duration::from_millis(300);
-/// A report carries an error, or pictures, of bounded length; anything longer isn't the driver's.
+/// The driver limits the size of errors and images, so a longer report cannot come from it.
 const REPORT_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// From the first word of a run's output until it is sent, so that a loop of `print` is not as many messages.
+/// How long output is batched, so that a `print` loop does not send one message per line.
 const GATHERING: Duration = Duration::from_millis(10);
-/// Frames that are sent before that, as they are many already.
+/// A batch is flushed early when it reaches this many frames.
 const GATHERED_FRAMES_MAX: usize = 4;
-/// Frames that wait for a client who is told the end of its run and takes its time. What is more is dropped then.
+/// Maximum number of frames buffered for a slow client after its run timed out. The rest is dropped.
 const LATE_FRAMES_MAX: usize = 256;
-/// Other runs wait while a client takes the last frames of its own. What it has not taken by then it does not get.
+/// Time allowed for a client to receive its last frames, which blocks other runs. The rest is dropped.
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(30);
 const CHANNEL_CLOSED: &str = "the code closed the interpreter's channel; its variables are lost";
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The image's.
+    /// The image has no interpreter.
     #[error("there is no {} in the sandbox's PATH", .0.join(" or "))]
     NoInterpreter(&'static [&'static str]),
-    /// The caller's folder, mostly.
+    /// Usually caused by an invalid working directory.
     #[error("could not start the interpreter in {0}: {1}")]
     Io(String, io::Error),
 }
 
-/// Dropping it kills everything that it and its code have started.
+/// An interpreter process. Dropping it kills the process and everything that it started.
 pub struct Process {
     leader: Pid,
     exit: ExitWatch,
@@ -76,7 +77,7 @@ pub struct Process {
     stdout: Pipe,
     stderr: Pipe,
     serial: u64,
-    /// At the beginning of each run.
+    /// How long interrupts are delayed at the start of each run.
     uninterrupted: Duration,
 }
 
@@ -87,10 +88,10 @@ impl Drop for Process {
     }
 }
 
-/// How a run left its process.
+/// The state of the process after a run.
 pub enum Left {
     Alive(End),
-    /// To be dropped.
+    /// The process is unusable and must be dropped.
     Dead(End),
 }
 
@@ -110,7 +111,7 @@ enum What {
     Done { interrupted: bool },
 }
 
-/// What a run is stopped for.
+/// The reason for interrupting a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stop {
     TimedOut,
@@ -152,25 +153,26 @@ impl Process {
             serial: 0,
             uninterrupted: if language == Language::Python { Duration::ZERO } else { NODE_UNINTERRUPTED },
         };
-        // A pipe takes all of it at once. That its end follows is what makes `input()` meet the end of input.
+        // The driver fits in the pipe buffer. Closing stdin afterwards makes `input()` see EOF.
         stdin.write_all(driver.as_bytes()).await.map_err(failed)?;
         Ok(process)
     }
 
-    /// Between runs: output of what still runs in the background belongs to nobody. Returns when the process has ended.
+    /// Discards background output between runs. Returns when the process exits.
     pub async fn idle(&mut self) {
         loop {
             tokio::select! {
                 _ = self.stdout.read() => {}
                 _ = self.stderr.read() => {}
-                // Nothing is to be said now, so this is the end, or a lie.
+                // No report is expected between runs, so this is EOF or a forged report.
                 _ = self.reports.next() => return,
                 _ = self.exit.exited() => return,
             }
         }
     }
 
-    /// Returns once the run is over and all its frames are with the client, or there is no client any more.
+    /// Executes a run. Returns when it has finished and its frames are delivered or the client has
+    /// disconnected.
     pub async fn run(&mut self, run: &Run, closing: &mut watch::Receiver<bool>) -> Left {
         self.serial += 1;
         let mut request = json!({
@@ -185,7 +187,7 @@ impl Process {
         let mut waiting: VecDeque<Frame> = VecDeque::new();
         let mut gathered_at = Instant::now();
         let mut stop: Option<Stop> = None;
-        // A point in time that is far enough for "never".
+        // Far enough in the future to mean "never".
         let never = Instant::now() + Duration::from_secs(u32::MAX.into());
         let (mut again_at, earliest) = (never, Instant::now() + *uninterrupted);
         let mut deadline = run.params.timeout.map_or(never, |timeout| Instant::now() + timeout);
@@ -193,7 +195,7 @@ impl Process {
             let was_empty = waiting.is_empty();
             let is_gathering =
                 was_empty || waiting.len() < GATHERED_FRAMES_MAX && Instant::now() < gathered_at;
-            // A client that takes nothing holds its program back, until the run is stopped.
+            // A slow client applies backpressure to the program until the run is interrupted.
             let may_read = is_gathering || stop.is_some();
             let is_heard = stop != Some(Stop::NobodyListens);
             tokio::select! {
@@ -213,7 +215,7 @@ impl Process {
                 read = stderr.read(), if may_read => stderr.cut(read, &mut waiting),
                 report = reports.next(), if may_read => match report {
                     Some(Report { id, what }) if id == *serial => {
-                        // What was written before the report is in the pipes already.
+                        // Output written before the report is already in the pipes.
                         stdout.drain(&mut waiting);
                         stderr.drain(&mut waiting);
                         match what {
@@ -234,9 +236,9 @@ impl Process {
                             }
                         }
                     }
-                    // Of a run before: there is none, unless code speaks on the channel.
+                    // A report for another run can only come from user code writing to the control socket.
                     Some(_) => {}
-                    // The process is ending, or its code has closed the channel.
+                    // The process is exiting, or user code has closed the control socket.
                     None => {
                         let ended = tokio::time::timeout(INTERRUPT_GRACE, exit.exited()).await;
                         stdout.drain(&mut waiting);
@@ -278,7 +280,7 @@ impl Process {
                 Some(Stop::NobodyListens) => waiting.clear(),
             }
         };
-        // Code may leave its end to the signal's own way.
+        // Report a timeout even if SIGINT's default action killed the process.
         let left = match (left, stop) {
             (Left::Dead(_), Some(Stop::TimedOut)) => {
                 waiting.push_back(Frame::Control { text: Control::Interrupted });
@@ -311,12 +313,12 @@ fn died(exit: Exit) -> End {
 struct Reports {
     stream: OwnedReadHalf,
     buffer: Vec<u8>,
-    /// Has no line's end.
+    /// Length of the buffer prefix that is known to contain no newline.
     looked_at: usize,
 }
 
 impl Reports {
-    /// `None` once no sense can come any more. Cancel-safe.
+    /// Reads the next report. Returns `None` on EOF or invalid input. Cancel-safe.
     async fn next(&mut self) -> Option<Report> {
         loop {
             let found = self.buffer[self.looked_at..].iter().position(|byte| *byte == b'\n');
@@ -350,7 +352,8 @@ impl Pipe {
             buffer: vec![0; CHUNK_BYTES].into(),
         }
     }
-    /// How much came. At the end it waits for ever; the process's own end is seen elsewhere. Cancel-safe.
+    /// Returns the number of bytes read. Never completes after EOF, because process exit is detected
+    /// elsewhere. Cancel-safe.
     async fn read(&mut self) -> usize {
         if self.pipe.pipe().is_none() {
             return std::future::pending().await;
@@ -362,7 +365,7 @@ impl Pipe {
         self.cutter.cut(&self.buffer[..read], frames);
     }
 
-    /// What stands in the pipe now, and not what may come meanwhile.
+    /// Reads only the bytes that are currently in the pipe.
     fn drain(&mut self, frames: &mut VecDeque<Frame>) {
         let Some(pipe) = self.pipe.pipe() else { return };
         let mut owed = rustix::io::ioctl_fionread(pipe).map_or(0, |bytes| bytes as usize);

@@ -45,7 +45,7 @@ pub struct ContextView {
     cwd: String,
     language: &'static str,
     created_at: String,
-    /// Whether it has a process; its next run gives it one.
+    /// Whether the context has a running process. If not, its next run starts one.
     active: bool,
 }
 

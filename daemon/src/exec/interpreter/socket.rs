@@ -20,10 +20,10 @@ use crate::exec::process::checked_envs;
 use crate::http::websocket::close;
 use crate::state::Daemon;
 
-/// Code beyond this is refused; it belongs into a file.
+/// Larger programs are rejected, and should be uploaded as files.
 pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
-/// A client that takes nothing for this long is let go, and its run stopped.
+/// A client that reads nothing for this long is disconnected, and its run is cancelled.
 const SLOW_CLIENT_DEADLINE: Duration = Duration::from_secs(10);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -35,7 +35,7 @@ struct Request {
     code: String,
     context_id: Option<String>,
     envs: Option<HashMap<String, String>>,
-    /// Seconds. Absent is [`DEFAULT_TIMEOUT`], 0 is none.
+    /// Timeout in seconds. Defaults to [`DEFAULT_TIMEOUT`]; 0 disables it.
     timeout: Option<f64>,
 }
 
@@ -79,7 +79,7 @@ pub async fn converse(mut socket: WebSocket, daemon: Arc<Daemon>) {
     close(socket, close_with.code, close_with.reason).await;
 }
 
-/// `None` when the client has gone.
+/// Reads the request. Returns `None` if the client has disconnected.
 async fn first_message(socket: &mut WebSocket) -> Option<Result<Request, Close>> {
     loop {
         let request = match socket.recv().await? {
@@ -87,7 +87,7 @@ async fn first_message(socket: &mut WebSocket) -> Option<Result<Request, Close>>
             Ok(Message::Binary(bytes)) => serde_json::from_slice(&bytes),
             Ok(Message::Ping(_) | Message::Pong(_)) => continue,
             Ok(Message::Close(_)) => return None,
-            // Also a message that is too long.
+            // This includes oversized messages.
             Err(error) => return Some(Err(Close::new(close_code::SIZE, error.to_string()))),
         };
         return Some(
@@ -112,7 +112,8 @@ fn submit(daemon: &Arc<Daemon>, request: Request) -> Result<tokio::sync::mpsc::R
     said.map_err(|error| refused(&error))
 }
 
-/// Reading goes on beside writing: that is what answers pings and what sees the client go. Its going drops `said`, which stops the run.
+/// Streams a run's events to the client. Reads concurrently, to respond to pings and detect a disconnect. A
+/// disconnect drops `events`, which cancels the run.
 async fn show(socket: WebSocket, mut said: tokio::sync::mpsc::Receiver<RunEvent>) {
     let (mut sink, mut stream) = socket.split();
     let heard = async {

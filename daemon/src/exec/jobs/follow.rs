@@ -22,11 +22,11 @@ use crate::http::errors::{ApiError, Params};
 use crate::http::websocket::{accept, choose_first_protocol, close};
 use crate::state::Daemon;
 
-/// Of one event. Clients refuse long ones.
+/// Maximum number of frames per message. Clients reject large messages.
 const FRAMES_AT_ONCE: usize = 64;
-/// So that nobody between takes a silent process for a broken connection.
+/// Keeps proxies from closing the connection while the process is silent.
 const STILL_THERE_EVERY: Duration = Duration::from_secs(15);
-/// A client that takes nothing for this long is gone.
+/// A client that reads nothing for this long is disconnected.
 const SEND_DEADLINE: Duration = Duration::from_secs(60);
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 
@@ -116,7 +116,7 @@ pub async fn attach(
     Ok(accept(upgrade, permit, INPUT_BYTES_MAX, move |socket| converse(socket, job, cursor)))
 }
 
-/// Reading goes on beside writing: input must reach a program whose output waits, and reading is what answers pings.
+/// Reads and writes concurrently, so that input and pings are handled while output is blocked.
 async fn converse(socket: WebSocket, job: Arc<Job>, mut cursor: Option<u64>) {
     let (mut sink, mut stream) = socket.split();
     let typed = async {
@@ -127,7 +127,8 @@ async fn converse(socket: WebSocket, job: Arc<Job>, mut cursor: Option<u64>) {
                 Message::Ping(_) | Message::Pong(_) => continue,
                 Message::Close(_) => break,
             };
-            // What has ended, or has no input, takes none; its output still comes. Whoever reads late gets it late.
+            // If the job has finished or has no stdin, discard the input and keep sending output. Otherwise
+            // wait until the process reads it.
             tokio::select! {
                 _ = feed(&job, &bytes, false) => {}
                 _ = job.ended() => {}
@@ -140,7 +141,7 @@ async fn converse(socket: WebSocket, job: Arc<Job>, mut cursor: Option<u64>) {
             changes.borrow_and_update();
             let page = match job.log.page(cursor, FRAMES_AT_ONCE, Encoding::Base64) {
                 Ok(page) => page,
-                // A terminal that was left alone for long goes on with what there is.
+                // The client has fallen behind, so resume from the oldest retained output.
                 Err(CursorError::Expired { first_available }) => {
                     cursor = Some(first_available);
                     continue;

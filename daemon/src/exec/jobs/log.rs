@@ -10,15 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use serde::Serialize;
 use tokio::sync::watch;
 
-/// Of one job.
+/// Maximum size of one job's log.
 const HELD_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Of all jobs together; while there is more, a job that prints keeps less of it.
+/// Budget for all logs. While it is exceeded, a log that grows is trimmed to `OVER_BUDGET_BYTES_MAX`.
 const ALL_BYTES_MAX: usize = 4 * HELD_BYTES_MAX;
 const CROWDED_BYTES_MAX: usize = 1024 * 1024;
 const PIECE_BYTES_MAX: usize = 16 * 1024;
-/// What a piece costs beside its text.
+/// Memory overhead per chunk, in bytes.
 const PIECE_COST: usize = 96;
-/// Of one page.
 const PAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -27,7 +26,7 @@ pub enum Channel {
     Stdout,
     Stderr,
     Pty,
-    /// What code shows, what it comes to, and what it failed with: one JSON object each.
+    /// Rich output of a code run. In this channel and the next two, each frame is one JSON object.
     Display,
     ExecuteResult,
     Error,
@@ -47,18 +46,18 @@ pub enum Encoding {
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum CursorError {
-    /// What followed it was dropped.
+    /// The output at the cursor has been dropped.
     Expired { first_available: u64 },
-    /// Nothing has been printed up to there.
+    /// The cursor is beyond the end of the output.
     Unknown,
 }
 
-/// What all logs take together.
+/// Tracks the total memory used by all logs.
 #[derive(Default)]
 pub struct LogBudget(AtomicUsize);
 
 impl LogBudget {
-    /// Whether one more might be too much.
+    /// Returns whether another full log would exceed the budget.
     pub fn lacks_one(&self) -> bool {
         self.0.load(Ordering::Relaxed) + HELD_BYTES_MAX > ALL_BYTES_MAX
     }
@@ -68,7 +67,7 @@ impl LogBudget {
     }
 
     fn change(&self, before: usize, after: usize) {
-        // Added first: it never falls below what is there.
+        // Add first, so that the counter never understates the usage.
         self.0.fetch_add(after, Ordering::Relaxed);
         self.0.fetch_sub(before, Ordering::Relaxed);
     }
@@ -77,7 +76,7 @@ impl LogBudget {
 pub struct Log {
     held: Mutex<Held>,
     budget: Arc<LogBudget>,
-    /// Changes with everything that happens.
+    /// The end offset. Watchers are also notified when the log closes.
     end: watch::Sender<u64>,
 }
 
@@ -85,7 +84,7 @@ struct Held {
     keeps: bool,
     pieces: VecDeque<Piece>,
     cost: usize,
-    /// Where the first piece that is left begins.
+    /// The offset of the first retained chunk.
     first: u64,
     is_over: bool,
 }
@@ -106,7 +105,7 @@ impl Piece {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Frame {
     pub channel: Channel,
-    /// After it.
+    /// The offset just past this frame.
     pub cursor: u64,
     pub bytes: Vec<u8>,
     pub at_ms: i64,
@@ -116,7 +115,7 @@ pub struct Frame {
 pub struct Page {
     pub frames: Vec<Frame>,
     pub next: u64,
-    /// Nothing will follow.
+    /// Whether the log is closed and this page reaches its end.
     pub is_last: bool,
     pub first_available: u64,
 }
@@ -150,7 +149,7 @@ impl Log {
         self.end.send_modify(|_| {});
     }
 
-    /// Says whether there was anything.
+    /// Discards all output. Returns whether the log contained any.
     pub fn forget(&self) -> bool {
         let mut held = self.lock();
         let before = std::mem::take(&mut held.cost);
@@ -160,7 +159,7 @@ impl Log {
         before > 0
     }
 
-    /// For followers: wait for a change after having read a page.
+    /// Returns a receiver on which followers wait after reading a page.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.end.subscribe()
     }
@@ -173,8 +172,8 @@ impl Log {
         self.lock().first
     }
 
-    /// What comes after the cursor. As text, no frame ends within a character, as long as the rest of it may come. `None` begins with what is
-    /// left.
+    /// Returns the output after the cursor, or from the oldest retained byte for `None`. In text encoding, an
+    /// incomplete trailing character is withheld while more output may follow.
     pub fn page(
         &self,
         after: Option<u64>,
@@ -214,7 +213,7 @@ impl Log {
                 at_ms: piece.at_ms,
             });
         }
-        // What was not kept will not be read.
+        // Skip output that was not retained.
         if held.pieces.is_empty() {
             next = end;
         }
@@ -238,7 +237,7 @@ impl Held {
                 last.bytes.extend_from_slice(bytes);
             }
             last => {
-                // A character that has begun goes on in the new piece.
+                // Move an incomplete trailing character to the new chunk.
                 let cut = last.filter(|last| last.channel == channel && channel.is_text());
                 let carried = cut
                     .map_or(Vec::new(), |last| last.bytes.split_off(last.bytes.len() - begun(&last.bytes)));
@@ -265,7 +264,7 @@ impl Drop for Log {
     }
 }
 
-/// How many bytes at the end are the beginning of a character.
+/// Returns the length of an incomplete UTF-8 sequence at the end of `bytes`.
 fn begun(bytes: &[u8]) -> usize {
     const CHARACTER_BYTES_MAX: usize = 4;
     let tail = &bytes[bytes.len() - bytes.len().min(CHARACTER_BYTES_MAX - 1)..];

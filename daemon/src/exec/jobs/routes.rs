@@ -27,9 +27,9 @@ use crate::state::Daemon;
 
 const NAME_CHARS_MAX: usize = 128;
 const FRAMES_DEFAULT: usize = 10_000;
-/// Longer waits than this end sooner; clients ask again.
+/// The default long-poll duration, and the maximum when creating a job. Clients poll again afterwards.
 const WAIT_DEFAULT: Duration = Duration::from_secs(60);
-/// How long input may wait for a program that doesn't read.
+/// Timeout for writing to a process that is not reading its input.
 const INPUT_DEADLINE: Duration = Duration::from_secs(5);
 const KILLED_WITHIN_DEFAULT_MS: u64 = 10_000;
 const KILLED_WITHIN_MAX_MS: u64 = 60_000;
@@ -284,14 +284,14 @@ pub async fn show(
     Ok(Json(record(&*daemon.jobs.find(&id)?)))
 }
 
-/// Ends what still runs.
+/// Deletes a job, killing it if it is still running.
 pub async fn delete(
     State(daemon): State<Arc<Daemon>>,
     Path(id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
     let job = daemon.jobs.find(&id)?;
     if matches!(job.body, Body::Shell) {
-        // It may have ended by itself.
+        // The session may already have exited.
         let _ = daemon.sessions.delete(&job.id, &daemon.launcher).await;
     } else if job.end().is_none() {
         job.kill(&daemon.launcher);
@@ -369,7 +369,7 @@ pub fn encoding(text: &str) -> Result<Encoding, ApiError> {
     }
 }
 
-/// With the place to go on from, which the usual error has no room for.
+/// Builds the expired-cursor error. It includes the cursor to resume from, for which `ApiError` has no field.
 fn expired(first_available: u64) -> Response {
     let body = json!({
         "code": "CURSOR_EXPIRED", "source": "DAYTONA_DAEMON", "firstAvailableCursor": first_available.to_string(),
@@ -459,7 +459,7 @@ pub async fn stdin(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Waits for a process that does not read.
+/// Writes to the job's input, waiting as long as the process does not read.
 pub async fn feed(job: &Job, bytes: &[u8], is_last: bool) -> Result<(), ApiError> {
     const END_OF_TRANSMISSION: &[u8] = &[4];
     if job.end().is_some() {
@@ -511,7 +511,7 @@ pub struct KillRequest {
     timeout_ms: Option<u64>,
 }
 
-/// Answers once they are gone.
+/// Kills the jobs with a tag, and responds once they have exited.
 pub async fn kill_by_tag(
     State(daemon): State<Arc<Daemon>>,
     JsonBody(request): JsonBody<KillRequest>,

@@ -16,7 +16,7 @@ use crate::exec::session::{Command, Pieces, Source};
 use crate::http::errors::ApiError;
 use crate::state::Daemon;
 
-/// After a command's time is over.
+/// How long to wait for a timed-out command to exit after SIGKILL.
 const KILLED_WITHIN: Duration = Duration::from_secs(2);
 
 pub fn run_code(
@@ -34,7 +34,7 @@ pub fn run_code(
     let signals = watch::Sender::new(None);
     let stop = signals.subscribe();
     let job = daemon.jobs.add(new_id(), about, Body::Guest { signals });
-    // Ends with the run.
+    // The task exits when the run finishes.
     tokio::spawn(read_code(job.clone(), said, stop));
     Ok(job)
 }
@@ -48,7 +48,7 @@ async fn read_code(
     let end = loop {
         let next = tokio::select! {
             next = said.recv() => next,
-            // Nobody listens any more, which interrupts the code and leaves its context.
+            // Dropping the receiver interrupts the code but preserves its context.
             _ = stop.changed() => break End { reason: Reason::Signaled, exit_code: Some(130), signal: Some("SIGINT") },
         };
         let (channel, text) = match next {
@@ -89,7 +89,7 @@ async fn read_code(
     job.finish(end);
 }
 
-/// Its commands share its folder and variables, and come one after the other.
+/// Opens a shell session. Its commands run sequentially and share its working directory and variables.
 pub fn open_shell(
     daemon: &Arc<Daemon>,
     about: JobSpec,
@@ -105,7 +105,7 @@ pub fn open_shell(
     daemon.sessions.create(&id, &daemon.launcher, &shell, launch)?;
     let job = daemon.jobs.add(id, about, Body::Shell);
     let (shell, daemon) = (job.clone(), daemon.clone());
-    // Ends with the session.
+    // The task exits with the session.
     tokio::spawn(async move {
         let ended = match daemon.sessions.find(&shell.id) {
             Ok(session) => session.ended().await.map_or(End::failed(), End::of),
@@ -126,7 +126,7 @@ pub fn run_in_shell(daemon: &Arc<Daemon>, about: JobSpec, line: String) -> Resul
     let mut sent = signals.subscribe();
     let job = daemon.jobs.add(new_id(), about, Body::Guest { signals });
     let (running, daemon) = (job.clone(), daemon.clone());
-    // Ends with the command, or with its session.
+    // The task exits with the command or its session.
     tokio::spawn(async move {
         let stop = |signal| session.signal(&command, signal, &daemon.launcher);
         let pass_on = async {
@@ -152,7 +152,7 @@ pub fn run_in_shell(daemon: &Arc<Daemon>, about: JobSpec, line: String) -> Resul
                 stop(Signal::SIGKILL);
                 match tokio::time::timeout(KILLED_WITHIN, &mut reading).await {
                     Ok(end) => end.timed_out(),
-                    // The shell itself is busy, with a loop perhaps.
+                    // The shell itself is busy, for example in a loop.
                     Err(_) => {
                         session.kill(&daemon.launcher);
                         reading.await.timed_out()
@@ -169,7 +169,7 @@ async fn read_command(job: &Job, command: &Command) -> End {
     let (mut length, mut exit_code) = (command.log.watch_length(), command.watch_exit_code());
     let (mut offset, mut pieces) = (0, Pieces::default());
     loop {
-        // Before reading: what was there when it ended is then surely read.
+        // Check for exit before reading the length, so that no final output is missed.
         let ended = *exit_code.borrow_and_update();
         let end = *length.borrow_and_update();
         while offset < end {

@@ -22,7 +22,7 @@ pub fn now_ms() -> i64 {
     now.unix_timestamp() * 1000 + i64::from(now.millisecond())
 }
 
-/// What to run: a line for a shell, or a program with its arguments.
+/// A shell command line, or a program with its arguments.
 pub enum Command {
     Shell {
         line: String,
@@ -30,11 +30,11 @@ pub enum Command {
         is_login: bool,
     },
     Program(Vec<String>),
-    /// The account's shell, for a person.
+    /// The account's interactive login shell.
     LoginShell,
 }
 
-/// With its whole environment.
+/// Builds the launch parameters for a command. `env` is the complete environment.
 pub async fn launch_of(
     daemon: &Daemon,
     command: Command,
@@ -85,7 +85,7 @@ pub fn run_program(daemon: &Arc<Daemon>, about: JobSpec, launch: Launch) -> Resu
     let (mut running, output) = started.map_err(|error| not_started(&what, &error))?;
     let input = tokio::sync::Mutex::new(running.stdin.take());
     let job = daemon.jobs.add(new_id(), about, Body::Program { leader: running.pid, input });
-    // Ends with the program.
+    // The task exits with the program.
     tokio::spawn(read_program(daemon.clone(), job.clone(), output, running.exit));
     Ok(job)
 }
@@ -102,14 +102,14 @@ async fn read_program(daemon: Arc<Daemon>, job: Arc<Job>, mut output: Interleave
         End::of(exit.exited().await)
     };
     let end = within_time(&daemon, &job, whole).await;
-    // Whoever writes to its input has it until the job has ended.
+    // Finish the job first, because a blocked writer holds the input lock until then.
     job.finish(end);
     if let Body::Program { input, .. } = &job.body {
         input.lock().await.take();
     }
 }
 
-/// When its time is over, everything that the job has started is killed.
+/// Awaits `completion`, killing all of the job's processes if its timeout expires.
 async fn within_time(daemon: &Daemon, job: &Job, whole: impl Future<Output = End>) -> End {
     let mut whole = std::pin::pin!(whole);
     let Some(timeout) = job.about.timeout else { return whole.await };
@@ -141,7 +141,7 @@ pub fn run_on_terminal(
         about,
         Body::Terminal { leader: running.pid, master: Arc::downgrade(&master) },
     );
-    // Ends with the terminal's last program, or soon after its shell.
+    // The task exits with the terminal's last process, or soon after its shell.
     tokio::spawn(read_terminal(daemon.clone(), job.clone(), master, running.exit));
     Ok(job)
 }
@@ -155,7 +155,7 @@ async fn read_terminal(daemon: Arc<Daemon>, job: Arc<Job>, master: Arc<Master>, 
         End::of(exit.exited().await)
     };
     let end = within_time(&daemon, &job, whole).await;
-    // A child in the background loses its terminal with the shell, as it does anywhere.
+    // As on any terminal, background processes receive SIGHUP when the shell exits.
     if let Some(leader) = job.leader() {
         daemon.launcher.reaper.signal_session(leader, Signal::HUP);
     }

@@ -21,16 +21,16 @@ pub enum Terminal {
     Controlling,
 }
 
-/// Everything the child needs, made before the fork.
+/// Everything the child needs, allocated before the fork.
 pub struct ChildSetup {
     uid: Uid,
     gid: Gid,
     groups: Vec<Gid>,
     cwd: CString,
     terminal: Terminal,
-    /// Open in this process until the fork, and never one of the standard three.
+    /// A descriptor to inherit. It must stay open until the fork, and must not be 0, 1 or 2.
     kept: Option<RawFd>,
-    /// What the stack may have, if that is not enough.
+    /// The stack limit to set if the current one is lower.
     stack_bytes: Option<u64>,
 }
 
@@ -68,7 +68,7 @@ fn become_user(setup: &ChildSetup) -> io::Result<()> {
         .thread_set_mask()
         .map_err(|errno| io::Error::from_raw_os_error(errno as i32))?;
     reset_signals();
-    // Not by rustix, which relies on a result that is not 0: older releases of gVisor return that.
+    // Use nix, because rustix assumes a nonzero result and older gVisor releases return 0.
     nix::unistd::setsid()?;
     if setup.terminal == Terminal::Controlling {
         // SAFETY: descriptor 0 is the terminal, open until exec and beyond; nothing here closes it.
@@ -80,30 +80,32 @@ fn become_user(setup: &ChildSetup) -> io::Result<()> {
     }
     close_the_rest_on_exec();
     if let Some(kept) = setup.kept {
-        // SAFETY: whoever asked for the process borrowed the descriptor to us until it has been forked, so the copy of it is open here.
+        // SAFETY: the descriptor is borrowed from the caller until after the fork, so the child's copy is
+        // open.
         rustix::io::fcntl_setfd(unsafe { BorrowedFd::borrow_raw(kept) }, FdFlags::empty())?;
     }
     own_pipes(setup);
     rustix::thread::set_thread_groups(&setup.groups)?;
     rustix::thread::set_thread_res_gid(setup.gid, setup.gid, setup.gid)?;
     rustix::thread::set_thread_res_uid(setup.uid, setup.uid, setup.uid)?;
-    // As the user: a directory that the user may not enter is not entered.
+    // Change directory after dropping privileges, so that the user's permissions apply.
     rustix::process::chdir(setup.cwd.as_c_str())?;
     Ok(())
 }
 
-/// A signal that whoever started us ignores (a shell does so with what it runs in the background, nohup too) would be ignored by all
-/// programs in the sandbox: no Ctrl-C would reach them, and no hang-up.
+/// Resets all signal dispositions. Ignored signals are inherited, so if the daemon was started in the
+/// background or with nohup, no sandbox process would react to Ctrl-C or SIGHUP.
 fn reset_signals() {
     const LAST: nix::libc::c_int = 64;
     for signal in 1..=LAST {
-        // SAFETY: sets no handler but the default one; a number that is no signal, or cannot be set, is refused and changes nothing.
+        // SAFETY: this installs only the default disposition. The call fails without effect for an invalid or
+        // uncatchable signal.
         unsafe { nix::libc::signal(signal, nix::libc::SIG_DFL) };
     }
 }
 
-/// What the daemon starts is killed for memory before the daemon is, also where the daemon cannot lower its own score. Raising one's
-/// score is always allowed.
+/// Makes the OOM killer prefer this process to the daemon, even if the daemon cannot lower its own score.
+/// Raising the score is always permitted.
 fn raise_oom_score() {
     if let Ok(file) =
         rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())
@@ -112,7 +114,8 @@ fn raise_oom_score() {
     }
 }
 
-/// As far as that is allowed. The children need it as well, to start others with the same environment.
+/// Raises the soft stack limit, up to the hard limit. Descendants inherit it, which they need to pass on the
+/// same environment.
 fn allow_stack(bytes: u64) {
     let limit = getrlimit(Resource::Stack);
     let wanted = limit.maximum.map_or(bytes, |maximum| maximum.min(bytes));
@@ -121,10 +124,11 @@ fn allow_stack(bytes: u64) {
     }
 }
 
-/// A pipe is its maker's, and only who may open it can open `/dev/stdout`. Nothing else is touched: a device has one owner for all.
+/// Makes the user the owner of the stdio pipes, which opening `/dev/stdout` requires. Devices are shared, so
+/// their owner is not changed.
 fn own_pipes(setup: &ChildSetup) {
     for standard in 0..=2 {
-        // SAFETY: the standard three were just set up for this child and stay open until exec and beyond.
+        // SAFETY: descriptors 0 to 2 were just set up for this child and stay open across exec.
         let fd = unsafe { BorrowedFd::borrow_raw(standard) };
         let is_pipe =
             rustix::fs::fstat(fd).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Fifo);
@@ -134,11 +138,11 @@ fn own_pipes(setup: &ChildSetup) {
     }
 }
 
-/// All our descriptors are close-on-exec already; this holds also for one that somebody forgets.
+/// Marks all descriptors above stderr close-on-exec, as a safeguard. They should all be marked already.
 fn close_the_rest_on_exec() {
     const FIRST: nix::libc::c_uint = 3;
-    // SAFETY: takes numbers only, and marks descriptors of this process, which is about to exec.
-    // An old kernel answers ENOSYS, and the first sentence above still holds.
+    // SAFETY: the call takes only integers and sets flags on the descriptors of this process, which is about
+    // to exec. Old kernels return ENOSYS, which is harmless.
     unsafe {
         nix::libc::syscall(
             nix::libc::SYS_close_range,

@@ -11,12 +11,12 @@ use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::runtime::Handle;
 
-/// Pipes are large while an answer depends on them. The kernel lets one user have a limited amount of that.
+/// Drained pipes shrink to this size, because the kernel limits pipe memory per user.
 const PIPE_BYTES: usize = 64 * 1024;
-/// Between two looks: who writes without end costs the daemon little, and waits a little.
+/// Delay between reads. It throttles an endless writer and limits the daemon's CPU use.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// A pipe whose writers are spared when its reader goes.
+/// A pipe that is drained instead of closed when dropped.
 pub struct DrainOnDrop(Option<pipe::Receiver>);
 
 impl DrainOnDrop {
@@ -24,12 +24,12 @@ impl DrainOnDrop {
         DrainOnDrop(Some(pipe))
     }
 
-    /// `None` once every writer has closed it.
+    /// Returns the pipe, or `None` after EOF.
     pub fn pipe(&self) -> Option<&pipe::Receiver> {
         self.0.as_ref()
     }
 
-    /// 0 is the end. Cancel-safe.
+    /// Reads from the pipe, returning 0 on EOF. Cancel-safe.
     pub async fn read(&mut self, buffer: &mut [u8]) -> usize {
         let Some(pipe) = &mut self.0 else { return 0 };
         let read = pipe.read(buffer).await.unwrap_or(0);
@@ -48,15 +48,15 @@ impl Drop for DrainOnDrop {
     }
 }
 
-/// Closes the pipe when the last who can write to it has gone.
+/// Discards the pipe's output in the background until all writers have closed it.
 pub fn forget(pipe: OwnedFd) {
-    // Without a runtime the daemon is ending, and everybody with it.
+    // Without a runtime, the daemon and all sandbox processes are shutting down.
     let Ok(runtime) = Handle::try_current() else { return };
-    // Whoever was told of writes is not there any more (see `write_signals`).
+    // Turn off write notifications, which no longer have a listener (see `write_signals`).
     let _ =
         fcntl_getfl(&pipe).and_then(|flags| fcntl_setfl(&pipe, (flags - OFlags::ASYNC) | OFlags::NONBLOCK));
     let _ = fcntl_setpipe_size(&pipe, PIPE_BYTES);
-    // Ends with the pipe.
+    // The task exits on EOF.
     runtime.spawn(async move {
         let Ok(pipe) = pipe::Receiver::from_owned_fd_unchecked(pipe) else { return };
         while pipe.readable().await.is_ok() && read_all(&pipe) {
@@ -65,7 +65,7 @@ pub fn forget(pipe: OwnedFd) {
     });
 }
 
-/// Whether more may come.
+/// Discards the buffered bytes. Returns whether the pipe is still open.
 fn read_all(pipe: &pipe::Receiver) -> bool {
     const PAGES_MAX: usize = PIPE_BYTES / 4096;
     let mut scratch = [0; 4096];

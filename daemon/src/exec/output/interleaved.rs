@@ -27,15 +27,15 @@ use super::write_signals::{Listener, WriteSignals};
 use super::{CHUNK_BYTES, Tail};
 use crate::exec::reaper::ExitWatch;
 
-/// What anybody may ask for (`fs.pipe-max-size`).
+/// The largest size that needs no privileges (`fs.pipe-max-size`).
 const PIPE_BYTES: usize = 1024 * 1024;
-/// The unit in which pipes hold what they keep apart.
+/// The maximum size of a pipe packet.
 const PAGE_BYTES: usize = 4096;
-/// Without a word of the kernel's the pipes are looked into all the same. What stood there at the look before, too, is read.
+/// Fallback polling interval. Data that is present at two consecutive polls is read without a signal.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Where the kernel sends no words.
+/// Polling interval if the kernel sends no write signals.
 const LOOK_EVERY_UNHEARD: Duration = Duration::from_millis(5);
-/// Between two waits for anything else, so that a process that never stops writing does not keep the daemon's thread.
+/// Yield after this many reads, so that an endless writer cannot starve the daemon's thread.
 const READS_IN_A_ROW: u32 = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub enum Source {
 
 const BOTH: [Source; 2] = [Source::Stdout, Source::Stderr];
 
-/// Two pipes before there is a process: the ends that it gets, and ours.
+/// The output pipes for a process that is about to be spawned.
 pub struct Pipes {
     pub stdout: OwnedFd,
     pub stderr: OwnedFd,
@@ -60,12 +60,12 @@ pub struct ReadEnds {
 
 struct End {
     pipe: OwnedFd,
-    /// The process's own end, to see what it makes of it. Gone when the process is.
+    /// A duplicate of the write end, used to observe its flags. Closed when the process exits.
     writer: Option<OwnedFd>,
     keeps: Keeps,
 }
 
-/// How a pipe holds writes.
+/// Whether a pipe preserves write boundaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Keeps {
     Apart,
@@ -75,14 +75,14 @@ enum Keeps {
 impl Pipes {
     pub fn new(signals: &WriteSignals) -> io::Result<Pipes> {
         let [(out, stdout), (err, stderr)] = [End::new()?, End::new()?];
-        // In the order of their numbers, and before there is anybody to write.
+        // Register the pipes in `Source` order, before any writer exists.
         let listener = signals.listen(&[out.pipe.as_fd(), err.pipe.as_fd()]);
         Ok(Pipes { stdout, stderr, ours: ReadEnds { listener, ends: [out, err] } })
     }
 }
 
 impl End {
-    /// And the process's.
+    /// Creates a pipe, and returns its read end and the child's write end.
     fn new() -> io::Result<(End, OwnedFd)> {
         let (pipe, theirs) = pipe_with(PipeFlags::CLOEXEC)?;
         rustix::io::ioctl_fionbio(&pipe, true)?;
@@ -104,14 +104,14 @@ impl End {
     }
 }
 
-/// The reading side of a process.
+/// Reads a process's stdout and stderr in the order of writes.
 pub struct Interleaved {
-    // First, so that it goes before the pipes.
+    // Declared first, so that it is dropped before the pipes.
     listener: Listener,
     ends: [Option<End>; 2],
-    /// What we have heard of and not read yet.
+    /// Writes that have been signalled but not yet read.
     writes: VecDeque<Source>,
-    /// Whether there were bytes at the last look that we have heard nothing of since.
+    /// Whether the last poll found data for which no signal has arrived since.
     unheard: bool,
     tail: Tail,
     buffer: Box<[u8]>,
@@ -131,11 +131,11 @@ impl Interleaved {
         }
     }
 
-    /// What the process wrote next; `None` is the end, as [`Tail`] has it. Cancel-safe.
+    /// Returns the next write, or `None` when [`Tail`] considers the output finished. Cancel-safe.
     pub async fn next(&mut self) -> Option<(Source, &[u8])> {
         loop {
             if self.tail.has_exited() {
-                // Ours would keep the pipes open for ever.
+                // The duplicated write ends would prevent EOF.
                 self.ends.iter_mut().flatten().for_each(|end| end.writer = None);
             }
             if self.ends.iter().all(Option::is_none) || self.tail.is_over(|| waiting_bytes(&self.ends)) {
@@ -158,7 +158,8 @@ impl Interleaved {
                     () = self.tail.quiet() => true,
                     () = tokio::time::sleep(look_every) => false,
                 };
-                // If we were held up, time has passed for us and not for who tells us: reading now would be a write too early.
+                // If this task was delayed, the timer may fire while signals are pending. Check for them
+                // first, to avoid reading a write out of order.
                 if self.listen() {
                     continue;
                 }
@@ -179,7 +180,7 @@ impl Interleaved {
         }
     }
 
-    /// Whether there was a word.
+    /// Collects pending write signals. Returns whether there were any.
     fn listen(&mut self) -> bool {
         self.writes.extend(self.listener.writes().into_iter().map(|number| BOTH[usize::from(number) % 2]));
         if self.writes.is_empty() {
@@ -193,7 +194,7 @@ impl Interleaved {
     fn read(&mut self, source: Source) -> Option<usize> {
         let end = self.ends[source as usize].as_ref()?;
         let keeps = end.keeps;
-        // One read gives one of what is kept apart, however much would fit.
+        // In packet mode, a read returns one packet regardless of the buffer size.
         match rustix::io::read(&end.pipe, &mut *self.buffer) {
             Ok(bytes) if bytes > 0 => {
                 let goes_on = match keeps {
@@ -218,7 +219,7 @@ impl Interleaved {
     }
 }
 
-/// As [`super::Stream`] has it.
+/// Drains the pipes of an exited process, like [`super::Stream`].
 impl Drop for Interleaved {
     fn drop(&mut self) {
         if self.tail.has_exited() {

@@ -1,6 +1,6 @@
 //! An incremental UTF-8 decoder that never splits a character across chunks.
 
-/// Holds the beginning of a character whose rest has not come yet. Bytes that are no UTF-8 become U+FFFD.
+/// Buffers an incomplete trailing character until the next chunk. Invalid bytes become U+FFFD.
 #[derive(Debug, Default)]
 pub struct Decoder {
     begun: Vec<u8>,
@@ -31,7 +31,7 @@ impl Decoder {
         text
     }
 
-    /// What never became a character.
+    /// Flushes an incomplete trailing character as U+FFFD.
     pub fn finish(&mut self) -> String {
         let begun = std::mem::take(&mut self.begun);
         if begun.is_empty() { String::new() } else { char::REPLACEMENT_CHARACTER.to_string() }
@@ -42,8 +42,8 @@ fn is_beginning(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_err_and(|error| error.error_len().is_none())
 }
 
-/// The greatest end of a piece of at most `bytes_max` that is between two characters. Never 0 for a text that is not empty, as
-/// long as a character fits.
+/// Returns the largest character boundary that does not exceed `bytes_max`. It is nonzero if the first
+/// character fits.
 pub fn boundary_at_most(text: &str, bytes_max: usize) -> usize {
     let mut end = text.len().min(bytes_max);
     while !text.is_char_boundary(end) {

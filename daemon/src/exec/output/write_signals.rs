@@ -19,16 +19,17 @@ use tokio::sync::Notify;
 
 use crate::sys::async_fd;
 
-/// Nobody else in this process uses a signal that high.
+/// Offset from SIGRTMIN. Nothing else in this process uses that signal.
 const OFFSET: i32 = 5;
-/// Writes of one process that wait to be looked at; more are not told apart. It keeps what a process can make us remember small.
+/// Maximum number of pending notifications per process, which bounds memory use. The order of further writes
+/// is lost.
 const WRITES_MAX: usize = 16 * 1024;
 
-/// Of fcntl(2), and a signal's code for "there is something to read".
+/// The fcntl(2) command, and the `si_code` for "input available".
 const F_SETSIG: i32 = 10;
 const POLL_IN: i32 = 1;
 
-/// Writes to one of the pipes that a listener is told about, by the number that it gave the pipe.
+/// The index of a pipe within its listener.
 pub type Pipe = u8;
 
 #[derive(Clone)]
@@ -36,7 +37,7 @@ pub struct WriteSignals(Arc<Inner>);
 
 struct Inner {
     signals: AsyncFd<SignalFd>,
-    /// gVisor takes the wish and sends nothing.
+    /// gVisor accepts `O_ASYNC` but sends no signals.
     is_served: bool,
     listeners: Mutex<HashMap<RawFd, (Pipe, Arc<Writes>)>>,
 }
@@ -47,7 +48,7 @@ struct Writes {
     more: Notify,
 }
 
-/// One process's writes. Dropping it ends the listening.
+/// Receives the write notifications of one process. Dropping it unregisters the pipes.
 pub struct Listener {
     signals: WriteSignals,
     fds: Vec<RawFd>,
@@ -55,10 +56,11 @@ pub struct Listener {
     hears: bool,
 }
 
-/// To be called before any thread exists: then no thread is interrupted by these signals. SIGIO is what the kernel sends when too many
-/// wait, and would end us.
+/// Blocks the write signal and SIGIO, which the kernel sends when the signal queue overflows and which would
+/// kill the daemon. Call this before spawning any thread.
 pub fn block() -> io::Result<SigSet> {
-    // SAFETY: the set is initialized by the call before anything else looks at it, and stays on this stack.
+    // SAFETY: `sigemptyset` initializes the set before it is read, and the pointer does not outlive this
+    // block.
     let set = unsafe {
         let mut set = std::mem::MaybeUninit::uninit();
         libc::sigemptyset(set.as_mut_ptr());
@@ -75,7 +77,7 @@ fn signal() -> i32 {
 }
 
 impl WriteSignals {
-    /// `blocked` is what [`block`] gave.
+    /// `blocked` is the set returned by [`block`].
     pub fn open(blocked: &SigSet) -> io::Result<WriteSignals> {
         let signals = SignalFd::with_flags(blocked, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
         let is_served = is_told(&signals).unwrap_or(false);
@@ -83,7 +85,7 @@ impl WriteSignals {
         Ok(WriteSignals(Arc::new(Inner { signals, is_served, listeners: Mutex::default() })))
     }
 
-    /// Keeps the line short while nobody looks. Serves until dropped.
+    /// Dispatches signals until cancelled, which keeps the kernel's queue short.
     pub async fn run(&self) -> Infallible {
         loop {
             match self.0.signals.readable().await {
@@ -91,15 +93,15 @@ impl WriteSignals {
                     self.take();
                     ready.clear_ready();
                 }
-                // The runtime is ending.
+                // The runtime is shutting down.
                 Err(_) => std::future::pending().await,
             }
         }
     }
 
-    /// From now on. The listener must go before the pipes do.
+    /// Subscribes to future writes. The listener must be dropped before the pipes.
     pub fn listen(&self, pipes: &[BorrowedFd<'_>]) -> Listener {
-        // What waits may be about pipes that had these numbers before.
+        // Pending signals may refer to earlier pipes with the same descriptor numbers.
         self.take();
         let writes = Arc::<Writes>::default();
         let fds: Vec<RawFd> = pipes.iter().map(AsRawFd::as_raw_fd).collect();
@@ -128,7 +130,7 @@ impl WriteSignals {
     }
 }
 
-/// Whether the kernel tells of a write. It does so before the write returns.
+/// Tests whether the kernel signals writes. The signal is queued before the write returns.
 fn is_told(signals: &SignalFd) -> io::Result<bool> {
     let (ours, theirs) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
     ask_for_signals(ours.as_fd())?;
@@ -140,24 +142,25 @@ fn held<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What the kernel says; a process that only sends the signal has another code.
+/// Returns the descriptor of a kernel write notification. Signals sent by a process have a different
+/// `si_code`.
 fn written(info: &siginfo) -> Option<RawFd> {
     let is_ours = i32::try_from(info.ssi_signo).ok()? == signal() && info.ssi_code == POLL_IN;
     is_ours.then_some(info.ssi_fd)
 }
 
 impl Listener {
-    /// Whether the kernel tells us at all.
+    /// Returns whether the kernel sends signals for these pipes.
     pub fn hears(&self) -> bool {
         self.hears
     }
 
-    /// Resolves when there may be writes to ask for.
+    /// Waits until notifications may be pending.
     pub async fn heard(&self) {
         self.writes.more.notified().await;
     }
 
-    /// The writes since the last call, in their order. That nobody is left to write to a pipe counts as one, the last.
+    /// Returns the writes since the last call, in order. EOF on a pipe counts as its final write.
     pub fn writes(&mut self) -> Vec<Pipe> {
         self.signals.take();
         std::mem::take(&mut *held(&self.writes.waiting))
@@ -168,7 +171,7 @@ impl Drop for Listener {
     fn drop(&mut self) {
         let mut listeners = self.signals.listeners();
         for fd in &self.fds {
-            // A pipe that ended before may have left its number to another listener's.
+            // The descriptor number of a closed pipe may now belong to another listener.
             if listeners.get(fd).is_some_and(|(_, writes)| Arc::ptr_eq(writes, &self.writes)) {
                 listeners.remove(fd);
             }

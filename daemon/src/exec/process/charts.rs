@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use crate::exec::output::Stream;
 
 const WRAPPER: &str = include_str!("charts.py");
-/// Only programs that name one of these are wrapped. A name in a comment does no harm.
+/// Only programs that mention one of these libraries are wrapped. A false positive is harmless.
 const LIBRARIES: [&str; 3] = ["matplotlib", "seaborn", "pandas"];
-/// Of one answer, pictures included. A chart that does not fit is left out, and what comes after it.
+/// Limit per response, including images. The first chart that exceeds it and all later ones are omitted.
 const CHARTS_BYTES_MAX: usize = 16 * 1024 * 1024;
 const CHARTS_MAX: usize = 100;
 
@@ -16,13 +16,14 @@ pub fn may_draw(code: &str) -> bool {
     LIBRARIES.iter().any(|library| code.contains(library))
 }
 
-/// The program for the interpreter. JSON's way of writing a text is one of Python's.
+/// Embeds `code` in the wrapper script. A JSON string is also a valid Python string literal.
 pub fn wrapped(code: &str, descriptor: std::os::fd::RawFd) -> String {
-    let literal = serde_json::to_string(code).expect("a text is always JSON");
+    let literal = serde_json::to_string(code).expect("a string is serializable");
     format!("{WRAPPER}run({descriptor}, {literal})\n")
 }
 
-/// Exactly what clients know. What the program adds is not passed on, and what has another type is no chart.
+/// The chart schema that clients expect. Unknown fields are dropped, and a chart with a mistyped field is
+/// ignored.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Chart {
@@ -56,7 +57,7 @@ struct Axes {
     y_scale: Option<String>,
 }
 
-/// A line's points, a bar, a wedge, a box, or a whole chart within a composite one. Only what it has is said.
+/// A line's points, a bar, a wedge, a box, or a chart within a composite chart. Unused fields are omitted.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Element {
@@ -90,14 +91,15 @@ struct Element {
     outliers: Option<Vec<f64>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     png: Option<String>,
-    /// Of a chart within a chart.
+    /// The elements of a nested chart.
     #[serde(skip_serializing_if = "Option::is_none")]
     elements: Option<Vec<Element>>,
     #[serde(flatten)]
     axes: Axes,
 }
 
-/// One chart a line, until the program has ended. All is read, or the program would wait; what is too much is forgotten.
+/// Reads one chart per line until the program exits. Excess input is read and discarded, so that the program
+/// never blocks.
 pub async fn read(mut stream: Stream) -> Vec<Chart> {
     let (mut charts, mut line, mut total_bytes) = (Vec::new(), Vec::new(), 0);
     while let Some(chunk) = stream.next().await {

@@ -28,13 +28,13 @@ pub struct Request {
     language: Language,
     argv: Option<Vec<String>>,
     envs: Option<HashMap<String, String>>,
-    /// Seconds.
+    /// Timeout in seconds.
     timeout: Option<i64>,
     #[serde(skip)]
     pub output_bytes_max: Option<usize>,
 }
 
-/// The shell's own number for a program that is not there.
+/// The shell's exit code for "command not found".
 const NOT_FOUND_CODE: i32 = 127;
 
 pub async fn code_run(
@@ -67,7 +67,7 @@ pub async fn code_run(
         code = charts::wrapped(&code, theirs.as_raw_fd());
         charts = Some((theirs, ours));
     }
-    // An empty program is a program; a newline keeps its input from being no input at all.
+    // Append a newline so that an empty program still counts as input.
     let mut input = code.into_bytes();
     input.push(b'\n');
     let mut args = match request.language {
@@ -90,7 +90,7 @@ pub async fn code_run(
     run(&daemon.launcher, Run { launch, input, timeout, output_bytes_max, charts }).await
 }
 
-/// A project's own tools come first, as `npx` has it.
+/// Prepends the project's `node_modules/.bin` to PATH, as `npx` does.
 fn with_own_tools(env: &Variables, cwd: &Path) -> Variables {
     let own = cwd.join("node_modules/.bin");
     let path = env.get("PATH").map_or("", String::as_str);
@@ -102,7 +102,7 @@ fn charts_pipe() -> std::io::Result<(OwnedFd, pipe::Receiver)> {
     Ok((writer, pipe::Receiver::from_owned_fd(reader)?))
 }
 
-/// A source file for interpreters that take no standard input; it goes when the run is over.
+/// A temporary source file for interpreters that cannot read stdin. It is deleted on drop.
 struct Source {
     path: PathBuf,
     daemon: Arc<Daemon>,

@@ -17,7 +17,7 @@ pub struct Request {
     command: String,
     cwd: Option<String>,
     envs: Option<HashMap<String, String>>,
-    /// Seconds.
+    /// Timeout in seconds.
     timeout: Option<i64>,
     #[serde(skip)]
     pub output_bytes_max: Option<usize>,

@@ -8,15 +8,15 @@ use futures_util::stream::{self, Stream};
 
 use crate::exec::output::interleaved::Source;
 
-/// Of a command's answer. The first and the last half of more are kept.
+/// Maximum output per command. Longer output keeps its head and tail, with half of the limit each.
 pub const OUTPUT_BYTES_MAX: usize = 32 * 1024 * 1024;
 const BLOCK_BYTES: usize = 64 * 1024;
-/// Who writes single bytes to both streams in turn fills a block by this.
+/// Bounds a block's metadata if a process alternates single bytes between the streams.
 const BLOCK_RUNS_MAX: usize = 8 * 1024;
 
 pub struct Transcript {
     half_blocks_max: usize,
-    /// The first half of them is the beginning, and stays.
+    /// The first half holds the head of the output and is never evicted.
     blocks: Vec<Block>,
     omitted: [u64; 2],
 }
@@ -24,7 +24,7 @@ pub struct Transcript {
 #[derive(Default)]
 struct Block {
     bytes: Vec<u8>,
-    /// Whose they are, and how many of them.
+    /// The stream and length of each run of bytes.
     runs: Vec<(Source, usize)>,
 }
 
@@ -55,12 +55,13 @@ impl Block {
     }
 }
 
-/// The C library keeps what was freed in small pieces, which these are. An idle sandbox should not pay for what was once printed.
+/// Returns memory to the kernel. The allocator retains small freed blocks, which would keep counting against
+/// an idle sandbox.
 impl Drop for Transcript {
     fn drop(&mut self) {
         const BLOCKS_WORTH_IT: usize = 16;
         if std::mem::take(&mut self.blocks).len() >= BLOCKS_WORTH_IT {
-            // SAFETY: takes a number, and touches only what nobody has allocated.
+            // SAFETY: `malloc_trim` takes an integer and only releases unallocated memory.
             unsafe { nix::libc::malloc_trim(0) };
         }
     }
@@ -80,7 +81,7 @@ impl Transcript {
         }
     }
 
-    /// The last one, with room.
+    /// Returns the last block, appending a new one if it is full.
     fn open_block(&mut self) -> &mut Block {
         if self.blocks.last().is_none_or(Block::is_full) {
             if self.blocks.len() == 2 * self.half_blocks_max {
@@ -90,15 +91,15 @@ impl Transcript {
             }
             self.blocks.push(Block::default());
         }
-        self.blocks.last_mut().expect("there is one, or one was added")
+        self.blocks.last_mut().expect("there is at least one block")
     }
 
-    /// Of both streams.
+    /// Returns the number of bytes omitted from both streams.
     pub fn omitted_bytes(&self) -> u64 {
         self.omitted.iter().sum()
     }
 
-    /// Of one stream, or of both in their order. A line says what is missing there.
+    /// Streams the output of one source, or of both in order. A marker line reports omitted bytes.
     pub fn pieces(
         self: &Arc<Self>,
         wanted: Option<Source>,

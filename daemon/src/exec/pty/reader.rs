@@ -9,12 +9,12 @@ use super::tty::Master;
 use crate::exec::output::CHUNK_BYTES;
 use crate::exec::reaper::ExitWatch;
 
-/// The shell has ended and a child of it still has the terminal. This long without a byte is the end,
+/// If a child keeps the terminal open after the shell exits, reading stops after this much idle time.
 const QUIET: Duration = Duration::from_millis(100);
-/// and so is this, whatever the child prints.
+/// Time limit after the shell exits, even if a child keeps printing.
 const AFTER_EXIT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Until the last program has closed the terminal, or soon after its shell has ended.
+/// Reads until the last process closes the terminal, or until shortly after the shell exits.
 pub struct PtyReader {
     master: Arc<Master>,
     exit: ExitWatch,
@@ -23,13 +23,13 @@ pub struct PtyReader {
 }
 
 impl PtyReader {
-    /// `exit` is the shell's.
+    /// `exit` watches the terminal's shell.
     pub fn new(master: Arc<Master>, exit: ExitWatch) -> PtyReader {
         let over = Box::pin(after(exit.clone(), AFTER_EXIT_DEADLINE));
         PtyReader { master, exit, over, buffer: vec![0; CHUNK_BYTES].into() }
     }
 
-    /// `None` is the end, after which nothing may be asked. Cancel-safe.
+    /// Returns the next chunk. Must not be called again after it returns `None`. Cancel-safe.
     pub async fn next(&mut self) -> Option<&[u8]> {
         let read = tokio::select! {
             biased;

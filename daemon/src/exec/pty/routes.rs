@@ -27,7 +27,7 @@ use crate::state::Daemon;
 
 const EXIT_CONTROL_PROTOCOL: &str = "X-Daytona-Pty-Exit-Control";
 const ENVS_PROTOCOL: &str = "X-Daytona-Pty-Envs~";
-/// Of one message from a client.
+/// Maximum size of a client message.
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 
 impl From<PtyError> for ApiError {
@@ -92,7 +92,7 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(json!({ "sessionId": terminal.id }))))
 }
 
-/// A terminal of nothing but defaults.
+/// Creates a terminal with default settings.
 pub fn create_default(daemon: &Daemon, id: String) -> Result<Arc<Terminal>, ApiError> {
     let request =
         CreateRequest { id: Some(id), cwd: None, envs: None, cols: None, rows: None, lazy_start: None };
@@ -162,7 +162,8 @@ pub async fn connect(
     Ok(serve(upgrade, permit, offered.exit_control, daemon, found))
 }
 
-/// A whole terminal in one request: what the query and the subprotocols say is created, connected, and gone when its shell ends.
+/// Parameters for creating and attaching to a terminal in one request. The environment is passed as a
+/// subprotocol. The terminal is removed when its shell exits.
 #[derive(Deserialize)]
 pub struct CreateConnectQuery {
     id: Option<String>,
@@ -189,7 +190,8 @@ pub async fn create_connect(
     Ok(serve(upgrade, permit, offered.exit_control, daemon, created))
 }
 
-/// A WebSocket client can't read an HTTP refusal: it is told over the socket.
+/// Accepts the upgrade and reports any error over the socket, because WebSocket clients cannot read HTTP
+/// error responses.
 fn serve(
     upgrade: WebSocketUpgrade,
     permit: SocketPermit,
@@ -212,7 +214,7 @@ struct Offered {
     envs: Result<Option<HashMap<String, String>>, ApiError>,
 }
 
-/// One of the offered subprotocols is always chosen: a client that offers some gives up otherwise.
+/// Selects one of the offered subprotocols. A client that offers any fails the handshake otherwise.
 fn negotiate(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<(WebSocketUpgrade, Offered), ApiError> {

@@ -10,17 +10,17 @@ use serde_json::json;
 use super::{Attached, PtyExit};
 use crate::http::websocket::close;
 
-/// A client that takes nothing for this long is gone.
+/// A client that reads nothing for this long is disconnected.
 const SEND_DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitControl {
-    /// The client understands a message about the exit before the close.
+    /// The client supports an exit message before the close frame.
     Message,
     CloseOnly,
 }
 
-/// Tells the client why it gets no terminal.
+/// Sends an error message and closes the socket.
 pub async fn refuse(mut socket: WebSocket, error: String) {
     let control = json!({ "type": "control", "status": "error", "error": error });
     let _ = tokio::time::timeout(SEND_DEADLINE, socket.send(Message::Text(control.to_string().into()))).await;
@@ -30,7 +30,7 @@ pub async fn refuse(mut socket: WebSocket, error: String) {
 pub async fn converse(socket: WebSocket, attached: Attached, exit_control: ExitControl) {
     let Attached { mut output, was_slow, mut exited, input } = attached;
     let (mut sink, mut stream) = socket.split();
-    // Reading goes on beside writing: input must reach a program whose output waits, and reading is what answers pings.
+    // Read and write concurrently, so that input and pings are handled while output is blocked.
     let typed = async {
         while let Some(Ok(message)) = stream.next().await {
             let bytes = match message {
@@ -40,7 +40,7 @@ pub async fn converse(socket: WebSocket, attached: Attached, exit_control: ExitC
                 Message::Close(_) => break,
             };
             if input.send(bytes).await.is_err() {
-                // The terminal is ending; the other half says so.
+                // The terminal is closing. The write loop reports that to the client.
                 std::future::pending::<()>().await;
             }
         }
@@ -60,7 +60,7 @@ pub async fn converse(socket: WebSocket, attached: Attached, exit_control: ExitC
         if was_slow.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        // Output ends when the exit is known.
+        // The output channel closes only after the exit status is set.
         let exit = exited.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
         if let (ExitControl::Message, Some(exit)) = (exit_control, &exit) {
             let mut control = json!({ "type": "control", "status": "exited", "exitCode": exit.code });

@@ -14,12 +14,12 @@ use tokio::io::unix::AsyncFd;
 
 use crate::sys::async_fd;
 
-/// What every client may ask for, both ways.
+/// Maximum number of columns or rows.
 const SIZE_MAX: u16 = 1000;
-/// Group `tty` is 5 everywhere; the user's messages (`write`) go through it.
+/// The conventional GID of the `tty` group, which `write(1)` uses.
 const TTY_GROUP: u32 = 5;
-/// A shell that reads lines with readline reads the size and writes it back as it prepares its terminal, which undoes a change in between. Until
-/// this long after a change, the size from before it is taken for that.
+/// Readline reads the window size and writes it back when it prepares the terminal, undoing any resize in
+/// between. If the old size reappears within this window, the resize is reapplied.
 const WRITTEN_BACK_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Size {
         Some(Size { cols: checked(cols)?, rows: checked(rows)? })
     }
 
-    /// For a client that says 0 when it doesn't know.
+    /// Clamps a size to the limits. Clients send 0 for "unknown", which selects the default.
     pub fn clamped(cols: u16, rows: u16) -> Size {
         let or = |value, default| if value == 0 { default } else { u16::min(value, SIZE_MAX) };
         Size { cols: or(cols, Size::DEFAULT.cols), rows: or(rows, Size::DEFAULT.rows) }
@@ -55,13 +55,13 @@ struct Resized {
     at: Instant,
 }
 
-/// The program's side belongs to `uid`.
+/// Opens a PTY pair whose slave is owned by `uid`.
 pub fn open(uid: u32, size: Size) -> io::Result<(Master, OwnedFd)> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let master = openpt(flags)?;
     unlockpt(&master)?;
     let slave = ioctl_tiocgptpeer(&master, flags)?;
-    // A user namespace may not know the group; the owner is what counts.
+    // The group may be unmapped in a user namespace. Only the owner is essential.
     rustix::fs::fchown(&slave, Some(Uid::from_raw(uid)), Some(Gid::from_raw(TTY_GROUP)))
         .or_else(|_| rustix::fs::fchown(&slave, Some(Uid::from_raw(uid)), None))?;
     rustix::fs::fchmod(&slave, Mode::from_raw_mode(0o620))?;
@@ -72,7 +72,7 @@ pub fn open(uid: u32, size: Size) -> io::Result<(Master, OwnedFd)> {
 }
 
 impl Master {
-    /// 0, or an error, once no program has the terminal any more. Cancel-safe.
+    /// Reads output. Returns 0 or an error once no process has the slave open. Cancel-safe.
     pub async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let mut ready = self.terminal.readable().await?;
@@ -83,7 +83,7 @@ impl Master {
         }
     }
 
-    /// Waits while the program doesn't read.
+    /// Writes input, waiting while the terminal's buffer is full.
     pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         self.keep_size();
         while !bytes.is_empty() {
@@ -104,19 +104,19 @@ impl Master {
         Ok(())
     }
 
-    /// See [`WRITTEN_BACK_WITHIN`].
+    /// Reapplies a resize that readline has undone. See [`RESIZE_RACE_WINDOW`].
     fn keep_size(&self) {
         let mut resized = self.resized.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(Resized { before, wanted, at }) = *resized else { return };
         if at.elapsed() > WRITTEN_BACK_WITHIN {
             *resized = None;
         } else if before != wanted && tcgetwinsize(&self.terminal).is_ok_and(|now| now == before) {
-            // It fails when the terminal is gone, as will what follows.
+            // This fails only if the terminal is closed, which the next read or write reports.
             let _ = tcsetwinsize(&self.terminal, wanted);
         }
     }
 
-    /// The group that Ctrl+C would reach.
+    /// Returns the foreground process group.
     pub fn foreground(&self) -> Option<Pid> {
         tcgetpgrp(&self.terminal).ok()
     }

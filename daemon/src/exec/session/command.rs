@@ -15,14 +15,14 @@ use super::log::{Log, Source};
 use super::watch;
 use crate::files::workers::Workers;
 
-/// How long input may wait for a command that doesn't read.
+/// Timeout for writing to a command that is not reading its input.
 const INPUT_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stdin {
-    /// Reads end at once.
+    /// Reads return EOF immediately.
     Empty,
-    /// Stays open for `input` until the command has ended.
+    /// Accepts input until the command finishes.
     Open { echo: Echo },
 }
 
@@ -42,7 +42,7 @@ pub enum InputError {
     NotRead,
 }
 
-/// What only a command of a shell has.
+/// The state specific to a command that runs in a session's shell.
 pub struct ShellCommand {
     pub serial: u64,
     pub dir: PathBuf,
@@ -53,16 +53,16 @@ pub struct Command {
     pub id: String,
     pub text: String,
     pub log: Arc<Log>,
-    /// Absent for the entrypoint.
+    /// `None` for the entrypoint.
     pub in_shell: Option<ShellCommand>,
     input: tokio::sync::Mutex<Option<pipe::Sender>>,
     exit_code: watch::Sender<Option<i32>>,
     has_begun: watch::Sender<bool>,
-    /// FIFOs' ends until the driver takes them.
+    /// Holds the output FIFOs until the driver takes them.
     pub ends: Mutex<Option<Ends>>,
 }
 
-/// Our ends of a command's output. The writers keep end-of-file away until the shell has opened its own.
+/// The daemon's ends of a command's output FIFOs. `keep_open` prevents EOF until the shell has opened them.
 pub struct Ends {
     pub stdout: pipe::Receiver,
     pub stderr: pipe::Receiver,
@@ -83,7 +83,7 @@ impl Command {
         }
     }
 
-    /// Nothing ran, and nothing was printed.
+    /// Returns a finished command with an empty log.
     pub fn none(workers: &Workers) -> io::Result<Command> {
         let log = Log::empty(workers.clone())?;
         let command = Command::running(String::new(), String::new(), Arc::new(log));
@@ -91,7 +91,7 @@ impl Command {
         Ok(command)
     }
 
-    /// Writes the script and makes the FIFOs, all for `owner` (uid, gid) alone, in `dir`, which is ours alone.
+    /// Creates the script and FIFOs in the daemon-owned `dir`, accessible only to `owner` (uid, gid).
     pub fn waiting(
         serial: u64,
         text: String,
@@ -117,7 +117,7 @@ impl Command {
             Stdin::Empty => None,
             Stdin::Open { .. } => {
                 make_fifo(&dir.join("in"), owner)?;
-                // Read-write, so that opening waits for nobody and input may come before the shell gets here.
+                // Opening read-write does not block, and lets input be buffered before the command starts.
                 Some(pipe::OpenOptions::new().read_write(true).open_sender(dir.join("in"))?)
             }
         };
@@ -169,7 +169,7 @@ impl Command {
         Ok(())
     }
 
-    /// Input ends first: what is written after this finds no reader.
+    /// Closes stdin. Later writes fail.
     pub async fn close_input(&self) {
         self.input.lock().await.take();
     }
@@ -184,11 +184,11 @@ impl Command {
         });
     }
 
-    /// What the shell needed; the log stays.
+    /// Removes the script and the FIFOs, but keeps the log.
     pub fn remove_pipes(&self) {
         if let Some(in_shell) = &self.in_shell {
             for name in ["script", "in", "out", "err"] {
-                // Some were never made.
+                // Not every command has all of these files.
                 let _ = std::fs::remove_file(in_shell.dir.join(name));
             }
         }
@@ -200,7 +200,7 @@ impl Command {
         }
     }
 
-    /// When its turn has come; `None` if it was withdrawn before.
+    /// Marks the command as started and returns its FIFOs, or `None` if it was cancelled.
     pub fn begin(&self) -> Option<Ends> {
         let ends = self.take_ends();
         if ends.is_some() {
@@ -210,11 +210,11 @@ impl Command {
     }
 
     pub async fn begun(&self) {
-        // The sender lives as long as the command.
+        // The channel cannot close, because `self` owns the sender.
         let _ = self.has_begun.subscribe().wait_for(|has_begun| *has_begun).await;
     }
 
-    /// Ends a command whose turn has not come, and says whether it was one.
+    /// Cancels the command if it is still queued, and returns whether it was.
     pub fn withdraw(&self, exit_code: i32) -> bool {
         let has_waited = self.take_ends().is_some();
         if has_waited {

@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, watch};
 
 use crate::files::workers::Workers;
 
-/// Per command. What comes after is dropped, and a last line says so.
+/// Maximum log size per command. Further output is dropped after a final notice.
 const LOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const FULL: &[u8] = b"\n[log is full; further output is dropped]\n";
 pub const FOLLOW_CHUNK_BYTES: usize = 64 * 1024;
@@ -40,7 +40,7 @@ impl Source {
 pub struct Log {
     file: Arc<File>,
     writer: Mutex<Writer>,
-    /// Bytes that followers may read.
+    /// The number of bytes that readers may access.
     length: watch::Sender<u64>,
     dropped: AtomicU64,
     workers: Workers,
@@ -57,7 +57,7 @@ impl Log {
         Ok(Log::on(file, workers))
     }
 
-    /// Of nobody.
+    /// Returns an empty, read-only log.
     pub fn empty(workers: Workers) -> io::Result<Log> {
         Ok(Log::on(File::open("/dev/null")?, workers))
     }
@@ -72,7 +72,7 @@ impl Log {
         }
     }
 
-    /// Returns when it is readable. A disk that takes no more counts as full.
+    /// Appends output and returns once it is readable. A write error marks the log as full.
     pub async fn append(&self, source: Source, bytes: &[u8]) {
         let mut writer = self.writer.lock().await;
         if writer.is_full {
@@ -98,7 +98,7 @@ impl Log {
         }
     }
 
-    /// Returns when what is being appended is readable.
+    /// Waits for any append in progress.
     pub async fn settled(&self) {
         let _writer = self.writer.lock().await;
     }
@@ -107,7 +107,7 @@ impl Log {
         self.dropped.fetch_add(bytes.len() as u64, Ordering::Relaxed);
     }
 
-    /// Since it was full.
+    /// Returns the number of bytes dropped because the log was full.
     pub fn dropped_bytes(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
@@ -120,13 +120,13 @@ impl Log {
         self.length.subscribe()
     }
 
-    /// At most [`FOLLOW_CHUNK_BYTES`] from `offset`; empty at the end.
+    /// Reads up to [`FOLLOW_CHUNK_BYTES`] from `offset`. Returns no bytes at the end of the log.
     pub async fn read_at(&self, offset: u64) -> io::Result<Vec<u8>> {
         let left = self.length().saturating_sub(offset).min(FOLLOW_CHUNK_BYTES as u64);
         self.read(offset..offset + left).await
     }
 
-    /// Within its length.
+    /// Reads `range`, which must lie within the log.
     pub async fn read(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
         let file = self.file.clone();
         let read = move || {
@@ -137,10 +137,10 @@ impl Log {
     }
 }
 
-/// Puts a marker before every line, and before what follows a change of stream.
+/// Inserts a stream marker at the start of each line and wherever the stream changes.
 #[derive(Default)]
 struct Framer {
-    /// Whose unfinished line is last in the log.
+    /// The stream of the last line, if that line is incomplete.
     unfinished: Option<Source>,
 }
 

@@ -10,14 +10,14 @@ use futures_util::stream::{self, Stream, StreamExt};
 
 use super::log::{FOLLOW_CHUNK_BYTES, Log, MARKER_BYTES, Source, next_marker};
 
-/// The first and the last half of a longer log.
+/// A longer log is reduced to its head and tail, with half of this size each.
 const REPLY_BYTES_MAX: u64 = 32 * 1024 * 1024;
-/// Read once, and not once for each text.
+/// Logs up to this size are read once and shared between the response fields.
 const SHORT_BYTES_MAX: u64 = FOLLOW_CHUNK_BYTES as u64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// As it is on disk.
+    /// The raw log, with stream markers.
     Marked,
     /// Both streams, without the markers.
     Plain,
@@ -42,13 +42,13 @@ impl Reply {
             return Ok(Reply { log, short, begin: 0..length, end: length..length });
         }
         let half = REPLY_BYTES_MAX / 2;
-        // From the next marked line on, so that what remains is still told apart.
+        // Start the tail at a marker, so that its stream is known.
         let first = log.read(length - half..length - half + SHORT_BYTES_MAX).await?;
         let skipped = next_marker(&first).map_or(0, |(at, _)| at as u64);
         Ok(Reply { log, short: None, begin: 0..half, end: length - half + skipped..length })
     }
 
-    /// From the middle, and what the log had no room for.
+    /// Returns the number of bytes omitted from the middle or dropped because the log was full.
     pub fn omitted_bytes(&self) -> u64 {
         self.end.start - self.begin.end + self.log.dropped_bytes()
     }
@@ -77,7 +77,7 @@ impl Reply {
             }
         });
         let mut cutter = Cutter::new(part);
-        // The end of a log may look like the beginning of a marker.
+        // Flush at the end, because the log may end with bytes that resemble a partial marker.
         chunks.map(|chunk| chunk.map(Some)).chain(stream::iter([Ok(None)])).map(move |chunk| {
             Ok(match chunk? {
                 Some(chunk) => cutter.cut(chunk),
@@ -87,7 +87,7 @@ impl Reply {
     }
 }
 
-/// Takes the markers out of a log that comes in chunks, and tells whose each piece is. What stands before any marker is stdout.
+/// Splits a chunked log by stream and strips the markers. Output before the first marker counts as stdout.
 pub struct Pieces {
     source: Source,
     held: Vec<u8>,
@@ -109,7 +109,7 @@ impl Pieces {
             raw = &raw[at + MARKER_BYTES..];
             self.source = next;
         }
-        // A marker's first bytes look like nothing else that a text has.
+        // Hold back trailing bytes that could start a marker. They do not occur in ordinary text.
         let is_held = |byte: &u8| matches!(byte, 1 | 2);
         let held = raw.iter().rev().take(MARKER_BYTES - 1).take_while(|byte| is_held(byte)).count();
         let (now, later) = raw.split_at(raw.len() - held);
@@ -118,7 +118,7 @@ impl Pieces {
         found
     }
 
-    /// What looked like a marker to the end.
+    /// Flushes trailing bytes that turned out not to be a marker.
     pub fn finish(&mut self) -> Vec<(Source, Vec<u8>)> {
         let (held, mut found) = (std::mem::take(&mut self.held), Vec::new());
         self.take(&held, &mut found);
@@ -132,7 +132,7 @@ impl Pieces {
     }
 }
 
-/// The same, without what is not wanted.
+/// Extracts one [`Part`] from a chunked log.
 struct Cutter {
     part: Part,
     pieces: Pieces,

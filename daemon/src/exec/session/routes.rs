@@ -24,9 +24,9 @@ use crate::http::json_stream::{JsonStream, plain_text};
 use crate::http::websocket::{accept, choose_first_protocol, close};
 use crate::state::Daemon;
 
-/// A follower that takes nothing for this long is gone.
+/// A follower that reads nothing for this long is disconnected.
 const FOLLOWER_DEADLINE: Duration = Duration::from_secs(60);
-/// Of one message from a follower, who has nothing to say.
+/// Maximum size of a follower's messages, which are ignored.
 const FOLLOWER_BYTES_MAX: usize = 64 * 1024;
 
 impl From<SessionError> for ApiError {
@@ -65,7 +65,7 @@ pub struct SessionView {
 pub struct CommandView {
     id: String,
     command: String,
-    /// Absent while it waits or runs.
+    /// Omitted while the command is queued or running.
     #[serde(skip_serializing_if = "Option::is_none")]
     exit_code: Option<i32>,
 }
@@ -75,7 +75,7 @@ pub struct CommandView {
 pub struct ExecRequest {
     command: String,
     run_async: Option<bool>,
-    /// What older SDKs call it.
+    /// The name that older SDKs use for `run_async`.
     r#async: Option<bool>,
     suppress_input_echo: Option<bool>,
 }
@@ -143,8 +143,8 @@ pub async fn exec(
     if is_async {
         return Ok((StatusCode::ACCEPTED, Json(json!({ "cmdId": command.id }))).into_response());
     }
-    // The sender lives in the command, which we hold.
-    let exit_code = *command.watch_exit_code().wait_for(Option::is_some).await.expect("the command is held");
+    // The channel cannot close, because `command` owns the sender.
+    let exit_code = *command.watch_exit_code().wait_for(Option::is_some).await.expect("the command owns the sender");
     let reply = reply_of(&command.log).await?;
     let mut answer = JsonStream::new().field("cmdId", &command.id).field("exitCode", &exit_code);
     let shape = LogShape::asked_for(&headers);
@@ -261,8 +261,8 @@ async fn answer_logs(
     })
 }
 
-/// The whole log and what is added, then 1000 once the command has ended and all is sent. Reading goes on all the time:
-/// that is what answers pings, also under heavy output.
+/// Streams the log from the start, and closes with code 1000 after the command's last output. Reads
+/// concurrently, so that pings are handled even under heavy output.
 async fn send_log(socket: WebSocket, command: Arc<Command>) {
     let (mut sink, mut stream) = socket.split();
     let heard = async { while let Some(Ok(_)) = stream.next().await {} };
@@ -270,7 +270,7 @@ async fn send_log(socket: WebSocket, command: Arc<Command>) {
         let (mut length, mut exit_code) = (command.log.watch_length(), command.watch_exit_code());
         let mut offset = 0;
         loop {
-            // Before reading: what was there when it ended is then surely read.
+            // Check for exit before reading the length, so that no final output is missed.
             let has_ended = exit_code.borrow_and_update().is_some();
             let end = *length.borrow_and_update();
             while offset < end {

@@ -7,11 +7,11 @@ const VERSION_HEADER: &str = "x-daytona-sdk-version";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogShape {
-    /// `{output, stdout, stderr}`, `output` being the raw log.
+    /// `{output, stdout, stderr}`, where `output` is the raw log.
     Json,
-    /// Plain text, the raw log.
+    /// The raw log as plain text.
     Marked,
-    /// Plain text, markers taken out.
+    /// Plain text without stream markers.
     Plain,
 }
 
@@ -37,7 +37,7 @@ impl LogShape {
 
 struct SplitWanted;
 
-/// Major and minor; a leading `v` and anything after are ignored. Without a number there is no version.
+/// Parses the major and minor version, ignoring a leading `v` and further components.
 fn parse(version: &str) -> Option<(u32, u32)> {
     let mut parts = version.trim().trim_start_matches('v').split('.');
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))

@@ -17,19 +17,19 @@ use crate::exec::output::{CHUNK_BYTES, Stream};
 use crate::exec::reaper::ExitWatch;
 use std::time::Duration;
 
-/// The shell says `serial code`, far below this.
+/// A status line is `serial code`, which is far shorter than this.
 const STATUS_LINE_BYTES_MAX: u64 = 256;
-/// A command has ended and a child of it still holds its output open: the command counts as ended once this long nothing was
-/// written, or at [`DRAIN_ROUNDS_MAX`] times it. What the child writes later still goes into the log.
+/// If a child keeps a finished command's output open, the command completes after this much idle time, or
+/// after [`DRAIN_ROUNDS_MAX`] such periods. The child's later output is still logged.
 const QUIET: Duration = Duration::from_millis(250);
 const DRAIN_ROUNDS_MAX: usize = 8;
 
-/// What must be written differently for different shells.
+/// How a shell handles syntax errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
-    /// A syntax error in a sourced file is a status.
+    /// A syntax error in a sourced file only sets the exit status.
     Forgiving,
-    /// A syntax error in a sourced file ends the shell (dash, busybox): ask first whether it parses.
+    /// A syntax error in a sourced file exits the shell (dash, BusyBox), so the syntax is checked first.
     Strict,
 }
 
@@ -40,8 +40,8 @@ impl Dialect {
     }
 }
 
-/// Ends when the session is deleted (its queue closes or the task is aborted) or its shell ends. `variables` are those that are too
-/// long for a program to be started with.
+/// Runs queued commands until the session is deleted (the queue closes or the task is aborted) or the shell
+/// exits. `variables` are too long for `execve`, so they are assigned in the shell.
 pub async fn drive(
     mut running: Running,
     dialect: Dialect,
@@ -56,10 +56,10 @@ pub async fn drive(
         dialect,
     };
     for (name, value) in variables {
-        // A shell that has ended is noticed below.
+        // If the shell has exited, the loop below detects it.
         let _ = shell.stdin.write_all(format!("{name}={}\n", quoted(&value)).as_bytes()).await;
     }
-    // Copiers outlive their command when a child of it holds the pipe; they end with the session.
+    // A copier outlives its command if a child holds the pipe open. All copiers stop with the session.
     let mut copiers = JoinSet::new();
     let mut exit = running.exit.clone();
     loop {
@@ -75,12 +75,12 @@ pub async fn drive(
         };
         let exit_code = match shell.run(&command, ends, &mut copiers, &mut exit).await {
             Some(exit_code) => exit_code,
-            // The shell is ending, or has.
+            // The shell has exited or is about to.
             None => exit.exited().await.shell_code(),
         };
         command.finish_if_running(exit_code);
     }
-    // The shell is gone; what still waits will never run.
+    // The shell has exited, so the queued commands will never run.
     queue.close();
     let code = exit.exited().await.shell_code();
     while let Some(command) = queue.recv().await {
@@ -90,7 +90,7 @@ pub async fn drive(
     while copiers.join_next().await.is_some() {}
 }
 
-/// Without a shell: copies a program's output until it ends.
+/// Logs the output of a program that runs without a shell, until it exits.
 pub async fn watch_program(mut running: Running, command: Arc<Command>) {
     let mut stdout =
         Stream::new(running.stdout.take().expect("started with split output"), running.exit.clone());
@@ -117,7 +117,7 @@ struct Shell {
 }
 
 impl Shell {
-    /// The exit code, or `None` when the shell ended before it could say one.
+    /// Runs a command and returns its exit code, or `None` if the shell exited before reporting one.
     async fn run(
         &mut self,
         command: &Arc<Command>,
@@ -138,7 +138,7 @@ impl Shell {
         };
         let line = instruction(self.dialect, in_shell);
         let exit_code = match self.stdin.write_all(line.as_bytes()).await {
-            // A subshell in the background may hold the status pipe open longer than the shell lives.
+            // A background subshell may keep the status pipe open after the shell exits.
             Ok(()) => tokio::select! {
                 biased;
                 status = self.status(in_shell.serial) => status,
@@ -153,7 +153,8 @@ impl Shell {
         exit_code
     }
 
-    /// Skips anything that isn't this command's status line: a user's trap or function may write here.
+    /// Reads the command's status line. Other lines are skipped, because a user's trap or function may write
+    /// to this pipe.
     async fn status(&mut self, serial: u64) -> Option<i32> {
         loop {
             let mut line = Vec::new();
@@ -172,14 +173,14 @@ impl Shell {
     }
 }
 
-/// Waits for the last of a command's output.
+/// Waits for a command's remaining output.
 async fn drain(mut drained: oneshot::Receiver<()>, log: &Log) {
     for _ in 0..DRAIN_ROUNDS_MAX {
         let before = log.length();
         if tokio::time::timeout(QUIET, &mut drained).await.is_ok() {
             return;
         }
-        // A slow disk is no silence.
+        // Do not mistake a slow disk for an idle pipe.
         log.settled().await;
         if log.length() == before {
             return;
@@ -187,8 +188,8 @@ async fn drain(mut drained: oneshot::Receiver<()>, log: &Log) {
     }
 }
 
-/// `>|` works also where the user has set noclobber, `\command echo` where they have an alias or a function. The path is ours: digits and slashes,
-/// quoted for the part that an operator chose.
+/// Builds the shell line that runs a command. `>|` overrides noclobber, and `\command echo` bypasses aliases
+/// and functions. Paths are quoted because the state directory is configurable.
 fn instruction(dialect: Dialect, in_shell: &ShellCommand) -> String {
     let file = |name: &str| quoted(&in_shell.dir.join(name).to_string_lossy());
     let input = match in_shell.stdin {
@@ -207,8 +208,8 @@ fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// Until both have ended. Of two that wait, stdout goes first: most programs write their warnings after. A child that has left the
-/// session outlives it, and the copying.
+/// Copies both pipes to the log until EOF. If both are ready, stdout goes first, because most programs write
+/// warnings afterwards. A child that leaves the session may outlive this task.
 async fn copy(stdout: pipe::Receiver, stderr: pipe::Receiver, log: Arc<Log>) {
     let (mut stdout, mut stderr) = (DrainOnDrop::new(stdout), DrainOnDrop::new(stderr));
     let mut buffers = [vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]];

@@ -1,4 +1,4 @@
-//! What must not happen: a secret that shows, a git that hangs, half a folder.
+//! Git safeguards against leaked credentials, hung processes and partial clones.
 
 use std::path::Path;
 use std::time::Instant;
@@ -31,7 +31,7 @@ async fn credentials_are_nowhere_to_be_found() {
     server.open_gate(false);
     let gated = server.url_with_credentials("gated", "x");
 
-    // While it runs: what any user can read of all processes, and what their own user can of the environment.
+    // While git runs, scan the command lines (visible to all users) and environments of all processes.
     let calls = [
         ("/git/clone", json!({ "url": gated, "path": "r" })),
         ("/git/pull", with_credentials(json!({ "path": "r" }))),
@@ -42,7 +42,7 @@ async fn credentials_are_nowhere_to_be_found() {
         let before = server.seen().len();
         let scan = async {
             let is_waiting = async || server.seen()[before..].iter().any(|seen| seen.authorization.is_some());
-            eventually("git has shown its credentials", is_waiting).await;
+            eventually("git has sent its credentials", is_waiting).await;
             let found: Vec<String> = processes().into_iter().filter(|text| has_secret(text)).collect();
             server.open_gate(true);
             found
@@ -68,7 +68,7 @@ async fn credentials_are_nowhere_to_be_found() {
         assert!(!has_secret(&answer.text()), "{}", answer.text());
     }
 
-    // And afterwards.
+    // Afterwards, scan the files and the daemon's log.
     for dir in [world.home(), world.dir.path().join("state")] {
         for file in files_below(&dir) {
             let text = String::from_utf8_lossy(&std::fs::read(&file).unwrap()).into_owned();
@@ -84,7 +84,7 @@ fn has_secret(text: &str) -> bool {
     secrets().iter().any(|secret| text.contains(secret))
 }
 
-/// Arguments and environment of every process but this one.
+/// Returns the arguments and environment of every other process.
 fn processes() -> Vec<String> {
     let own = std::process::id().to_string();
     let pids =
@@ -170,7 +170,7 @@ async fn a_server_that_says_nothing_is_given_up() {
     assert!(!world.home().join("r").exists());
     let left =
         processes().into_iter().filter(|text| text.contains(&server.url("hung", "x"))).collect::<Vec<_>>();
-    assert_eq!(left, [""; 0], "nothing runs on");
+    assert_eq!(left, [""; 0], "no git process remains");
 }
 
 #[tokio::test]
@@ -193,7 +193,7 @@ async fn a_git_that_ignores_the_request_to_end_is_killed_with_its_children() {
     eventually("the hook is gone", is_gone).await;
     world.post("/env", json!({ "unset": ["ATOLL_GIT_DEADLINE_SECONDS"] })).await.expect(200);
     sh(&world, "rm .git/hooks/pre-commit").await;
-    // Its lock went with it.
+    // No lock file is left behind.
     sh(&world, "echo more >>a").await;
     commit_all(&world, "goes on").await;
 }
@@ -208,15 +208,15 @@ async fn an_operation_goes_on_when_its_caller_has_gone() {
     let asked = clone(&world, &url, with_credentials(json!({})));
     let is_waiting = async || server.seen().iter().any(|seen| seen.authorization.is_some());
     tokio::select! {
-        _ = asked => panic!("answered through a closed gate"),
+        _ = asked => panic!("the clone finished while the server was blocked"),
         () = eventually("git waits", is_waiting) => {}
     }
-    // Nobody makes the same folder meanwhile.
+    // The target directory stays reserved.
     clone(&world, &server.url("public", "x"), json!({})).await.expect_error(409, "CONFLICT");
     server.open_gate(true);
 
-    eventually("it is cloned", async || world.get("/git/history?path=r").await.status == 200).await;
-    eventually("it is checked out", async || world.home().join("r/b").exists()).await;
+    eventually("the clone has finished", async || world.get("/git/history?path=r").await.status == 200).await;
+    eventually("the files are checked out", async || world.home().join("r/b").exists()).await;
 }
 
 #[tokio::test]
@@ -241,7 +241,7 @@ async fn a_status_beyond_any_reader_is_refused_and_a_long_history_is_cut() {
 
     let history = world.get("/git/history?path=r").await.expect(200).json();
     let history = history.as_array().unwrap();
-    assert_eq!(history.len(), 8, "of ten the newest that fit, whole");
+    assert_eq!(history.len(), 8, "only the newest complete commits are returned");
     assert!(history.iter().all(|commit| commit["message"].as_str().unwrap().len() >= 999_000));
 
     let name = "n".repeat(240);

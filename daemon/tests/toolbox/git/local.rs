@@ -1,4 +1,4 @@
-//! What happens here: status, commits, branches, resets, settings.
+//! Local git operations: status, commits, branches, resets and configuration.
 
 use std::path::Path;
 
@@ -78,7 +78,7 @@ async fn any_file_name_is_a_name() {
     for name in names.into_iter().chain(["byte\u{fffd}"]) {
         assert!(listed.contains(&format!("{name}: Untracked/Untracked")), "{name:?}: {listed:?}");
     }
-    // Not a pattern: the file `a` stays as it is.
+    // `a*` is not treated as a pattern, so `a` is not staged.
     sh(&world, "echo changed >a").await;
     world.post("/git/add", json!({ "path": "r", "files": ["a*", "-dash", ":(top)x"] })).await.expect(200);
     let listed = words(&status(&world).await);
@@ -138,7 +138,7 @@ async fn a_commit_is_of_its_author_and_of_something() {
     ] {
         world.post("/git/add", json!({ "path": "r", "files": files })).await.expect_error(400, code);
     }
-    // The repository's own hook runs as the user, and may refuse.
+    // Hooks run as the user and can reject the commit.
     sh(
         &world,
         "printf '#!/bin/sh\nid -un >../who; echo not today >&2; exit 1' >.git/hooks/pre-commit
@@ -185,12 +185,12 @@ async fn branches_come_and_go() {
     delete("feature/one").await.expect(204);
     delete("feature/one").await.expect_error(404, "GIT_BRANCH_NOT_FOUND");
     checkout("feature/one").await.expect_error(404, "GIT_BRANCH_NOT_FOUND");
-    // A file's name is no branch, and its changes are not thrown away for it.
+    // A file name is not accepted as a branch, so the file's changes are not discarded.
     sh(&world, "echo changed >a").await;
     checkout("a").await.expect_error(404, "GIT_BRANCH_NOT_FOUND");
     assert_eq!(sh(&world, "cat a; git checkout -q a").await, "changed");
 
-    // What only the remote has becomes a branch of here that follows it.
+    // Checking out a remote branch creates a local tracking branch.
     checkout("side").await.expect(200);
     assert_eq!(status(&world).await["upstream"], "origin/side");
     checkout("main~1").await.expect(200);

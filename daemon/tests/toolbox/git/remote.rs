@@ -1,4 +1,4 @@
-//! What travels: clone, push, pull, remotes, and who may.
+//! Remote git operations: clone, push, pull, remotes and authentication.
 
 use serde_json::{Value, json};
 
@@ -29,7 +29,7 @@ async fn a_repository_is_cloned_whole_or_at_a_branch_or_a_commit_or_a_depth() {
         world.get("/git/remotes?path=r").await.expect(200).json(),
         json!({ "remotes": [{ "name": "origin", "url": url }] })
     );
-    // All of it is the user's.
+    // The user owns all cloned files.
     assert_eq!(sh(&world, "find . -not -uid $(id -u)").await, "");
 
     for (more, head, commits) in [
@@ -38,7 +38,7 @@ async fn a_repository_is_cloned_whole_or_at_a_branch_or_a_commit_or_a_depth() {
         (json!({ "commit_id": first[..8] }), "HEAD", "1"),
         (json!({ "depth": 1 }), "main", "1"),
         (json!({ "depth": 1, "branch": "side" }), "side", "1"),
-        // It is not among what a depth of 1 brings.
+        // This commit is outside the shallow history.
         (json!({ "depth": 1, "commit_id": first }), "HEAD", "1"),
         (json!({ "depth": 0, "branch": "", "commit_id": "", "username": "", "password": null }), "main", "2"),
     ] {
@@ -72,7 +72,7 @@ async fn a_private_repository_wants_the_right_credentials() {
     sh(&world, "cd ..; rm -rf r").await;
     clone(&world, &server.url_with_credentials("private", "x"), json!({})).await.expect(200);
 
-    // A later fetch has none of them.
+    // The credentials are not stored for later fetches.
     let config = std::fs::read_to_string(world.home().join("r/.git/config")).unwrap();
     assert!(config.contains(&format!("url = {url}\n")), "{config}");
     world.post("/git/pull", json!({ "path": "r" })).await.expect_error(401, "GIT_AUTH_FAILED");
@@ -98,7 +98,7 @@ async fn commits_travel_both_ways() {
     world.post("/git/pull", with_credentials(json!({ "path": "r" }))).await.expect(200);
     assert!(world.home().join("r/theirs").exists());
 
-    // A new branch is published when it is pushed, and followed when asked for.
+    // Pushing publishes a new branch, but sets its upstream only on request.
     world.post("/git/branches", json!({ "path": "r", "name": "new" })).await.expect(201);
     world.post("/git/checkout", json!({ "path": "r", "branch": "new" })).await.expect(200);
     let unpublished = status(&world).await;
@@ -111,7 +111,7 @@ async fn commits_travel_both_ways() {
     world.post("/git/push", request).await.expect(200);
     assert_eq!(status(&world).await["upstream"], "origin/new");
 
-    // Both sides moved: a merge, of the branch that is named.
+    // The histories have diverged, so the pull merges the named branch.
     server.commit("x", "side", "elsewhere", "e");
     sh(&world, "echo again >again").await;
     commit_all(&world, "again").await;
@@ -136,7 +136,7 @@ async fn what_a_remote_refuses_has_a_reason() {
     commit_all(&world, "mine").await;
     push(json!({})).await.expect_error(409, "GIT_PUSH_REJECTED");
     world.post("/git/pull", json!({ "path": "r" })).await.expect(200);
-    // Known not to be an ancestor, without asking the server.
+    // A non-fast-forward push that git detects locally.
     sh(&world, "git branch old HEAD^2~1; git push -q origin HEAD:refs/heads/old").await;
     push(json!({ "branch": "old" })).await.expect_error(409, "GIT_PUSH_REJECTED");
 
@@ -146,7 +146,7 @@ async fn what_a_remote_refuses_has_a_reason() {
         chmod +x hooks/pre-receive",
     );
     let refused = push(json!({})).await;
-    assert!(refused.text().contains("no one"), "the hook's words arrive: {}", refused.text());
+    assert!(refused.text().contains("no one"), "the error includes the hook's output: {}", refused.text());
     refused.expect_error(422, "GIT_REMOTE_REJECTED");
     server.run("x", "rm hooks/pre-receive");
     push(json!({})).await.expect(200);
@@ -190,7 +190,7 @@ async fn a_pull_neither_overwrites_changes_nor_hides_conflicts() {
     world.post("/git/add", json!({ "path": "r", "files": ["a"] })).await.expect(200);
     world.post("/git/commit", commit).await.expect(200);
     world.post("/git/push", json!({ "path": "r" })).await.expect(200);
-    // Who rebases by habit is not made to merge.
+    // `pull.rebase` is respected.
     server.commit("x", "main", "t2", "theirs");
     sh(&world, "git config pull.rebase true; echo n >n").await;
     commit_all(&world, "mine").await;
@@ -215,7 +215,7 @@ async fn remotes_are_added_fetched_and_replaced() {
     add(json!({ "url": server.url("private", "x"), "fetch": true }))
         .await
         .expect_error(401, "GIT_AUTH_FAILED");
-    assert_eq!(list().await, json!([]), "so that it can be asked for again");
+    assert_eq!(list().await, json!([]), "a failed fetch removes the remote");
     add(json!({ "url": server.url_with_credentials("private", "x"), "fetch": true })).await.expect(201);
     assert_eq!(list().await, json!([{ "name": "o.1", "url": server.url("private", "x") }]));
     assert_eq!(sh(&world, "git rev-parse o.1/main").await, server.run("x", "git rev-parse main"));
@@ -247,7 +247,7 @@ async fn stored_credentials_serve_later_operations() {
     store(json!({})).await.expect(200);
     store(json!({})).await.expect(200);
     clone(&world, &url, json!({})).await.expect(200);
-    // A request's own come first.
+    // Credentials in the request override stored ones.
     sh(&world, "cd ..; rm -rf r").await;
     clone(&world, &url, json!({ "username": USERNAME, "password": "wrong" }))
         .await
@@ -321,7 +321,7 @@ async fn a_bare_repository_takes_what_is_pushed_by_path() {
     let history = world.get("/git/history?path=bare.git").await.expect(200).json();
     assert_eq!(history[0]["hash"], sh(&world, "git rev-parse HEAD").await);
     world.get("/git/status?path=bare.git").await.expect_error(400, "BAD_REQUEST");
-    // Again is no failure.
+    // Reinitializing a repository succeeds.
     world.post("/git/init", json!({ "path": "r", "initial_branch": "" })).await.expect(201);
     world.post("/git/init", json!({ "path": "r/a" })).await.expect_error(400, "BAD_REQUEST");
     world

@@ -1,4 +1,4 @@
-//! A server of repositories as the world's are: smart HTTP by `git http-backend`, behind doors that behave well or badly.
+//! A smart HTTP git server based on `git http-backend`. URL prefixes select authentication and failure modes.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,7 +16,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-/// In a URL both must be encoded.
+/// Both values need percent-encoding in a URL.
 pub const USERNAME: &str = "alice@example";
 pub const PASSWORD: &str = "pass word/%41-q7Zx";
 
@@ -54,7 +54,8 @@ impl GitServer {
         GitServer { dir, address, shared, serving }
     }
 
-    /// With two commits on `main` and one more on `side`; the files are `a` and `b`.
+    /// Starts a server with a repository that has two commits on `main` (files `a` and `b`) and one more on
+    /// `side`.
     pub async fn with_repository(name: &str) -> GitServer {
         let server = GitServer::start().await;
         let bare = server.repository(name);
@@ -76,12 +77,12 @@ impl GitServer {
         self.dir.path().join(format!("{name}.git"))
     }
 
-    /// A shell in the repository, with git as the administrator of the server has it. What it prints.
+    /// Runs a script in the server's repository and returns its output.
     pub fn run(&self, name: &str, script: &str) -> String {
         run(&self.repository(name), script)
     }
 
-    /// Somebody else's commit.
+    /// Pushes a commit as another user.
     pub fn commit(&self, name: &str, branch: &str, file: &str, content: &str) {
         let bare = self.repository(name);
         run(
@@ -94,7 +95,8 @@ impl GitServer {
         );
     }
 
-    /// The door decides how the server behaves: `public`, `private`, `forbidden`, `gated`, `hung`, `redirect`, `broken`.
+    /// Returns a repository URL. `mode` is `public`, `private`, `forbidden`, `gated`, `hung`, `redirect` or
+    /// `broken`.
     pub fn url(&self, door: &str, name: &str) -> String {
         format!("http://{}/{door}/{name}.git", self.address)
     }
@@ -104,7 +106,7 @@ impl GitServer {
         url.replace("http://", &format!("http://{}:{}@", percent(USERNAME), percent(PASSWORD)))
     }
 
-    /// What comes through the door `gated` waits until it is open.
+    /// Opens or closes the gate at which `gated` requests wait.
     pub fn open_gate(&self, is_open: bool) {
         self.shared.is_open.send_replace(is_open);
     }
@@ -120,7 +122,7 @@ impl Drop for GitServer {
     }
 }
 
-/// The texts by which the credentials could be found anywhere.
+/// Returns the encodings in which the password could leak.
 pub fn secrets() -> Vec<String> {
     vec![PASSWORD.to_owned(), percent(PASSWORD), basic().trim_start_matches("Basic ").to_owned()]
 }
@@ -171,7 +173,7 @@ async fn answer(State(shared): State<Arc<Shared>>, request: Request) -> Response
         "broken" => return plain(StatusCode::INTERNAL_SERVER_ERROR),
         "hung" => std::future::pending().await,
         "redirect" => {
-            // Another name for the same machine is another origin.
+            // A different host name is a different origin.
             let host = request.headers()["host"].to_str().unwrap().replace("127.0.0.1", "localhost");
             let query = request.uri().query().unwrap_or_default();
             let mut moved = plain(StatusCode::FOUND);
@@ -188,7 +190,7 @@ fn plain(status: StatusCode) -> Response {
     Response::builder().status(status).body(Body::empty()).unwrap()
 }
 
-/// As CGI (RFC 3875) has it.
+/// Runs `git http-backend` as a CGI program (RFC 3875).
 async fn backend(root: &Path, path_info: String, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let body = axum::body::to_bytes(body, usize::MAX).await.unwrap();
