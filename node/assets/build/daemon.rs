@@ -1,4 +1,4 @@
-//! Decides where the sandbox daemon comes from, and builds it if it is to be embedded.
+//! Locates the sandbox daemon, and builds it if it must be embedded.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,8 @@ use std::process::Command;
 
 use super::{profile_dir, shared_dir};
 
-/// Sets `ATOLL_DAEMON_BINARY` to the daemon's path, and `cfg(embedded_daemon)` if that file is to be embedded.
+/// Sets `ATOLL_DAEMON_BINARY` to the daemon's path, and sets `cfg(embedded_daemon)` if the daemon is
+/// embedded.
 pub fn provide(workspace: &Path) {
     println!("cargo::rustc-check-cfg=cfg(embedded_daemon)");
     let embedded = to_embed(workspace);
@@ -36,9 +37,9 @@ fn to_embed(workspace: &Path) -> Option<PathBuf> {
 /// Uses a separate target directory, because the calling cargo holds the lock on its own.
 fn build(workspace: &Path, profile: &str) -> PathBuf {
     let target_dir = shared_dir("daemon-static");
-    let arch = env::var("CARGO_CFG_TARGET_ARCH").expect("cargo sets it");
+    let arch = env::var("CARGO_CFG_TARGET_ARCH").expect("set by cargo");
     let triple = format!("{arch}-unknown-linux-gnu");
-    let status = Command::new(env::var("CARGO").expect("cargo sets it"))
+    let status = Command::new(env::var("CARGO").expect("set by cargo"))
         .current_dir(workspace)
         .args(["build", "--locked", "-p", "atoll-daemon", "--profile", profile, "--target", &triple])
         .arg("--target-dir")
@@ -47,7 +48,7 @@ fn build(workspace: &Path, profile: &str) -> PathBuf {
         .env("CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUSTFLAGS", "-C target-feature=+crt-static")
         .env_remove("RUSTFLAGS")
         .env_remove("CARGO_ENCODED_RUSTFLAGS")
-        // Under clippy these would have the daemon linted instead of built.
+        // Under clippy, these wrappers would lint the daemon instead of building it.
         .env_remove("RUSTC_WORKSPACE_WRAPPER")
         .env_remove("RUSTC_WRAPPER")
         .status()

@@ -38,7 +38,8 @@ pub fn files(sources: &Path) -> Vec<File> {
     }
 }
 
-/// In a copy, as a build must leave its sources alone. Once for the same sources.
+/// Builds the dashboard in a copy, because a build script must not modify its sources. The output is cached
+/// by the hash of the sources.
 fn make(sources: &Path, inputs: Vec<String>) -> io::Result<PathBuf> {
     let inputs: Vec<(String, Vec<u8>)> = inputs
         .into_iter()
@@ -53,23 +54,23 @@ fn make(sources: &Path, inputs: Vec<String>) -> io::Result<PathBuf> {
     let copy = made.with_extension(std::process::id().to_string());
     let outcome = make_in(&copy, &inputs).and_then(|()| fs::rename(copy.join("dist"), &made));
     let _ = fs::remove_dir_all(&copy);
-    // A build of another profile may have been quicker.
+    // A concurrent build of another profile may have finished first.
     if made.exists() { Ok(made) } else { outcome.map(|()| made) }
 }
 
 fn make_in(copy: &Path, inputs: &[(String, Vec<u8>)]) -> io::Result<()> {
     for (path, content) in inputs {
         let path = copy.join(path);
-        fs::create_dir_all(path.parent().expect("it is in the copy"))?;
+        fs::create_dir_all(path.parent().expect("the path has a parent"))?;
         fs::write(path, content)?;
     }
     npm(copy, &["ci", "--include=dev", "--no-audit", "--no-fund"])?;
-    // Without `prebuild`, whose checks are for those who change the sources.
+    // Skip `prebuild`, whose checks are only needed during dashboard development.
     npm(copy, &["run", "--ignore-scripts", "build"])
 }
 
 fn npm(folder: &Path, arguments: &[&str]) -> io::Result<()> {
-    // Cargo takes what comes on standard output for orders.
+    // Cargo interprets a build script's stdout as directives.
     let status = Command::new("npm").current_dir(folder).args(arguments).stdout(io::stderr()).status();
     match status {
         Ok(status) if status.success() => Ok(()),
@@ -86,13 +87,13 @@ fn read(dist: &Path) -> Vec<File> {
     list(dist).into_iter().map(read).collect()
 }
 
-/// Relative paths of all files in their order, without those that begin with a dot.
+/// Returns the sorted relative paths of all files, skipping paths that start with a dot.
 fn list(root: &Path) -> Vec<String> {
     let (mut files, mut folders) = (Vec::new(), vec![root.to_owned()]);
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).expect("list the dashboard's files") {
             let path = entry.expect("list the dashboard's files").path();
-            let relative = path.strip_prefix(root).expect("it is in there").to_str().expect("our own names");
+            let relative = path.strip_prefix(root).expect("the path is under the root").to_str().expect("file names are UTF-8");
             if relative.starts_with('.') || NO_SOURCES.contains(&relative) {
                 continue;
             }
@@ -110,7 +111,7 @@ fn media_type(path: &str) -> &'static str {
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
         Some(other) => {
-            panic!("what is a .{other} file for a browser? Say it in node/assets/build/dashboard.rs")
+            panic!("unknown media type for .{other}; add it to node/assets/build/dashboard.rs")
         }
         None => panic!("{path} has no extension"),
     }

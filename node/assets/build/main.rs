@@ -12,7 +12,7 @@ mod daemon;
 mod dashboard;
 mod manual;
 
-/// What a node serves below one address.
+/// A static file that nodes serve.
 struct File {
     path: String,
     media_type: &'static str,
@@ -20,16 +20,16 @@ struct File {
 }
 
 fn main() {
-    let manifest_dir = PathBuf::from(env::var("CARGO_MANIFEST_DIR").expect("cargo sets it"));
+    let manifest_dir = PathBuf::from(env::var("CARGO_MANIFEST_DIR").expect("set by cargo"));
     let workspace = manifest_dir.ancestors().nth(2).expect("node/assets is in the workspace");
     daemon::provide(workspace);
     embed("dashboard", dashboard::files(&workspace.join("dashboard")));
     embed("manual", manual::pages(&workspace.join("docs")));
 }
 
-/// Writes `NAME.rs`, which has a list of the files, and the files, compressed.
+/// Writes the gzipped files to `OUT_DIR`, and generates `NAME.rs`, which includes them.
 fn embed(name: &str, files: Vec<File>) {
-    let out_dir = PathBuf::from(env::var("OUT_DIR").expect("cargo sets it"));
+    let out_dir = PathBuf::from(env::var("OUT_DIR").expect("set by cargo"));
     let mut source = "static FILES: &[File] = &[\n".to_owned();
     for (index, File { path, media_type, content }) in files.into_iter().enumerate() {
         let compressed = out_dir.join(format!("{name}-{index}.gz"));
@@ -41,7 +41,7 @@ fn embed(name: &str, files: Vec<File>) {
             source,
             "File {{ path: {path:?}, media_type: {media_type:?}, gzipped: include_bytes!({compressed:?}) }},"
         )
-        .expect("a string takes it");
+        .expect("writing to a String cannot fail");
     }
     source.push_str("];\n");
     fs::write(out_dir.join(format!("{name}.rs")), source).expect("write the list of files");
@@ -49,7 +49,7 @@ fn embed(name: &str, files: Vec<File>) {
 
 /// Returns the directory in which cargo puts this build's binaries. `OUT_DIR` is `<profile>/build/<crate>/out`.
 fn profile_dir() -> PathBuf {
-    let out_dir = PathBuf::from(env::var("OUT_DIR").expect("cargo sets it"));
+    let out_dir = PathBuf::from(env::var("OUT_DIR").expect("set by cargo"));
     out_dir.ancestors().nth(3).expect("OUT_DIR is three levels below the profile").to_owned()
 }
 

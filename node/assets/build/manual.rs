@@ -117,7 +117,7 @@ fn page(markdown: &str) -> Page {
         match event {
             Event::Start(Tag::Heading { level, .. }) => heading = Some((level, Vec::new(), String::new())),
             Event::End(TagEnd::Heading(_)) => {
-                let (level, inner, title) = heading.take().expect("it has begun");
+                let (level, inner, title) = heading.take().expect("a heading is open");
                 let id = ids.of(&title);
                 body.push(Event::Html(format!("<{level} id=\"{id}\"><a href=\"#{id}\">").into()));
                 body.extend(inner);
@@ -125,7 +125,7 @@ fn page(markdown: &str) -> Page {
                 sections.push(Section { level, id, title, text: String::new() });
             }
             event if heading.is_some() => {
-                heading.as_mut().expect("just seen").1.push(event);
+                heading.as_mut().expect("checked by the match guard").1.push(event);
             }
             Event::Start(Tag::Link { link_type, dest_url, title, id }) => {
                 let dest_url = link(&dest_url).map_or(dest_url, CowStr::from);

@@ -1,4 +1,5 @@
-//! The dashboard: files that `build.rs` has put into this program. What they show comes from the API, with the key that a person types in.
+//! Serves the dashboard's embedded static files. The dashboard loads its data from the API with the user's
+//! credentials.
 
 use anyhow::{Context, Result};
 use axum::Router;
@@ -12,11 +13,12 @@ use crate::file::File;
 
 include!(concat!(env!("OUT_DIR"), "/dashboard.rs"));
 
-/// The page itself, which shows whatever its address says.
+/// The entry point of the single-page app, which handles routing on the client.
 const PAGE: &str = "index.html";
-/// Their names change with what is in them.
+/// Files under this prefix have a content hash in their name.
 const NAMED_BY_CONTENT: &str = "assets/";
-/// Scripts run only from here, and nothing may put the dashboard into a frame of its own. It asks only the nodes, and whom people log in by.
+/// Builds the Content Security Policy. It allows only same-origin scripts, forbids framing the dashboard, and
+/// limits HTTP requests to the node and the identity provider.
 fn policy(issuer: Option<&str>, preview_domain: &str) -> Result<HeaderValue> {
     let provider = issuer.map(Url::parse).transpose().context("[login] issuer")?;
     let provider = provider.map(|url| url.origin().ascii_serialization()).unwrap_or_default();
@@ -27,7 +29,7 @@ fn policy(issuer: Option<&str>, preview_domain: &str) -> Result<HeaderValue> {
     Ok(policy.parse()?)
 }
 
-/// `issuer` is the provider of logins, if there is one.
+/// Returns the dashboard's routes. `issuer` is the OpenID Connect issuer, if one is configured.
 pub fn router(issuer: Option<&str>, preview_domain: &str) -> Result<Router> {
     let policy = policy(issuer, preview_domain)?;
     let page = policy.clone();

@@ -1,4 +1,4 @@
-//! Files that `build.rs` has put into this program, compressed.
+//! Gzipped static files embedded by the build script.
 
 use std::io::Read;
 
@@ -7,7 +7,7 @@ use flate2::read::GzDecoder;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 
 pub struct File {
-    /// Below where they are served.
+    /// The path relative to the route prefix.
     pub path: &'static str,
     pub media_type: &'static str,
     pub gzipped: &'static [u8],
@@ -20,7 +20,8 @@ impl File {
         Ok(plain)
     }
 
-    /// `asked` are the request's headers, `lasts` is for caches, and `policy` says what a page may load.
+    /// Builds the response, decompressing the file if the client does not accept gzip. `policy` is the
+    /// Content Security Policy.
     pub fn answer(&self, asked: &HeaderMap, lasts: &'static str, policy: HeaderValue) -> Response {
         let accepted = asked.get_all(header::ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
         let takes_gzip =
