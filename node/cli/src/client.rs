@@ -1,4 +1,4 @@
-//! The user's and operator's commands: a thin client of the REST API, like any other.
+//! The REST API client that the CLI commands share.
 
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
@@ -15,10 +15,10 @@ use crate::commands::login::{self, Known};
 use crate::output::say;
 
 const DEADLINE: Duration = Duration::from_secs(60);
-/// For what may take as long as it needs.
+/// The timeout for requests that may run for a long time, such as uploads and log streams.
 pub const LONG: Duration = Duration::from_secs(24 * 60 * 60);
 const THIS_MACHINE: &str = "http://127.0.0.1:9100/api";
-/// Longer ones are shown in pieces.
+/// Longer lines are printed in chunks.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 const NO_KEY: &str =
     "there is no API key; run `atoll login --api-url URL --api-key KEY`, or set --api-key or DAYTONA_API_KEY";
@@ -29,7 +29,7 @@ pub struct Client {
     key: String,
 }
 
-/// Who is asked, and as whom.
+/// The API URL and credentials, resolved from flags, environment variables and saved logins.
 struct Caller {
     base: String,
     key: Option<String>,
@@ -39,7 +39,7 @@ struct Caller {
 impl Caller {
     fn of(api: &ApiArgs) -> Result<Caller> {
         let profile = api.profile.as_ref().filter(|profile| !profile.is_none());
-        // Who names a profile does not mean what the environment says to all clients.
+        // An explicit profile overrides environment variables, but not flags.
         let is_meant = |option: &str, value: &dyn AsRef<OsStr>, variable: &str| {
             profile.is_none()
                 || std::env::var_os(variable).as_deref() != Some(value.as_ref())
@@ -49,7 +49,8 @@ impl Caller {
         let given = given.filter(|url| is_meant("--api-url", url, "DAYTONA_API_URL")).map(plain);
         let key = api.api_key.clone().filter(|key| is_meant("--api-key", key, "DAYTONA_API_KEY"));
         let ca_cert = api.ca_cert.clone().filter(|path| is_meant("--ca-cert", path, "ATOLL_CA_CERT"));
-        // A key that was kept goes only to where it was given for, and takes its address along.
+        // A saved key is only sent to the URL that it was saved for. That URL is also the default when only
+        // the key is given.
         let fits = |known: &Known| {
             given.is_none_or(|given| given == plain(&known.api_url))
                 && key.as_ref().is_none_or(|key| *key == known.api_key)
@@ -63,7 +64,7 @@ impl Caller {
                     "the profile {profile} is for {}; omit --api-url, or also pass --api-key",
                     known.api_url
                 );
-                // With another key, its address and CA still hold.
+                // The profile's URL and CA still apply when the key is overridden.
                 given.is_none_or(|given| given == plain(&known.api_url)).then_some(known)
             }
         };
@@ -73,7 +74,7 @@ impl Caller {
     }
 }
 
-/// Whether an option stands among a command's words, and not only in the environment.
+/// Returns whether `option` was passed on the command line rather than through the environment.
 fn is_given(option: &str, words: impl IntoIterator<Item = OsString>) -> bool {
     let is_it = |word: OsString| {
         let word = word.to_string_lossy().into_owned();
@@ -82,7 +83,7 @@ fn is_given(option: &str, words: impl IntoIterator<Item = OsString>) -> bool {
     words.into_iter().any(is_it)
 }
 
-/// The API's, for whatever needs no key.
+/// Resolves the API URL without requiring a key.
 pub fn address(api: &ApiArgs) -> Result<String> {
     Ok(Caller::of(api)?.base)
 }
@@ -92,12 +93,12 @@ impl Client {
         Client::build(api, reqwest::Client::builder().timeout(DEADLINE))
     }
 
-    /// For requests that may take long. Only connecting has a deadline.
+    /// Creates a client for long requests, with only a connect timeout.
     pub fn without_deadline(api: &ApiArgs) -> Result<Client> {
         Client::build(api, reqwest::Client::builder().connect_timeout(DEADLINE))
     }
 
-    /// The same caller, for agents.
+    /// Converts this client into an MCP backend with the same credentials.
     pub fn into_cluster(self) -> atoll_mcp::Cluster {
         let ways = atoll_mcp::Ways { api: self.http.clone(), toolboxes: self.http, api_url: self.base };
         atoll_mcp::Cluster::new(ways, &self.key)
@@ -107,7 +108,7 @@ impl Client {
         self.http.request(method, url).bearer_auth(&self.key)
     }
 
-    /// Without the key.
+    /// Builds a request without the API key.
     pub fn plain(&self, method: reqwest::Method, url: &str) -> reqwest::RequestBuilder {
         self.http.request(method, url)
     }
@@ -124,7 +125,7 @@ impl Client {
             let pem = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
             builder = builder.tls_certs_only([reqwest::Certificate::from_pem(&pem).context("read the CA")?]);
         }
-        Ok(Client { http: builder.build().context("make an HTTP client")?, base, key })
+        Ok(Client { http: builder.build().context("create an HTTP client")?, base, key })
     }
 
     pub async fn join_token(&self, ttl_s: u64, uses: u32) -> Result<String> {
@@ -138,7 +139,7 @@ impl Client {
         Ok(())
     }
 
-    /// The name and number of voters of each Raft group.
+    /// Returns the name and voter count of each Raft group.
     pub async fn groups(&self) -> Result<Vec<(String, usize)>> {
         let cluster = self.send(reqwest::Method::GET, "/cluster", None).await?;
         let groups = cluster["groups"].as_array().context("response has no groups")?;
@@ -164,14 +165,14 @@ impl Client {
         Ok(serde_json::from_slice(&bytes).unwrap_or(Value::Null))
     }
 
-    /// For what is answered as plain text.
+    /// Fetches a plain text response.
     pub async fn text_of(&self, url: &str) -> Result<String> {
         let answer = self.accepted(self.request(reqwest::Method::GET, url), url).await?;
         let bytes = answer.bytes().await.context("read the response")?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Gives whole lines of a text to `print` as they come.
+    /// Streams a text response, passing complete lines to `print` as they arrive.
     pub async fn follow(&self, url: &str, print: impl Fn(&str)) -> Result<()> {
         let request = self.request(reqwest::Method::GET, url).timeout(LONG);
         let mut answer = self.accepted(request, url).await?;
@@ -189,7 +190,7 @@ impl Client {
         Ok(())
     }
 
-    /// An answer that is no refusal.
+    /// Sends the request and converts a non-success status into an error.
     async fn accepted(&self, request: reqwest::RequestBuilder, url: &str) -> Result<reqwest::Response> {
         let answer = answer_to(request, url).await?;
         let status = answer.status();
@@ -202,7 +203,7 @@ impl Client {
         Err(anyhow!("{said}{}", self.advice(status, url)))
     }
 
-    /// What to do about a refusal.
+    /// Returns a hint to append to the error message.
     fn advice(&self, status: StatusCode, url: &str) -> String {
         match status {
             StatusCode::UNAUTHORIZED => {
@@ -218,7 +219,7 @@ impl Client {
     }
 }
 
-/// What shows the names that there are.
+/// Maps an API path prefix to the command that lists its resources.
 const LISTS: [(&str, &str); 4] = [
     ("/sandbox/", "sandbox list"),
     ("/snapshots/", "snapshot list"),
@@ -234,7 +235,7 @@ async fn answer_to(request: reqwest::RequestBuilder, url: &str) -> Result<reqwes
         };
         anyhow!(error.without_url()).context(format!("no response from {url}{advice}"))
     })?;
-    // A key goes only where it was sent.
+    // Do not follow redirects, which could leak the API key to another address.
     if let Some(elsewhere) = answer.headers().get(LOCATION).filter(|_| answer.status().is_redirection()) {
         bail!("{url} redirects to {}; use that address", String::from_utf8_lossy(elsewhere.as_bytes()));
     }

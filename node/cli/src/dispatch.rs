@@ -1,4 +1,4 @@
-//! Runs the commands that need neither a change of user nor a node in this process.
+//! Dispatches the commands that neither drop privileges nor run a node in this process.
 
 use std::process::ExitCode;
 
@@ -14,7 +14,8 @@ use crate::commands::{self, backup};
 use crate::host::{dev, doctor};
 
 /// # Panics
-/// On the commands that `main` runs itself.
+///
+/// Panics on the commands that `main` runs itself.
 pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Result<ExitCode>> {
     Box::pin(async move {
         match command {
@@ -63,7 +64,7 @@ pub fn run(command: Command, daemon: LoadDaemon) -> LocalBoxFuture<'static, Resu
             Command::Top(args) => commands::top::run(args).await?,
             Command::Mcp(api) => {
                 let cluster = client::Client::without_deadline(&api)?.into_cluster();
-                atoll_mcp::serve_stdio(cluster).await.context("speak to the agent")?;
+                atoll_mcp::serve_stdio(cluster).await.context("serve MCP on stdio")?;
             }
             Command::Completion { shell } => {
                 clap_complete::generate(shell, &mut Cli::command(), "atoll", &mut std::io::stdout());

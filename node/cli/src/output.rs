@@ -1,5 +1,5 @@
-//! What commands print. On a terminal, text that others have chosen must not move the cursor or do anything else there: sandboxes run code
-//! that nobody trusts.
+//! Command output. Sandboxes run untrusted code, so control sequences are escaped when printing to a
+//! terminal.
 
 use std::fmt::{Display, Write as _};
 use std::io::{self, ErrorKind, IsTerminal, Write};
@@ -17,11 +17,11 @@ pub fn say(line: impl Display) {
     text.push('\n');
     let mut out = io::stdout().lock();
     let text = if out.is_terminal() { harmless(&text) } else { text };
-    // What a command has begun, such as a drain, goes on although nobody reads of it any more.
+    // Ignore a closed pipe, so that an operation such as a drain runs to completion.
     let _ = write(&mut out, &text);
 }
 
-/// Prints what a program has printed. Ends the command if nobody reads that any more.
+/// Prints a remote program's output. Exits the process if stdout is a closed pipe.
 pub fn pass_on(printed: &str) {
     let mut out = io::stdout().lock();
     let text = if out.is_terminal() { with_colours(printed) } else { printed.to_owned() };
@@ -30,7 +30,7 @@ pub fn pass_on(printed: &str) {
     }
 }
 
-/// Returns `false` when whoever reads has read enough, as `head` does.
+/// Returns `false` if the reader has closed the pipe, as `head` does.
 fn write(out: &mut impl Write, text: &str) -> bool {
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => false,
@@ -42,7 +42,7 @@ fn write(out: &mut impl Write, text: &str) -> bool {
     }
 }
 
-/// Shows control characters instead of sending them.
+/// Escapes control characters other than newline and tab.
 pub fn harmless(text: &str) -> String {
     text.chars().fold(String::with_capacity(text.len()), |mut shown, c| {
         push_harmless(&mut shown, c);
@@ -58,7 +58,7 @@ fn push_harmless(shown: &mut String, c: char) {
     }
 }
 
-/// Like [`harmless`], but programs may have colours and write a line anew.
+/// Like [`sanitize`], but preserves colours and carriage returns.
 pub fn with_colours(printed: &str) -> String {
     let (mut shown, mut rest, mut coloured) = (String::with_capacity(printed.len()), printed, false);
     while let Some(c) = rest.chars().next() {
@@ -80,14 +80,14 @@ pub fn with_colours(printed: &str) -> String {
     shown
 }
 
-/// The length of the sequence for a colour or the like (`ESC [ 1 ; 31 m`) that the text begins with.
+/// Returns the length of the SGR sequence (such as `ESC [ 1 ; 31 m`) at the start of `text`.
 fn colour(text: &str) -> Option<usize> {
     let parameters = text.strip_prefix("\x1b[")?;
     let end = parameters.find(|c: char| !matches!(c, '0'..='9' | ';' | ':'))?;
     parameters[end..].starts_with('m').then_some(text.len() - parameters.len() + end + 1)
 }
 
-/// Prints what was found in the way that was asked for.
+/// Prints `value` in the requested format.
 pub fn show<T: Serialize>(output: Output, found: &T, table: impl FnOnce() -> Table) -> Result<()> {
     match output {
         Output::Table => say(table()),
@@ -97,7 +97,7 @@ pub fn show<T: Serialize>(output: Output, found: &T, table: impl FnOnce() -> Tab
     Ok(())
 }
 
-/// Columns as wide as what is in them.
+/// A text table whose columns are sized to their contents.
 pub struct Table(Vec<Vec<String>>);
 
 impl Table {
@@ -109,7 +109,7 @@ impl Table {
         Table(std::iter::once(headings).chain(rows.into_iter().map(Vec::from)).collect())
     }
 
-    /// What JSON has of one thing: a line for each of its fields.
+    /// Builds a table with one row per field of a JSON object.
     pub fn of_fields(found: &serde_json::Value) -> Table {
         let rows = found.as_object().into_iter().flatten().map(|(name, value)| {
             let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -125,9 +125,9 @@ impl Table {
         self.0.iter().map(move |row| {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&widths) {
-                // A cell stays within its line.
+                // Keep each cell on a single line.
                 let cell = cell.replace(['\n', '\t'], " ");
-                write!(line, "{cell:<width$}  ").expect("a string takes it");
+                write!(line, "{cell:<width$}  ").expect("writing to a String cannot fail");
             }
             line.trim_end().to_owned()
         })
@@ -140,7 +140,7 @@ impl Display for Table {
     }
 }
 
-/// `1.5 GiB`.
+/// Formats a byte count, such as `1.5 GiB`.
 pub fn size(bytes: f64) -> String {
     let mut rest = bytes;
     for unit in ["B", "KiB", "MiB"] {

@@ -1,4 +1,4 @@
-//! Says on the terminal what a command waits for. Where standard error is none, nothing is said.
+//! Progress indicators, shown only when stderr is a terminal.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
@@ -7,11 +7,11 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::output::with_colours;
 
-/// Most commands are done by then.
+/// The delay before a spinner appears. Most commands finish sooner.
 const PATIENCE: Duration = Duration::from_millis(700);
 const TICK: Duration = Duration::from_millis(100);
 
-/// Does the work, and names it with the time that it has taken if that is long.
+/// Awaits `work`, and shows a spinner with the elapsed time if it is slow.
 pub async fn during<T>(what: &str, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     tokio::select! {
@@ -26,22 +26,22 @@ pub async fn during<T>(what: &str, work: impl Future<Output = T>) -> T {
     done
 }
 
-/// For bytes that are sent.
+/// Creates a progress bar for an upload of `bytes` bytes.
 pub fn sending(what: &str, bytes: u64) -> ProgressBar {
     let line = ProgressBar::new(bytes).with_message(what.to_owned());
     line.with_style(style("{msg} {bytes} of {total_bytes} ({bytes_per_sec})"))
 }
 
 fn style(template: &str) -> ProgressStyle {
-    ProgressStyle::with_template(template).expect("it is well-formed")
+    ProgressStyle::with_template(template).expect("valid progress template")
 }
 
 pub fn is_seen() -> bool {
     io::stderr().is_terminal()
 }
 
-/// Shows lines that a build has printed, without its ways to control a terminal.
+/// Prints sanitized build output to stderr.
 pub fn pass_on(lines: &str) {
-    // Whoever has closed standard error does not want to know.
+    // A closed stderr is not an error.
     let _ = io::stderr().lock().write_all(with_colours(lines).as_bytes());
 }

@@ -1,4 +1,4 @@
-//! `atoll cluster backup`: reads a cluster through any node's API and seals it into a file.
+//! `atoll cluster backup`: downloads the cluster's state from any node into an encrypted file.
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
@@ -21,7 +21,8 @@ use crate::args::ApiArgs;
 use crate::client::Client;
 use crate::host::restore::{BackupFile, announce_blob, digest_of, write_newer_state, write_state};
 
-/// How often the state is read again because an image was gone when its turn came.
+/// The maximum number of passes over the images. If an image disappears before it is saved, the next pass
+/// uses a newer state.
 const ROUNDS: u32 = 4;
 pub const TELL_EVERY: Duration = Duration::from_secs(2);
 
@@ -45,7 +46,7 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
     let client = Client::without_deadline(api)?;
     let (state, mut backup) = read_state(&client).await?;
 
-    // An earlier backup stays until this one is whole.
+    // Write to a temporary file, so that the previous backup survives until this one is complete.
     let mut partial = file.as_os_str().to_owned();
     partial.push(".partial");
     let partial = PathBuf::from(partial);
@@ -77,7 +78,7 @@ pub async fn run(file: &Path, passphrase_file: &Path, with_disks: bool, api: &Ap
         if missing.is_empty() || round == ROUNDS {
             break;
         }
-        // Checkpoints have been replaced by newer ones meanwhile.
+        // Newer checkpoints have replaced the missing ones.
         write_newer_state(&mut out, &state)?;
         backup = newer;
     }
@@ -140,7 +141,8 @@ pub fn passphrase(file: &Path) -> Result<String> {
     Ok(passphrase.to_owned())
 }
 
-/// Nobody misses the disk of a sandbox that was deleted while the backup was made. Each of `missing` begins with an image.
+/// Removes from `missing` the disks of sandboxes that were deleted during the backup. Each entry starts with
+/// an image reference.
 fn forget_deleted(missing: &mut Vec<String>, images_now: &BTreeSet<&str>) {
     fn repository(image: &str) -> &str {
         image.split_once('@').map_or(image, |(repository, _)| repository)
@@ -149,14 +151,15 @@ fn forget_deleted(missing: &mut Vec<String>, images_now: &BTreeSet<&str>) {
     missing.retain(|image| alive.contains(repository(image)));
 }
 
-/// The manifest last, so that a restored image is whole or not there. Returns why a part of it cannot be had.
+/// Saves an image with its manifest last, so that a restore never sees a partial image. Returns
+/// `Ok(Some(error))` if a blob is unavailable.
 async fn save_image(
     client: &Client,
     image: &str,
     saved: &mut BTreeSet<Digest>,
     out: &mut Sealer<File>,
 ) -> Result<Option<Error>> {
-    let manifest = digest_of(image).context("it is not pinned")?;
+    let manifest = digest_of(image).context("the image is not pinned to a digest")?;
     if saved.contains(&manifest) {
         return Ok(None);
     }
@@ -194,10 +197,10 @@ async fn save_blob(answer: Response, digest: &Digest, out: &mut Sealer<File>) ->
 }
 
 impl Client {
-    /// An answer that is no JSON.
+    /// Sends a GET request and returns the response without parsing its body.
     async fn read(&self, path: &str) -> Result<Response> {
         let answer = self.request(Method::GET, &self.url(path)).send().await;
-        let answer = answer.with_context(|| format!("ask {}", self.url(path)))?;
+        let answer = answer.with_context(|| format!("request {}", self.url(path)))?;
         if answer.status().is_success() {
             return Ok(answer);
         }

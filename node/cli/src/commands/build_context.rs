@@ -1,5 +1,5 @@
-//! The files that a Dockerfile takes from this machine: one tar, which any node accepts and keeps for its cluster. Equal files make an equal
-//! tar, which is sent only once.
+//! Packs and uploads a Dockerfile's build context. The tar archive is reproducible, so an unchanged context
+//! is uploaded to a cluster only once.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Seek, Write};
@@ -20,15 +20,15 @@ use tokio_util::io::ReaderStream;
 use crate::client::{Client, LONG, text};
 use crate::progress;
 
-/// As much as nodes take.
+/// The largest build context that nodes accept.
 const BYTES_MAX: u64 = 1 << 30;
 
-/// What the API calls `buildInfo`. Files are sent first, if there are any.
+/// Uploads the build context, if there is one, and returns the API's `buildInfo` object.
 pub async fn build_info(client: &Client, dockerfile: &Path, context: Option<PathBuf>) -> Result<Value> {
     let text = fs::read_to_string(dockerfile).with_context(|| format!("read {}", dockerfile.display()))?;
     let folder = match context {
         Some(folder) => Some(folder),
-        // What is wrong with the text the node says, too, with more knowledge.
+        // Ignore parse errors here. The node reports them in more detail.
         None if !uses_context(&text).unwrap_or(false) => None,
         None => Some(match dockerfile.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
@@ -47,7 +47,7 @@ pub async fn build_info(client: &Client, dockerfile: &Path, context: Option<Path
     Ok(json!({ "dockerfileContent": text, "contextHashes": hashes }))
 }
 
-/// `Dockerfile.dockerignore`.
+/// Appends `suffix` to the file name, as in `Dockerfile.dockerignore`.
 fn with_suffix(dockerfile: &Path, suffix: &str) -> PathBuf {
     let mut name = dockerfile.as_os_str().to_owned();
     name.push(suffix);
@@ -60,7 +60,7 @@ struct Packed {
     sha256: String,
 }
 
-/// `own_ignore` takes the place of the folder's `.dockerignore` if it is there.
+/// Archives `dir`. If `dockerfile_ignore` exists, it replaces the directory's `.dockerignore`.
 fn pack(folder: &Path, own_ignore: &Path) -> Result<Packed> {
     let file = if own_ignore.exists() { own_ignore.to_owned() } else { folder.join(IGNORE_FILE) };
     let rules = match fs::read_to_string(&file) {
@@ -70,7 +70,7 @@ fn pack(folder: &Path, own_ignore: &Path) -> Result<Packed> {
     };
     let ignore = Ignore::parse(&rules).map_err(|reason| anyhow::anyhow!("{}: {reason}", file.display()))?;
     let out = Hashing { file: tempfile::tempfile()?, sha256: Sha256::new(), bytes: 0 };
-    // The node would apply the folder's rules to what other ones have left.
+    // Omit an overridden `.dockerignore`, or the node would apply its rules as well.
     let skips_rules = file == own_ignore;
     let mut packing = Packing { folder, ignore, skips_rules, tar: Builder::new(out) };
     packing.add_all(Path::new(""), false)?;
@@ -87,7 +87,8 @@ struct Packing<'a> {
 }
 
 impl Packing<'_> {
-    /// `below` is a path within the folder. Only exceptions are added of one that is hidden.
+    /// Recursively adds `subdir`, which is relative to the context. An ignored directory is only searched for
+    /// `!` exceptions.
     fn add_all(&mut self, below: &Path, is_hidden: bool) -> Result<()> {
         let folder = self.folder.join(below);
         let reading = || format!("read {} (you can exclude it in {IGNORE_FILE})", folder.display());
@@ -117,7 +118,7 @@ impl Packing<'_> {
         Ok(())
     }
 
-    /// Without owners and times, so that a fresh clone is the same context.
+    /// Adds an entry without its owner or timestamps, so that a fresh clone produces the same archive.
     fn add(&mut self, path: &Path, metadata: &Metadata) -> Result<()> {
         let source = self.folder.join(path);
         let adding =
@@ -135,11 +136,12 @@ impl Packing<'_> {
         } else if metadata.is_file() {
             header.set_size(metadata.len());
             let file = File::open(&source).with_context(adding)?;
-            // Should it change meanwhile, the tar is still well-formed.
+            // Pad or truncate the content, so that the archive stays well-formed if the file changes while it
+            // is read.
             let content = file.take(metadata.len()).chain(io::repeat(0)).take(metadata.len());
             self.tar.append_data(&mut header, path, content).with_context(adding)
         } else {
-            // Sockets and the like are nothing to copy.
+            // Skip sockets and other special files.
             Ok(())
         }
     }
@@ -170,7 +172,7 @@ impl Write for Hashing {
     }
 }
 
-/// Returns the name by which builds know it.
+/// Uploads the archive and returns its SHA-256 hash, which identifies it in build requests.
 async fn send(client: &Client, Packed { tar, bytes, sha256 }: Packed) -> Result<String> {
     let spec = json!({ "bytes": bytes, "sha256": sha256 });
     let begun = client.send(Method::POST, "/v2/build-contexts", Some(spec)).await?;
@@ -184,7 +186,7 @@ async fn send(client: &Client, Packed { tar, bytes, sha256 }: Packed) -> Result<
     let sent = line.clone();
     let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(tar), 256 * 1024)
         .inspect_ok(move |chunk| sent.inc(chunk.len() as u64));
-    // The address is all that it takes: the key stays here.
+    // The URL is presigned, so the API key is not sent.
     let put = client.plain(Method::PUT, text(part, "url")?).header(CONTENT_LENGTH, bytes).timeout(LONG);
     let answer = put.body(Body::wrap_stream(chunks)).send().await;
     line.finish_and_clear();

@@ -1,4 +1,4 @@
-//! `atoll domain`: names of one's own for ports of sandboxes.
+//! `atoll domain`: manages custom domains for sandbox ports.
 
 use anyhow::{Context, Result};
 use atoll_api_rest::Domain;

@@ -1,5 +1,7 @@
-//! `atoll image`: imports, lists and removes an organization's images through any node's registry. This also works
-//! where no registry can be reached: an image imported as `docker.io/library/python:3.12` is used for `python:3.12`.
+//! `atoll image`: imports, lists and removes an organization's images through any node's registry.
+//!
+//! This also works in air-gapped clusters: an image imported as `docker.io/library/python:3.12` is used for
+//! `python:3.12`.
 
 use std::path::Path;
 
@@ -43,7 +45,7 @@ pub async fn run(command: ImageCommand) -> Result<()> {
 
 async fn import(file: &Path, name: Option<&str>, registry: &RegistryClient) -> Result<()> {
     let name: Option<Reference> = name.map(str::parse).transpose()?;
-    let scratch = tempfile::tempdir().context("create a directory for the image's parts")?;
+    let scratch = tempfile::tempdir().context("create a temporary directory for the image's blobs")?;
     let config =
         StoreConfig { dir: scratch.path().to_owned(), seeds: Vec::new(), registries: Registries::default() };
     let store = Store::open(config)?;
@@ -56,7 +58,7 @@ async fn import(file: &Path, name: Option<&str>, registry: &RegistryClient) -> R
         }
     };
     for (digest, names) in named(imported, name)? {
-        // A layout may lack the images of other platforms. Then only the one for this machine is imported.
+        // If the layout lacks the images of other platforms, import only the image for this platform.
         let digest = match is_whole(&store, digest)? {
             true => digest,
             false => store.pull(&digest.to_string(), None, Progress::default()).await?.digest,
@@ -73,7 +75,7 @@ async fn import(file: &Path, name: Option<&str>, registry: &RegistryClient) -> R
     Ok(())
 }
 
-/// The names that each image gets.
+/// Returns the names to push each image under.
 fn named(imported: Vec<Imported>, name: Option<Reference>) -> Result<Vec<(Digest, Vec<Reference>)>> {
     if let Some(name) = name {
         let [image] = imported.as_slice() else {
@@ -90,7 +92,7 @@ fn named(imported: Vec<Imported>, name: Option<Reference>) -> Result<Vec<(Digest
     Ok(named)
 }
 
-/// Whether the store has everything that this manifest refers to.
+/// Returns whether the store has every blob that the manifest references.
 fn is_whole(store: &Store, digest: Digest) -> Result<bool> {
     let Some(parsed) = manifest(store, digest)? else { return Ok(false) };
     match &parsed.1 {
@@ -116,7 +118,7 @@ fn manifest(store: &Store, digest: Digest) -> Result<Option<(Vec<u8>, Parsed)>> 
     Ok(Some((json, parsed)))
 }
 
-/// What `atoll image list` shows of one.
+/// An entry in the output of `atoll image list`.
 #[derive(Serialize)]
 struct Shown {
     name: String,
@@ -152,7 +154,7 @@ fn version(name: &Reference) -> String {
     }
 }
 
-/// The client of a node's registry, as the organization of the API key.
+/// A client for a node's OCI registry, scoped to the API key's organization.
 struct RegistryClient {
     client: Client,
     /// For example `http://node:9100/v2/`.
@@ -195,7 +197,7 @@ impl RegistryClient {
         let begun = self.ask(Method::POST, &format!("{repository}/blobs/uploads/"), None).await?;
         let location = begun.headers().get(reqwest::header::LOCATION).and_then(|at| at.to_str().ok());
         let mut upload =
-            reqwest::Url::parse(&self.base)?.join(location.context("the upload has no place")?)?;
+            reqwest::Url::parse(&self.base)?.join(location.context("the upload response has no Location header")?)?;
         upload.query_pairs_mut().append_pair("digest", &blob.to_string());
         let body = reqwest::Body::from(tokio::fs::File::from_std(file));
         let kind = "application/octet-stream".to_owned();
@@ -236,7 +238,7 @@ impl RegistryClient {
         if let Some((kind, body)) = body {
             request = request.header(reqwest::header::CONTENT_TYPE, kind).body(body);
         }
-        request.send().await.with_context(|| format!("ask {url}"))
+        request.send().await.with_context(|| format!("request {url}"))
     }
 }
 

@@ -1,4 +1,4 @@
-//! `atoll key`: API keys of the caller's organization.
+//! `atoll key`: manages the API keys of the caller's organization.
 
 use std::time::{Duration, SystemTime};
 
@@ -57,7 +57,7 @@ pub async fn run(command: KeyCommand) -> Result<()> {
     Ok(())
 }
 
-/// Every permission takes a line of its own length.
+/// Abbreviates the full sets of permissions, which are too long for one line.
 fn summary(permissions: &[String]) -> String {
     let has = |permission: &Permission| permissions.iter().any(|name| name == permission.name());
     let (administrators, others): (Vec<&Permission>, Vec<&Permission>) =

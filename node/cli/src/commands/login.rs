@@ -1,5 +1,7 @@
-//! Which cluster is asked, and as whom, where neither options nor the environment say: the one that was logged into, or the newest
-//! `atoll dev` of this user. Those that were logged into by a name are asked when that name is said.
+//! Saved logins, which supply the API URL and key when flags and environment variables do not.
+//!
+//! The default login takes precedence over the user's newest running `atoll dev`. A named profile is used
+//! only when it is selected.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -16,10 +18,10 @@ use crate::client::Client;
 use crate::output::{Table, say, show};
 
 const LOGIN: &str = "login.json";
-/// Has a file for each name.
+/// The directory with one file per profile.
 const PROFILES: &str = "profiles";
 const NAME_CHARS_MAX: usize = 64;
-/// Each running `atoll dev` has a file, by its process id.
+/// The directory with one file per running `atoll dev`, named after its PID.
 const DEV: &str = "dev";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,15 +32,15 @@ pub struct Known {
     pub ca_cert: Option<PathBuf>,
 }
 
-/// The name of a login.
+/// The name of a saved login.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Profile(String);
 
 impl Profile {
-    /// That of the login without a name.
+    /// The profile name of the default login.
     const DEFAULT: &str = "default";
 
-    /// An empty variable names none.
+    /// Returns whether the name is empty, as with `ATOLL_PROFILE=`, which selects no profile.
     pub fn is_none(&self) -> bool {
         self.0.is_empty()
     }
@@ -70,11 +72,11 @@ impl fmt::Display for Profile {
     }
 }
 
-/// `None` where this user has no home.
+/// Returns the CLI's configuration directory, or `None` if the user has no home directory.
 pub(super) fn dir() -> Option<PathBuf> {
     let is_absolute = |path: &PathBuf| path.is_absolute();
     let config = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(is_absolute);
-    // Services have a home without the variable.
+    // `home_dir` also works in services, where `HOME` may be unset.
     let home = || Some(std::env::home_dir().filter(is_absolute)?.join(".config"));
     Some(config.or_else(home)?.join("atoll"))
 }
@@ -84,21 +86,21 @@ fn read(path: &Path) -> Option<Known> {
 }
 
 fn write(path: &Path, known: &Known) -> Result<()> {
-    let dir = path.parent().context("the file is in a directory")?;
+    let dir = path.parent().context("the path has no parent directory")?;
     let written = private_dir(dir).and_then(|()| write_private(path, &serde_json::to_vec_pretty(known)?));
     written.with_context(|| format!("write {}", path.display()))
 }
 
-/// The first of them that fits.
+/// Returns the first match among the default login and the running dev clusters.
 pub fn known(fits: impl Fn(&Known) -> bool) -> Option<Known> {
     let dir = dir()?;
     let login = read(&dir.join(LOGIN));
     login.into_iter().chain(running_devs(&dir.join(DEV))).find(|known| fits(known))
 }
 
-/// What was kept by this name.
+/// Loads the login saved under `profile`.
 pub fn of_profile(profile: &Profile) -> Result<Known> {
-    let dir = dir().context("this user has no home")?;
+    let dir = dir().context("the user has no home directory")?;
     if let Some(known) = read(&profile.file(&dir)) {
         return Ok(known);
     }
@@ -119,7 +121,7 @@ fn profiles(dir: &Path) -> Vec<(Profile, Known)> {
     all
 }
 
-/// What `atoll profiles` shows of one.
+/// An entry in the output of `atoll profiles`.
 #[derive(Serialize)]
 struct Shown {
     name: String,
@@ -137,19 +139,19 @@ pub fn list(output: Option<Output>) -> Result<()> {
     show(output.unwrap_or(Output::Table), &all, || table)
 }
 
-/// Newest first.
+/// Returns the logins of running dev clusters, newest first.
 fn running_devs(dir: &Path) -> impl Iterator<Item = Known> + use<> {
     let mut files: Vec<(SystemTime, PathBuf)> = Vec::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let pid = entry.file_name();
-        // Others are being written.
+        // Skip temporary files that are still being written.
         if !pid.as_encoded_bytes().iter().all(u8::is_ascii_digit) {
             continue;
         }
         let name = std::fs::read_to_string(Path::new("/proc").join(&pid).join("comm")).unwrap_or_default();
         match entry.metadata().and_then(|metadata| metadata.modified()) {
             Ok(written_at) if name.trim_end() == "atoll" => files.push((written_at, entry.path())),
-            // It was killed.
+            // The file is stale: its process was killed.
             _ => drop(std::fs::remove_file(entry.path())),
         }
     }
@@ -157,17 +159,17 @@ fn running_devs(dir: &Path) -> impl Iterator<Item = Known> + use<> {
     files.into_iter().rev().filter_map(|(_, path)| read(&path))
 }
 
-/// Only if the cluster accepts the key.
+/// Saves the login after verifying that the cluster accepts the key.
 pub async fn login(api: &ApiArgs) -> Result<()> {
     let api_key = api.api_key.clone().context("an API key is required; set --api-key or DAYTONA_API_KEY")?;
-    let dir = dir().context("this user has no home")?;
+    let dir = dir().context("the user has no home directory")?;
     let path = api.profile.as_ref().map_or_else(|| dir.join(LOGIN), |profile| profile.file(&dir));
-    // The name is for what comes of this.
+    // The profile names the login to save, so it must not be loaded here.
     let client = Client::new(&ApiArgs { profile: None, ..api.clone() })?;
     let key = client.send(Method::GET, "/api-keys/current", None).await?;
     let ca_cert = api.ca_cert.as_ref().map(std::path::absolute).transpose().context("--ca-cert")?;
-    // Its folder may have to be made, too.
-    private_dir(&dir).with_context(|| format!("make {}", dir.display()))?;
+    // The configuration directory may not exist yet.
+    private_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
     write(&path, &Known { api_url: client.url(""), api_key, ca_cert })?;
     say(format_args!(
         "logged in to {} with the key {}",
@@ -189,7 +191,8 @@ fn own_dev() -> Option<PathBuf> {
     Some(dir()?.join(DEV).join(std::process::id().to_string()))
 }
 
-/// It is a convenience: where it fails, people say the address and the key themselves.
+/// Saves the login of this `atoll dev` process. This is best effort, since users can also pass the URL and
+/// key explicitly.
 pub fn note_dev(api_url: String, api_key: String) {
     if let Some(path) = own_dev() {
         let _ = write(&path, &Known { api_url, api_key, ca_cert: None });

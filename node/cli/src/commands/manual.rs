@@ -1,4 +1,4 @@
-//! `atoll docs`: where the manual is.
+//! `atoll docs`: opens the manual.
 
 use std::io::IsTerminal;
 use std::process::{Command, Stdio};
@@ -7,7 +7,7 @@ use crate::args::ApiArgs;
 use crate::client::address;
 use crate::output::say;
 
-/// Prints its address. On a desktop, a browser opens it, too.
+/// Prints the manual's URL, and opens it in a browser if a desktop is available.
 pub fn run(api: &ApiArgs) -> anyhow::Result<()> {
     let api = address(api)?;
     let manual = format!("{}/docs/", api.strip_suffix("/api").unwrap_or(&api));
@@ -16,7 +16,7 @@ pub fn run(api: &ApiArgs) -> anyhow::Result<()> {
     if has_desktop && std::io::stdout().is_terminal() {
         let opener =
             Command::new("xdg-open").arg(&manual).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        // The address is said: where nothing can open it, people can.
+        // Ignore errors, since the URL has already been printed.
         drop(opener);
     }
     Ok(())

@@ -13,7 +13,7 @@ use crate::args::NodeArgs;
 use crate::client::Client;
 use crate::output::{harmless, say};
 
-/// How long `leave` waits while no further object is replicated.
+/// How long `leave` waits for replication to make progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const OBJECTS_SHOWN_MAX: usize = 20;

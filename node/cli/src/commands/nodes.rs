@@ -1,4 +1,4 @@
-//! `atoll node cordon | uncordon | drain`, and `atoll cluster status`: an operator's commands about nodes.
+//! Node administration commands: `atoll node cordon | uncordon | drain`, and `atoll cluster status`.
 
 use std::time::Duration;
 
@@ -30,7 +30,8 @@ pub async fn cordon(args: &NodeArgs, cordoned: bool) -> Result<()> {
     Ok(())
 }
 
-/// What could not be moved is tried again after the others, a few times.
+/// A sandbox that fails to move is retried after the others. A drain tolerates one consecutive failure per
+/// remaining sandbox, within these bounds.
 const FAILURES_MAX: u32 = 5;
 const OTHERS_TRIED_MAX: u32 = 50;
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(2);
@@ -91,7 +92,7 @@ pub async fn status(ShowArgs { output, api }: ShowArgs) -> Result<()> {
     }
     let output = output.unwrap_or(Output::Json);
     if output != Output::Table {
-        return show(output, &answer, || unreachable!("that is for tables"));
+        return show(output, &answer, || unreachable!("table output is handled below"));
     }
     let cluster: Cluster = serde_json::from_value(answer)?;
     let name = |id: &NodeId| {
@@ -190,7 +191,7 @@ impl Node {
         nodes.iter().map(Node::read).collect()
     }
 
-    /// By id or name. A name belongs to one node.
+    /// Finds a node by its ID or its unique name.
     fn among<'a>(nodes: &'a [Node], wanted: &str) -> Result<&'a Node> {
         let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
         let missing = format!("no node is called {wanted}; the cluster has {}", names.join(", "));

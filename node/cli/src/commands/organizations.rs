@@ -1,4 +1,4 @@
-//! `atoll organization`: who shares a cluster without seeing each other.
+//! `atoll organization`: manages organizations, the tenants of a cluster.
 
 use anyhow::{Context, Result, ensure};
 use atoll_api_rest::{
@@ -21,7 +21,7 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
             let made = client.send(Method::POST, "/organizations", Some(body)).await?;
             let body = json!({ "name": FIRST_KEY, "organizationId": text(&made, "id")? });
             let key = client.send(Method::POST, "/api-keys", Some(body)).await.with_context(|| {
-                format!("{name} was made, but has no key yet: use `atoll key create {FIRST_KEY} --organization {name}`")
+                format!("{name} was created, but has no key yet: use `atoll key create {FIRST_KEY} --organization {name}`")
             })?;
             say(text(&key, "value")?);
         }
@@ -65,7 +65,7 @@ pub async fn run(command: OrganizationCommand) -> Result<()> {
             for file in files {
                 let key =
                     std::fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
-                // Here, so that a private key is sent nowhere.
+                // Validate locally, so that a private key is never sent to the server.
                 keys.push(atoll_ssh::authority(&key).with_context(|| {
                     format!("{} is not a public key: give the .pub file", file.display())
                 })?);
@@ -115,13 +115,13 @@ async fn found_or_own(client: &Client, organization: Option<String>) -> Result<O
     }
 }
 
-/// By its name or id.
+/// Finds an organization by name or ID.
 pub async fn found(client: &Client, organization: &str) -> Result<Organization> {
     let all = all(client).await?;
     if let Some(found) = all.iter().find(|known| known.id.to_string() == organization) {
         return Ok(found.clone());
     }
-    // People's own organizations are named after them, whatever they call themselves.
+    // Names are not unique, because personal organizations are named after their users.
     let mut named = all.into_iter().filter(|known| known.name == organization);
     let found = named
         .next()
@@ -135,7 +135,7 @@ async fn all(client: &Client) -> Result<Vec<Organization>> {
     serde_json::from_value(organizations).context("the response is not a list of organizations")
 }
 
-/// Of those that have none of their own.
+/// Shows or updates the default quota, which applies to organizations without their own.
 pub async fn quota(quota: QuotaArgs, ShowArgs { output, api }: ShowArgs) -> Result<()> {
     let QuotaArgs { cpu, memory, disk, cpu_per_sandbox, memory_per_sandbox, disk_per_sandbox } = quota;
     let change = UpdateOrganizationRegionQuota {

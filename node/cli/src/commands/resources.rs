@@ -1,4 +1,4 @@
-//! What sandboxes are made of and use: `atoll snapshot`, `atoll volume` and `atoll secret`.
+//! `atoll snapshot`, `atoll volume` and `atoll secret`.
 
 use std::io::Read;
 use std::time::Duration;
@@ -32,7 +32,7 @@ pub async fn snapshots(command: SnapshotCommand) -> Result<()> {
             let made = client.send(Method::POST, "/snapshots", Some(body)).await?;
             let path = format!("/snapshots/{}", text(&made, "id")?);
             if is_built && progress::is_seen() {
-                // Should it break off, the state still says how it ends.
+                // Ignore a broken log stream. The snapshot's state still reports the result.
                 let url = client.url(&format!("{path}/build-logs?follow=true"));
                 let _ = client.follow(&url, progress::pass_on).await;
             }
@@ -161,11 +161,11 @@ fn bucket_of(args: BucketArgs) -> Result<Option<VolumeBucket>> {
     }))
 }
 
-/// What nobody should read in a list of processes.
+/// Reads a secret from stdin, because arguments are visible in the process list.
 fn given_value() -> Result<String> {
     let mut value = String::new();
     std::io::stdin().read_to_string(&mut value).context("read the value from standard input")?;
-    // `echo` and editors add one.
+    // Strip the trailing newline that `echo` and editors add.
     let value = value.strip_suffix('\n').unwrap_or(&value);
     ensure!(!value.is_empty(), "the value is empty: give it on standard input");
     Ok(value.to_owned())
@@ -227,7 +227,7 @@ fn read<T: serde::de::DeserializeOwned>(answer: Value) -> Result<T> {
     serde_json::from_value(answer).context("this version cannot parse the response")
 }
 
-/// As the API writes it.
+/// Returns the state's name as the API serializes it.
 fn word(state: impl serde::Serialize) -> String {
     serde_json::to_value(state).ok().and_then(|state| state.as_str().map(str::to_owned)).unwrap_or_default()
 }

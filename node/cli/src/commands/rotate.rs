@@ -1,4 +1,4 @@
-//! `atoll cluster rotate`: replaces what the nodes of a cluster know each other by.
+//! `atoll cluster rotate`: rotates the cluster secret, the CA or the SSH host key.
 
 use std::time::{Duration, Instant};
 
@@ -10,12 +10,12 @@ use crate::args::{ApiArgs, Rotate};
 use crate::client::Client;
 use crate::output::say;
 
-/// All nodes that run need some seconds for a new CA.
+/// How long to wait for all nodes to adopt the new CA. Running nodes need a few seconds.
 const CA_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 impl Rotate {
-    /// The secret is first, as the others are sealed with it.
+    /// Expands `All` into individual keys. The secret comes first because it encrypts the others.
     fn parts(self) -> Vec<Rotate> {
         match self {
             Rotate::All => vec![Rotate::Secret, Rotate::SshHostKey, Rotate::Ca],
@@ -23,7 +23,7 @@ impl Rotate {
         }
     }
 
-    /// As the API calls it, and what no longer works afterwards.
+    /// Returns the key's name in the API, and a description of what its rotation invalidates.
     fn about(self) -> (&'static str, &'static str) {
         match self {
             Rotate::Secret => (

@@ -133,7 +133,7 @@ async fn list(client: &Client, output: Option<Output>) -> Result<()> {
     Ok(())
 }
 
-/// Every sandbox that the filter lets through, in the order of the API.
+/// Calls `callback` for every sandbox that matches `filter`, in the API's order.
 pub async fn each(client: &Client, filter: &str, mut take: impl FnMut(Value) -> Result<()>) -> Result<()> {
     let mut cursor = String::new();
     loop {
@@ -147,7 +147,7 @@ pub async fn each(client: &Client, filter: &str, mut take: impl FnMut(Value) -> 
     }
 }
 
-/// What `atoll sandbox ports` shows of one.
+/// An entry in the output of `atoll sandbox ports`.
 #[derive(Serialize)]
 struct Port {
     port: u64,
@@ -168,7 +168,7 @@ async fn ports(client: &Client, sandbox: &str, output: Option<Output>) -> Result
 }
 
 async fn exec(api: &ApiArgs, sandbox: &str, command: &str) -> Result<ExitCode> {
-    // As long as the command takes.
+    // The command may run for any length of time.
     let client = Client::without_deadline(api)?;
     let url = toolbox(&client, sandbox, "/process/execute").await?;
     let answer = client.send_to(Method::POST, &url, Some(json!({ "command": command }))).await?;
@@ -195,7 +195,7 @@ async fn change(args: &SandboxArgs, method: Method, rest: &str) -> Result<()> {
     Ok(())
 }
 
-/// One side is `SANDBOX:PATH`, the other a path here.
+/// Copies files with scp. One of `from` and `to` is `SANDBOX:PATH`, and the other is a local path.
 async fn copy(client: &Client, from: &str, to: &str) -> Result<ExitCode> {
     let split = |side: &str| side.split_once(':').map(|(name, path)| (name.to_owned(), path.to_owned()));
     let is_here = |side: &str| side.starts_with(['/', '.']) || !side.contains(':');
@@ -207,13 +207,14 @@ async fn copy(client: &Client, from: &str, to: &str) -> Result<ExitCode> {
     let (name, path) = split(sandbox).context("expected SANDBOX:PATH")?;
     let way = Way::into(client, &name).await?;
     let there = format!("{HOST}:{path}");
-    // A name here that has a colon would be taken for a host.
+    // Without the `./` prefix, scp would parse a local path with a colon as `HOST:PATH`.
     let here = |path: &str| if path.starts_with('/') { path.to_owned() } else { format!("./{path}") };
     let (from, to) = if is_up { (here(from), there) } else { (there, here(to)) };
     way.become_program("scp", &["-r", "-q"], &[&from, &to])
 }
 
-/// A single argument is shell text. Several are quoted, so that the shell passes them on unchanged.
+/// Builds a shell command. A single argument is used as is. Multiple arguments are quoted, so that the shell
+/// preserves them.
 fn shell_text(words: &[String]) -> String {
     match words {
         [text] => text.clone(),

@@ -1,5 +1,7 @@
-//! A way into a sandbox for the system's own ssh and scp. They read it from a file, as everybody on a machine sees a command's words. The sandbox's
-//! token stays there for the next call: another one would end the sessions that use it.
+//! Generates a configuration file that lets the system's ssh and scp connect to a sandbox.
+//!
+//! The token goes in a file because command lines are visible to all users. Later calls reuse the token,
+//! because creating a new one would close the sessions that use it.
 
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -16,7 +18,7 @@ use serde_json::Value;
 use super::login;
 use crate::client::{Client, text};
 
-/// What the sandbox is called in the file.
+/// The sandbox's host alias in the configuration file.
 pub const HOST: &str = "sandbox";
 const TOKEN_MINUTES: u32 = 24 * 60;
 const KEPT: Duration = Duration::from_secs(TOKEN_MINUTES as u64 * 60);
@@ -37,11 +39,11 @@ impl Way {
             keys.iter().filter_map(Value::as_str).map(|key| format!("{HOST} {key}\n")).collect();
         ensure!(!keys.is_empty(), "the cluster did not provide an SSH host key");
 
-        let dir = login::dir().context("this user has no home")?.join("ssh");
-        private_dir(&dir).with_context(|| format!("make {}", dir.display()))?;
+        let dir = login::dir().context("the user has no home directory")?.join("ssh");
+        private_dir(&dir).with_context(|| format!("create {}", dir.display()))?;
         forget_old(&dir);
         let (config, known_hosts) = (dir.join(sandbox_id), dir.join(format!("{sandbox_id}.hosts")));
-        // Two commands that both make a token would end each other's session.
+        // Without the lock, two concurrent commands could revoke each other's tokens.
         let alone = File::create(dir.join(format!("{sandbox_id}.lock")))?;
         alone.lock().context("wait for another command")?;
         let token = match valid(client, &config, sandbox_id).await {
@@ -63,7 +65,7 @@ impl Way {
         Ok(Way { config })
     }
 
-    /// Becomes that program, so that signals reach it. Returns only if it cannot be started.
+    /// Replaces this process with `program`, so that it receives signals directly. Returns only on failure.
     pub fn become_program(&self, program: &str, options: &[&str], words: &[&str]) -> Result<ExitCode> {
         let mut command = Command::new(program);
         command.arg("-F").arg(&self.config).args(options).arg("--").args(words);
@@ -71,7 +73,7 @@ impl Way {
     }
 }
 
-/// The token of an earlier call, if it still opens this sandbox.
+/// Returns the token from an earlier call, if it is still valid for this sandbox.
 async fn valid(client: &Client, config: &Path, sandbox_id: &str) -> Option<String> {
     let kept = std::fs::read_to_string(config).ok()?;
     let token = kept.lines().find_map(|line| line.strip_prefix(USER))?;

@@ -1,4 +1,5 @@
-//! `atoll top`: what running sandboxes use. On a terminal it is shown anew until somebody ends it; elsewhere once.
+//! `atoll top`: shows the resource usage of running sandboxes. It refreshes until interrupted on a terminal,
+//! and prints once otherwise.
 
 use std::cmp::Ordering;
 use std::io::{self, IsTerminal, Write};
@@ -22,15 +23,14 @@ use crate::output::{Table, harmless, show, size};
 use crate::progress::during;
 
 const EVERY: Duration = Duration::from_secs(2);
-/// The share of a CPU is that since somebody has asked before.
+/// CPU usage is measured since the previous request, so the first reading needs two samples.
 const FIRST_SPAN: Duration = Duration::from_secs(1);
-/// Sandboxes that are asked at once.
 const ASKED_AT_ONCE: usize = 32;
 
-/// Another screen, without a cursor; and back.
+/// Escape sequences that enter and leave the alternate screen, and hide and show the cursor.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
-/// To the first line; the rest of a line; the rest of the screen.
+/// Moves the cursor to the top left corner.
 const HOME: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[K";
 const CLEAR_BELOW: &str = "\x1b[J";
@@ -41,7 +41,7 @@ struct Use {
     id: String,
     name: String,
     region: String,
-    /// Of its CPUs, in percent.
+    /// CPU usage as a percentage of the sandbox's CPUs.
     cpu_used: f64,
     cpus: f64,
     memory_used_bytes: f64,
@@ -71,7 +71,7 @@ pub async fn run(args: TopArgs) -> Result<()> {
 }
 
 async fn until(stop: CancellationToken, look: impl AsyncFn() -> Result<Vec<Use>>) -> Result<()> {
-    // What is wrong from the beginning stays readable.
+    // Sample before entering the alternate screen, so that an initial error stays visible.
     look().await?;
     let _screen = Screen::enter()?;
     let mut wait = FIRST_SPAN;
@@ -84,7 +84,7 @@ async fn until(stop: CancellationToken, look: impl AsyncFn() -> Result<Vec<Use>>
             () = stop.cancelled() => return Ok(()),
             all = next => all,
         };
-        // A node that is away for a moment is no reason to end.
+        // Show errors and keep polling, since the node may be only briefly unavailable.
         let lines = match all {
             Ok(all) => table(&all).lines().collect(),
             Err(error) => vec![format!("{error:#}")],
@@ -118,7 +118,7 @@ fn draw(lines: Vec<String>) -> Result<()> {
     io::stdout().write_all(screen.as_bytes()).and_then(|()| io::stdout().flush()).context("draw")
 }
 
-/// As much as fits, and how much more there is.
+/// Truncates `lines` to the terminal size, with a final line that counts the omitted ones.
 fn fitted(mut lines: Vec<String>, width: usize, height: usize) -> Vec<String> {
     if lines.len() > height {
         let left = lines.len() + 1 - height;
@@ -171,7 +171,7 @@ async fn ask(client: &Client, wanted: &[String]) -> Result<Vec<Use>> {
     Ok(all.into_iter().flatten().collect())
 }
 
-/// `None` if it has stopped meanwhile, or does not answer.
+/// Returns `None` if the sandbox has stopped or does not respond.
 async fn use_of(client: &Client, sandbox: &Value) -> Option<Use> {
     let (id, name) = (text(sandbox, "id").ok()?, text(sandbox, "name").ok()?);
     let path = format!("/sandbox/{id}/telemetry/metrics");

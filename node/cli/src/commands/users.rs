@@ -1,4 +1,4 @@
-//! `atoll user`: people, in a cluster without a provider of logins.
+//! `atoll user`: creates users in a cluster without an identity provider.
 
 use anyhow::Result;
 use reqwest::Method;

@@ -1,5 +1,5 @@
-//! Makes the images of the snapshots that come with Atoll. The program carries the scripts of `deploy/base`, so that
-//! none of its users needs the sources.
+//! Builds the images of the built-in snapshots. The scripts in `deploy/base` are embedded, so users do not
+//! need the source tree.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -12,9 +12,10 @@ use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
-/// Of the package `atoll-base`: puts its image into a cache folder.
+/// The script in the `atoll-base` package that installs its image into a cache directory.
 const ACTIVATE_PACKAGED: &str = "/usr/lib/atoll-base/activate";
-/// What the scripts call and a small Debian lacks, or another system. Each is in the package of its name.
+/// Programs that the scripts need and that minimal Debian or other distributions lack. Each is in a package
+/// of the same name.
 const PROGRAMS: [&str; 3] = ["debootstrap", "npm", "dpkg"];
 
 macro_rules! from_deploy {
@@ -34,7 +35,8 @@ const FILES: &[(&str, &str)] = from_deploy![
     "base/typescript-server.sh",
 ];
 
-/// Sees to it that the cache has the default snapshot's image: the packaged one, or else a new one.
+/// Ensures that the default snapshot's image is cached, by installing the packaged image or building a new
+/// one.
 pub async fn provide(cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
     let layout = base_layout(cache_dir);
     if layout.join("index.json").exists() {
@@ -48,7 +50,7 @@ pub async fn provide(cache_dir: &Path, cancel: &CancellationToken) -> Result<()>
     provided.with_context(|| format!("the base snapshot is not at {}", layout.display()))
 }
 
-/// `which` is an argument of `deploy/base/build.sh`.
+/// Builds a snapshot's image. `name` is passed to `deploy/base/build.sh`.
 pub async fn make(which: &str, cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
     ensure!(geteuid().is_root(), "only root can make a snapshot's image: run this with sudo");
     let missing: Vec<&str> = PROGRAMS.into_iter().filter(|program| !is_in_path(program)).collect();
@@ -57,12 +59,12 @@ pub async fn make(which: &str, cache_dir: &Path, cancel: &CancellationToken) -> 
         "building it needs more programs: apt-get install {}. Alternatively, install the prebuilt atoll-base package or tarball",
         missing.join(" ")
     );
-    // Not in /tmp, from where many machines run nothing.
+    // Avoid /tmp, which is often mounted `noexec`.
     fs::create_dir_all(cache_dir).with_context(|| format!("create {}", cache_dir.display()))?;
     let scripts = tempfile::Builder::new().prefix("scripts.").tempdir_in(cache_dir)?;
-    write_scripts(scripts.path()).context("write the scripts that make it")?;
+    write_scripts(scripts.path()).context("write the build scripts")?;
     eprintln!("making the {which} snapshot in {}; the first time takes some minutes", cache_dir.display());
-    // In a mount namespace of its own: what debootstrap mounts goes with it, however it ends.
+    // Use a new mount namespace, so that debootstrap's mounts are released however it exits.
     let mut command = Command::new("unshare");
     command.arg("--mount").arg(scripts.path().join("base/build.sh")).arg(which);
     run(&mut command, cache_dir, cancel).await
@@ -82,12 +84,12 @@ fn is_in_path(program: &str) -> bool {
     std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
 }
 
-/// All that it prints is progress: standard output is for the results of our own command.
+/// Runs a script with its output redirected to stderr, because stdout is reserved for this command's results.
 async fn run(command: &mut Command, cache_dir: &Path, cancel: &CancellationToken) -> Result<()> {
     command.env("ATOLL_CACHE_DIR", std::path::absolute(cache_dir)?);
     command.stdin(Stdio::null()).stdout(std::io::stderr()).process_group(0);
-    let mut child = command.spawn().context("start the script that makes it")?;
-    let group = child.id().and_then(|id| Pid::from_raw(id as i32)).context("the script has no process")?;
+    let mut child = command.spawn().context("start the build script")?;
+    let group = child.id().and_then(|id| Pid::from_raw(id as i32)).context("the build script has no PID")?;
     let Some(status) = cancel.run_until_cancelled(child.wait()).await else {
         let _ = kill_process_group(group, Signal::TERM);
         child.wait().await?;

@@ -1,10 +1,12 @@
-//! `atoll dev`: a throwaway cluster on this machine, whose nodes have processes of their own. Tools outside the project
-//! rely on the exact format of the ready file.
+//! `atoll dev`: runs a temporary cluster on this machine, with separate processes for each node. External
+//! tools rely on the exact format of the ready file.
 //!
-//!   base snapshot ─▶ configure ─▶ runners ─▶ found n1 ─▶ start n1 ─▶ token ─▶ join all others at once ─▶ voters settled ─▶ ready file
-//!   SIGTERM ─▶ stop every node, even one that was restarted by hand ─▶ remove every sandbox ─▶ stop every runner ─▶
-//!              remove the data, if the folder is a temporary one
-//!   `dev` is killed ─▶ its processes end by themselves, and the sandboxes with them
+//! Startup prepares the base snapshot and the configurations, starts the runners, and bootstraps and starts
+//! n1. The other nodes then join concurrently. The ready file is written once the voters have settled.
+//!
+//! On SIGTERM, `dev` stops every node (including manually restarted ones), removes all sandboxes, stops the
+//! runners, and deletes the data directory if it is temporary. If `dev` is killed, its children exit on their
+//! own and remove the sandboxes.
 
 mod member;
 
@@ -33,7 +35,7 @@ const PORTS_PER_NODE: u16 = 10;
 const READY_DEADLINE: Duration = Duration::from_secs(60);
 const LOOK_AFTER_RUNNERS_EVERY: Duration = Duration::from_millis(500);
 const LOOK_EVERY: Duration = Duration::from_millis(30);
-/// Validity of the token in the ready file's join command.
+/// The lifetime of the token in the ready file's join command.
 const JOIN_TTL_S: u64 = 24 * 3600;
 const JOIN_USES: u32 = 100;
 
@@ -72,7 +74,7 @@ pub async fn run(args: DevArgs, daemon: LoadDaemon, cancel: CancellationToken) -
     if let Some(path) = &args.ready_file {
         remove_leftover(path)?;
     }
-    // Docker keeps its own images, and another image may come from a registry.
+    // Docker has its own image store, and a non-default image may come from a registry.
     if args.runtime != RuntimeKind::Docker && args.image == default_image() {
         base_snapshot::provide(&args.cache_dir, &cancel).await?;
     }
@@ -86,7 +88,7 @@ pub async fn run(args: DevArgs, daemon: LoadDaemon, cancel: CancellationToken) -
     }
 }
 
-/// Starts the cluster and runs it until `cancel`. The caller cleans up what is in `nodes`.
+/// Starts the cluster and runs it until cancelled. The caller tears down `nodes`.
 async fn serve(
     args: &DevArgs,
     nodes: &mut [Member],
@@ -98,7 +100,7 @@ async fn serve(
         node.start_runner()?;
     }
     let bootstrapped = bootstrap::init_cluster(&nodes[0].config, bootstrap::PrivateNetworks::Open)
-        .context("found the cluster")?;
+        .context("bootstrap the cluster")?;
     let api = |node: &Member| ApiArgs {
         api_url: Some(format!("http://{}/api", node.config.listen.http)),
         api_key: Some(bootstrapped.api_key.reveal().to_owned()),
@@ -108,7 +110,7 @@ async fn serve(
     nodes[0].start_node(&[], None)?;
     let first = Client::new(&api(&nodes[0]))?;
     until_ready(&mut nodes[..1], cancel).await?;
-    let token = first.join_token(JOIN_TTL_S, JOIN_USES).await.context("make a join token")?;
+    let token = first.join_token(JOIN_TTL_S, JOIN_USES).await.context("create a join token")?;
     let peer = nodes[0].config.addresses().mesh;
     for node in &mut nodes[1..] {
         let region = node.config.region.to_string();
@@ -185,7 +187,7 @@ fn data_dir(args: &DevArgs) -> Result<(PathBuf, Option<tempfile::TempDir>)> {
                 .prefix("atoll-dev-")
                 .tempdir()
                 .context("create a temporary directory")?;
-            // Each node runs as its own user, who must be able to pass through this folder.
+            // Each node runs as a separate user, who must be able to traverse this directory.
             std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o711))?;
             Ok((dir.path().to_owned(), Some(dir)))
         }
@@ -206,7 +208,7 @@ async fn until_ready(nodes: &mut [Member], cancel: &CancellationToken) -> Result
             if let Some(ended) = node.ended_early() {
                 bail!("{ended}");
             }
-            // Asked after the look at our own child, as another node may hold the port.
+            // Check the child first, because an unrelated node may be listening on this port.
             if http.get(&url).send().await.is_ok_and(|answer| answer.status().is_success()) {
                 break;
             }
@@ -268,7 +270,7 @@ fn ready_node(node: &Member) -> Result<ReadyNode> {
         id: NodeIdentity::load(&layout.identity_dir())?.context("node has no identity")?.node_id(),
         name: node.config.name.clone(),
         region: node.config.region.to_string(),
-        pid: node.node_id_of_process().context("node has ended")?,
+        pid: node.node_id_of_process().context("the node has exited")?,
         http: addresses.http,
         https: addresses.https,
         ssh: addresses.ssh,
@@ -284,7 +286,7 @@ fn ready_node(node: &Member) -> Result<ReadyNode> {
     })
 }
 
-/// Removes the file of a cluster that was killed. Whoever waits for the file would take its nodes for ours.
+/// Removes the ready file of a killed cluster, which a waiting tool would mistake for this cluster's.
 fn remove_leftover(path: &Path) -> Result<()> {
     let Ok(left) = std::fs::read(path) else { return Ok(()) };
     let left: serde_json::Value = serde_json::from_slice(&left).unwrap_or_default();
@@ -297,7 +299,7 @@ fn remove_leftover(path: &Path) -> Result<()> {
     std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))
 }
 
-/// The file appears complete, as readers wait for it.
+/// Writes the ready file atomically, because readers poll for it.
 fn write_ready(path: &Path, ready: &Ready<'_>) -> Result<()> {
     let path = std::path::absolute(path).context("make --ready-file absolute")?;
     atoll_common::files::write_private(&path, &serde_json::to_vec_pretty(ready)?)
@@ -321,5 +323,5 @@ async fn tear_down(nodes: &mut [Member], ready_file: Option<&Path>, daemon: Load
 }
 
 fn own_program() -> Result<PathBuf> {
-    std::env::current_exe().context("find this program")
+    std::env::current_exe().context("locate the current executable")
 }

@@ -16,9 +16,9 @@ use atoll_store::bucket::Bucket;
 
 use crate::args::DoctorArgs;
 
-/// For the Raft logs and snapshots of the state.
+/// The minimum free space for Raft logs and snapshots.
 const DATA_DISK_FREE_GIB_MIN: u32 = 1;
-/// UDP buffers below this cost throughput between nodes on fast links.
+/// Smaller UDP buffers limit mesh throughput on fast links.
 const UDP_BUFFER_BYTES_MIN: u64 = 2 * 1024 * 1024;
 
 pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
@@ -78,7 +78,7 @@ pub async fn run(args: DoctorArgs, daemon: LoadDaemon) -> Result<ExitCode> {
 /// Warns about settings that expose the operator's network or credentials.
 fn exposure(config: &Config) -> Result<Vec<Finding>> {
     let mut warnings = Vec::new();
-    // A node gets its default when it creates or joins a cluster.
+    // The default is only recorded when the node creates or joins a cluster.
     let is_open_by_default = config.layout().identity_dir().exists()
         && config.runtime.denied_networks.is_none()
         && config.denied()?.networks.is_empty();
@@ -95,7 +95,7 @@ fn exposure(config: &Config) -> Result<Vec<Finding>> {
     Ok(warnings.into_iter().map(|warning| Finding::Limitation(warning.to_owned())).collect())
 }
 
-/// What it cannot do is among the runner's findings.
+/// Returns the path and version of `runsc`. The runner's check reports any problems with it.
 fn gvisor_version(config: &RuntimeConfig) -> Option<String> {
     let runsc = config.gvisor()?.runsc;
     let said = std::process::Command::new(&runsc).arg("--version").output().ok()?.stdout;
@@ -107,7 +107,8 @@ async fn check_bucket(config: &BucketConfig) -> Result<()> {
     Ok(Bucket::open(config, &folder)?.check().await?)
 }
 
-/// Asks the node's runner, which knows its own privileges. If none runs, checks what this process could do.
+/// Runs the check in the node's runner, which has the real privileges. Falls back to this process if the
+/// runner is unreachable.
 async fn of_node(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
     match runner::remote(config).check().await {
         Ok(findings) => findings,
@@ -129,7 +130,7 @@ fn config_without_node(args: &DoctorArgs) -> Config {
     };
     Config {
         name: "doctor".into(),
-        region: "none".parse().expect("a region's name"),
+        region: "none".parse().expect("valid region name"),
         zone: None,
         data_dir: std::env::temp_dir(),
         listen: Listen { http: nowhere, https: None, ssh: nowhere, mesh: nowhere },
@@ -155,7 +156,7 @@ fn config_without_node(args: &DoctorArgs) -> Config {
     }
 }
 
-/// Checks with temporary folders and a random node id.
+/// Runs the check in this process, with temporary directories and a random node ID.
 async fn here(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
     let checked = async {
         let scratch = tempfile::Builder::new().prefix("atoll-doctor-").tempdir()?;
@@ -168,7 +169,7 @@ async fn here(config: &Config, daemon: LoadDaemon) -> Vec<Finding> {
     checked.await.unwrap_or_else(|error| vec![Finding::Fault(format!("{error:#}"))])
 }
 
-/// Docker keeps its own images, and its own check reports a missing one.
+/// Reports a missing base image. The Docker runtime has its own image store and its own check.
 fn base_image(config: &RuntimeConfig) -> Option<Finding> {
     let is_there = config.kind == RuntimeKind::Docker
         || config.seeds.iter().any(|seed| seed.join("index.json").exists());

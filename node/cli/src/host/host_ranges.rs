@@ -1,4 +1,4 @@
-//! The default addresses and user ids of sandboxes, chosen so that several nodes and throwaway clusters fit on one
+//! Allocates default subnets and UID ranges for sandboxes, so that several nodes and dev clusters can share a
 //! machine.
 
 use std::net::Ipv4Addr;
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use atoll_common::config::UID_BASE;
 use ipnet::Ipv4Net;
 
-/// One range is the network of up to 16 nodes. Each node gets `10.<x>.<16 × index>.0/20` of it.
+/// Each range is a /16 for up to 16 nodes. A node gets `10.<x>.<16 × index>.0/20`.
 const FIRST_OCTET: u8 = 10;
 const RANGES: u8 = 32;
 const FIRST_RANGE: u8 = 88;
@@ -16,17 +16,17 @@ const NODES_PER_RANGE: u32 = 16;
 const NODE_PREFIX: u8 = 20;
 /// Each node's ports lie within a block of this size.
 const PORTS_APART: u16 = 10;
-/// For 1024 sandboxes at once, with 65,536 ids each.
+/// Enough for 1,024 concurrent sandboxes with 65,536 UIDs each.
 const UIDS_PER_NODE: u32 = 1024 << 16;
-/// How many nodes' ids fit above [`UID_BASE`].
+/// The number of per-node UID ranges that fit above [`UID_BASE`].
 const UID_RANGES: u32 = (u32::MAX - UID_BASE) / UIDS_PER_NODE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostRanges(u8);
 
 impl HostRanges {
-    /// A range that overlaps no route of this host. The search starts at a place derived from the ports, so that two
-    /// clusters that start at the same moment do not choose the same one.
+    /// Finds a range that overlaps no host route. The search starts at an offset derived from `base_port`, so
+    /// that clusters that start concurrently choose different ranges.
     pub fn free(base_port: u16) -> Result<HostRanges> {
         let routes = std::fs::read_to_string("/proc/net/route").context("read the host's routes")?;
         HostRanges::among(&parse_routes(&routes), base_port).context(
@@ -49,21 +49,22 @@ impl HostRanges {
         Ipv4Net::new_assert(Ipv4Addr::new(FIRST_OCTET, FIRST_RANGE + self.0, 0, 0), 16)
     }
 
-    /// The network of one node's sandboxes.
+    /// Returns the sandbox subnet of node `index`.
     pub fn network_of(self, index: u8) -> Ipv4Net {
         let third = NETWORKS_PER_NODE * index;
         Ipv4Net::new_assert(Ipv4Addr::new(FIRST_OCTET, FIRST_RANGE + self.0, third, 0), NODE_PREFIX)
     }
 
-    /// The first user id of that node's sandboxes. Nodes of a range share none, nor do small clusters in nearby ranges.
+    /// Returns the first sandbox UID of node `index`. UIDs do not overlap between the nodes of a range, or
+    /// between small clusters in nearby ranges.
     pub fn uid_base_of(self, index: u8) -> u32 {
         let number = u32::from(self.0) * NODES_PER_RANGE + u32::from(index);
         UID_BASE + number % UID_RANGES * UIDS_PER_NODE
     }
 }
 
-/// Reads `/proc/net/route`, which has destination and mask as hexadecimal numbers in the machine's byte order. The
-/// default route is left out, as it overlaps everything.
+/// Parses `/proc/net/route`, whose destinations and masks are hexadecimal in native byte order. Skips the
+/// default route, which overlaps everything.
 fn parse_routes(text: &str) -> Vec<Ipv4Net> {
     let address = |word: &str| Some(Ipv4Addr::from(u32::from_str_radix(word, 16).ok()?.to_ne_bytes()));
     let route = |line: &str| {

@@ -1,4 +1,4 @@
-//! Creates a configuration file from a few options, for those who have none yet.
+//! Generates a configuration file from command-line options.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,8 @@ use atoll_common::files::private_dir;
 use crate::args::MakeConfigArgs;
 use crate::host::host_ranges::HostRanges;
 
-/// Loads the given file, whose region must be the one asked for, or creates a new one in the data folder.
+/// Loads `config_path` and checks that its region matches. Without a path, generates a configuration in the
+/// data directory.
 pub fn given_or_made(
     given: Option<&Path>,
     make: &MakeConfigArgs,
@@ -76,7 +77,7 @@ pub fn given_or_made(
         rate_limits: RateLimits::default(),
     };
     config.check()?;
-    // Its configuration would be overwritten.
+    // Do not overwrite the configuration of an existing node.
     refuse_second_node(&config)?;
     let path = data_dir.join("node.toml");
     config.save(&path)?;

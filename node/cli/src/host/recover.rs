@@ -1,4 +1,4 @@
-//! Goes on with a Raft group whose majority is lost for good, from what this node has. Nothing runs meanwhile.
+//! Offline recovery from permanent quorum loss, using this node's replicas of the Raft groups.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -13,7 +13,7 @@ use atoll_consensus::state::region::RegionState;
 use atoll_consensus::{Offline, Remains};
 use atoll_mesh::stream::GroupName;
 
-/// What can be done, and what it costs.
+/// A recovery plan, including the data that it would lose.
 pub struct Recovery {
     me: NodeId,
     offline: Offline,
@@ -27,11 +27,11 @@ pub struct Recovery {
 struct Group {
     voters: usize,
     voters_lost: usize,
-    /// Term and index of the last entry here.
+    /// The term and index of the last local log entry.
     last: (u64, u64),
 }
 
-/// Of sandboxes whose node is lost.
+/// Counts the sandboxes of the lost nodes.
 #[derive(Default)]
 struct Fates {
     kept: usize,
@@ -44,14 +44,14 @@ impl Group {
         Group { voters: remains.voters.len(), voters_lost, last: remains.last }
     }
 
-    /// Whether those that are left decide nothing.
+    /// Returns whether the surviving voters are too few for a quorum.
     fn is_stuck(&self) -> bool {
         (self.voters - self.voters_lost) * 2 <= self.voters
     }
 }
 
 impl Recovery {
-    /// `lost` are names or ids of nodes that will never come back.
+    /// Plans a recovery. `lost` holds the names or IDs of the permanently lost nodes.
     pub fn look(config: &Config, lost: &[String]) -> Result<Recovery> {
         let layout = config.layout();
         let identity = NodeIdentity::load(&layout.identity_dir())?;
@@ -100,12 +100,12 @@ impl Recovery {
         Ok(Recovery { me, offline, region, lost, cluster, home, sandboxes })
     }
 
-    /// What is left to do once the node runs.
+    /// Applies the plan and returns the operator's next steps.
     pub fn carry_out(self) -> Result<&'static str> {
         let now_ms = now_ms();
         if self.home.is_stuck() {
             let gone_on = self.offline.go_on_alone::<RegionState>(&self.region, self.me, &[]);
-            gone_on.context("go on with the region")?;
+            gone_on.context("recover the region's Raft group")?;
         }
         if !self.cluster.is_stuck() {
             return Ok("Then remove each of the lost nodes: atoll cluster remove-node --force NODE");
@@ -114,7 +114,7 @@ impl Recovery {
             |(node_id, _): &(NodeId, String)| ClusterCommand::RemoveNode { node_id: *node_id, now_ms };
         let removals: Vec<ClusterCommand> = self.lost.iter().map(remove).collect();
         let gone_on = self.offline.go_on_alone::<ClusterState>(&GroupName::Cluster, self.me, &removals);
-        gone_on.context("go on with the cluster")?;
+        gone_on.context("recover the cluster's Raft group")?;
         Ok("The lost nodes are removed and can never come back; new ones join as always.")
     }
 }

@@ -1,7 +1,9 @@
-//! Begins a cluster anew from a backup, with this machine as its only node. Nothing runs meanwhile.
+//! Restores a cluster offline from a backup, with this machine as its only node.
 //!
-//! The file is a [`Sealer`]'s. In it: the version of the form (u32), then parts of `length (u64) ‖ bytes`, big endian: the [`Backup`], and any
-//! number of blobs, each after its digest as text. Where [`NEWER`] stands for a digest, a [`Backup`] follows that replaces the first one.
+//! The file is encrypted by [`Sealer`]. It contains the format version (u32), followed by records of `length
+//! (u64) ‖ bytes`, all big-endian. The first record is the [`Backup`]. The others are blobs, each preceded by
+//! its digest as text. A record preceded by [`NEWER_STATE_MARKER`] instead is a [`Backup`] that replaces the
+//! earlier one.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -30,7 +32,7 @@ use atoll_store::open_store;
 use crate::commands::backup::TELL_EVERY;
 
 const FORM: u32 = 1;
-/// Above the state of the largest cluster. A file that claims more is refused before anything is read.
+/// Larger than the state of any cluster. A larger declared length is rejected before reading.
 const STATE_BYTES_MAX: u64 = 4 << 30;
 const CHUNK_BYTES: usize = 1 << 20;
 const DIGEST_BYTES: usize = "sha256:".len() + 64;
@@ -48,7 +50,7 @@ pub fn write_newer_state(to: &mut Sealer<impl Write>, state: &[u8]) -> io::Resul
     to.write_all(state)
 }
 
-/// The blob's bytes are to follow.
+/// Writes a blob's digest and length. The caller must write its contents next.
 pub fn announce_blob(to: &mut Sealer<impl Write>, digest: &Digest, bytes: u64) -> io::Result<()> {
     to.write_all(digest.to_string().as_bytes())?;
     to.write_all(&bytes.to_be_bytes())
@@ -71,7 +73,7 @@ impl<R: Read> BackupFile<R> {
         Ok(self.next_blob()?.is_some())
     }
 
-    /// The digest and length of the blob whose bytes follow.
+    /// Advances to the next blob and returns its digest and length.
     fn next_blob(&mut self) -> Result<Option<(Digest, u64)>> {
         loop {
             let mut first = [0; 1];
@@ -89,7 +91,7 @@ impl<R: Read> BackupFile<R> {
         }
     }
 
-    /// Puts the blobs into the store.
+    /// Extracts the blobs into `store` and returns their digests.
     async fn unpack(&mut self, store: &Store) -> Result<BTreeSet<Digest>> {
         let (mut unpacked, mut bytes, mut told_at) = (BTreeSet::new(), 0, Instant::now());
         let mut chunk = vec![0; CHUNK_BYTES];
@@ -106,7 +108,7 @@ impl<R: Read> BackupFile<R> {
                     told_at = Instant::now();
                 }
             }
-            writer.finish(Some(&digest)).await.context("take an image from the backup")?;
+            writer.finish(Some(&digest)).await.context("extract an image from the backup")?;
             unpacked.insert(digest);
         }
         Ok(unpacked)
@@ -122,7 +124,7 @@ impl<R: Read> BackupFile<R> {
         Ok(())
     }
 
-    /// Reads the file to its end, which shows that it is whole, and says what a restore would bring back.
+    /// Verifies the file by reading it to the end, and reports what a restore would recover.
     pub fn rehearse(mut self, home: &RegionName) -> Result<Outcome> {
         self.ensure_has(home)?;
         let mut blobs = BTreeSet::new();
@@ -135,7 +137,7 @@ impl<R: Read> BackupFile<R> {
     }
 }
 
-/// Takes the region out of the backup. An image is whole if its manifest is there.
+/// Takes a region's state out of the backup. An image counts as complete if its manifest is present.
 fn restored_region(
     backup: &mut Backup,
     home: &RegionName,
@@ -175,14 +177,14 @@ fn array<const N: usize>(from: &mut impl Read) -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-/// What becomes of the cluster.
+/// The result of a restore.
 pub struct Outcome {
     /// `None` in a dry run.
     pub node_id: Option<NodeId>,
-    /// Whether the node has joined a cluster that was restored before.
+    /// Whether the node joined a previously restored cluster.
     pub has_joined: bool,
     pub sandboxes: usize,
-    /// Their disks are not in the backup.
+    /// The number of sandboxes whose disks are not in the backup.
     pub sandboxes_lost: usize,
     pub regions_left_out: Vec<RegionName>,
 }
@@ -232,7 +234,7 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
     }
     let ca = cluster_ca(cluster_identity, &secret)?;
     let chain = ca.sign_node(&key.csr(), node_id, now).context("sign the node's certificate")?;
-    let identity = key.certify(&chain, now).context("become the first node")?;
+    let identity = key.certify(&chain, now).context("create the first node's identity")?;
     secret.save(&layout.cluster_secret()).context("save the cluster secret")?;
     std::fs::write(layout.ca_certificate(), ca.certificate().to_pem()).context("write the CA certificate")?;
 
@@ -241,7 +243,7 @@ pub async fn restore<R: Read>(config: &Config, mut file: BackupFile<R>) -> Resul
     offline.begin_with(&GroupName::Cluster, node_id, cluster).context("write the cluster's state")?;
     let group = GroupName::Region(home.clone());
     offline.begin_with(&group, node_id, region).context("write the region's state")?;
-    // Last: it makes the node complete, and without it the restore can be repeated.
+    // Save the identity last. It marks the node as initialized, and until then the restore can be retried.
     identity.save(&layout.identity_dir()).context("save the identity")?;
     Ok(Outcome { node_id: Some(node_id), ..outcome })
 }
@@ -281,7 +283,7 @@ fn empty_storage(layout: &Layout) -> Result<Offline> {
     Offline::open(&layout.consensus_dir()).context("open the storage")
 }
 
-/// Of an image that is pinned.
+/// Returns the digest of a pinned image reference.
 pub fn digest_of(image: &str) -> Option<Digest> {
     match image.parse::<Reference>().ok()?.version {
         Version::Digest(digest) => Some(digest),

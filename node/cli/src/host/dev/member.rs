@@ -1,4 +1,4 @@
-//! One node of a throwaway cluster: its configuration, its two processes, and how they end.
+//! A node of a dev cluster: its configuration and the lifecycle of its node and runner processes.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -19,9 +19,10 @@ use crate::host::host_ranges::HostRanges;
 use crate::host::make_config;
 
 const STOP_DEADLINE: Duration = Duration::from_secs(15);
-/// Above the ids that distributions give to accounts. systemd may use them for services with `DynamicUser=`.
+/// Above the UIDs that distributions assign to accounts, although systemd may use this range for
+/// `DynamicUser=`.
 const FIRST_NODE_UID: u32 = 61_900;
-/// Small, as unpacked layers stay when the cluster is gone, and are easily forgotten.
+/// Kept small, because unpacked layers outlive the cluster and are easy to overlook.
 const LAYERS_BUDGET_GIB: u32 = 10;
 const LOOPBACK: [&str; 2] = ["127.0.0.0/8", "::1/128"];
 
@@ -55,10 +56,10 @@ impl Member {
         };
         let region = &args.regions[index % args.regions.len()];
         let (mut config, config_path) = make_config::given_or_made(None, &make, region)?;
-        // People who try Atoll often have their registry on this machine.
+        // Users who try out Atoll often run a registry on the same machine.
         config.runtime.private_registries = ["*".to_owned()].into();
         config.runtime.private_buckets = LOOPBACK.map(str::to_owned).into();
-        // And a receiver of webhooks.
+        // The same goes for webhook receivers.
         config.webhooks.allow = LOOPBACK.map(str::to_owned).into();
         let number = u8::try_from(index).context("too many nodes")?;
         config.runtime.network = ranges.network_of(number).to_string();
@@ -75,7 +76,8 @@ impl Member {
         Ok(Member { config, config_path, node: None, runner: None })
     }
 
-    /// Creates the runner's folder first, so that the node can hold it open whenever it starts.
+    /// Starts the runner. Its state directory is created first, so that the node can open it regardless of
+    /// startup order.
     pub(super) fn start_runner(&mut self) -> Result<()> {
         let state_dir = self.config.state_dir();
         let ids = self.config.runtime.node_user.as_ref().map(Account::ids).transpose()?;
@@ -90,8 +92,8 @@ impl Member {
         Ok(())
     }
 
-    /// With a join token, the node first joins with these arguments. The token is passed in the environment, because
-    /// every user of the machine can read command lines.
+    /// Starts the node, first joining the cluster if there is a token. The token is passed in the environment
+    /// because command lines are visible to all users.
     pub(super) fn start_node(&mut self, arguments: &[&str], join_token: Option<&str>) -> Result<()> {
         let subcommand = if join_token.is_some() { "join" } else { "start" };
         let mut command = self.command(&["node", subcommand], &self.node_log())?;
@@ -112,7 +114,7 @@ impl Member {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // Ctrl-C at the terminal is for `dev`, which then stops the nodes in order.
+            // Only `dev` should receive Ctrl-C, so that it can stop the nodes in order.
             .process_group(0);
         Ok(command)
     }
@@ -129,7 +131,7 @@ impl Member {
         self.node.as_ref().and_then(Child::id)
     }
 
-    /// The error to show if one of the two processes has ended while the cluster was starting.
+    /// Returns an error message if the node or the runner exited during startup.
     pub(super) fn ended_early(&mut self) -> Option<String> {
         let name = &self.config.name;
         let ended = |child: &mut Option<Child>| child.as_mut()?.try_wait().ok().flatten();
@@ -140,7 +142,7 @@ impl Member {
         Some(format!("the runner of {name} ended with {status}:\n{}", tail(&self.runner_log())))
     }
 
-    /// Reports once that the runner has ended.
+    /// Prints a message, once, if the runner has exited.
     pub(super) fn report_dead_runner(&mut self) {
         let Some(Ok(Some(status))) = self.runner.as_mut().map(Child::try_wait) else { return };
         self.runner = None;
@@ -156,7 +158,7 @@ impl Member {
         format!("{}\n--- its runner ---\n{}", tail(&self.node_log()), tail(&self.runner_log()))
     }
 
-    /// The process that `dev` started, and the one in the pid file if somebody has restarted the node.
+    /// Returns the PID that `dev` spawned, plus the PID in the PID file if the node was restarted manually.
     pub(super) fn node_pids(&self) -> Vec<Pid> {
         self.pids(self.node.as_ref(), &self.config.layout().pid_file())
     }
@@ -176,7 +178,7 @@ impl Member {
         pids
     }
 
-    /// Removes them through the node's runner, or directly if that no longer runs.
+    /// Removes the node's sandboxes through its runner, or directly if the runner has exited.
     pub(super) async fn remove_sandboxes(&self, daemon: LoadDaemon) -> Result<()> {
         let Ok(Some(identity)) = NodeIdentity::load(&self.config.layout().identity_dir()) else {
             return Ok(());
@@ -198,7 +200,7 @@ impl Member {
     }
 }
 
-/// Sends SIGTERM to these processes of every node, and SIGKILL if that does not help.
+/// Sends SIGTERM to the selected processes of every node, followed by SIGKILL after a timeout.
 pub(super) async fn stop(nodes: &mut [Member], which: fn(&Member) -> Vec<Pid>) {
     let running: Vec<Pid> = nodes.iter().flat_map(which).collect();
     for signal in [Signal::TERM, Signal::KILL] {
@@ -214,14 +216,15 @@ pub(super) async fn stop(nodes: &mut [Member], which: fn(&Member) -> Vec<Pid>) {
     }
 }
 
-/// Whether the process is one of ours: a pid file may outlive its process, and the pid may be reused.
+/// Returns whether the process was started with `config_path`. This guards against stale PID files and PID
+/// reuse.
 fn runs_config(pid: Pid, config_path: &Path) -> bool {
     let command_line = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
     let wanted = config_path.as_os_str().as_encoded_bytes();
     command_line.split(|byte| *byte == 0).any(|argument| argument == wanted)
 }
 
-/// Whether the process exists and is not a zombie.
+/// Returns whether the process exists and is not a zombie.
 fn is_alive(pid: Pid) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with('Z'))
