@@ -1,4 +1,4 @@
-//! A real cluster for tests: `atoll dev` with real processes, a real runtime, real ports. Stopped when dropped.
+//! Runs `atoll dev` as a test cluster with real processes, sandboxes and ports. The cluster stops on drop.
 
 use std::fs;
 use std::io;
@@ -18,7 +18,7 @@ const READY_DEADLINE: Duration = Duration::from_secs(120);
 const STOP_DEADLINE: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// The ready file, as the contract of `atoll dev` has it.
+/// The ready file that `atoll dev` writes.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Ready {
     pub api_key: String,
@@ -44,7 +44,7 @@ pub struct ReadyNode {
     pub restart_command: Vec<String>,
 }
 
-/// What runs a cluster's sandboxes.
+/// The sandbox runtime of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Runtime {
     Embedded,
@@ -53,7 +53,7 @@ pub enum Runtime {
 }
 
 impl Runtime {
-    /// As `atoll dev --runtime` has it.
+    /// Returns the value for `atoll dev --runtime`.
     pub fn name(self) -> &'static str {
         match self {
             Runtime::Embedded => "embedded",
@@ -66,23 +66,24 @@ impl Runtime {
 pub struct DevCluster {
     pub runtime: Runtime,
     dev: Child,
-    /// Of each node, if it can be broken. Unmounted before the folder is removed.
+    /// The nodes' faulty disks, if any. Declared before `dir`, so that they are unmounted before it is
+    /// deleted.
     disks: Vec<FaultyDisk>,
     dir: tempfile::TempDir,
     pub ready: Ready,
-    /// Nodes that were started again here, with their index; the last one of a node is its process.
+    /// Restarted node processes with their node index. The last entry for an index is the current process.
     restarted: Mutex<Vec<(usize, Child)>>,
-    /// Runners that were started again here.
+    /// Restarted runner processes.
     runners: Mutex<Vec<Child>>,
 }
 
 impl DevCluster {
-    /// Starts a cluster and waits until every node serves. `atoll` is the binary under test.
+    /// Starts a cluster and waits until every node is ready. `atoll` is the binary under test.
     pub fn start(atoll: &Path, runtime: Runtime, nodes: usize, regions: &str) -> Result<DevCluster> {
         DevCluster::start_with(atoll, runtime, nodes, regions, &[])
     }
 
-    /// With more environment variables.
+    /// Like [`DevCluster::start`], with additional environment variables.
     pub fn start_with(
         atoll: &Path,
         runtime: Runtime,
@@ -93,13 +94,13 @@ impl DevCluster {
         DevCluster::start_in(new_folder()?, Vec::new(), atoll, runtime, nodes, regions, variables, &[])
     }
 
-    /// One region whose nodes are full with so many sandboxes each.
+    /// Starts a single-region cluster whose nodes each have capacity for `sandboxes_max` sandboxes.
     pub fn start_small(atoll: &Path, nodes: usize, sandboxes_max: u32) -> Result<DevCluster> {
         let small = ["--sandboxes-max".to_owned(), sandboxes_max.to_string()];
         DevCluster::start_in(new_folder()?, Vec::new(), atoll, Runtime::Embedded, nodes, "eu", &[], &small)
     }
 
-    /// The same in one region, with each node's data folder on a disk that can be broken.
+    /// Starts a single-region cluster with each node's data directory on a [`FaultyDisk`].
     pub fn start_on_faulty_disks(atoll: &Path, nodes: usize) -> Result<DevCluster> {
         let dir = new_folder()?;
         let disks = (1..=nodes).map(|number| faulty_disk(&dir.path().join(format!("data/n{number}"))));
@@ -107,7 +108,7 @@ impl DevCluster {
         DevCluster::start_in(dir, disks, atoll, Runtime::Embedded, nodes, "eu", &[], &[])
     }
 
-    #[allow(clippy::too_many_arguments, reason = "each caller above says what it is about")]
+    #[allow(clippy::too_many_arguments, reason = "only called by the named constructors above")]
     fn start_in(
         dir: tempfile::TempDir,
         disks: Vec<FaultyDisk>,
@@ -130,7 +131,7 @@ impl DevCluster {
             .arg(dir.path().join("data"))
             .arg("--ready-file")
             .arg(&ready_file)
-            // The commands of whoever runs the tests must not find this cluster.
+            // Keep this cluster's login out of the developer's own CLI configuration.
             .env("XDG_CONFIG_HOME", dir.path().join("config"))
             .envs(variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
@@ -144,7 +145,7 @@ impl DevCluster {
                 break serde_json::from_str(&text).context("parse the ready file")?;
             }
             if let Some(status) = dev.try_wait()? {
-                bail!("atoll dev ended with {status}:\n{}", fs::read_to_string(&log_path)?);
+                bail!("atoll dev exited with {status}:\n{}", fs::read_to_string(&log_path)?);
             }
             if Instant::now() > deadline {
                 let _ = terminate(&mut dev, || ());
@@ -188,25 +189,25 @@ impl DevCluster {
         fs::set_permissions(self.node(index).data_dir.join("store/ingest"), mode)
     }
 
-    /// Whether the node's process has ended, for whatever reason.
+    /// Returns whether the node's process has exited.
     pub fn is_gone(&self, index: usize) -> bool {
         reap(&self.restarted);
         gone(self.pid(index))
     }
 
-    /// The node's process now, also after a [`DevCluster::restart`].
+    /// Returns the node's current PID, which changes with [`DevCluster::restart`].
     pub fn pid(&self, index: usize) -> u32 {
         let restarted = self.restarted();
         let last = restarted.iter().rev().find(|(restarted, _)| *restarted == index);
         last.map_or(self.node(index).pid, |(_, child)| child.id())
     }
 
-    /// SIGKILL, and waits until the process is gone.
+    /// Sends SIGKILL to the node and waits for it to exit.
     pub fn kill(&self, index: usize) -> Result<()> {
         self.kill_all(&[index])
     }
 
-    /// SIGKILL to several nodes in one go, and waits until they are gone.
+    /// Sends SIGKILL to several nodes at once and waits for them to exit.
     pub fn kill_all(&self, indices: &[usize]) -> Result<()> {
         let pids: Vec<u32> = indices.iter().map(|index| self.pid(*index)).collect();
         signal_all(&pids, "KILL")?;
@@ -214,14 +215,14 @@ impl DevCluster {
         while !pids.iter().all(|pid| gone(*pid)) {
             reap(&self.restarted);
             if Instant::now() > deadline {
-                bail!("of the nodes {indices:?} one does not die");
+                bail!("one of the nodes {indices:?} did not exit after SIGKILL");
             }
             std::thread::sleep(LOOK_EVERY);
         }
         Ok(())
     }
 
-    /// SIGTERM, and waits until the process is gone.
+    /// Sends SIGTERM to the node and waits for it to exit.
     pub fn stop(&self, index: usize) -> Result<()> {
         let pid = self.pid(index);
         signal(pid, "TERM")?;
@@ -229,14 +230,14 @@ impl DevCluster {
         while !gone(pid) {
             reap(&self.restarted);
             if Instant::now() > deadline {
-                bail!("node {index} does not stop");
+                bail!("node {index} did not exit after SIGTERM");
             }
             std::thread::sleep(LOOK_EVERY);
         }
         Ok(())
     }
 
-    /// SIGSTOP: the node keeps all it has, hears nothing and says nothing until [`DevCluster::thaw`].
+    /// Suspends the node with SIGSTOP until [`DevCluster::thaw`].
     pub fn freeze(&self, index: usize) -> Result<()> {
         signal(self.pid(index), "STOP")
     }
@@ -245,12 +246,12 @@ impl DevCluster {
         signal(self.pid(index), "CONT")
     }
 
-    /// Starts a killed node again, with the ready file's own command. Does not wait until it serves.
+    /// Restarts a node with the command from the ready file, without waiting for readiness.
     pub fn restart(&self, index: usize) -> Result<()> {
         self.restart_as(index, Path::new(&self.node(index).restart_command[0]))
     }
 
-    /// With the program of another release.
+    /// Restarts a node with a different binary, such as that of another release.
     pub fn restart_as(&self, index: usize, atoll: &Path) -> Result<()> {
         let node = self.node(index);
         let log = fs::OpenOptions::new().append(true).create(true).open(node.data_dir.join("node.log"))?;
@@ -265,7 +266,7 @@ impl DevCluster {
         Ok(())
     }
 
-    /// The process that owns a node's sandboxes.
+    /// Returns the PID of the node's runner.
     pub fn runner_pid(&self, index: usize) -> Result<u32> {
         let path = self.runner_dir(index).join("runner.pid");
         let pid = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
@@ -276,26 +277,26 @@ impl DevCluster {
         self.runner_dir(index).join("runner.sock")
     }
 
-    /// The runner's own folder.
+    /// Returns the runner's state directory.
     pub fn runner_dir(&self, index: usize) -> PathBuf {
         self.node(index).data_dir.with_extension("runner")
     }
 
-    /// SIGKILL to the runner of a node, which itself goes on; waits until it is gone.
+    /// Sends SIGKILL to the runner and waits for it to exit. The node keeps running.
     pub fn kill_runner(&self, index: usize) -> Result<()> {
         let pid = self.runner_pid(index)?;
         signal(pid, "KILL")?;
         let deadline = Instant::now() + STOP_DEADLINE;
         while !gone(pid) {
             if Instant::now() > deadline {
-                bail!("the runner of node {index} does not die");
+                bail!("the runner of node {index} did not exit after SIGKILL");
             }
             std::thread::sleep(LOOK_EVERY);
         }
         Ok(())
     }
 
-    /// Starts a killed runner again. Does not wait until it serves.
+    /// Restarts a killed runner, without waiting for readiness.
     pub fn restart_runner(&self, index: usize) -> Result<()> {
         self.restart_runner_as(index, Path::new(&self.node(index).restart_command[0]))
     }
@@ -315,7 +316,8 @@ impl DevCluster {
         Ok(())
     }
 
-    /// SIGKILL to `atoll dev` itself, which can then stop nothing any more. Gives the pids of what it has started.
+    /// Sends SIGKILL to `atoll dev` itself, so that it cannot clean up. Returns the PIDs of the nodes and
+    /// runners.
     pub fn kill_dev(&mut self) -> Result<Vec<u32>> {
         let mut pids: Vec<u32> = (0..self.ready.nodes.len()).map(|index| self.pid(index)).collect();
         for index in 0..self.ready.nodes.len() {
@@ -326,7 +328,7 @@ impl DevCluster {
         Ok(pids)
     }
 
-    /// Everything that the nodes have logged so far, for the message of a failed test.
+    /// Returns the tail of every node's and runner's log, for failure reports.
     pub fn logs(&self) -> String {
         let tail = |path: PathBuf| {
             let text = fs::read_to_string(path).unwrap_or_default();
@@ -350,7 +352,7 @@ impl Drop for DevCluster {
     fn drop(&mut self) {
         let DevCluster { dev, restarted, runners, dir, .. } = self;
         if matches!(dev.try_wait(), Ok(Some(_))) {
-            // A test has killed it.
+            // A test has already killed `atoll dev`.
             return;
         }
         let ended = terminate(dev, || {
@@ -370,7 +372,8 @@ fn new_folder() -> io::Result<tempfile::TempDir> {
     tempfile::Builder::new().prefix("atoll-test-").tempdir()
 }
 
-/// Mounted as a node's data folder. The log lies beside it, as with a service manager, so that a node can say that its disk is full.
+/// Mounts a faulty disk as a node's data directory. The log is stored outside it, as under a service manager,
+/// so that the node can still log a full disk.
 fn faulty_disk(data_dir: &Path) -> Result<FaultyDisk> {
     fs::create_dir_all(data_dir)?;
     let disk = FaultyDisk::mount(data_dir).context("mount a FUSE file system")?;
@@ -379,14 +382,14 @@ fn faulty_disk(data_dir: &Path) -> Result<FaultyDisk> {
     Ok(disk)
 }
 
-/// A process that ended stays visible until its parent has waited for it, and `atoll dev` isn't the parent of these.
+/// Reaps restarted nodes. They are children of this process, so `atoll dev` cannot reap them.
 fn reap(restarted: &Mutex<Vec<(usize, Child)>>) {
     for (_, child) in restarted.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
         let _ = child.try_wait();
     }
 }
 
-/// SIGTERM, and SIGKILL when that does not help. `true`: it ended by itself and well.
+/// Sends SIGTERM, then SIGKILL after a timeout. Returns whether the child exited successfully in time.
 fn terminate(child: &mut Child, mut meanwhile: impl FnMut()) -> Result<bool> {
     signal(child.id(), "TERM")?;
     let deadline = Instant::now() + STOP_DEADLINE;
@@ -412,21 +415,21 @@ fn signal_all(pids: &[u32], name: &str) -> Result<()> {
     if status.success() { Ok(()) } else { bail!("kill -{name} {}: {status}", pids.join(" ")) }
 }
 
-/// Gone, or a zombie that its parent has not reaped yet.
+/// Returns whether the process has exited. An unreaped zombie counts as exited.
 pub fn gone(pid: u32) -> bool {
     let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else { return true };
     let is_zombie = stat.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with('Z'));
-    // Its first thread may be dead already while others still hold its files and locks.
+    // The main thread may be a zombie while other threads still hold files and locks.
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, |threads| threads.count());
     is_zombie && threads <= 1
 }
 
 const RANGES: u32 = 125;
 
-/// A port from which every port of `nodes` nodes is free. Ports below the ephemeral range, so that no client socket of
-/// another test sits on one by the time the node binds it.
+/// Finds a base port at which all ports of `nodes` nodes are free. The ports are below the ephemeral range,
+/// so that another test's client socket cannot take one before the node binds it.
 pub fn free_base_port(nodes: usize) -> Result<u16> {
-    /// Nobody else gets the same range while its nodes have yet to begin.
+    /// Gives each call a different range, since earlier callers may not have bound theirs yet.
     static NEXT: AtomicU32 = AtomicU32::new(0);
     for _ in 0..RANGES {
         let range = std::process::id() % 100 + NEXT.fetch_add(1, Ordering::Relaxed);

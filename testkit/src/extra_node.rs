@@ -89,7 +89,7 @@ impl Drop for ExtraNode {
     }
 }
 
-/// Saves the seconds that it takes to unpack the base image.
+/// Reuses the cluster's layer directory, to avoid unpacking the base image again.
 fn share_layers(cluster: &DevCluster, config: &Path) -> Result<()> {
     let existing = fs::read_to_string(cluster.node(0).restart_command.last().context("no configuration")?)?;
     let setting = existing.lines().find(|line| line.starts_with("layers_dir")).context("no layers_dir")?;

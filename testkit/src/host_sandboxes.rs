@@ -1,5 +1,5 @@
-//! What the host has of a cluster's sandboxes, asked of the host itself and not of the nodes: of the Docker Engine, or of the embedded
-//! runtime's records and the kernel's list of processes.
+//! Inspects a cluster's sandboxes directly on the host, bypassing the nodes. It queries Docker Engine, or
+//! reads the embedded runtime's records and `/proc`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,15 +20,15 @@ pub struct Container {
     pub running: bool,
 }
 
-/// A run of a sandbox: changes when it is started again or made anew.
+/// Identifies one run of a sandbox. It changes when the sandbox is restarted or recreated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
-    /// Names the process for ever, together with when it began.
+    /// Together with `started_at`, identifies the process even if the PID is reused.
     pub pid: u64,
     pub started_at: String,
 }
 
-/// Every sandbox that the host has of this cluster, running or not.
+/// Lists the cluster's sandboxes on the host, running or not.
 pub fn all(cluster: &DevCluster) -> Result<Vec<Container>> {
     let mut all = match cluster.runtime {
         Runtime::Docker => docker_containers()?,
@@ -47,12 +47,12 @@ pub fn all(cluster: &DevCluster) -> Result<Vec<Container>> {
     Ok(all)
 }
 
-/// Whether the host has anything of a sandbox.
+/// Returns whether the host has any instance of the sandbox.
 pub fn has(cluster: &DevCluster, sandbox_id: &str) -> Result<bool> {
     Ok(all(cluster)?.iter().any(|container| container.sandbox_id == sandbox_id))
 }
 
-/// Of the sandbox's only container, which must be running.
+/// Returns the sandbox's current run. Fails unless exactly one instance is running.
 pub fn run_of(cluster: &DevCluster, sandbox_id: &str) -> Result<Run> {
     let found: Vec<Run> = match cluster.runtime {
         Runtime::Docker => docker_runs(sandbox_id)?,
@@ -68,22 +68,23 @@ pub fn run_of(cluster: &DevCluster, sandbox_id: &str) -> Result<Run> {
             runs
         }
     };
-    let [run] = &found[..] else { anyhow::bail!("{sandbox_id} does not run once but {found:?}") };
+    let [run] = &found[..] else { anyhow::bail!("expected one running instance of {sandbox_id}, found {found:?}") };
     Ok(run.clone())
 }
 
-/// What a node has of sandboxes: id, generation and folder of each instance, running or not.
+/// Returns the sandbox ID, generation and directory of each instance on a node, running or not.
 pub fn instances(cluster: &DevCluster, index: usize) -> Result<Vec<(String, u64, PathBuf)>> {
     records(cluster, index)
 }
 
-/// When the instance in this folder began, which is when its file system was put together: the folder itself may have been made ahead of time.
+/// Returns when the instance in `dir` started, based on when its overlay was mounted. The directory itself
+/// may have been preallocated.
 pub fn began(dir: &Path) -> Result<SystemTime> {
     let dir = dir.join("fs/work/work");
-    fs::metadata(&dir).and_then(|made| made.created()).with_context(|| format!("look at {}", dir.display()))
+    fs::metadata(&dir).and_then(|made| made.created()).with_context(|| format!("stat {}", dir.display()))
 }
 
-/// When the program in this instance last wrote down the time, in nanoseconds, by the clock inside.
+/// Returns the last heartbeat that the instance's workload wrote, according to the sandbox's clock.
 pub fn last_beat(dir: &Path) -> Result<SystemTime> {
     let path = dir.join("fs/upper/home/daytona/beat");
     let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
@@ -91,7 +92,7 @@ pub fn last_beat(dir: &Path) -> Result<SystemTime> {
     Ok(SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos))
 }
 
-/// Ends the sandboxes of a node as a loss of power does.
+/// Kills all sandboxes of a node, to simulate a power loss.
 pub fn kill_all(cluster: &DevCluster, index: usize) -> Result<()> {
     for (_, _, dir) in records(cluster, index)? {
         if let Some(run) = embedded_run(&dir)? {
@@ -101,7 +102,7 @@ pub fn kill_all(cluster: &DevCluster, index: usize) -> Result<()> {
     Ok(())
 }
 
-/// What a node's runner has of one instance of a sandbox.
+/// Returns the runner's directory for one instance of a sandbox.
 pub fn dir(cluster: &DevCluster, index: usize, sandbox_id: &str, generation: u64) -> PathBuf {
     embedded_dir(cluster, index).join(format!("{sandbox_id}-g{generation}"))
 }
@@ -110,7 +111,7 @@ fn embedded_dir(cluster: &DevCluster, index: usize) -> PathBuf {
     cluster.runner_dir(index).join("embedded/sandboxes")
 }
 
-/// Sandbox, generation and folder of each record of a node's runner.
+/// Returns the sandbox ID, generation and directory of each of the runner's records.
 fn records(cluster: &DevCluster, index: usize) -> Result<Vec<(String, u64, PathBuf)>> {
     let dir = embedded_dir(cluster, index);
     let entries = match fs::read_dir(&dir) {
@@ -122,15 +123,15 @@ fn records(cluster: &DevCluster, index: usize) -> Result<Vec<(String, u64, PathB
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let (sandbox_id, generation) =
-            name.rsplit_once("-g").context("a sandbox's folder is <id>-g<generation>")?;
+            name.rsplit_once("-g").context("expected a directory named <id>-g<generation>")?;
         records.push((sandbox_id.to_owned(), generation.parse().context("a generation is a number")?, path));
     }
     Ok(records)
 }
 
-/// By the record, and by the process that it names.
+/// Returns the recorded run if its process is still alive.
 fn embedded_run(dir: &Path) -> Result<Option<Run>> {
-    // A sandbox that is just being made or removed has none.
+    // The record is missing while a sandbox is being created or removed.
     let Ok(json) = fs::read(dir.join("record.json")) else { return Ok(None) };
     let record: Value = serde_json::from_slice(&json).context("parse a sandbox's record")?;
     let (Some(pid), Some(began)) = (record["run"]["pid"].as_u64(), record["run"]["started_at"].as_u64())
@@ -151,7 +152,7 @@ fn docker_containers() -> Result<Vec<Container>> {
     let list = docker(&["ps", "--all", "--filter", "label=atoll.sandbox", "--format", &format])?;
     let parse = |line: &str| {
         let [sandbox_id, node_id, generation, state] = line.split('\t').collect::<Vec<_>>()[..] else {
-            anyhow::bail!("four fields in {line:?}");
+            anyhow::bail!("expected four fields in {line:?}");
         };
         Ok(Container {
             sandbox_id: sandbox_id.to_owned(),
@@ -170,8 +171,8 @@ fn docker_runs(sandbox_id: &str) -> Result<Vec<Run>> {
         let state = docker(&["inspect", "--format", "{{json .State}}", container_id])?;
         let state: Value = serde_json::from_str(&state).context("parse the container's state")?;
         Ok(Run {
-            pid: state["Pid"].as_u64().context("its process")?,
-            started_at: state["StartedAt"].as_str().context("when it was started")?.to_owned(),
+            pid: state["Pid"].as_u64().context("the container has no PID")?,
+            started_at: state["StartedAt"].as_str().context("the container has no start time")?.to_owned(),
         })
     };
     ids.lines().map(run).collect()

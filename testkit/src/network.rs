@@ -1,5 +1,5 @@
-//! A network of a test's own, with links between nodes that can be cut, each way for itself. The machine's own network and tables are left
-//! alone, and when the test's processes have ended, nothing is left.
+//! Runs a test in a private network namespace, where each direction of a link between nodes can be cut. The
+//! host's network and firewall are untouched, and the namespace disappears when the test's processes exit.
 
 use std::io::Write;
 use std::panic::resume_unwind;
@@ -13,16 +13,16 @@ use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use crate::dev::DevCluster;
 
-/// Of UDP ports, from and to. A node sends from the port on which it listens.
+/// Drops UDP packets by source and destination port. A node sends from the port that it listens on.
 const TABLE: &str = "table inet chaos {
   set cut { type inet_service . inet_service; }
   chain input { type filter hook input priority -300; udp sport . udp dport @cut drop; }
 }";
 
-/// Runs a test and everything that it starts in a network of its own. What is mounted there is not seen elsewhere, either.
+/// Runs a test, and every process that it spawns, in new network and mount namespaces.
 pub fn apart<T: Send>(run: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let on_its_own = || {
-        leave().context("make a network for the test; this needs root")?;
+        leave().context("create a network namespace for the test; this needs root")?;
         run()
     };
     thread::scope(|scope| scope.spawn(on_its_own).join().unwrap_or_else(|panic| resume_unwind(panic)))
@@ -30,7 +30,7 @@ pub fn apart<T: Send>(run: impl FnOnce() -> Result<T> + Send) -> Result<T> {
 
 #[allow(unsafe_code)]
 fn leave() -> Result<()> {
-    // SAFETY: the table of open files stays shared with the other threads.
+    // SAFETY: the file descriptor table stays shared with the other threads.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET | UnshareFlags::NEWNS) }?;
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     let up = Command::new("ip").args(["link", "set", "lo", "up"]).status().context("run ip")?;
@@ -38,11 +38,11 @@ fn leave() -> Result<()> {
     nft(TABLE)
 }
 
-/// Which links are cut. Those that are cut twice must be mended twice.
+/// The links that are currently cut. A link that was cut twice must be healed twice.
 #[derive(Debug, Default)]
 pub struct Links(Mutex<Vec<Link>>);
 
-/// Indices of nodes: from whom, and to whom.
+/// The indices of the source and destination nodes.
 pub type Link = (usize, usize);
 
 impl Links {
@@ -53,7 +53,7 @@ impl Links {
     pub fn mend(&self, cluster: &DevCluster, links: &[Link]) -> Result<()> {
         self.change(cluster, |cut| {
             for link in links {
-                let at = cut.iter().position(|known| known == link).expect("it was cut");
+                let at = cut.iter().position(|known| known == link).expect("the link was cut");
                 cut.swap_remove(at);
             }
         })
@@ -77,8 +77,8 @@ impl Links {
 
 fn nft(rules: &str) -> Result<()> {
     let mut nft = Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).spawn().context("run nft")?;
-    nft.stdin.take().expect("it is piped").write_all(rules.as_bytes())?;
+    nft.stdin.take().expect("the stream is piped").write_all(rules.as_bytes())?;
     let status = nft.wait()?;
-    ensure!(status.success(), "nft refuses {rules:?}");
+    ensure!(status.success(), "nft rejected {rules:?}");
     Ok(())
 }

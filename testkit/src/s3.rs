@@ -1,4 +1,5 @@
-//! An S3 service for tests, which is not ours: `s3s` with a folder, in the test's process, on a port of 127.0.0.1.
+//! An in-process S3 server for tests. It uses the third-party `s3s` crate, stores objects in a directory and
+//! listens on 127.0.0.1.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -19,16 +20,16 @@ pub const BUCKET: &str = "copies";
 pub const ACCESS_KEY_ID: &str = "test-key";
 pub const SECRET_KEY: &str = "test-secret";
 
-/// Ends when dropped. What it has stays in the folder.
+/// The server stops on drop. Its objects remain in the directory.
 pub struct S3 {
     dir: PathBuf,
     address: SocketAddr,
-    /// `None`: it is down.
+    /// `None` while the server is stopped.
     runtime: Option<Runtime>,
 }
 
 impl S3 {
-    /// The folder must exist.
+    /// Starts a server in `dir`, which must exist.
     pub fn start(dir: &Path) -> Result<S3> {
         std::fs::create_dir_all(dir.join(BUCKET))?;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
@@ -41,23 +42,23 @@ impl S3 {
         format!("http://{}", self.address)
     }
 
-    /// Breaks all connections off and refuses new ones.
+    /// Closes all connections and refuses new ones.
     pub fn stop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }
 
-    /// At the same address as before.
+    /// Restarts the server at the same address.
     pub fn resume(&mut self) -> Result<()> {
         self.stop();
         let listener = self.listen()?;
-        let files = FileSystem::new(&self.dir).map_err(|error| anyhow!("open the S3 folder: {error:?}"))?;
+        let files = FileSystem::new(&self.dir).map_err(|error| anyhow!("open the S3 directory: {error:?}"))?;
         let mut service = S3ServiceBuilder::new(Folders(files));
         service.set_auth(SimpleAuth::from_single(ACCESS_KEY_ID, SECRET_KEY));
         let service = service.build().into_shared();
         self.serve(async move {
-            let listener = tokio::net::TcpListener::from_std(listener).expect("it is a listener");
+            let listener = tokio::net::TcpListener::from_std(listener).expect("register the listener");
             while let Ok((stream, _)) = listener.accept().await {
                 let connection =
                     http1::Builder::new().serve_connection(TokioIo::new(stream), service.clone());
@@ -66,7 +67,7 @@ impl S3 {
         })
     }
 
-    /// Accepts connections from now on, and says nothing.
+    /// Makes the server accept connections but never respond.
     pub fn fall_silent(&mut self) -> Result<()> {
         self.stop();
         let listener = self.listen()?;
@@ -76,7 +77,7 @@ impl S3 {
         })
     }
 
-    /// The files of all objects whose path has this in it.
+    /// Returns the files of all objects whose path contains `substring`.
     pub fn objects(&self, within: &str) -> Vec<PathBuf> {
         let (mut folders, mut found) = (vec![self.dir.join(BUCKET)], Vec::new());
         while let Some(folder) = folders.pop() {
@@ -92,7 +93,7 @@ impl S3 {
     }
 
     fn listen(&mut self) -> Result<TcpListener> {
-        // The old one is closed in the background.
+        // Retry, because the previous listener closes asynchronously.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         let listener = loop {
             match TcpListener::bind(self.address) {

@@ -1,4 +1,5 @@
-//! Lists objects as folders for clients that ask for that, as all services do. `s3s-fs` lists everything below a prefix.
+//! Adds delimiter support to object listings, as real S3 services have. `s3s-fs` lists every object under a
+//! prefix.
 
 use std::collections::BTreeSet;
 
