@@ -1,4 +1,4 @@
-//! The binary `atoll`: one program, every node the same.
+//! The `atoll` binary, which contains the node, the runner and the CLI.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// What is done as the only thread: a process that is to be another user becomes it here.
+/// Runs a command. The process is still single-threaded here, which dropping privileges requires.
 fn begin(command: Command) -> Result<ExitCode> {
     match command {
         Command::Node(NodeCommand::Start(args)) => {
@@ -62,7 +62,7 @@ fn begin(command: Command) -> Result<ExitCode> {
     }
 }
 
-/// Whatever runs no node.
+/// Runs a command that does not start a node.
 fn begin_other(command: Command) -> Result<ExitCode> {
     match command {
         Command::Cluster(ClusterCommand::Init { region, config, make }) => {
@@ -88,7 +88,7 @@ fn begin_other(command: Command) -> Result<ExitCode> {
             config,
             make,
         }) => {
-            // Read by root, who may be the only one that can.
+            // Open the files before dropping privileges, since they may be readable only by root.
             let passphrase = backup::passphrase(&passphrase_file)?;
             let file = std::fs::File::open(&file).with_context(|| format!("read {}", file.display()))?;
             let backup = BackupFile::open(std::io::BufReader::new(file), &passphrase)?;
@@ -125,7 +125,7 @@ fn begin_other(command: Command) -> Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Zygote { state_dir } => {
-            atoll_runtime::embedded::zygote::run(&state_dir).context("make sandboxes' first processes")?;
+            atoll_runtime::embedded::zygote::run(&state_dir).context("run the zygote")?;
             Ok(ExitCode::SUCCESS)
         }
         Command::BucketClient { words } => {
@@ -139,8 +139,9 @@ fn begin_other(command: Command) -> Result<ExitCode> {
                 tracing::info!(moved, "moved the sandboxes that an earlier release runs");
             }
             service_manager::notify_ready();
-            // systemd keeps the group for as long as something is in it; this is the smallest that there is.
-            Err(std::process::Command::new("sleep").arg("infinity").exec()).context("become `sleep infinity`")
+            // systemd keeps the cgroup only while it contains a process, and `sleep` has the smallest
+            // footprint.
+            Err(std::process::Command::new("sleep").arg("infinity").exec()).context("exec `sleep infinity`")
         }
         Command::Runner(args) => on_threads(Threads::Two, async {
             runner::run(args, atoll_assets::daemon, signals::stop_requested()?).await?;
@@ -150,7 +151,8 @@ fn begin_other(command: Command) -> Result<ExitCode> {
     }
 }
 
-/// As much as a process's first thread usually has, four times what others get. Only what is used takes memory.
+/// The usual stack size of a main thread, four times the default for other threads. Only touched pages use
+/// memory.
 const STACK_BYTES: usize = 8 * 1024 * 1024;
 
 enum Threads {
@@ -165,18 +167,18 @@ fn on_threads(threads: Threads, work: impl Future<Output = Result<ExitCode>>) ->
         builder.worker_threads(2);
     }
     builder.thread_stack_size(STACK_BYTES);
-    let runtime = builder.enable_all().build().context("start the threads")?;
+    let runtime = builder.enable_all().build().context("start the Tokio runtime")?;
     let outcome = runtime.block_on(work);
     // A blocked thread (a stuck disk, say) must not keep a stopped process alive.
     runtime.shutdown_background();
     outcome
 }
 
-/// Starts the log, for which the configuration must be known, and the runner where that is wanted. Gives root's rights up.
+/// Initializes logging from the configuration, spawns the runner if requested, and drops root privileges.
 fn node_process(mut config: Config, path: &Path, life: &LifeArgs) -> Result<(Config, Option<Traces>)> {
     let traces = Traces::of(&config)?;
     log_to_stderr(traces.as_ref());
-    // A debug build reads the daemon from a directory that may be closed to the node's user.
+    // A debug build loads the daemon from a directory that the node's user may be unable to read.
     atoll_assets::daemon()?;
     if life.with_runner {
         runner::spawn_child(path)?;
@@ -204,7 +206,7 @@ fn assets(config: &Config) -> Result<boot::Assets> {
     Ok(boot::Assets { daemon: atoll_assets::daemon()?, pages })
 }
 
-/// Releases the memory that only startup has needed, and tells the service manager that the node serves.
+/// Releases the memory used only during startup, and notifies the service manager of readiness.
 fn on_ready() {
     #[cfg(feature = "jemalloc")]
     allocator::return_freed();
@@ -222,7 +224,7 @@ async fn join(config: Config, traces: Option<Traces>, path: PathBuf, args: JoinA
     }
 }
 
-/// Called once.
+/// Installs the global tracing subscriber. Must be called only once.
 fn log_to_stderr(traces: Option<&Traces>) {
     let filter = log_filter(EnvFilter::try_from_env("ATOLL_LOG").ok());
     match traces {
@@ -233,12 +235,13 @@ fn log_to_stderr(traces: Option<&Traces>) {
     }
 }
 
-/// Spans for a collector are in no log. Where there is no collector, they are not even made.
+/// Builds the log filter, which excludes spans meant for trace export. Without a collector, those spans are
+/// never created.
 fn log_filter(wanted: Option<EnvFilter>) -> EnvFilter {
-    // Pingora logs each virtual socket that is not pooled as an error; here that is the design. openraft logs every
-    // heartbeat that a dead peer does not answer; what follows from it our own crates say once.
+    // Pingora logs an error for every unpooled virtual socket, which is expected here. openraft logs every
+    // failed heartbeat to a dead peer, whereas our crates log the consequence once.
     let usual = || EnvFilter::new("info,openraft=off,pingora_core=off,pingora_proxy=off,rmcp=warn,sled=warn");
-    let no_spans = format!("{SPANS}=off").parse().expect("a target and a level");
+    let no_spans = format!("{SPANS}=off").parse().expect("valid filter directive");
     wanted.unwrap_or_else(usual).add_directive(no_spans)
 }
 
@@ -250,7 +253,7 @@ where
     if std::env::var("ATOLL_LOG_FORMAT").is_ok_and(|format| format == "json") {
         lines.with_writer(std::io::stderr).json().boxed()
     } else if service_manager::takes_our_log() {
-        // It writes the time itself.
+        // The journal adds its own timestamps.
         lines.with_ansi(false).without_time().boxed()
     } else {
         lines.with_ansi(false).boxed()

@@ -1,4 +1,4 @@
-//! The REST API through any node: what was decided by one is seen by all, at once.
+//! Tests the REST API across nodes. A write through one node must be visible on all nodes immediately.
 
 use std::time::Duration;
 
@@ -10,19 +10,19 @@ use crate::Rule;
 use crate::world::{EU, US, World};
 
 pub const RULES: &[Rule] = &[
-    ("a_create_answered_by_one_node_is_found_on_the_others_at_once", found_at_once),
-    ("a_name_is_taken_once_and_free_after_delete", names),
-    ("lists_page_and_filter_by_label", lists),
+    ("created_sandbox_is_immediately_visible_on_other_nodes", found_at_once),
+    ("names_are_unique_and_reusable_after_delete", names),
+    ("lists_paginate_and_filter_by_label", lists),
     ("stop_and_start_keep_the_disk", stop_and_start),
     ("environment_labels_user_and_resources_reach_the_sandbox", spec_reaches_the_sandbox),
-    ("a_sandbox_of_one_region_is_made_and_used_through_the_other", across_regions),
+    ("sandbox_can_be_created_and_used_from_another_region", across_regions),
     ("configuration_and_health_need_no_key", open_routes),
     ("the_cluster_shows_its_nodes_and_groups", cluster),
     ("the_openapi_document_is_served", openapi),
-    ("bad_requests_are_answered_with_the_documented_body", bad_requests),
-    ("bad_credentials_open_nothing", bad_credentials),
+    ("bad_requests_return_the_documented_error_body", bad_requests),
+    ("invalid_credentials_are_rejected", bad_credentials),
     ("a_deleted_sandbox_is_gone_on_every_node", deleted),
-    ("a_request_id_goes_through_to_the_daemon_and_back", request_id),
+    ("request_id_is_propagated", request_id),
 ];
 
 fn found_at_once(world: &World) {
@@ -121,7 +121,7 @@ fn open_routes(world: &World) {
     }
 }
 
-/// Other trials' nodes may come and go meanwhile.
+/// Retries, because concurrent tests may add and remove nodes.
 fn cluster(world: &World) {
     const GROUPS: [(&str, usize, usize); 3] = [("cluster", 3, 1), ("region/eu", 3, 0), ("region/us", 1, 0)];
     world.eventually(Duration::from_secs(60), || {

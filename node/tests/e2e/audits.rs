@@ -1,4 +1,5 @@
-//! The doors as the usual checkers of their protocols see them. `deploy/test.sh clients` installs and runs them.
+//! Runs standard protocol checkers against the HTTPS and SSH listeners. `deploy/test.sh clients` installs and
+//! runs them.
 
 use atoll_testkit::fixture;
 use serde_json::Value;
@@ -30,7 +31,7 @@ fn ssh_audit(world: &World) {
     for kind in ["kex", "key", "enc", "mac"] {
         for algorithm in found[kind].as_array().unwrap_or_else(|| panic!("{found}")) {
             let notes = &algorithm["notes"];
-            // Clients before OpenSSH 9.9 need those.
+            // Clients older than OpenSSH 9.9 need key exchanges that are not post-quantum.
             let is_known = |warning: &Value| kind == "kex" && warning.to_string().contains("quantum");
             let mut warnings = notes["warn"].as_array().into_iter().flatten();
             assert!(notes.is_object() && notes["fail"].is_null() && warnings.all(is_known), "{algorithm}");

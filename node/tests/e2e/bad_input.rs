@@ -1,5 +1,5 @@
-//! Requests that nobody means, made up by a program (schemathesis) from what is documented, through a node that doesn't own
-//! the sandbox. Whatever they are, they are answered, the answer says what is wrong, and everything goes on.
+//! Fuzzes the documented APIs with Schemathesis, through a node that does not own the sandbox. Every request
+//! must get a well-formed response, and the servers must keep running.
 
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -14,16 +14,16 @@ use crate::toolbox::{self, facts, openapi};
 use crate::world::{EU, World};
 
 pub const RULES: &[Rule] = &[
-    ("no_request_makes_the_daemon_fail_or_hang", of_the_toolbox),
-    ("no_request_makes_the_second_interface_fail_or_hang", of_the_second_interface),
-    ("no_request_makes_the_first_interface_fail_or_hang", of_the_first_interface),
+    ("toolbox_survives_fuzzing", of_the_toolbox),
+    ("api_v2_survives_fuzzing", of_the_second_interface),
+    ("api_v1_survives_fuzzing", of_the_first_interface),
 ];
 
-/// Of each operation and phase; the suite `fuzz` uses the second value.
+/// The maximum number of examples per operation and phase. The `fuzz` suite uses the second value.
 const EXAMPLES_MAX: [&str; 2] = ["4", "15"];
-/// What of the second interface is tried; the systematic part takes 40 s.
+/// The Schemathesis phases for the REST APIs. The coverage phase takes 40 s on API v2.
 const PHASES: [&str; 2] = ["fuzzing", "coverage,fuzzing"];
-/// A volume or a sandbox may be asked for that is larger than any node.
+/// Allows 503 where a request may ask for a volume or sandbox that is larger than any node.
 const NO_ROOM: &str = "[[operations]]
 include-operation-id = ['createVolume', 'createSandbox', 'resizeSandbox']
 checks.not_a_server_error.expected-statuses = ['2xx', '3xx', '4xx', '503']
@@ -31,17 +31,17 @@ checks.not_a_server_error.expected-statuses = ['2xx', '3xx', '4xx', '503']
 const REQUEST_DEADLINE_S: &str = "30";
 const RUN_DEADLINE: Duration = Duration::from_secs(300);
 const RESIDENT_KB_MAX: u64 = 64 * 1024;
-/// They make sandboxes without end, take the one that all others are about, or wait as they are told to.
+/// These operations would create unbounded resources, delete the sandbox under test, or block by design.
 const NOT_TRIED: &str = "^(createSandbox|createSandboxFromSnapshot|forkSandbox|deleteSandbox|captureImage|createSnapshot|waitForSandboxes)$";
 
-/// Returns the index into [`EXAMPLES_MAX`] and [`PHASES`].
+/// Returns the index into [`MAX_EXAMPLES`] and [`PHASES`].
 fn depth(world: &World) -> usize {
     usize::from(world.suite == Suite::Fuzz)
 }
 
 fn of_the_toolbox(world: &World) {
     let schemathesis = fixture("ATOLL_SCHEMATHESIS");
-    let facts = std::fs::read_to_string(facts::FILE).expect("the facts are in the tree");
+    let facts = std::fs::read_to_string(facts::FILE).expect("read the toolbox spec");
     let document = openapi::document(&serde_json::from_str(&facts).expect("JSON"));
     let sandbox = world.create_with(EU[0], json!({ "labels": toolbox::language() }));
     let node = world.other_than(&sandbox);
@@ -52,10 +52,11 @@ fn of_the_toolbox(world: &World) {
     run.args(["run", "openapi.json", "--url", &url, "--phases", "coverage,fuzzing"]);
     answered(world, &mut run, &document, config, key);
 
-    // What was asked may have changed what commands find; it has not changed the daemon.
+    // The requests may have damaged the sandbox's files, but the daemon must still work.
     let request = world.toolbox(node, &sandbox, Method::GET, "/version");
     assert!(world.send(request).expect(200).json()["version"].is_string());
-    // Where it works otherwise may be gone. `cat` reads it all at once; a shell goes back and forth in a text that changes meanwhile.
+    // The default working directory may have been deleted. Use `cat`, which reads the file in one call,
+    // whereas a shell would seek in it while it changes.
     let status = json!({ "cwd": "/", "command": "cat /proc/1/status" });
     let request = world.toolbox(node, &sandbox, Method::POST, "/process/execute").json(&status);
     let answer: Value = world.send(request).expect(200).json();
@@ -68,7 +69,8 @@ fn of_the_toolbox(world: &World) {
 }
 
 fn of_the_first_interface(world: &World) {
-    /// Most others would make the node call hosts whose names are made up, so they are only read and deleted. The rest is for administrators.
+    /// The paths that are fuzzed with every method. Most others would make the node contact random hosts, so
+    /// they only get reads and deletes. The rest require an administrator.
     const TRIED: &str = "^/(sandbox|secret|volumes|api-keys|audit|users|regions|warm-pools|organization|invitations|domains|config)";
     const NOT_TRIED: &str = "^(deleteSandbox|createSandboxSnapshot|setTtl|setAutoDeleteInterval|deleteApiKey.*|deleteOrganization|leaveOrganization|updateOrganizationOtelConfig)$";
     let schemathesis = fixture("ATOLL_SCHEMATHESIS");
@@ -78,7 +80,7 @@ fn of_the_first_interface(world: &World) {
     let made = tenant.send(Method::POST, format!("{base}/sandbox"), Some(json!({}))).expect(200).json();
     let id = made["id"].as_str().expect("an id");
     let organization = tenant.id();
-    // So that it cannot fill the nodes.
+    // The quota stops the fuzzer from exhausting the nodes' capacity.
     let quota = json!({ "totalCpuQuota": 3 });
     world
         .api(EU[1], Method::PATCH, &format!("/organizations/{organization}/quota/eu"), Some(quota))
@@ -108,7 +110,7 @@ fn of_the_first_interface(world: &World) {
 
 fn of_the_second_interface(world: &World) {
     let schemathesis = fixture("ATOLL_SCHEMATHESIS");
-    // What is left over goes with the organization.
+    // Leftover resources are deleted with the organization.
     let tenant = Tenant::new(world, "made-up");
     let base = format!("{}/api/v2", world.cluster.node(EU[1]).http);
     let document = tenant.send(Method::GET, format!("{base}/openapi.json"), None).expect(200).json();
@@ -126,23 +128,25 @@ fn of_the_second_interface(world: &World) {
     assert_eq!(listed["sandboxes"][0]["id"], id, "{listed}");
 }
 
-/// Runs it in a folder with the document and the configuration.
+/// Runs Schemathesis in a temporary directory with the given OpenAPI document and configuration, and asserts
+/// that it passes.
 fn answered(world: &World, run: &mut Command, document: &Value, config: &str, key: &str) {
-    let dir = tempfile::tempdir().expect("a folder");
-    let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("it is written");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("write the file");
     put("openapi.json", &document.to_string());
     put("schemathesis.toml", config);
-    let log = std::fs::File::create(dir.path().join("log")).expect("a file");
+    let log = std::fs::File::create(dir.path().join("log")).expect("create a file");
     run.args(["--header", &format!("Authorization: Bearer {key}")])
         .args(["--checks", "not_a_server_error,response_schema_conformance"])
-        // With more than one worker CPython 3.11 fails now and then: its parser's depth is the interpreter's, not the thread's.
+        // CPython 3.11 fails intermittently with multiple workers, because its parser tracks recursion depth
+        // per interpreter rather than per thread.
         .args(["--workers", "1"])
         .args(["--max-examples", EXAMPLES_MAX[depth(world)]])
         .args(["--generation-deterministic", "--no-shrink", "--continue-on-failure"])
         .args(["--request-timeout", REQUEST_DEADLINE_S, "--no-color", "--warnings", "off"])
         .current_dir(dir.path())
         .stdin(Stdio::null())
-        .stdout(log.try_clone().expect("a file"))
+        .stdout(log.try_clone().expect("create a file"))
         .stderr(log);
     let ended = ended_in_time(run);
     let said = std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
@@ -153,12 +157,12 @@ fn ended_in_time(run: &mut Command) -> Option<ExitStatus> {
     let mut run = run.spawn().expect("schemathesis runs");
     let deadline = Instant::now() + RUN_DEADLINE;
     loop {
-        match run.try_wait().expect("it can be waited for") {
+        match run.try_wait().expect("poll schemathesis") {
             Some(status) => return Some(status),
             None if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(100)),
             None => {
-                run.kill().expect("it is ours");
-                run.wait().expect("it is ours");
+                run.kill().expect("terminate schemathesis");
+                run.wait().expect("terminate schemathesis");
                 return None;
             }
         }

@@ -1,5 +1,5 @@
-//! A region with a bucket: five nodes, so that two can be lost, and an S3 service that is not ours. One trial after the other; each leaves all
-//! nodes running.
+//! Tests a region that uploads checkpoints to an external S3 bucket. The region has five nodes, so it can
+//! lose two. The tests run sequentially, and each leaves all nodes running.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -22,21 +22,21 @@ use crate::world::{Made, World};
 
 type Rule = (&'static str, fn(&Region));
 
-const RULES: &[Rule] = &[("the_doctor_says_whether_the_bucket_can_be_used", doctor)];
-/// The suite `faults`.
+const RULES: &[Rule] = &[("doctor_checks_bucket_access", doctor)];
+/// Tests in the `faults` suite.
 const LONG: &[Rule] = &[
-    ("a_sandbox_goes_on_when_its_node_and_the_one_with_the_copy_are_killed", both_killed),
-    ("a_sandbox_goes_on_when_no_other_node_ever_had_a_copy", never_copied),
-    ("a_silent_bucket_holds_nothing_up_and_gets_everything_later", silent),
-    ("a_sandbox_does_not_start_from_what_was_damaged_in_the_bucket", damaged),
+    ("sandbox_fails_over_after_losing_owner_and_replica", both_killed),
+    ("sandbox_fails_over_without_a_replica", never_copied),
+    ("unresponsive_bucket_only_delays_uploads", silent),
+    ("sandbox_does_not_start_from_corrupt_blobs", damaged),
 ];
 
 const NODES: usize = 5;
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
-/// Judged down after 6 s, then fetched and started.
+/// Covers the 6 s until a node is marked down, plus fetching and starting the sandbox.
 const GOES_ON_WITHIN: Duration = Duration::from_secs(60);
-/// The first upload brings the base snapshot, some 750 MB, which the service of the tests checks at 8 MB/s as it is not optimized. Parts that were
-/// there before are looked at again after 20 s.
+/// The first upload includes the base snapshot (about 750 MB), which the unoptimized test S3 server verifies
+/// at 8 MB/s. Blobs that were already present are rechecked after 20 s.
 const UPLOADED_WITHIN: Duration = Duration::from_secs(300);
 
 pub fn trials() -> Vec<Trial> {
@@ -64,7 +64,8 @@ struct Region {
 }
 
 impl Region {
-    /// The nodes get the bucket as an operator gives it to them: in their files, and then they are restarted.
+    /// Starts the cluster, then adds the bucket as an operator would: by editing each configuration file and
+    /// restarting the node.
     fn start() -> Region {
         let dir = tempfile::tempdir().unwrap();
         let service = S3::start(dir.path()).unwrap();
@@ -72,7 +73,7 @@ impl Region {
         let cluster = DevCluster::start(atoll, Runtime::Embedded, NODES, "eu").expect("the cluster starts");
         let region = Region { world: World::new(cluster), service: Mutex::new(service), dir };
         for node in 0..NODES {
-            // Which the node's user can read.
+            // The node's user can read the data directory.
             let key_file = region.world.cluster.node(node).data_dir.join("bucket.key");
             fs::write(&key_file, SECRET_KEY).unwrap();
             region.configure(&region.config_of(node), ACCESS_KEY_ID, &key_file);
@@ -83,7 +84,7 @@ impl Region {
     }
 
     fn config_of(&self, node: usize) -> PathBuf {
-        self.world.cluster.node(node).restart_command.last().expect("its file").into()
+        self.world.cluster.node(node).restart_command.last().expect("config path").into()
     }
 
     fn configure(&self, config: &Path, access_key_id: &str, key_file: &Path) {
@@ -111,7 +112,7 @@ impl Region {
         }
     }
 
-    /// A sandbox with a file that its last checkpoint has.
+    /// Creates a sandbox, writes `contents` to a file and takes a checkpoint.
     fn working(&self, says: &str) -> Made<'_> {
         let made = self.world.create_with(0, json!({ "user": "root" }));
         assert_eq!(self.world.exec(made.owner, &made, &format!("sh -c 'echo {says} > /srv/file'")).0, 0);
@@ -144,7 +145,7 @@ impl Region {
         self.service.lock().unwrap().objects("/blobs/").into_iter().collect()
     }
 
-    /// Nodes other than the owner whose own store has any of these.
+    /// Returns the nodes, other than the owner, whose local store has any of `objects`.
     fn holders(&self, owner: usize, objects: &BTreeSet<PathBuf>) -> Vec<usize> {
         let there: BTreeSet<OsString> =
             objects.iter().filter_map(|path| Some(path.file_name()?.to_owned())).collect();
@@ -155,7 +156,7 @@ impl Region {
         (0..NODES).filter(|node| *node != owner).filter(holds).collect()
     }
 
-    /// Through a node that is up, as soon as the sandbox answers.
+    /// Reads the test file through `entry_node`, once the sandbox responds.
     fn file(&self, door: usize, sandbox: &Made<'_>) -> String {
         let run = json!({ "command": "cat /srv/file" });
         self.world.eventually(GOES_ON_WITHIN, || {
@@ -166,7 +167,8 @@ impl Region {
         self.world.exec(door, sandbox, "cat /srv/file").1
     }
 
-    /// How much has come from the bucket so far. A node that makes a copy may fetch it for the sandbox's next owner.
+    /// Counts the blobs that all nodes have fetched from the bucket. A replicating node may fetch a blob
+    /// before the sandbox's new owner does.
     fn fetched(&self) -> usize {
         let nodes = (0..NODES).map(|node| self.world.cluster.node(node).data_dir.join("node.log"));
         let logs = nodes.map(|log| fs::read_to_string(log).unwrap());
@@ -207,7 +209,7 @@ fn both_killed(region: &Region) {
     let sandbox = region.working("kept");
     region.until_uploaded(sandbox.owner);
     let mut lost = region.holders(sandbox.owner, &(&region.in_bucket() - &before));
-    assert_eq!(lost.len(), 1, "the one with the copy: {lost:?}");
+    assert_eq!(lost.len(), 1, "expected one replica node: {lost:?}");
     lost.push(sandbox.owner);
     let door = (0..NODES).find(|node| !lost.contains(node)).unwrap();
 
@@ -247,7 +249,7 @@ fn never_copied(region: &Region) {
     region.world.cluster.kill(0).unwrap();
     accept_replicas(true);
     cordon(1, &Method::DELETE);
-    // Its next node waits for the bucket.
+    // The new owner waits for the bucket.
     region.world.eventually(GOES_ON_WITHIN, || {
         let owner = region.owner(1, &sandbox);
         (owner != 0 && region.metric(owner, "atoll_bucket_up") == 0.0, owner)
@@ -278,7 +280,7 @@ fn silent(region: &Region) {
     assert!(region.metric(sandbox.owner, "atoll_bucket_sandboxes_behind") >= 1.0);
 
     region.service.lock().unwrap().resume().unwrap();
-    // Whoever waits for an answer gives up after a minute.
+    // Pending S3 requests time out after a minute.
     region.world.eventually(UPLOADED_WITHIN, || {
         let behind = region.metric(sandbox.owner, "atoll_bucket_sandboxes_behind");
         (behind == 0.0, behind)

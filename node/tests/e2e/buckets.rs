@@ -1,4 +1,4 @@
-//! Volumes that stand for a bucket of an S3 service, which is not ours.
+//! Tests volumes that are backed by an external S3 bucket.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,13 +13,13 @@ use crate::world::{EU, US, World};
 
 pub const RULES: &[Rule] = &[
     ("sandboxes_of_all_regions_share_a_bucket", shared),
-    ("a_bucket_that_cannot_be_used_is_refused_in_words", refused),
+    ("unusable_bucket_is_rejected_with_a_reason", refused),
 ];
 
-pub const ON_DOCKER: &[Rule] = &[("docker_mounts_no_buckets_and_says_so", on_docker)];
+pub const ON_DOCKER: &[Rule] = &[("docker_rejects_bucket_mounts", on_docker)];
 
 const DATA: &str = "/home/daytona/data";
-/// Uploaded after a second, and looked for every five.
+/// Writes are uploaded after one second, and other mounts poll every five seconds.
 const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
 struct Service {
@@ -47,7 +47,7 @@ impl Service {
     }
 }
 
-/// Deleted when the trial ends.
+/// A volume that is deleted on drop.
 struct Volume<'w> {
     world: &'w World,
     id: String,
@@ -92,7 +92,7 @@ fn shared(world: &World) {
     let mut in_us = mounted("store", json!({}));
     in_us["target"] = json!("us");
     let (here, there) = (world.create_with(0, mounted(&volume.id, json!({}))), world.create_with(0, in_us));
-    assert!(EU.contains(&here.owner) && there.owner == US, "the bucket is on no node");
+    assert!(EU.contains(&here.owner) && there.owner == US, "a bucket must not constrain placement");
     let shown = world.get(0, &format!("/sandbox/{}", here.id)).expect(200);
     assert_eq!(shown.json()["volumes"], json!([{ "volumeId": volume.id, "mountPath": DATA }]));
     assert!(!shown.body.contains(SECRET_KEY));

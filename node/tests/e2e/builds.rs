@@ -1,4 +1,4 @@
-//! Images from Dockerfiles, without Docker: for a sandbox, and for a snapshot.
+//! Tests Dockerfile builds for sandboxes and snapshots, without Docker.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -14,26 +14,26 @@ use crate::sdk;
 use crate::world::{EU, Made, US, World};
 
 pub const RULES: &[Rule] = &[
-    ("a_sandbox_is_made_from_a_dockerfile_and_the_next_one_at_once", for_a_sandbox),
-    ("a_build_is_followed_live_through_any_node_and_goes_on_without_viewers", live_log),
-    ("a_build_that_fails_says_why_and_is_tried_again_when_asked_again", failure),
-    ("a_snapshot_is_built_under_its_name_and_used_in_every_region", for_a_snapshot),
-    ("a_build_survives_the_node_that_does_it", another_node_goes_on),
-    ("a_sandbox_that_waits_for_its_build_can_be_deleted", deleted_meanwhile),
-    ("a_build_that_nobody_waits_for_is_given_up_and_begins_again_when_asked_for", given_up),
-    ("the_python_sdks_images_are_built", python),
-    ("the_npm_sdks_images_are_built", npm),
+    ("sandbox_builds_from_a_dockerfile_and_the_build_is_reused", for_a_sandbox),
+    ("build_log_streams_through_any_node_and_survives_disconnects", live_log),
+    ("failed_build_reports_its_error_and_can_be_retried", failure),
+    ("built_snapshot_works_in_every_region", for_a_snapshot),
+    ("build_fails_over_to_another_node", another_node_goes_on),
+    ("sandbox_can_be_deleted_during_its_build", deleted_meanwhile),
+    ("abandoned_build_is_cancelled_and_can_be_restarted", given_up),
+    ("python_sdk_builds_images", python),
+    ("npm_sdk_builds_images", npm),
 ];
 
 const PATIENCE: Duration = Duration::from_secs(120);
-/// After its last waiter.
+/// A build is cancelled within this time after its last waiter leaves.
 const GIVEN_UP_WITHIN: Duration = Duration::from_secs(30);
 
 fn build_info(dockerfile: &str) -> Value {
     json!({ "buildInfo": { "dockerfileContent": dockerfile } })
 }
 
-/// Nobody else's: what is built once is not built again.
+/// Returns a unique marker that defeats the build cache.
 fn unique() -> String {
     uuid::Uuid::new_v4().simple().to_string()
 }
@@ -54,7 +54,7 @@ fn settled(world: &World, node: usize, id: &str) -> Value {
     })
 }
 
-/// Followed by curl, as the command-line client does it.
+/// Follows the build log with curl, using the same endpoint as the CLI.
 fn follow(world: &World, node: usize, path: &str) -> std::process::Child {
     let url = format!("{}/api{path}/build-logs?follow=true", world.cluster.node(node).http);
     let mut curl = Command::new("curl");
@@ -64,7 +64,7 @@ fn follow(world: &World, node: usize, path: &str) -> std::process::Child {
 }
 
 fn whole_log(world: &World, node: usize, path: &str) -> String {
-    let output = follow(world, node, path).wait_with_output().expect("curl ends");
+    let output = follow(world, node, path).wait_with_output().expect("wait for curl");
     assert!(output.status.success(), "curl: {}", output.status);
     String::from_utf8(output.stdout).expect("text")
 }
@@ -93,7 +93,7 @@ fn for_a_sandbox(world: &World) {
     let url = world.get(1, &format!("/sandbox/{id}/build-logs-url")).expect(200).json();
     assert_eq!(url["url"], format!("{}/api/sandbox/{id}/build-logs", world.cluster.node(1).http));
 
-    // What is built already is as good as a snapshot, in any region.
+    // A finished build is reused like a snapshot, in any region.
     for node in [EU[1], US] {
         let again = created(world, node, build_info(&dockerfile));
         assert_eq!((&again["state"], &again["user"]), (&json!("started"), &json!("daytona")), "{again}");
@@ -101,7 +101,7 @@ fn for_a_sandbox(world: &World) {
         assert_eq!(world.exec(EU[0], &world.made(&again), "cat proof; echo $MARK; pwd"), proof);
     }
     let listed = world.get(0, "/snapshots?limit=200").expect(200);
-    assert!(!listed.body.contains(&mark), "a sandbox's own build is in no list");
+    assert!(!listed.body.contains(&mark), "a sandbox's build must not be listed as a snapshot");
 }
 
 fn live_log(world: &World) {
@@ -115,7 +115,7 @@ fn live_log(world: &World) {
     let mut leaving = follow(world, US, &path);
     let mut lines = BufReader::new(leaving.stdout.take().unwrap()).lines();
     assert!(lines.any(|line| line.unwrap() == "tick 3"));
-    // Long before the end.
+    // The log line arrived while the build was still running.
     let state = world.get(EU[1], &path).expect(200).json();
     assert_eq!(state["state"], "building_snapshot", "{state}");
     leaving.kill().unwrap();
@@ -193,7 +193,7 @@ fn for_a_snapshot(world: &World) {
     world.api(1, Method::DELETE, &path, None).expect(200);
 }
 
-/// On a cluster of its own: the others' sandboxes must not lose their node.
+/// Uses a separate cluster, so that killing a node does not affect other tests.
 fn another_node_goes_on(outer: &World) {
     let runtime = outer.cluster.runtime;
     let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), runtime, 3, "eu,eu,eu");
@@ -221,7 +221,7 @@ fn another_node_goes_on(outer: &World) {
         (shown["state"] == "active", shown)
     });
     assert_ne!(active["initialRunnerId"], worker, "{active}");
-    let log = viewer.wait_with_output().expect("curl ends");
+    let log = viewer.wait_with_output().expect("wait for curl");
     let log = String::from_utf8(log.stdout).expect("text");
     assert!(log.ends_with("Built\n"), "the viewer saw the other node's attempt: {log}");
 }
@@ -236,9 +236,9 @@ fn npm(world: &World) {
 
 fn given_up(world: &World) {
     let mark = unique();
-    // It can only end by being given up.
+    // This build only finishes by being cancelled.
     let dockerfile = format!("FROM {}\nRUN echo began {mark}; sleep 600\n", base(world));
-    // Asked for in one region, and waited for in the other one, too.
+    // Start the build in one region, and add a waiter in the other.
     let made = created(world, EU[0], build_info(&dockerfile));
     let path = format!("/sandbox/{}", made["id"].as_str().unwrap());
     let elsewhere = created(world, US, build_info(&dockerfile));
@@ -246,21 +246,21 @@ fn given_up(world: &World) {
     let state = |path: &str| world.get(US, path).expect(200).json()["state"].as_str().unwrap().to_owned();
     world.eventually(PATIENCE, || (state(&elsewhere_path) == "building_snapshot", state(&elsewhere_path)));
     let steps = || running_commands(&format!("began {mark}"));
-    world.eventually(PATIENCE, || (steps() > 0, "the step runs".to_owned()));
+    world.eventually(PATIENCE, || (steps() > 0, "the step has not started".to_owned()));
 
     world.api(EU[1], Method::DELETE, &path, None).expect(200);
     std::thread::sleep(GIVEN_UP_WITHIN);
     assert!(steps() > 0, "the other region still waits");
     world.api(US, Method::DELETE, &elsewhere_path, None).expect(200);
     let left = std::time::Instant::now();
-    world.eventually(2 * GIVEN_UP_WITHIN, || (steps() == 0, "the step goes on".to_owned()));
-    assert!(left.elapsed() > Duration::from_secs(5), "at once is too soon for who comes back");
+    world.eventually(2 * GIVEN_UP_WITHIN, || (steps() == 0, "the step is still running".to_owned()));
+    assert!(left.elapsed() > Duration::from_secs(5), "the build was cancelled without a grace period");
 
     let _again = world.made(&created(world, EU[2], build_info(&dockerfile)));
-    world.eventually(PATIENCE, || (steps() > 0, "it does not begin again".to_owned()));
+    world.eventually(PATIENCE, || (steps() > 0, "the build has not restarted".to_owned()));
 }
 
-/// Of every sandbox on this machine, as the host sees them.
+/// Counts the shell processes on the host, across all sandboxes, whose command contains `text`.
 fn running_commands(text: &str) -> usize {
     let processes = std::fs::read_dir("/proc").expect("processes are listed").flatten();
     let commands = processes.filter_map(|process| std::fs::read(process.path().join("cmdline")).ok());
@@ -283,5 +283,5 @@ fn deleted_meanwhile(world: &World) {
         (answer.status == 404, answer.body)
     });
     let again = world.made(&created(world, EU[2], build_info(&dockerfile)));
-    assert_eq!(settled(world, EU[0], &again.id)["state"], "started", "its build went on");
+    assert_eq!(settled(world, EU[0], &again.id)["state"], "started", "the build must continue after the delete");
 }

@@ -1,4 +1,5 @@
-//! Snapshots of images from a foreign registry: Debian's own, on this machine, open to one user only.
+//! Tests snapshots of images from an external registry: a local instance of Debian's `docker-registry` with a
+//! single user.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -14,16 +15,16 @@ use crate::Rule;
 use crate::world::{EU, US, World};
 
 pub const RULES: &[Rule] = &[
-    ("an_image_of_a_private_registry_becomes_a_snapshot_of_sandboxes_on_every_node", private_image),
-    ("a_snapshot_that_cannot_be_made_says_why", failures),
-    ("a_snapshots_name_is_checked_and_taken_once", names),
-    ("registries_are_kept_without_showing_their_passwords", registries),
-    ("an_image_from_a_file_is_what_its_public_name_stands_for_on_every_node", from_a_file),
-    ("what_pip_and_npm_install_in_the_default_snapshot_is_found", installed),
+    ("private_registry_snapshot_works_on_every_node", private_image),
+    ("failed_snapshot_reports_a_reason", failures),
+    ("snapshot_names_are_validated_and_unique", names),
+    ("registry_passwords_are_never_exposed", registries),
+    ("imported_image_resolves_by_public_name_on_every_node", from_a_file),
+    ("pip_and_npm_install_onto_the_path", installed),
 ];
 
-/// For runtimes that build.
-pub const BUILT: &[Rule] = &[("a_build_begins_with_an_image_from_a_file", built_from_a_file)];
+/// Tests for runtimes that support builds.
+pub const BUILT: &[Rule] = &[("build_can_use_an_imported_base_image", built_from_a_file)];
 
 const USER: &str = "someone";
 const PASSWORD: &str = "a secret";
@@ -66,7 +67,7 @@ impl ForeignRegistry {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// An image with busybox, an account, and `/etc/made-of` with that text.
+    /// Pushes an image with busybox, a user account, and `text` in `/etc/made-of`.
     fn push(&self, name: &str, text: &str, architecture: &str) -> String {
         let layout = self.dir.path().join("layout");
         let _ = fs::remove_dir_all(&layout);
@@ -138,7 +139,7 @@ fn post(world: &World, node: usize, path: &str, body: Value, status: u16) -> Val
     if answer.body.is_empty() { Value::Null } else { answer.json() }
 }
 
-/// As it is once nobody works on it any more, by another node than was asked to make it.
+/// Waits until the snapshot reaches a final state, and returns it as `node` reports it.
 fn settled(world: &World, node: usize, name: &str) -> Value {
     world.eventually(PULL_DEADLINE, || {
         let snapshot = world.get(node, &format!("/snapshots/{name}")).expect(200).json();
@@ -177,7 +178,7 @@ fn private_image(world: &World) {
     let listed = world.get(2, "/snapshots?name=E2E/Private").expect(200).json();
     assert_eq!(listed["items"][0]["name"], "e2e/private:1", "{listed}");
 
-    // In each region, so that somebody has to fetch it who did not pull it.
+    // Use both regions, so that a node that did not pull the image has to fetch it.
     for node in [EU[0], US] {
         let sandbox = world.create_with(node, json!({"snapshot": "e2e/private:1"}));
         let said = world.exec(EU[1], &sandbox, "cat /etc/made-of; id -un; echo $MADE_OF");
@@ -188,7 +189,7 @@ fn private_image(world: &World) {
     assert!(world.get(0, path).expect(200).json()["lastUsedAt"].is_string());
 
     post(world, 1, &format!("{path}/deactivate"), json!({}), 204);
-    // A create goes by its node's own replica, which a read brings up to date.
+    // A create uses the node's local replica, which this read brings up to date.
     assert_eq!(world.get(0, path).expect(200).json()["state"], "inactive");
     let refused = post(world, 0, "/sandbox", json!({"snapshot": "e2e/private:1"}), 400);
     assert!(refused["message"].as_str().unwrap().contains("inactive"), "{refused}");
@@ -201,7 +202,7 @@ fn private_image(world: &World) {
     remove(world, path, 404);
     world.get(1, path).expect(404);
     post(world, 1, "/sandbox", json!({"snapshot": "e2e/private:1"}), 404);
-    assert_eq!(world.exec(0, &sandbox, "cat /etc/made-of").0, 0, "what was made of it stays");
+    assert_eq!(world.exec(0, &sandbox, "cat /etc/made-of").0, 0, "existing sandboxes must outlive the snapshot");
     remove(world, &format!("/docker-registry/{credentials}"), 204);
 }
 
@@ -230,8 +231,7 @@ fn failures(world: &World) {
     remove(world, &format!("/docker-registry/{right}"), 204);
 }
 
-/// `atoll image …`, by any node's API.
-/// `atoll image …`, as an operator uses it.
+/// Runs `atoll image …` against `node` and returns its stdout.
 pub fn image(world: &World, node: usize, arguments: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_atoll"))
         .arg("image")
@@ -243,7 +243,7 @@ pub fn image(world: &World, node: usize, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// No registry has such a name, and none is asked.
+/// The image names exist in no registry, so the imported images must be used.
 fn from_a_file(world: &World) {
     let dir = tempfile::tempdir().unwrap();
     let layout = dir.path().join("layout");
@@ -251,7 +251,7 @@ fn from_a_file(world: &World) {
     let folder = "docker.io/library/e2e-no-such-image:3.12";
     let imported = image(world, EU[0], &["import", layout.to_str().unwrap(), "--name", folder]);
     assert!(imported.starts_with(&format!("{folder}  sha256:")), "{imported}");
-    // As `docker save | gzip` writes it, with its name inside.
+    // The same format as `docker save | gzip`, which includes the image's name.
     let layout = dir.path().join("another");
     write_layout(&layout, "from an archive\n", "amd64");
     let archive = dir.path().join("saved.tar");
@@ -286,7 +286,7 @@ fn from_a_file(world: &World) {
     assert!(!listed.contains("e2e-no-such-image") && !listed.contains(saved), "{listed}");
 }
 
-/// What the SDKs ask for when they are given `image="…"`.
+/// Sends the request that the SDKs generate for `image="…"`.
 fn built_from_a_file(world: &World) {
     let dir = tempfile::tempdir().unwrap();
     let layout = dir.path().join("layout");
@@ -302,7 +302,8 @@ fn built_from_a_file(world: &World) {
     image(world, US, &["remove", name]);
 }
 
-/// By its user for itself, and by sudo for everybody. Both packages are made there, as nobody may need the internet.
+/// Installs per user and, with sudo, system-wide. Both packages are created in the sandbox, because tests
+/// must work offline.
 fn installed(world: &World) {
     let make = r#"set -e; mkdir -p /tmp/py /tmp/js
         echo 'def main(): print("from pip")' >/tmp/py/pytool.py
@@ -366,5 +367,5 @@ fn registries(world: &World) {
 
     remove(world, &path, 204);
     world.get(0, &path).expect(404);
-    assert!(!world.cluster.logs().contains("hush"), "no log has it");
+    assert!(!world.cluster.logs().contains("hush"), "the password must not be logged");
 }

@@ -1,4 +1,5 @@
-//! A certificate that browsers trust, from an ACME authority: Pebble and a DNS server for it, both on this machine. And one from files.
+//! Tests public TLS certificates, both from files and from an ACME CA (Pebble with its DNS server, running
+//! locally).
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
@@ -17,15 +18,15 @@ use crate::world::World;
 
 const NODES: usize = 2;
 const PEBBLE: &str = "ATOLL_PEBBLE";
-/// A node restarts, elects, and gets it.
+/// Covers a node restart, an election and issuance.
 const ISSUED_WITHIN: Duration = Duration::from_secs(120);
-/// The metric that only clusters with such a certificate have.
+/// This metric exists only in clusters with a public certificate.
 pub const EXPIRY: &str = "atoll_public_certificate_expiry_timestamp_seconds";
-/// It is renewed after two thirds.
+/// The certificate lifetime. Renewal happens after two thirds of it.
 const VALID_FOR_S: u64 = 45;
 
 pub fn trials() -> Vec<Trial> {
-    vec![Suite::Acme.test("an_authority_certifies_the_cluster_and_does_so_again_in_time", || {
+    vec![Suite::Acme.test("acme_certificates_are_issued_and_renewed", || {
         caught(|| play(Path::new(&fixture(PEBBLE))))
     })]
 }
@@ -34,12 +35,12 @@ fn play(programs: &Path) {
     let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
     let cluster = DevCluster::start(atoll, Runtime::Embedded, NODES, "eu").expect("the cluster starts");
     let world = World::new(cluster);
-    // Whichever node leads, the last one is asked for the proof.
+    // The CA sends its challenges to the last node, regardless of which node is the leader.
     let asked = world.cluster.node(NODES - 1);
     let authority = Authority::start(programs, port_of(&asked.http), port_of(&asked.https));
     let configs: Vec<(PathBuf, String)> = (0..NODES)
         .map(|node| {
-            let path = PathBuf::from(world.cluster.node(node).restart_command.last().expect("its file"));
+            let path = PathBuf::from(world.cluster.node(node).restart_command.last().expect("config path"));
             let text = std::fs::read_to_string(&path).unwrap();
             (path, text)
         })
@@ -70,7 +71,7 @@ fn play(programs: &Path) {
     let metrics = world.send(metrics.bearer_auth(&world.cluster.ready.api_key)).expect(200).body;
     assert!(metrics.contains(EXPIRY), "{metrics}");
 
-    // The sandbox has the path that is asked for.
+    // Serve `/api/health` from the sandbox too, because the check requests that path.
     let sandbox = world.create_with(0, json!({ "public": true }));
     world.serve(&sandbox, 8000, "mkdir api; touch api/health; python3 -m http.server 8000");
     world
@@ -135,7 +136,7 @@ fn port_of(url: &str) -> u16 {
     url.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("an address with a port")
 }
 
-/// Of the certificate that browsers are shown.
+/// Returns the serial number of the certificate that `node` serves.
 fn serial(world: &World, node: usize) -> String {
     let port = port_of(&world.cluster.node(node).https);
     let script = format!(
@@ -148,7 +149,7 @@ fn serial(world: &World, node: usize) -> String {
 struct Authority {
     directory: String,
     management: String,
-    /// It certifies the authority's own address, as that of a company's own does.
+    /// The certificate of the ACME server's own endpoint, as with a private corporate CA.
     ca: PathBuf,
     hook: PathBuf,
     programs: [Child; 2],
@@ -167,7 +168,7 @@ impl Drop for Authority {
 impl Authority {
     fn start(programs: &Path, http_port: u16, tls_port: u16) -> Authority {
         let dir = tempfile::tempdir().unwrap();
-        // The nodes' user reads from it.
+        // The nodes' users must be able to read this directory.
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         let file = |name: &str| dir.path().join(name);
         let (ca, key) = (file("ca.pem"), file("key.pem"));
@@ -190,9 +191,9 @@ impl Authority {
         let log = std::fs::File::create(file("log")).unwrap();
         let started = |program: &mut Command| {
             program.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log.try_clone().unwrap());
-            program.spawn().expect("it starts")
+            program.spawn().expect("the process starts")
         };
-        // Every name leads to this machine.
+        // Resolve every name to localhost.
         let dns_server = started(
             Command::new(programs.join("pebble-challtestsrv"))
                 .args(["-dnsserver", &local(dns), "-management", &local(records)])
@@ -228,12 +229,12 @@ esac
         }
     }
 
-    /// How many certificates so far.
+    /// Returns the number of certificates issued so far.
     fn issued(&self) -> usize {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap().matches("Issued certificate").count()
     }
 
-    /// It trusts nobody but this authority, and finds the host here.
+    /// Returns a client that trusts only this CA and resolves `host` to localhost.
     fn browser(&self, world: &World, host: &str, port: u16) -> Client {
         let certificate = |pem: &[u8]| Certificate::from_pem(pem).unwrap();
         let client = || Client::builder().no_proxy().timeout(Duration::from_secs(10));
@@ -244,9 +245,9 @@ esac
     }
 }
 
-/// For TCP and UDP.
+/// Returns ports that are free for both TCP and UDP.
 fn free_ports() -> [u16; 4] {
-    // Held until all are found, so that no two are the same.
+    // Hold all sockets until the end, so that the ports are distinct.
     let held = [(); 4].map(|()| {
         loop {
             let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();

@@ -1,4 +1,4 @@
-//! A user's commands, as a person types them: logged in once, and from then on without an address or a key.
+//! Tests the CLI as a user would run it: one login, then commands without a URL or key.
 
 use std::io::Write;
 use std::path::Path;
@@ -11,20 +11,20 @@ use crate::world::{EU, US, World};
 use crate::{Rule, toolbox};
 
 pub const RULES: &[Rule] = &[
-    ("a_sandbox_is_made_used_and_deleted_by_commands", sandboxes),
-    ("the_output_of_an_images_own_program_is_shown_by_a_command", logs),
-    ("commands_at_once_leave_each_others_sessions_alone", at_once),
-    ("volumes_secrets_and_snapshots_are_managed_by_commands", resources),
-    ("a_snapshot_is_built_of_a_folders_files_by_a_command", context),
-    ("whatever_lists_or_shows_does_so_for_people_and_for_scripts", outputs),
-    ("clusters_are_known_by_name", profiles),
-    ("what_others_have_written_does_not_control_the_terminal", terminal),
-    ("a_command_says_what_is_missing", missing),
+    ("cli_manages_the_sandbox_lifecycle", sandboxes),
+    ("cli_shows_entrypoint_logs", logs),
+    ("concurrent_cli_commands_keep_their_ssh_sessions", at_once),
+    ("cli_manages_volumes_secrets_and_snapshots", resources),
+    ("cli_builds_a_snapshot_with_a_build_context", context),
+    ("cli_supports_table_json_and_yaml_output", outputs),
+    ("cli_profiles_select_a_cluster", profiles),
+    ("cli_escapes_untrusted_terminal_output", terminal),
+    ("cli_errors_include_hints", missing),
 ];
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// Somebody with a home of their own.
+/// A CLI user with a private home directory.
 pub struct User {
     home: tempfile::TempDir,
 }
@@ -47,7 +47,7 @@ impl User {
         user
     }
 
-    /// In their home, where `atoll` is a command.
+    /// Builds a command that runs in the user's home directory with `atoll` on `PATH`.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         for name in ["DAYTONA_API_URL", "DAYTONA_API_KEY", "XDG_CONFIG_HOME"] {
@@ -64,12 +64,12 @@ impl User {
         command.args(words);
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        // One that reads nothing may have ended.
+        // A command that ignores stdin may already have exited.
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
         child.wait_with_output().unwrap()
     }
 
-    /// What it prints, when all goes well.
+    /// Runs a command that must succeed, and returns its stdout.
     fn says(&self, words: &[&str]) -> String {
         self.told(words, "")
     }
@@ -158,7 +158,7 @@ fn logs(world: &World) {
     });
 }
 
-/// Each command has an SSH session of its own.
+/// Each command opens a separate SSH session.
 fn at_once(world: &World) {
     let user = User::logged_in(world);
     let sandbox = world.create(EU[0]);
@@ -269,9 +269,9 @@ fn outputs(world: &World) {
         let yaml = with("yaml");
         assert!(!yaml.starts_with(['{', '"']), "{words:?}: {yaml}");
     }
-    // As scripts know it.
+    // The default output stays JSON, because scripts rely on it.
     let status: Value = serde_json::from_str(&user.says(&["cluster", "status"])).unwrap();
-    // Another trial admits one more for a moment.
+    // A concurrent test may briefly add another node.
     let shown = status["nodes"].as_array().unwrap();
     assert!(
         world.cluster.ready.nodes.iter().all(|node| shown.iter().any(|shown| shown["id"] == *node.id)),
@@ -291,7 +291,7 @@ fn profiles(world: &World) {
         command.env(name, value).env("DAYTONA_API_URL", "http://127.0.0.1:1/api").env("DAYTONA_API_KEY", "x");
         command.args(["sandbox", "list"]).output().unwrap()
     };
-    // A name is more than what all clients are told.
+    // A profile takes precedence over the `DAYTONA_*` variables.
     assert!(elsewhere("ATOLL_PROFILE", "staging").status.success());
     let refused = elsewhere("ATOLL_PROFILE", "other");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("staging"), "{refused:?}");
@@ -306,7 +306,7 @@ fn profiles(world: &World) {
     user.refuses(&["sandbox", "list", "--profile", "staging"]);
 }
 
-/// `script` gives a command a terminal, and says what it has got.
+/// Uses `script` to run commands on a PTY and capture their output.
 fn terminal(world: &World) {
     let user = User::logged_in(world);
     let sandbox = world.create(EU[0]);
@@ -314,7 +314,7 @@ fn terminal(world: &World) {
         let mut script = user.command("script");
         script.args(["-qec", command, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut script = script.spawn().unwrap();
-        // Its end would be typed into the terminal.
+        // Keep stdin open, because `script` would send its EOF to the terminal.
         let _open = script.stdin.take();
         String::from_utf8(script.wait_with_output().unwrap().stdout).unwrap()
     };
@@ -341,7 +341,7 @@ fn missing(world: &World) {
     let user = User::logged_in(world);
     assert!(user.refuses(&["sandbox", "info", "no-such"]).contains("no-such"));
     assert!(user.refuses(&["sandbox", "cp", "a", "b"]).contains("SANDBOX:PATH"));
-    // The key is not sent to whom it was not given for.
+    // The saved key must not be sent to a different URL.
     assert!(user.refuses(&["sandbox", "list", "--api-url", &world.cluster.api(0)]).contains("atoll login"));
     user.says(&["logout"]);
     assert!(user.refuses(&["sandbox", "list"]).contains("atoll login"));

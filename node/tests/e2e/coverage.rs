@@ -1,5 +1,5 @@
-//! `node/COVERAGE.md`: each operation of the public API, and what a running cluster answers. With ATOLL_WRITE_COVERAGE=1 the page is written
-//! anew; otherwise it must be as it is.
+//! Checks `node/COVERAGE.md`, which lists a running cluster's response to each operation of the public API.
+//! Set `ATOLL_WRITE_COVERAGE=1` to regenerate it.
 
 #[path = "../../rest/src/tests/reference.rs"]
 mod reference;
@@ -14,11 +14,12 @@ use crate::Rule;
 use crate::world::{US, World};
 use walk::Walk;
 
-pub const RULES: &[Rule] = &[("every_operation_of_the_api_is_answered_as_its_page_says", covered)];
+pub const RULES: &[Rule] = &[("api_coverage_page_is_up_to_date", covered)];
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/COVERAGE.md");
 const WRITE: &str = "ATOLL_WRITE_COVERAGE";
-/// The public dashboard's: for the addresses and keys of runners and proxies, which the mesh replaces, and for its vendor's logins.
+/// Operations of the public dashboard that Atoll need not serve. They manage the addresses and keys of
+/// runners and proxies, which the mesh replaces, and vendor-specific logins.
 const REPLACED: [&str; 7] = [
     "POST /runners",
     "POST /regions",
@@ -34,9 +35,9 @@ struct Operation {
     tag: String,
     method: String,
     path: String,
-    /// Which public clients call it.
+    /// The public clients that call the operation.
     by: Vec<String>,
-    /// Of a success.
+    /// The status code of a successful response.
     status: Option<u16>,
     model: Option<String>,
 }
@@ -88,12 +89,12 @@ fn covered(world: &World) {
     }
     assert!(
         std::fs::read_to_string(PAGE).unwrap() == page,
-        "{PAGE} is not what it should be; run this again with {WRITE}=1"
+        "{PAGE} is out of date; rerun with {WRITE}=1"
     );
 }
 
 fn instead(world: &World, operation: &Operation) -> String {
-    assert!(!operation.must_be_served(), "{} is in no step", operation.name());
+    assert!(!operation.must_be_served(), "no step calls {}", operation.name());
     let answer =
         world.api(US, operation.method.parse().unwrap(), &operation.path.replace(['{', '}'], ""), None);
     assert_eq!(answer.status, 501, "{}: {}", operation.name(), answer.body);

@@ -1,4 +1,4 @@
-//! What is made of a sandbox's disk: snapshots, forks, archives. Every file is as it was, on whichever node.
+//! Tests that snapshots, forks and archives preserve every file of a sandbox's disk, on any node.
 
 use std::fs::{self, DirEntry};
 use std::time::Duration;
@@ -11,15 +11,16 @@ use crate::Rule;
 use crate::world::{Made, World};
 
 pub const RULES: &[Rule] = &[
-    ("a_snapshot_of_a_running_sandbox_is_its_tree_on_another_node", snapshot),
-    ("a_fork_begins_with_the_same_tree_and_goes_its_own_way", fork),
-    ("an_archived_sandbox_comes_back_with_its_files_id_and_links", archive),
-    ("a_disk_is_saved_when_somebody_asks_for_it", saved),
-    ("a_deleted_sandboxs_checkpoints_leave_the_disks_of_all_nodes", left),
-    ("what_cannot_be_archived_or_copied_is_refused_with_the_reason", refusals),
+    ("snapshot_of_a_running_sandbox_preserves_files_across_nodes", snapshot),
+    ("fork_copies_files_and_then_diverges", fork),
+    ("archive_preserves_files_id_and_preview_token", archive),
+    ("backup_takes_a_checkpoint_on_demand", saved),
+    ("deleting_a_sandbox_removes_its_checkpoints_from_all_nodes", left),
+    ("invalid_archive_and_snapshot_requests_are_rejected", refusals),
 ];
 
-/// Everything that a copy can get wrong: deleted files of the image, hard links, holes, attributes, odd names.
+/// Creates the cases that a copy can get wrong: deleted image files, hard links, sparse files, attributes and
+/// unusual names.
 const MAKE_TREE: &str = r#"set -e
 mkdir -p /srv/data/sub /srv/data/empty && cd /srv/data
 echo first > a && ln a b && ln -s a 'link to a'
@@ -30,16 +31,16 @@ mkfifo pipe
 touch -d '2001-02-03 04:05:06' old && chown 1234:5678 old
 head -c 3000000 /dev/urandom > random
 rm /etc/debian_version"#;
-/// Without what a look at the tree changes: times of access, and tar's own process id.
+/// Hashes the tree, excluding volatile values: access and change times, and tar's PID.
 const HASH_TREE: &str = "test ! -e /etc/debian_version && cd /srv/data && \
     tar --sort=name --numeric-owner --xattrs --pax-option=exthdr.name=%d/%f,delete=atime,delete=ctime -cf - . | \
     sha256sum && stat -c '%h %b' a suid hole";
 
-/// Docker's own commit knows no parts of a second, and fills holes.
+/// `docker commit` drops sub-second timestamps and fills holes.
 const HASH_TREE_ON_DOCKER: &str = "test ! -e /etc/debian_version && cd /srv/data && \
     tar --sort=name --numeric-owner --format=gnu -cf - . | sha256sum && stat -c '%h %b' a suid";
 
-/// Named pipes are in gVisor's memory.
+/// gVisor keeps named pipes in memory.
 const HASH_TREE_ON_GVISOR: &str = "test ! -e /etc/debian_version && cd /srv/data && \
     tar --sort=name --numeric-owner --xattrs --exclude=./pipe --pax-option=exthdr.name=%d/%f,delete=atime,delete=ctime -cf - . | \
     sha256sum && stat -c '%h %b' a suid hole";
@@ -61,7 +62,7 @@ fn saved(world: &World) {
     };
     let (first, copies) = save();
     if world.cluster.runtime == Runtime::Docker {
-        assert_eq!(first, Value::Null, "it makes no checkpoints");
+        assert_eq!(first, Value::Null, "Docker does not take checkpoints");
         return;
     }
     assert_eq!(copies, 2);
@@ -95,7 +96,7 @@ fn left(world: &World) {
 
     world.eventually(Duration::from_secs(240), || {
         std::thread::sleep(Duration::from_secs(1));
-        (holders() == 0, "a node still has it")
+        (holders() == 0, "a node still has the checkpoint")
     });
 }
 
@@ -126,13 +127,13 @@ fn snapshot(world: &World) {
     let seen = post(world, other, &source, "snapshot", json!({ "name": name })).expect(200).json();
 
     assert_eq!(seen["state"], "started", "{seen}");
-    assert_eq!(hash(world, 0, &source), before, "the source goes on as it was");
+    assert_eq!(hash(world, 0, &source), before, "the source must be unchanged");
     post(world, 0, &source, "snapshot", json!({ "name": name })).expect(409);
     let listed = world.get(other, &format!("/snapshots/{name}")).expect(200).json();
     assert_eq!(listed["state"], "active", "{listed}");
     for node in crate::world::EU {
         let copy = world.create_with(node, json!({ "snapshot": name, "user": "root" }));
-        assert_eq!(hash(world, other, &copy), before, "made through node {node}, on node {}", copy.owner);
+        assert_eq!(hash(world, other, &copy), before, "created through node {node}, on node {}", copy.owner);
     }
 }
 
@@ -171,7 +172,7 @@ fn archive(world: &World) {
     let archived = post(world, 2, &sandbox, "archive", json!({})).expect(200).json();
 
     assert_eq!((&archived["state"], &archived["backupState"]), (&json!("archived"), &json!("Completed")));
-    // One engine has Docker's, and all nodes of a test share it.
+    // Docker archives live in a single engine, which all test nodes share.
     let copies = if world.cluster.runtime == Runtime::Docker { 1 } else { 2 };
     assert_eq!(archived["backupCopies"], copies, "{archived}");
     post(world, 0, &sandbox, "archive", json!({})).expect(400);
@@ -180,8 +181,8 @@ fn archive(world: &World) {
     assert_eq!((&started["state"], &started["id"]), (&json!("started"), &json!(sandbox.id)));
     assert_eq!(hash(world, 2, &sandbox), before);
     assert_eq!(world.preview_token(&sandbox, 3000), token);
-    // What is written after the return is in the next archive, too. (By this name only: overlayfs takes the hard links of a
-    // lower layer apart when one of them is written.)
+    // Writes after a restore must be in the next archive. Check only this path, because overlayfs breaks a
+    // lower layer's hard links on copy-up.
     world.exec(0, &sandbox, "echo again > /srv/data/a");
     post(world, 0, &sandbox, "stop", json!({})).expect(200);
     post(world, 0, &sandbox, "archive", json!({})).expect(200);

@@ -1,4 +1,4 @@
-//! Debian's Docker Engine in a sandbox, used by its ordinary user.
+//! Tests Debian's Docker Engine inside a sandbox, as the default non-root user.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::internet::{Internet, Rule};
 use crate::world::{Made, World};
 
-pub const RULES: &[Rule] = &[("containers_run_in_a_sandbox_and_within_its_walls", play)];
+pub const RULES: &[Rule] = &[("docker_runs_inside_a_sandbox_and_stays_isolated", play)];
 
 const SOON: Duration = Duration::from_secs(60);
 const OUT: &str = "docker run --rm small nc -w 3 203.0.113.10 443 -e true";
@@ -79,7 +79,7 @@ fn runs_builds_and_composes(world: &World, sandbox: &Made<'_>) {
     run(world, sandbox, &format!("echo '{services}' > docker-compose.yml && docker-compose up --detach web"));
     until_previewed(world, sandbox);
     assert!(run(world, sandbox, "docker-compose run -T client").contains("built\n"));
-    // With each packet delivered twice, one in twenty-five is reset.
+    // Detects duplicated packets, which reset about one connection in 25.
     let often = "n=0; while [ $n -lt 150 ]; do wget -qO- http://web/page || exit; n=$((n + 1)); done";
     run(world, sandbox, &format!("docker-compose run -T client sh -c '{often}'"));
     let address = "docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' $(docker-compose ps -q web)";
@@ -104,7 +104,7 @@ fn until_previewed(world: &World, sandbox: &Made<'_>) {
     });
 }
 
-/// Containers outlive a pause, and volumes a stop.
+/// Containers survive a pause, and volumes survive a stop.
 fn keeps_what_it_should(world: &World, sandbox: &Made<'_>) {
     let again_after = |verb: &str| {
         for (verb, state) in [(verb, if verb == "stop" { "stopped" } else { "paused" }), ("start", "started")]
@@ -126,7 +126,7 @@ fn keeps_what_it_should(world: &World, sandbox: &Made<'_>) {
     assert_eq!(run(world, sandbox, "docker run --rm --volume data:/data small cat /data/note"), "kept\n");
 }
 
-/// Root there chooses its addresses.
+/// Root in the sandbox can choose any source address, so spoofed packets must be dropped.
 fn stays_within_the_walls(internet: &Internet, world: &World, sandbox: &Made<'_>) {
     run(world, sandbox, OUT);
     let send_from = |address: &str, times: usize| {

@@ -1,4 +1,4 @@
-//! Custom domains. Their certificates are tried in `certificate`.
+//! Tests custom domains. The `certificate` module tests their certificates.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::Rule;
 use crate::organizations::Tenant;
 use crate::world::{EU, US, World};
 
-pub const RULES: &[Rule] = &[("a_domain_leads_to_a_sandbox_while_it_is_its_organizations", leads)];
+pub const RULES: &[Rule] = &[("custom_domain_routes_only_while_its_organization_owns_it", leads)];
 
 fn leads(world: &World) {
     let sandbox = world.create(EU[0]);

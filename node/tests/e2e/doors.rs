@@ -1,4 +1,4 @@
-//! Previews and SSH through nodes that don't own the sandbox.
+//! Tests previews, the toolbox and SSH through nodes that do not own the sandbox.
 
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -13,26 +13,26 @@ use crate::Rule;
 use crate::world::{Made, US, World};
 
 pub const RULES: &[Rule] = &[
-    ("a_preview_opens_by_header_query_signed_url_or_public_flag", preview_credentials),
-    ("a_preview_never_passes_the_callers_authorization_on", authorization_is_stripped),
-    ("an_event_is_not_held_back", events_stream),
+    ("preview_accepts_header_query_signed_url_or_public_flag", preview_credentials),
+    ("preview_strips_the_authorization_header", authorization_is_stripped),
+    ("server_sent_events_are_not_buffered", events_stream),
     ("large_bodies_pass_both_ways", large_bodies),
     ("websockets_pass_through_a_preview", websocket),
     ("a_terminal_works_over_websocket_through_another_node", pty),
-    ("files_go_in_and_out_through_another_node", files),
-    ("a_body_that_is_refused_unread_still_gets_the_daemons_answer", refused_body),
-    ("every_request_resets_the_idle_timer_unless_it_says_otherwise", idle_timer),
+    ("files_upload_and_download_through_another_node", files),
+    ("early_rejection_of_a_body_returns_the_daemons_response", refused_body),
+    ("requests_reset_the_idle_timer_unless_opted_out", idle_timer),
     ("ssh_runs_commands_through_any_node", ssh_exec),
-    ("ssh_gives_a_terminal_with_its_size", ssh_terminal),
-    ("scp_and_sftp_carry_files", ssh_files),
+    ("ssh_allocates_a_pty", ssh_terminal),
+    ("scp_and_sftp_transfer_files", ssh_files),
     ("ssh_forwards_local_ports", ssh_forward),
     ("ssh_starts_and_reaches_a_server_as_remote_editors_do", ssh_editor),
-    ("ssh_leads_from_the_sandbox_back_to_the_client", ssh_reverse),
+    ("ssh_forwards_remote_ports", ssh_reverse),
     ("ssh_forwards_sockets_both_ways", ssh_sockets),
-    ("ssh_lends_the_clients_agent", ssh_agent),
-    ("one_line_of_known_hosts_is_right_for_every_node", ssh_known_hosts),
-    ("ssh_finds_the_programs_that_a_command_finds", ssh_path),
-    ("a_revoked_ssh_token_opens_nothing", ssh_revoked),
+    ("ssh_forwards_the_agent", ssh_agent),
+    ("all_nodes_share_one_ssh_host_key", ssh_known_hosts),
+    ("ssh_uses_the_sandboxs_path_variable", ssh_path),
+    ("revoked_ssh_token_is_rejected_and_disconnected", ssh_revoked),
 ];
 
 const SERVER: &str = r#"
@@ -81,7 +81,7 @@ fn idle_timer(world: &World) {
     assert_ne!(last_activity(), before);
 }
 
-/// A sandbox with a small web server on its loopback's port 8000.
+/// Creates a sandbox with a small web server on loopback port 8000.
 fn with_server(world: &World) -> Made<'_> {
     let sandbox = world.create(0);
     let upload = world.toolbox(1, &sandbox, Method::POST, "/files/upload-v2?path=/home/daytona/server.py");
@@ -149,9 +149,9 @@ fn events_stream(world: &World) {
     let request =
         world.preview(other, &label, Method::GET, "/events").header("x-daytona-preview-token", token);
     world.block_on(async {
-        let mut answer = request.send().await.expect("an answer");
+        let mut answer = request.send().await.expect("a response");
         let first = answer.chunk().await.expect("a chunk").expect("an event");
-        assert_eq!(first, "data: first\n\n", "held back, it would come with the last");
+        assert_eq!(first, "data: first\n\n", "the first event must arrive without waiting for the last");
         let rest = answer.chunk().await.expect("a chunk").expect("an event");
         assert!(rest.starts_with(b"data: last"), "{rest:?}");
     });
@@ -169,7 +169,7 @@ fn large_bodies(world: &World) {
     assert_eq!(world.send(up.body(vec![b'y'; BYTES])).expect(200).body, BYTES.to_string());
 }
 
-/// A WebSocket server on port 8001 that says again what it is told.
+/// A WebSocket echo server on port 8001.
 pub const ECHO: &str = r#"
 import base64, hashlib, socket, struct
 s = socket.create_server(('127.0.0.1', 8001))
@@ -267,7 +267,7 @@ fn refused_body(world: &World) {
     }
 }
 
-/// `ssh` options and destination for a fresh token, through the given node.
+/// The `ssh` options and destination for connecting through a node with a fresh token.
 pub struct Ssh {
     options: Vec<String>,
     pub token: String,
@@ -335,7 +335,7 @@ fn ssh_known_hosts(world: &World) {
     let connect = |node: usize, checking: &str| {
         let mut ssh = Ssh::to(world, &sandbox, node);
         let file = known_hosts.path().display();
-        // Of each option, the first one counts.
+        // ssh uses the first value of each option.
         let strict = [
             format!("-oStrictHostKeyChecking={checking}"),
             format!("-oUserKnownHostsFile={file}"),
@@ -421,7 +421,8 @@ fn ssh_files(world: &World) {
     );
 }
 
-/// One connection: a script on the input of a shell starts the server and says its port, which is then reached by SOCKS.
+/// Mimics a remote editor. Over one connection, a script on the shell's stdin starts a server and prints its
+/// port, and the client then connects through SOCKS.
 fn ssh_editor(world: &World) {
     use std::io::{BufRead, BufReader, Write};
 
@@ -445,7 +446,7 @@ fn ssh_editor(world: &World) {
     assert_eq!(
         world.exec(0, &sandbox, &format!("curl -s {version}")).1,
         "Linux\n",
-        "it waits for the next connection"
+        "the server must outlive the SSH connection"
     );
 }
 
@@ -466,7 +467,7 @@ fn ssh_forward(world: &World) {
     assert_eq!(answer.expect(200).json()["path"], "/through");
 }
 
-/// Something that only the client reaches: a node's API on the client's loopback, asked from inside.
+/// Returns a port that only the SSH client can reach directly: a node's API on the host's loopback.
 fn port_of_client(world: &World) -> String {
     world.cluster.node(0).http.rsplit_once(':').expect("an address with a port").1.to_owned()
 }
@@ -481,7 +482,7 @@ fn ssh_reverse(world: &World) {
     let without = ssh.run(&[asked]);
 
     assert_eq!(stdout(&output), "200", "{}", String::from_utf8_lossy(&output.stderr));
-    assert_eq!(stdout(&without), "000", "it listens no longer than the connection");
+    assert_eq!(stdout(&without), "000", "the forward must close with the connection");
 }
 
 fn ssh_sockets(world: &World) {
@@ -548,7 +549,7 @@ fn ssh_revoked(world: &World) {
     });
     let began = Instant::now();
     while live.try_wait().unwrap().is_none() {
-        assert!(began.elapsed() < Duration::from_secs(15), "the live session was not cut");
+        assert!(began.elapsed() < Duration::from_secs(15), "the open session was not closed");
         std::thread::sleep(Duration::from_millis(50));
     }
 }

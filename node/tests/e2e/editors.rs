@@ -1,4 +1,5 @@
-//! Remote editors by SSH, through a node that does not own the sandbox. They take long and much must be installed: `deploy/test.sh clients` runs them.
+//! Tests remote editors over SSH, through a node that does not own the sandbox. These tests are slow and have
+//! many dependencies, so only `deploy/test.sh clients` runs them.
 
 use std::process::Command;
 
@@ -26,7 +27,7 @@ fn gateway(world: &World) {
     play(world, in_time("java").args(["-cp", &format!("{jars}/*"), &format!("{SCRIPTS}/Gateway.java")]));
 }
 
-/// In a sandbox without a network: everything comes and goes by SSH.
+/// Runs the editor against a sandbox without network access, so all traffic must use SSH.
 fn play(world: &World, editor: &mut Command) {
     let sandbox = world.create_with(0, json!({ "networkBlockAll": true }));
     let ssh = Ssh::to(world, &sandbox, world.other_than(&sandbox));

@@ -1,4 +1,4 @@
-//! What clients of the first interface are told, as they listen: whatever region a sandbox is in.
+//! Tests that API v1 event subscribers receive events from every region.
 
 use std::time::Duration;
 
@@ -11,26 +11,26 @@ use crate::Rule;
 use crate::world::{EU, US, World};
 
 pub const RULES: &[Rule] =
-    &[("a_listener_hears_of_sandboxes_in_every_region_and_of_its_organization_only", afar)];
+    &[("events_cover_all_regions_but_only_the_callers_organization", afar)];
 
-/// Another region begins to tell when it is asked to, so the first sandbox may come too early.
+/// A remote region only starts sending events once it is subscribed to, so the first sandbox may be missed.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
 const SILENCE: Duration = Duration::from_secs(2);
 
 fn afar(world: &World) {
     let base = world.cluster.api(US).replacen("http", "ws", 1);
     let url = format!("{base}/socket.io/?EIO=4&transport=websocket");
-    let (mut socket, _) = world.block_on(tokio_tungstenite::connect_async(url)).expect("it is served");
+    let (mut socket, _) = world.block_on(tokio_tungstenite::connect_async(url)).expect("connect to the event socket");
     let connect = format!("40{}", json!({ "token": world.cluster.ready.api_key }));
-    world.block_on(socket.send(Message::text(connect))).expect("it listens");
+    world.block_on(socket.send(Message::text(connect))).expect("send the connect packet");
     let mut hear = |within: Duration, wanted: &dyn Fn(&Value) -> bool| -> Option<Value> {
         world.block_on(async {
             timeout(within, async {
                 loop {
-                    let message = socket.next().await.expect("it stays open").expect("it is whole");
+                    let message = socket.next().await.expect("the socket stays open").expect("read a message");
                     let Message::Text(text) = message else { continue };
                     if text.as_str() == "2" {
-                        socket.send(Message::text("3")).await.expect("it is answered");
+                        socket.send(Message::text("3")).await.expect("send a pong");
                     }
                     let event =
                         text.strip_prefix("42").and_then(|event| serde_json::from_str::<Value>(event).ok());
@@ -44,7 +44,7 @@ fn afar(world: &World) {
         })
     };
 
-    // The first one tells when the other region has begun.
+    // Create sandboxes until an event shows that the remote subscription is active.
     let mut heard = None;
     for _ in 0..10 {
         let made = world.create(EU[0]);
@@ -54,7 +54,7 @@ fn afar(world: &World) {
             break;
         }
     }
-    assert!(heard.is_some(), "nothing is heard of another region");
+    assert!(heard.is_some(), "no events arrived from the other region");
 
     let made = world.create(EU[1]);
     let id = made.id.clone();
@@ -63,7 +63,7 @@ fn afar(world: &World) {
         let state = event[1]["newState"].as_str().unwrap_or_default();
         event[0] == "sandbox.state.updated" && event[1]["sandbox"]["id"] == id && state.starts_with("destroy")
     };
-    let ended = hear(HEARD_WITHIN, &ended).expect("its end is heard");
+    let ended = hear(HEARD_WITHIN, &ended).expect("a destroy event arrives");
     assert_eq!(ended[1]["sandbox"]["target"], "eu", "{ended}");
 
     let tenant = crate::organizations::Tenant::new(world, "unheard");

@@ -1,5 +1,5 @@
-//! Development servers that refuse hosts they do not know, as they come, behind a preview domain that is not below `localhost`.
-//! `deploy/test.sh clients` installs and runs them.
+//! Tests development servers that reject unknown hosts by default, behind a preview domain outside
+//! `localhost`. `deploy/test.sh clients` installs and runs them.
 
 use std::path::Path;
 use std::process::Command;
@@ -17,11 +17,11 @@ use crate::caught;
 use crate::world::{Made, World};
 
 const DOMAIN: &str = "preview.example.test";
-/// It does not own the sandbox.
+/// The node that receives the requests. It does not own the sandbox.
 const DOOR: usize = 1;
 
 pub fn trials() -> Vec<Trial> {
-    let trial = Suite::Clients.test("frameworks::vite_and_django_work_below_a_real_domain", || {
+    let trial = Suite::Clients.test("frameworks::vite_and_django_work_behind_a_real_domain", || {
         let installed = fixture("ATOLL_FRAMEWORKS");
         let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
         let cluster =
@@ -42,7 +42,7 @@ pub fn trials() -> Vec<Trial> {
 }
 
 fn give_domain(world: &World) {
-    let file = world.cluster.node(DOOR).restart_command.last().expect("its file");
+    let file = world.cluster.node(DOOR).restart_command.last().expect("config path");
     let mut config: toml::Table = std::fs::read_to_string(file).unwrap().parse().unwrap();
     config.insert("preview_domain".into(), DOMAIN.into());
     std::fs::write(file, config.to_string()).unwrap();
@@ -62,7 +62,7 @@ fn visit(world: &World, host: &str, method: Method, path: &str) -> RequestBuilde
     world.http.request(method, format!("{}{path}", world.cluster.node(DOOR).http)).header("host", host)
 }
 
-/// What the program would say if the edge passed the visitor's host on.
+/// Returns the status that the server would send if the edge forwarded the client's `Host` header.
 fn status_without_the_edge(world: &World, sandbox: &Made<'_>, port: u16) -> String {
     let host = host(sandbox, port);
     let ask = format!("curl -s -o /dev/null -w '%{{http_code}}' -H 'Host: {host}' http://127.0.0.1:{port}/");
@@ -104,12 +104,12 @@ fn django(world: &World, sandbox: &Made<'_>) {
     let form = world.send(visit(world, &host, Method::GET, "/admin/login/")).expect(200);
 
     let cookie = form.headers["set-cookie"].to_str().unwrap().split(';').next().unwrap();
-    let token = cookie.strip_prefix("csrftoken=").expect("its own cookie");
+    let token = cookie.strip_prefix("csrftoken=").expect("a CSRF cookie");
     let login = visit(world, &host, Method::POST, "/admin/login/")
         .header("origin", format!("http://{host}"))
         .header("cookie", cookie)
         .header("content-type", "application/x-www-form-urlencoded")
         .body(format!("csrfmiddlewaretoken={token}&username=a&password=b"));
-    // It has passed the check against forgery.
+    // This error shows that the request passed the CSRF check.
     assert!(world.send(login).expect(200).body.contains("correct username and password"));
 }

@@ -1,6 +1,8 @@
-//! A host on an internet of our own, for trials that start their cluster in a network namespace beside it.
+//! A simulated internet host, for tests that run their cluster in an adjacent network namespace.
 //!
-//!   sandboxes ─ cluster 198.51.100.2 ── 198.51.100.1 internet: 203.0.113.10 with HTTPS
+//! ```text
+//! sandboxes ─ cluster 198.51.100.2 ── 198.51.100.1 internet: 203.0.113.10 with HTTPS
+//! ```
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,7 +16,7 @@ use serde_json::Value;
 use crate::caught;
 
 const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
-/// Both are the same server.
+/// Both names refer to the same server.
 pub const HOST: &str = "api.example.org";
 pub const OTHER_HOST: &str = "other.example.org";
 
@@ -31,7 +33,7 @@ pub fn trials(suite: Suite, rules: &[Rule]) -> Vec<Trial> {
     rules.iter().map(trial).collect()
 }
 
-/// Two network namespaces, of which this thread is in one.
+/// The simulated host, in a network namespace connected to the current thread's.
 pub struct Internet {
     host: Child,
     dir: tempfile::TempDir,
@@ -46,7 +48,7 @@ impl Drop for Internet {
 
 impl Internet {
     fn new() -> Internet {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("create a temporary directory");
         sh(&format!(
             "cd {} && new='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
             openssl req -x509 $new -days 9 -subj '/CN=An authority' -keyout ca.key -out ca.pem
@@ -57,7 +59,7 @@ impl Internet {
             cat {SYSTEM_AUTHORITIES} ca.pem > authorities.pem",
             dir.path().display()
         ));
-        let seen = fs::File::create(dir.path().join("seen")).expect("a file");
+        let seen = fs::File::create(dir.path().join("seen")).expect("create a file");
         let host = Command::new("unshare")
             .args(["--net", "python3", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/e2e/internet/host.py")])
             .args([dir.path().join("host.pem"), dir.path().join("host.key")])
@@ -83,22 +85,22 @@ impl Internet {
         self.dir.path().join(name)
     }
 
-    /// The hash of the host's key, as clients pin it.
+    /// Returns the hash of the host's public key, for certificate pinning.
     pub fn pin(&self) -> String {
-        fs::read_to_string(self.path("host.pin")).expect("it was made").trim().to_owned()
+        fs::read_to_string(self.path("host.pin")).expect("read the pin").trim().to_owned()
     }
 
-    /// How many datagrams have come for ports on which nothing listens.
+    /// Returns the number of UDP datagrams that the host received on closed ports.
     pub fn stray_datagrams(&self) -> u64 {
         let counters =
             fs::read_to_string(format!("/proc/{}/net/snmp", self.host.id())).expect("the host's counters");
-        let values = counters.lines().filter(|line| line.starts_with("Udp:")).nth(1).expect("those of UDP");
+        let values = counters.lines().filter(|line| line.starts_with("Udp:")).nth(1).expect("UDP counters");
         values.split_whitespace().nth(2).and_then(|count| count.parse().ok()).expect("NoPorts")
     }
 
-    /// What the host has received last.
+    /// Returns the last request that the host received.
     pub fn last_seen(&self) -> Value {
-        let seen = fs::read_to_string(self.path("seen")).expect("what the host has seen");
+        let seen = fs::read_to_string(self.path("seen")).expect("read the request log");
         serde_json::from_str(seen.lines().last().expect("a request")).expect("JSON")
     }
 }

@@ -1,4 +1,4 @@
-//! What a sandbox must not be able to do, tried from inside it, as the user and as its root.
+//! Tests a sandbox's isolation from the inside, both as its default user and as root.
 
 use std::time::Duration;
 
@@ -14,30 +14,30 @@ use crate::organizations::Tenant;
 use crate::world::{Answer, Made, World};
 
 pub const RULES: &[Rule] = &[
-    ("sudo_works_as_people_expect", sudo),
+    ("sudo_grants_root", sudo),
     ("a_sandbox_has_few_capabilities_and_a_seccomp_filter", capabilities),
     ("nothing_inside_can_kill_the_daemon", daemon_survives),
-    ("the_daemons_port_answers_its_own_node_only", daemon_port),
+    ("daemon_port_accepts_only_its_node", daemon_port),
     ("a_sandbox_reaches_neither_its_neighbours_nor_the_node", network),
-    ("a_sandbox_without_network_still_has_its_doors", without_network),
-    ("a_fork_bomb_and_a_memory_bomb_stay_inside", bombs),
+    ("previews_work_with_the_network_blocked", without_network),
+    ("process_and_memory_exhaustion_are_contained", bombs),
     ("the_files_api_acts_as_the_user", files_as_user),
 ];
 
-pub const ON_DOCKER: &[Rule] = &[("where_no_node_has_gvisor_the_answer_says_so", |world| {
+pub const ON_DOCKER: &[Rule] = &[("gvisor_request_is_rejected_without_gvisor_nodes", |world| {
     let asked = json!({ "labels": { "atoll/isolation": "gvisor" } });
     let refused = world.api(0, Method::POST, "/sandbox", Some(asked)).expect(400).body;
     assert!(refused.contains("no node here has gVisor"), "{refused}");
 })];
 
-/// Where both kinds of sandboxes are.
+/// Tests for clusters that run both shared-kernel and gVisor sandboxes.
 pub const KERNELS: &[Rule] = &[
-    ("who_asks_for_a_kernel_of_their_own_gets_one_for_good", own_kernel),
-    ("sandboxes_of_a_snapshot_of_the_class_linux_vm_have_kernels_of_their_own", by_class),
-    ("an_organization_that_must_have_kernels_of_its_own_gets_no_others", required),
-    ("what_runs_on_its_own_kernel_goes_on_after_a_pause_that_frees_its_memory", pause_to_disk),
-    ("a_fork_goes_on_from_its_parents_memory_where_that_can_be_copied", fork_with_memory),
-    ("what_ran_when_a_snapshot_was_made_runs_in_what_is_made_of_it", snapshot_with_memory),
+    ("isolation_label_selects_gvisor_permanently", own_kernel),
+    ("linux_vm_snapshots_run_on_gvisor", by_class),
+    ("organization_can_require_gvisor", required),
+    ("gvisor_pause_frees_memory_and_resume_restores_it", pause_to_disk),
+    ("fork_copies_memory_on_gvisor_only", fork_with_memory),
+    ("full_snapshot_restores_running_processes", snapshot_with_memory),
 ];
 
 fn own_kernel(world: &World) {
@@ -134,7 +134,7 @@ fn required(world: &World) {
     until("/warm-pools", |pools| pools[0]["currentSize"] == 1);
     let members = get("/sandbox?includeWarm=true").to_string();
     let claimed = create(json!({}));
-    assert!(members.contains(&claimed), "it is none of the pool");
+    assert!(members.contains(&claimed), "the sandbox did not come from the warm pool");
     says_gvisor(&claimed, "sudo dmesg");
 }
 
@@ -157,7 +157,7 @@ fn pause_to_disk(world: &World) {
         let found = std::fs::read_dir("/proc").unwrap().filter_map(|entry| {
             let process = entry.unwrap().path();
             let words = std::fs::read(process.join("cmdline")).ok()?;
-            // gVisor's kernels, each with the name of its sandbox's host.
+            // Identify each gVisor process by its sandbox's hostname.
             words
                 .starts_with(b"runsc")
                 .then(|| std::fs::read_to_string(process.join("root/machine/hostname")).ok())?
@@ -178,7 +178,7 @@ fn pause_to_disk(world: &World) {
     world.send(page.header("x-daytona-preview-token", token)).expect(200);
 }
 
-/// Connects to the terminal `open`, and waits until it has shown something.
+/// Sends `line` to the PTY named `open`, and waits until the output contains `expected`.
 fn type_into(world: &World, sandbox: &Made<'_>, line: &str, shown: &str) {
     let base = world.cluster.node(1).http.replace("http://", "ws://");
     let mut request =
@@ -201,7 +201,7 @@ fn type_into(world: &World, sandbox: &Made<'_>, line: &str, shown: &str) {
     });
 }
 
-/// One on gVisor, with a server and a shell session that remembers something.
+/// Creates a gVisor sandbox with in-memory state: a running server and a shell variable.
 fn remembering(world: &World) -> Made<'_> {
     let sandbox = world.create_with(0, json!({ "labels": { "atoll/isolation": "gvisor" } }));
     world.serve(&sandbox, 7000, "python3 -m http.server 7000");
@@ -220,13 +220,13 @@ fn remembers(world: &World, sandbox: &Made<'_>) -> bool {
     said.body.contains("is 42")
 }
 
-/// By the second interface.
+/// Sends a request to API v2.
 fn ask_second(world: &World, method: Method, path: &str, body: &Value) -> Answer {
     let url = format!("{}/api/v2{path}", world.cluster.node(2).http);
     world.send(world.http.request(method, url).bearer_auth(&world.cluster.ready.api_key).json(body))
 }
 
-/// What has come of a create there, which must have gone as it was asked for.
+/// Asserts that an API v2 create started without error, and returns the sandbox.
 fn made<'w>(world: &'w World, created: &Answer) -> Made<'w> {
     let path = format!("/sandbox/{}", created.json()["id"].as_str().expect("an id"));
     let shown = world.get(1, &path).expect(200).json();
@@ -250,7 +250,7 @@ fn snapshot_with_memory(world: &World) {
         assert!(remembers(world, &next));
         assert_eq!(world.exec(2, &next, "echo $DAYTONA_SANDBOX_ID").1, format!("{}\n", next.id));
     }
-    // The first interface begins anew from the files.
+    // API v1 restores only the files, not the memory.
     let anew = world.create_with(0, json!({ "snapshot": "remembering" }));
     session(world, &anew, "/memory/exec", json!({ "command": "true" })).expect(404);
 }
@@ -295,7 +295,8 @@ fn capabilities(world: &World) {
     };
     assert_eq!(status("Seccomp:"), "2\n");
     let bounding = u64::from_str_radix(status("CapBnd").trim(), 16).expect("a mask");
-    // Of capabilities(7): DAC_READ_SEARCH, NET_ADMIN, NET_RAW, SYS_MODULE, SYS_PTRACE, SYS_ADMIN, SYS_BOOT, MKNOD, SYSLOG, BPF.
+    // From capabilities(7): DAC_READ_SEARCH, NET_ADMIN, NET_RAW, SYS_MODULE, SYS_PTRACE, SYS_ADMIN, SYS_BOOT,
+    // MKNOD, SYSLOG, BPF.
     for dangerous in [2, 12, 13, 16, 19, 21, 22, 27, 34, 39] {
         assert_eq!(bounding & (1 << dangerous), 0, "capability {dangerous} of {bounding:x}");
     }
@@ -315,7 +316,7 @@ fn capabilities(world: &World) {
 fn daemon_survives(world: &World) {
     let sandbox = world.create(0);
     world.exec(1, &sandbox, "sudo kill -9 1; sudo kill -TERM 1; kill -9 1");
-    // Everything that can be seen is killed; the command that does it may go first.
+    // This kills every visible process, possibly including the command itself, so ignore the result.
     let all = world
         .toolbox(1, &sandbox, Method::POST, "/process/execute")
         .json(&json!({ "command": "sudo kill -9 -1" }));
@@ -329,7 +330,7 @@ fn daemon_port(world: &World) {
     let ask = "curl -sS -m 5 http://127.0.0.1:2280/version; echo code $?";
     let (_, said) = world.exec(1, &sandbox, ask);
     assert!(!said.contains("version\"") && !said.contains("code 0"), "{said}");
-    // The secret was there for the start only.
+    // The secret must be gone after startup.
     let (_, left) = world.exec(
         1,
         &sandbox,
@@ -365,7 +366,7 @@ fn network(world: &World) {
     refused(&format!("{}:7000", address(world, &two)));
     refused(&format!("{gateway}:{http}"));
     refused(&format!("{gateway}:{ssh}"));
-    // The same way works to itself, so that a refusal means the wall.
+    // Control: the same probe reaches the sandbox itself, so the failures above are due to isolation.
     let own = format!("timeout 3 bash -c 'exec 3<>/dev/tcp/{}/7000'; echo $?", address(world, &one));
     assert_eq!(world.exec(1, &one, &own).1.trim(), "0");
 }
@@ -377,7 +378,7 @@ fn without_network(world: &World) {
     let preview =
         world.preview(world.other_than(&sandbox), &format!("7000-{}", sandbox.id), Method::GET, "/");
     world.send(preview.header("x-daytona-preview-token", token)).expect(200);
-    // The embedded runtime's has a cable that leads nowhere; its walls are tried in runner/tests/network.
+    // An embedded sandbox keeps its veth pair, with traffic blocked. runner/tests/network tests that.
     if world.cluster.runtime == Runtime::Docker {
         assert_eq!(world.exec(1, &sandbox, "ls /sys/class/net"), (0, "lo\n".into()));
     }

@@ -1,4 +1,4 @@
-//! Sandboxes that are linked to another one.
+//! Tests linked sandboxes.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -7,12 +7,12 @@ use crate::Rule;
 use crate::world::{Made, US, World};
 
 pub const RULES: &[Rule] = &[
-    ("linked_sandboxes_reach_each_other_by_name_and_id_and_go_with_the_one_they_are_linked_to", linked),
-    ("a_sandbox_is_linked_across_regions_by_being_made_in_the_others", across_regions),
-    ("a_link_that_cannot_be_is_refused_in_words", refused),
+    ("linked_sandboxes_reach_each_other_and_are_deleted_when_the_parent_stops", linked),
+    ("linked_sandbox_is_created_in_its_parents_region", across_regions),
+    ("invalid_link_is_rejected_with_a_reason", refused),
 ];
 
-pub const ON_DOCKER: &[Rule] = &[("docker_links_no_sandboxes_and_says_so", no_links)];
+pub const ON_DOCKER: &[Rule] = &[("docker_rejects_linked_sandboxes", no_links)];
 
 fn link(to: &str, more: Value) -> Value {
     let mut body = json!({ "linkedSandbox": to, "autoDeleteInterval": 0 });
@@ -30,7 +30,7 @@ fn reaches(world: &World, from: &Made<'_>, host: &str) -> bool {
 
 fn linked(world: &World) {
     let app = world.create_with(0, json!({ "name": "Linked-app" }));
-    // Most likely beside it.
+    // Most likely placed on the same node as `app`.
     let stranger = world.create(app.owner);
     let other = world.other_than(&app);
     let db =

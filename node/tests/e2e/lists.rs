@@ -1,4 +1,4 @@
-//! Lists: whatever they are sorted and filtered by, over all regions, while sandboxes change.
+//! Tests sorting, filtering and pagination across regions, including under concurrent changes.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -7,13 +7,13 @@ use crate::Rule;
 use crate::world::{EU, Made, US, World};
 
 pub const RULES: &[Rule] = &[
-    ("lists_are_sorted_by_everything_both_ways_over_all_regions", sorted),
-    ("what_is_there_all_the_time_is_listed_once_while_it_is_used_resized_and_others_come_and_go", once),
-    ("lists_have_what_is_wanted_and_nothing_else", filtered),
+    ("lists_sort_by_every_field_across_regions", sorted),
+    ("pagination_is_stable_under_concurrent_changes", once),
+    ("list_filters_match_exactly", filtered),
     ("numbered_pages_show_every_sandbox_once", numbered),
 ];
 
-/// Three of one trial, told from others by a label. Every field that a list can be sorted by differs.
+/// Creates three sandboxes that are labelled with `test` and differ in every sortable field.
 fn three<'w>(world: &'w World, trial: &str) -> Vec<Made<'w>> {
     let body = |name: &str, cpu: u32, memory: u32, disk: u32, target: &str| {
         json!({ "name": format!("{trial}-{name}"), "labels": { "trial": trial }, "cpu": cpu, "memory": memory,
@@ -27,7 +27,7 @@ fn labels(trial: &str) -> String {
     format!("labels=%7B%22trial%22%3A%22{trial}%22%7D")
 }
 
-/// All pages, each asked of another node; `between` them something may happen.
+/// Fetches all pages, each from a different node, and calls `between` between pages.
 fn pages(world: &World, query: &str, mut between: impl FnMut(&[Value])) -> Vec<Value> {
     let (mut seen, mut cursor) = (Vec::new(), String::new());
     for node in EU.into_iter().chain([US]).cycle() {
@@ -75,7 +75,7 @@ fn once(world: &World) {
             let mut passing = Vec::new();
 
             let listed = pages(world, &query, |_| {
-                // All of them change their place, and others come and go.
+                // Change the sort keys, and create and delete other sandboxes.
                 for sandbox in &sandboxes {
                     let path = format!("/sandbox/{}/last-activity", sandbox.id);
                     world.api(0, Method::POST, &path, None).expect(201);

@@ -1,4 +1,5 @@
-//! People who log in by a provider, and those who come by an invitation: with a certified provider and a mail server on this machine.
+//! Tests OpenID Connect logins and invitations, against a certified provider and a mail server that run
+//! locally.
 
 use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Write};
@@ -21,12 +22,12 @@ use crate::world::{Answer, World};
 const NODES: usize = 2;
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const REVOKED_WITHIN: Duration = Duration::from_secs(5);
-/// Names Daytona's program `daytona`, which no registry has.
+/// The variable with the path of the `daytona` CLI, which is not in any package registry.
 const PUBLIC_CLI: &str = "ATOLL_PUBLIC_CLI";
 
 type Rule = (&'static str, fn(&People));
 
-const RULES: &[Rule] = &[("people_come_by_a_provider_or_an_invitation", play)];
+const RULES: &[Rule] = &[("users_join_through_oidc_or_an_invitation", play)];
 
 pub fn trials() -> Vec<Trial> {
     let test = |suite: Suite, (name, rule): Rule| {
@@ -36,7 +37,7 @@ pub fn trials() -> Vec<Trial> {
     RULES.iter().map(|rule| test(Suite::Default, *rule)).chain([with_cli]).collect()
 }
 
-/// Here, because its commands for organizations need a login.
+/// This test is in this module because the CLI's organization commands require a login.
 fn public_cli(people: &People) {
     let cluster = &people.world.cluster;
     let tenant = Tenant::new(&people.world, "cli");
@@ -68,7 +69,8 @@ impl Drop for People {
 }
 
 impl People {
-    /// The nodes are told of both servers as an operator does it: in their files, and then they are restarted.
+    /// Starts the cluster and both servers, then configures the nodes as an operator would: by editing their
+    /// files and restarting them.
     fn new() -> People {
         let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
         let cluster = DevCluster::start(atoll, Runtime::Embedded, NODES, "eu").expect("the cluster starts");
@@ -80,12 +82,12 @@ impl People {
             .stdout(Stdio::piped())
             .spawn()
             .expect("node starts");
-        let said = Mutex::new(BufReader::new(provider.stdout.take().expect("it is piped")));
+        let said = Mutex::new(BufReader::new(provider.stdout.take().expect("the stream is piped")));
         let mut people = People { world, provider, said, issuer: String::new() };
         let ready = people.next_said();
         people.issuer = ready["issuer"].as_str().expect("an issuer").to_owned();
         for node in 0..NODES {
-            let config = people.world.cluster.node(node).restart_command.last().expect("its file");
+            let config = people.world.cluster.node(node).restart_command.last().expect("config path");
             let mut config = OpenOptions::new().append(true).open(config).unwrap();
             write!(
                 config,
@@ -109,17 +111,17 @@ impl People {
 
     fn next_said(&self) -> Value {
         let mut line = String::new();
-        self.said.lock().unwrap().read_line(&mut line).expect("the provider says something");
+        self.said.lock().unwrap().read_line(&mut line).expect("read the provider's output");
         serde_json::from_str(&line).expect("JSON")
     }
 
-    /// What a browser gets when somebody logs in.
+    /// Logs in and returns the ID token that a browser would receive.
     fn log_in(&self, name: &str) -> String {
         let tokens = self.world.http.get(format!("{}/token?login={name}", self.issuer));
         self.world.send(tokens).expect(200).json()["id_token"].as_str().expect("a token").to_owned()
     }
 
-    /// Asks again while the nodes, which have just been restarted, have no leader.
+    /// Sends a request, retrying on 503 while the restarted nodes elect a leader.
     fn ask(
         &self,
         node: usize,
@@ -164,7 +166,7 @@ fn logged_in(people: &People) {
     assert_eq!(organizations.as_array().unwrap().len(), 1, "{organizations}");
     assert_eq!((&organizations[0]["personal"], &organizations[0]["createdBy"]), (&json!(true), &me["id"]));
 
-    // The token opens what a key does.
+    // The ID token works wherever an API key does.
     let made = people.ask(0, &ada, Method::POST, "/sandbox", Some(json!({})), None).expect(200).json();
     let sandbox = world.made(&made);
     let url = format!("{}/toolbox/{}/process/execute", world.cluster.node(1).http, sandbox.id);
@@ -178,7 +180,7 @@ fn logged_in(people: &People) {
     let key = key.expect(201).json()["value"].as_str().unwrap().to_owned();
     people.ask(1, &key, Method::DELETE, &format!("/sandbox/{}", sandbox.id), None, None).expect(200);
 
-    // SDK 2 exchanges it for one that names the organization.
+    // SDK 2 exchanges the ID token for an organization-scoped token.
     let own = organizations[0]["id"].as_str().unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sdk/login.py");
     for python in fixture("ATOLL_SECOND_PYTHONS").split_whitespace() {
@@ -200,13 +202,13 @@ fn logged_in(people: &People) {
     exchange(&ada, "no token").expect(401);
     exchange(&key, &ada).expect(403);
 
-    // Her address is not known to be hers.
+    // Mallory's email address is unverified.
     let refused = people.ask(0, &people.log_in("mallory"), Method::GET, "/users/me", None, None).expect(403);
     assert!(refused.body.contains("example.org"), "{}", refused.body);
     let (head, signature) = ada.rsplit_once('.').unwrap();
     let forged = format!("{head}.{}", signature.chars().rev().collect::<String>());
     people.ask(0, &forged, Method::GET, "/users/me", None, None).expect(401);
-    // She administers her organization, and not the cluster.
+    // Ada administers her organization, but not the cluster.
     people.ask(0, &ada, Method::POST, "/cluster/tokens", Some(json!({})), None).expect(403);
 }
 
@@ -217,7 +219,7 @@ fn by_browser(people: &People) {
     played(&mut command).unwrap_or_else(|why| panic!("{why}"));
 }
 
-/// The page of the dashboard that a browser is sent to.
+/// Returns the dashboard path that a private preview redirects browsers to.
 fn to_private_preview(people: &People) -> String {
     let (world, grace) = (&people.world, people.log_in("grace"));
     let sandbox = people.ask(1, &grace, Method::POST, "/sandbox", Some(json!({})), None).expect(200).json();
@@ -237,10 +239,10 @@ fn to_private_preview(people: &People) -> String {
 
 fn invited(people: &People) {
     let world = &people.world;
-    // An administrator sees those of everybody.
+    // An administrator sees all organizations.
     let organizations = world.get(0, "/organizations").expect(200).json();
     let own = organizations.as_array().unwrap().iter().find(|there| there["personal"] == true);
-    let organization = &own.expect("the key's own")["id"];
+    let organization = &own.expect("the key's organization")["id"];
     let of = format!("/organizations/{}", organization.as_str().unwrap());
     let invite = |email: &str, role: &str| {
         let developer = "00000000-0000-0000-0000-000000000001";
@@ -250,14 +252,14 @@ fn invited(people: &People) {
         let mail = people.next_said();
         assert_eq!(mail["to"], json!([email]));
         let text = mail["text"].as_str().unwrap().replace("=\r\n", "").replace("=3D", "=");
-        // The mail's link leads to the node's own address, whatever the inviter calls it.
+        // The emailed link uses the node's own address, not the one that the inviter used.
         let token = made["link"].as_str().unwrap().split_once("#invitation=").unwrap().1.to_owned();
         let own = &world.cluster.node(0).https;
         assert!(text.contains(&format!("{own}/dashboard/#invitation={token}")), "{text}");
         token
     };
 
-    // Bob logs in, and finds it there.
+    // Bob logs in and finds the pending invitation.
     let bob = people.log_in("bob");
     let as_member = |method: Method, path: &str, body: Option<Value>| {
         people.ask(1, &bob, method, path, body, Some(organization))
@@ -281,11 +283,11 @@ fn invited(people: &People) {
         people.ask(0, &bob, Method::GET, "/organizations", None, None).json().as_array().unwrap().len(),
         2
     );
-    // A developer lets nobody in.
+    // A developer cannot invite users.
     let body = json!({ "email": "eve@example.org", "role": "owner", "assignedRoleIds": [] });
     as_member(Method::POST, &format!("{of}/invitations"), Some(body)).expect(403);
 
-    // Carol has the link only, and gets a key.
+    // Carol has only the link, and redeems it for an API key.
     let token = invite("carol@example.org", "owner");
     let redeem = |body: Value| {
         world.send(world.http.post(format!("{}/invitations/redeem", world.cluster.api(1))).json(&body))
@@ -299,7 +301,7 @@ fn invited(people: &People) {
         members.as_array().unwrap().iter().find(|member| member["email"] == "bob@example.org").unwrap();
     let path = format!("{of}/users/{}", bobs["userId"].as_str().unwrap());
     people.ask(0, carol, Method::DELETE, &path, None, None).expect(204);
-    // The other node's replica may be a moment behind.
+    // The other node's replica may lag briefly.
     world.eventually(REVOKED_WITHIN, || {
         let status = as_member(Method::GET, "/sandbox", None).status;
         (status == 403, status)

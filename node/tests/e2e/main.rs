@@ -1,7 +1,8 @@
 //! End-to-end tests on real clusters with real sandboxes.
 //!
-//! Most tests share a cluster of four nodes in two regions, one for each suite and runtime (`shared_cluster.rs`). The
-//! others start a cluster of their own. `deploy/test.sh` runs the tests with the same path prefix in one process.
+//! Most tests share a cluster of four nodes in two regions, one for each suite and runtime
+//! (`shared_cluster.rs`). The others start their own cluster. `deploy/test.sh` runs the tests with the same
+//! path prefix in one process.
 
 mod api;
 mod audits;

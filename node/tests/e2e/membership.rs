@@ -1,4 +1,4 @@
-//! Who may join and stay: tokens that run out, expire or pin another CA, and nodes that were removed.
+//! Tests cluster membership: exhausted join tokens, tokens that pin another CA, and node removal.
 
 use std::fs::File;
 use std::path::Path;
@@ -18,15 +18,15 @@ use crate::Rule;
 use crate::world::World;
 
 pub const RULES: &[Rule] = &[
-    ("a_used_up_token_is_refused_with_a_clear_error", used_up),
-    ("a_token_for_another_cluster_is_refused_by_its_pin", wrong_pin),
-    ("a_node_that_is_stopped_while_it_starts_has_not_failed", stopped_early),
+    ("exhausted_join_token_is_rejected", used_up),
+    ("join_token_for_another_ca_is_rejected", wrong_pin),
+    ("node_exits_cleanly_when_stopped_during_startup", stopped_early),
 ];
 
 pub const EMBEDDED: &[Rule] = &[("only_new_clusters_deny_private_networks_by_default", private_networks)];
 
-/// Its node would be given the sandboxes of other trials.
-pub const ALONE: &[Rule] = &[("the_ready_file_joins_another_node_and_a_removed_one_is_out", join_and_remove)];
+/// These tests run alone, because their extra node would receive other tests' sandboxes.
+pub const ALONE: &[Rule] = &[("node_joins_with_the_ready_file_and_loses_access_when_removed", join_and_remove)];
 
 fn token(world: &World, ttl_s: u64, uses: u32) -> String {
     let body = json!({ "ttlSeconds": ttl_s, "uses": uses });
@@ -55,7 +55,7 @@ fn complaint(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// What an operator's command printed, and whether it succeeded.
+/// Runs an `atoll` command, and returns its combined output and whether it succeeded.
 fn operator(world: &World, command: &[&str]) -> (String, bool) {
     let ready = &world.cluster.ready;
     let output = Command::new(env!("CARGO_BIN_EXE_atoll"))
@@ -66,7 +66,7 @@ fn operator(world: &World, command: &[&str]) -> (String, bool) {
     (format!("{}{}", String::from_utf8_lossy(&output.stdout), complaint(&output)), output.status.success())
 }
 
-/// Nodes that only joined and never ran would be members for ever.
+/// Removes a node that joined but never ran, which would otherwise remain a member.
 fn remove(world: &World, name: &str) {
     let id = member(world, name);
     let answer = world.api(1, Method::DELETE, &format!("/cluster/nodes/{id}"), None);
@@ -80,16 +80,16 @@ fn node_id(world: &World, name: &str) -> Option<String> {
     Some(found["id"].as_str().unwrap().to_owned())
 }
 
-/// The node that is asked may hear of it a moment later than others.
+/// Waits for the named node to appear, since the queried node may lag, and returns its ID.
 fn member(world: &World, name: &str) -> String {
     let found = world.eventually(Duration::from_secs(60), || {
         let id = node_id(world, name);
         (id.is_some(), id)
     });
-    found.expect("it was waited for")
+    found.expect("the node is a member")
 }
 
-/// The id of a new node that never runs.
+/// Joins a new node without starting it, and returns its ID.
 pub fn admitted(world: &World, base_port: u16) -> String {
     let dir = tempfile::tempdir().unwrap();
     let joined = join(world, &token(world, 60, 1), &dir.path().join("data"), base_port);
@@ -130,7 +130,7 @@ fn wrong_pin(world: &World) {
     assert!(!garbage.status.success() && complaint(&garbage).contains("token"), "{}", complaint(&garbage));
 }
 
-/// Ends with its trial, also where that fails.
+/// Terminates the child on drop, even if the test fails.
 struct Running(Child);
 
 impl Drop for Running {
@@ -189,9 +189,9 @@ fn join_and_remove(world: &World) {
         let cluster: Value = world.get(1, "/cluster").expect(200).json();
         (!cluster.to_string().contains(&id), cluster)
     });
-    // Other trials' nodes may come and go meanwhile.
+    // Concurrent tests may add and remove other nodes.
     assert!(world.cluster.ready.nodes.iter().all(|node| out.to_string().contains(&node.id)), "{out}");
-    // It is out of the mesh: it can no longer decide or read anything.
+    // The removed node is cut off from the mesh and can no longer serve reads or writes.
     world.eventually(Duration::from_secs(60), || {
         let request =
             world.http.get("http://127.0.0.1:30500/api/sandbox").bearer_auth(&world.cluster.ready.api_key);
@@ -200,7 +200,7 @@ fn join_and_remove(world: &World) {
         (status == 503, status)
     });
     drop(node);
-    // A node that stops leaves its network and rules for its next start. This one has none.
+    // A stopped node keeps its network and firewall rules for the next start, so remove them here.
     match world.cluster.runtime {
         dev::Runtime::Docker => {
             let config = DockerConfig::for_node(id.parse::<NodeId>().unwrap());
@@ -209,7 +209,7 @@ fn join_and_remove(world: &World) {
         dev::Runtime::Embedded | dev::Runtime::Gvisor => {
             assert!(remove_remains(&dir.path().join("data")).unwrap().status.success());
             let link = std::path::PathBuf::from(format!("/sys/class/net/atl{}", &id[..8]));
-            assert!(!link.exists(), "{} is left", link.display());
+            assert!(!link.exists(), "{} was not removed", link.display());
         }
     }
 }
@@ -219,7 +219,7 @@ fn stopped_early(world: &World) {
     let atoll = || Command::new(env!("CARGO_BIN_EXE_atoll"));
     let init = ["cluster", "init", "--region", "eu", "--base-port", "30520", "--data-dir"];
     assert!(atoll().args(init).arg(dir.path()).output().unwrap().status.success());
-    // There is no runner, for which it waits.
+    // The node blocks during startup, because there is no runner.
     let start = ["node", "start", "--config"];
     let mut node = atoll().args(start).arg(dir.path().join("node.toml")).spawn().unwrap();
     let starting = dir.path().join("node.pid");
@@ -252,12 +252,13 @@ fn private_networks(world: &World) {
     assert_eq!(denied(Path::new(world.cluster.node(0).restart_command.last().unwrap())), 0, "atoll dev");
 }
 
-/// Removes the network and rules of a node of the embedded runtime that is not going to start again.
+/// Removes the network and firewall rules of an embedded-runtime node that will not start again.
 pub fn remove_remains(data_dir: &Path) -> std::io::Result<Output> {
     let state = data_dir.with_extension("runner");
-    // The node's own runner ends a moment after it, and there can only be one.
+    // Wait for the node's runner to exit, since only one runner may run at a time.
     File::open(state.join("runner.lock"))?.lock()?;
-    // A runner whose parent ends, once it serves, removes what was its; the output ends when the runner does.
+    // Start a runner and let its parent exit once it is ready, which makes it clean up. `output` returns when
+    // the runner exits.
     let runner = "rm -f \"$2\"; \"$0\" runner --remove-with-parent --config \"$1\" --parent $$ &
         for i in $(seq 600); do [ -S \"$2\" ] && exit; sleep 0.1; done; exit 1";
     let mut parent = Command::new("sh");

@@ -1,4 +1,4 @@
-//! A real Prometheus watches the cluster as `deploy/monitoring/` sets it up.
+//! Scrapes the cluster with a real Prometheus, using the configuration in `deploy/monitoring/`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::certificate::EXPIRY;
 use crate::world::{Answer, US, World};
 
 pub const RULES: &[Rule] =
-    &[("prometheus_finds_every_node_and_every_rule_and_panel_has_its_numbers", watched)];
+    &[("prometheus_scrapes_every_node_and_all_queries_resolve", watched)];
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring");
 
@@ -31,19 +31,19 @@ impl Drop for Prometheus {
 }
 
 impl Prometheus {
-    /// As its example says, but for the address, the key's place and the pace.
+    /// Starts Prometheus with the example configuration, overriding the address, paths and intervals.
     fn start(world: &World, program: &Path, dir: &Path) -> Prometheus {
         let key = dir.join("key");
-        std::fs::write(&key, &world.cluster.ready.api_key).expect("it is written");
+        std::fs::write(&key, &world.cluster.ready.api_key).expect("write the file");
         let config = read("prometheus.yml")
             .replace("http://127.0.0.1:9100", &world.cluster.node(US).http)
             .replace("/etc/prometheus/atoll.key", key.to_str().expect("UTF-8"))
             .replace("scrape_interval: 15s", "scrape_interval: 1s\n  evaluation_interval: 1s")
             .replace("alerts.yml", &format!("{FILES}/alerts.yml"));
-        std::fs::write(dir.join("prometheus.yml"), config).expect("it is written");
+        std::fs::write(dir.join("prometheus.yml"), config).expect("write the file");
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let address = format!("127.0.0.1:{port}");
-        let log = std::fs::File::create(dir.join("log")).expect("a file");
+        let log = std::fs::File::create(dir.join("log")).expect("create a file");
         let process = Command::new(program)
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
             .arg(format!("--web.listen-address={address}"))
@@ -65,10 +65,10 @@ impl Prometheus {
 }
 
 fn read(name: &str) -> String {
-    std::fs::read_to_string(format!("{FILES}/{name}")).expect("it is in the tree")
+    std::fs::read_to_string(format!("{FILES}/{name}")).expect("read a file in deploy/monitoring")
 }
 
-/// Names of metrics in queries.
+/// Extracts the metric names from queries.
 fn named(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("atoll_") || word.starts_with("process_")).collect()
@@ -81,10 +81,10 @@ fn watched(world: &World) {
     assert!(checked.expect("promtool runs").status.success());
     let foreign = world.http.get(format!("{}/metrics", world.cluster.node(0).http));
     assert_eq!(world.send(foreign).status, 401);
-    // So that there is something to count.
+    // Generate some activity for the counters.
     drop(world.create_with(0, serde_json::json!({})));
 
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let prometheus = Prometheus::start(world, &folder.join("prometheus"), dir.path());
 
     world.eventually(Duration::from_secs(60), || {
@@ -100,7 +100,7 @@ fn watched(world: &World) {
     });
     let (alerts, dashboard) = (read("alerts.yml"), read("dashboard.json"));
     let wanted: BTreeSet<&str> = named(&alerts).into_iter().chain(named(&dashboard)).collect();
-    let known = prometheus.ask(world, "label/__name__/values", &[]).expect("an answer");
+    let known = prometheus.ask(world, "label/__name__/values", &[]).expect("a response");
     let known: BTreeSet<&str> = known.as_array().unwrap().iter().filter_map(Value::as_str).collect();
     let missing: Vec<_> = wanted.difference(&known).filter(|name| **name != EXPIRY).collect();
     assert!(missing.is_empty() && wanted.len() > 10, "{missing:?}");
@@ -124,12 +124,12 @@ fn queries(dashboard: &Value) -> Vec<&str> {
     targets.filter_map(|target| target["expr"].as_str()).collect()
 }
 
-/// Names, units and help texts as Prometheus asks for them.
+/// Checks metric names, units and help texts with promtool.
 fn lint(promtool: &Path, text: &str) {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let file = dir.path().join("metrics");
-    std::fs::write(&file, text).expect("it is written");
-    let input = std::fs::File::open(&file).expect("it is there");
+    std::fs::write(&file, text).expect("write the file");
+    let input = std::fs::File::open(&file).expect("open the metrics file");
     let checked =
         Command::new(promtool).args(["check", "metrics"]).stdin(input).output().expect("promtool runs");
     let said = [checked.stdout, checked.stderr].concat();

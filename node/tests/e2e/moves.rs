@@ -1,4 +1,5 @@
-//! Sandboxes on gVisor leave their node with what they have in memory: two nodes of one region, which the trial has for itself.
+//! Tests that gVisor sandboxes keep their memory when they move to another node. Uses a dedicated two-node
+//! cluster.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,7 +14,7 @@ use crate::caught;
 use crate::world::World;
 
 pub fn trials() -> Vec<Trial> {
-    vec![Suite::Gvisor.test("moves::programs_go_on_when_their_node_is_drained", || {
+    vec![Suite::Gvisor.test("moves::processes_survive_a_node_drain", || {
         let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
         let cluster =
             DevCluster::start(atoll, Runtime::Gvisor, 2, "eu").map_err(|error| format!("{error:#}"))?;
@@ -46,7 +47,7 @@ fn drain(world: &World) {
     let said = String::from_utf8_lossy(&said.stdout).into_owned();
     assert!(said.contains(&sandbox.id), "{said}");
     let now = world.get(0, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
-    assert_ne!(now["runnerId"].as_str(), Some(node.id.as_str()), "it is still there: {now}");
+    assert_ne!(now["runnerId"].as_str(), Some(node.id.as_str()), "the sandbox did not move: {now}");
     let answer = session("/memory/exec", json!({ "command": "echo $remembered" })).expect(200);
     assert!(answer.body.contains("42"), "{}", answer.body);
     let token = world.preview_token(&sandbox, 7000);

@@ -1,4 +1,4 @@
-//! Names of sandboxes in a cluster of several regions.
+//! Tests sandbox name uniqueness across regions.
 
 use reqwest::Method;
 use serde_json::json;
@@ -7,9 +7,9 @@ use crate::Rule;
 use crate::world::{EU, US, World};
 
 pub const RULES: &[Rule] = &[
-    ("a_name_of_one_region_is_taken_in_all_until_its_sandbox_is_deleted", taken),
-    ("of_two_regions_that_give_a_name_at_once_one_does", at_once),
-    ("a_create_that_comes_again_with_its_key_gets_the_same_sandbox", again),
+    ("name_is_reserved_in_all_regions_until_deleted", taken),
+    ("only_one_region_wins_a_name_race", at_once),
+    ("create_with_the_same_idempotency_key_returns_the_same_sandbox", again),
 ];
 
 fn again(world: &World) {
@@ -42,7 +42,7 @@ fn taken(world: &World) {
 fn at_once(world: &World) {
     for round in 0..3 {
         let named = || Some(json!({ "name": format!("race-{round}") }));
-        // While the other create is under way, the answer says to ask again.
+        // Retry on 503, which is returned while the other create is in progress.
         let create = |node| {
             (0..20)
                 .map(|_| world.api(node, Method::POST, "/sandbox", named()))

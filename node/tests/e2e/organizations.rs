@@ -1,4 +1,4 @@
-//! Two organizations on one cluster.
+//! Tests multi-tenancy: isolation between organizations, members, keys, quotas and auditing.
 
 mod apart;
 mod credentials;
@@ -14,25 +14,25 @@ use crate::Rule;
 use crate::world::{Answer, EU, US, World};
 
 pub const RULES: &[Rule] = &[
-    ("an_organization_sees_and_reaches_nothing_of_another", apart::apart),
-    ("derived_credentials_and_connections_end_with_their_key_or_role", credentials::lifetime),
+    ("organizations_are_isolated_from_each_other", apart::apart),
+    ("derived_credentials_are_revoked_with_their_key_or_role", credentials::lifetime),
     ("a_key_gives_no_access_beyond_its_permissions", credentials::permissions),
-    ("a_key_ends_on_every_node_when_it_is_deleted_or_expires", ended_keys),
-    ("an_administrator_makes_users_where_nobody_logs_in", made_user),
+    ("deleted_and_expired_keys_are_rejected_on_every_node", ended_keys),
+    ("administrator_creates_users_without_an_identity_provider", made_user),
     ("only_administrators_reach_other_organizations", administrators_only),
-    ("a_deleted_organization_takes_its_keys_and_sandboxes_along", deleted),
-    ("a_member_does_what_their_role_says_until_they_are_removed", members),
-    ("a_key_of_one_organization_gives_nothing_in_another", no_way_up),
-    ("what_was_changed_is_shown_by_any_node_whoever_has_noted_it", noted),
-    ("an_organization_uses_no_more_than_its_quota_and_nothing_new_while_suspended", limited),
-    ("what_a_sandbox_has_used_is_known_when_it_is_gone", itemized),
+    ("deleting_an_organization_deletes_its_keys_and_sandboxes", deleted),
+    ("member_access_follows_role_changes_and_removal", members),
+    ("keys_cannot_escalate_across_organizations", no_way_up),
+    ("audit_log_merges_entries_from_all_nodes", noted),
+    ("quotas_and_suspension_are_enforced", limited),
+    ("usage_records_outlive_the_sandbox", itemized),
 ];
 
 const DELETED_WITHIN: Duration = Duration::from_secs(20);
 const REVOKED_WITHIN: Duration = Duration::from_secs(5);
 const KEY_ENDS_WITHIN: Duration = Duration::from_secs(1);
 
-/// Made and deleted with the command that operators use.
+/// An organization that is created with the CLI and deleted on drop.
 pub struct Tenant<'w> {
     world: &'w World,
     pub name: String,
@@ -42,7 +42,7 @@ pub struct Tenant<'w> {
 impl Tenant<'_> {
     pub fn new<'w>(world: &'w World, name: &str) -> Tenant<'w> {
         let name = format!("{name}-{}", world.cluster.runtime.name());
-        let key = organization(world, &["create", &name, "--region", "eu"]).expect("it is made");
+        let key = organization(world, &["create", &name, "--region", "eu"]).expect("create the organization");
         Tenant { world, name, key: key.trim().to_owned() }
     }
 
@@ -66,7 +66,7 @@ impl Tenant<'_> {
 
 impl Drop for Tenant<'_> {
     fn drop(&mut self) {
-        // The trial may have done it.
+        // The test may already have deleted the organization.
         let _ = organization(self.world, &["delete", &self.name]);
     }
 }
@@ -124,7 +124,7 @@ fn administrators_only(world: &World) {
         let found = all.as_array().unwrap().iter().find(|there| there["name"] == tenant.name.as_str());
         (found.is_some(), found.map(|there| there["id"].clone()).unwrap_or_default())
     });
-    // It may do everything in the organization that founded the cluster.
+    // This key has full permissions in the cluster's first organization, but is not an administrator.
     let name = format!("full-{}", world.cluster.runtime.name());
     let made = world.api(EU[0], Method::POST, "/api-keys", Some(json!({ "name": name }))).expect(201).json();
     let full = Tenant { world, name: name.clone(), key: made["value"].as_str().unwrap().to_owned() };
@@ -165,7 +165,7 @@ fn members(world: &World) {
     member.ask(EU[1], Method::POST, "/volumes", Some(json!({ "name": "v" }))).expect(403);
     let escalated = json!({ "role": "owner", "assignedRoleIds": [] });
     let users = tenant.ask(US, Method::GET, &format!("{of}/users"), None).expect(200).json();
-    let new = users.as_array().unwrap().iter().find(|user| user["name"] == "New").expect("they are listed");
+    let new = users.as_array().unwrap().iter().find(|user| user["name"] == "New").expect("the new member is listed");
     let access = format!("{of}/users/{}/access", new["userId"].as_str().unwrap());
     member.ask(EU[0], Method::POST, &access, Some(escalated)).expect(403);
 
@@ -177,20 +177,20 @@ fn members(world: &World) {
     let auditor = json!({ "role": "member", "assignedRoleIds": ["00000000-0000-0000-0000-000000000007"] });
     tenant.ask(EU[0], Method::POST, &access, Some(auditor)).expect(200);
     for node in [EU[1], US] {
-        // Brings the node's replica up to date: a delete that came before that would be carried out.
+        // This read brings the node's replica up to date. A stale replica would allow the delete.
         tenant.ask(node, Method::GET, &format!("{of}/users"), None).expect(200);
         world.eventually(REVOKED_WITHIN, || {
             let status = member.ask(node, Method::DELETE, &path, None).status;
             (status == 403, status)
         });
     }
-    // Both have used theirs. Any node knows it, also one that neither was shown to.
+    // Both keys have been used. Any node reports this, even one that never received them.
     world.eventually(REVOKED_WITHIN, || {
         let keys = tenant.ask(US, Method::GET, "/api-keys", None).expect(200).json();
         let used = |key: &Value| key["lastUsedAt"].is_string();
         (keys.as_array().is_some_and(|keys| keys.len() >= 2 && keys.iter().all(used)), keys)
     });
-    // Their tokens end with the role that allowed them to enter sandboxes.
+    // The member's tokens are revoked along with the role that allowed sandbox access.
     for node in [EU[0], US] {
         world.eventually(REVOKED_WITHIN, || {
             let seen = (is_valid(node), preview(node));
@@ -231,7 +231,7 @@ fn no_way_up(world: &World) {
         key: joined.expect(200).json()["key"].as_str().unwrap().to_owned(),
     };
 
-    // It owns the second organization now, and may do in the first what it could before.
+    // Owning the second organization must not add permissions in the first.
     let back = json!({ "name": "more", "organizationId": id_of(&first) });
     owner.ask(EU[0], Method::POST, "/api-keys", Some(back)).expect(403);
     let leave = format!("/organizations/{}/leave", id_of(&first).as_str().unwrap());
@@ -249,7 +249,7 @@ fn noted(world: &World) {
     assert_eq!(tenant.send(Method::POST, run, Some(json!({ "command": "true" }))).status, 200);
     tenant.ask(US, Method::DELETE, &format!("/sandbox/{sandbox}"), None).expect(200);
 
-    // Each was noted by another node.
+    // Each entry was recorded by a different node.
     let all = world.eventually(REVOKED_WITHIN, || {
         let shown = tenant.ask(EU[2], Method::GET, &log, None).expect(200).json();
         (shown["total"] == 3, shown)
@@ -274,7 +274,7 @@ fn limited(world: &World) {
     let of = format!("/organizations/{}", id.as_str().unwrap());
     let limit = Some(json!({ "totalCpuQuota": 1, "totalMemoryQuota": null }));
     tenant.ask(EU[0], Method::PATCH, &format!("{of}/quota/eu"), limit.clone()).expect(403);
-    // Through a node of another region than the one that keeps it.
+    // Set the quota through a node outside the region that stores it.
     world.api(US, Method::PATCH, &format!("{of}/quota/eu"), limit).expect(204);
     let create = |node| tenant.ask(node, Method::POST, "/sandbox", Some(json!({ "cpu": 1 })));
     let made = create(EU[1]).expect(200).json();
@@ -286,7 +286,7 @@ fn limited(world: &World) {
         usage["regionUsage"].as_array().unwrap().iter().find(|region| region["regionId"] == "eu").unwrap();
     assert_eq!((&eu["totalCpuQuota"], &eu["currentCpuUsage"]), (&json!(1), &json!(1)), "{usage}");
 
-    // It is shown to a third of a second.
+    // Usage is reported with a resolution of about a third of a second.
     world.eventually(REVOKED_WITHIN, || {
         let days = tenant.ask(US, Method::GET, &format!("{of}/usage/days"), None).expect(200).json();
         let hours = days[0]["cpuHours"].as_f64().unwrap_or_default();
@@ -333,7 +333,7 @@ fn itemized(world: &World) {
 
     let periods = read(EU[0], &of_sandbox);
     assert_eq!((periods.as_array().unwrap().len(), &periods[0]["cpu"]), (1, &json!(1)), "{periods}");
-    assert_eq!(read(US, &of_sandbox), periods, "it uses nothing any more");
+    assert_eq!(read(US, &of_sandbox), periods, "usage must not grow after deletion");
     assert_eq!(read(EU[0], &format!("{of_sandbox}?to=2020-01-01")), json!([]));
     let all = read(EU[2], &format!("{of}/usage/sandbox"));
     assert_eq!((all.as_array().unwrap().len(), &all[0]["sandboxId"]), (1, &json!(sandbox)), "{all}");
@@ -346,7 +346,7 @@ fn itemized(world: &World) {
     other.ask(EU[0], Method::GET, &by_theirs, None).expect(404);
 }
 
-/// So large that no other trial meets it.
+/// Tests the default quota, with values too large to affect concurrent tests.
 fn default_quota(world: &World) {
     let tenant = Tenant::new(world, "as-others");
     let id = tenant.ask(EU[0], Method::GET, "/organizations", None).expect(200).json()[0]["id"].clone();
@@ -379,13 +379,13 @@ fn default_quota(world: &World) {
 
 fn deleted(world: &World) {
     let tenant = Tenant::new(world, "deleted");
-    // By a node elsewhere: the organization's sandboxes are made in its own region.
+    // The sandbox is created in the organization's default region, even through a node elsewhere.
     let made = tenant.ask(US, Method::POST, "/sandbox", Some(json!({}))).expect(200).json();
     assert_eq!((&made["state"], &made["target"]), (&json!("started"), &json!("eu")));
     let id = made["id"].as_str().unwrap();
     assert!(host_sandboxes::has(&world.cluster, id).unwrap());
 
-    organization(world, &["delete", &tenant.name]).expect("it is deleted");
+    organization(world, &["delete", &tenant.name]).expect("delete the organization");
 
     let deleted_at = Instant::now();
     for node in [EU[0], EU[1], EU[2], US] {

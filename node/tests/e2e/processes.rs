@@ -1,4 +1,4 @@
-//! Two processes per node: what each may do, and that either can die without a sandbox noticing.
+//! Tests the privileges of the node and runner processes, and that sandboxes survive a crash of either.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -15,20 +15,20 @@ use crate::Rule;
 use crate::world::World;
 
 pub const RULES: &[Rule] = &[
-    ("a_node_runs_without_any_right_of_root", node_has_no_rights),
-    ("nobody_but_the_nodes_user_reaches_its_runner", strangers),
+    ("node_runs_without_privileges", node_has_no_rights),
+    ("runner_socket_rejects_other_users", strangers),
     ("a_killed_dev_leaves_nothing_behind", killed_dev),
     ("a_command_outlives_its_client_and_its_node", outliving_command),
 ];
-/// It takes the runner away from all sandboxes of a node.
-pub const ALONE: &[Rule] = &[("a_killed_runner_costs_no_sandbox_and_is_found_again", killed_runner)];
+/// These tests run alone, because killing a runner affects all sandboxes of its node.
+pub const ALONE: &[Rule] = &[("sandboxes_survive_a_runner_crash", killed_runner)];
 
-/// Less than a node waits for a runner that is away, where it has to.
+/// Shorter than the time that a node waits for an unavailable runner.
 const AT_ONCE: Duration = Duration::from_secs(4);
 
-/// `/proc/<pid>/status`, by name.
+/// Parses `/proc/<pid>/status` into a map.
 fn status(pid: u32) -> BTreeMap<String, String> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process is there");
+    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process exists");
     let line = |line: &str| {
         let (name, value) = line.split_once(':')?;
         Some((name.to_owned(), value.trim().to_owned()))
@@ -46,7 +46,7 @@ fn node_has_no_rights(world: &World) {
             assert_eq!(u64::from_str_radix(&node[set], 16), Ok(0), "{set}");
         }
         assert_eq!(node["NoNewPrivs"], "1");
-        // Only the small one is root.
+        // Only the runner is root.
         let runner = status(world.cluster.runner_pid(index).unwrap());
         assert_eq!(runner["Uid"].split_whitespace().next(), Some("0"));
         assert!(runner["Name"].contains("atoll") && node["Name"].contains("atoll"));
@@ -55,7 +55,7 @@ fn node_has_no_rights(world: &World) {
 
 fn strangers(world: &World) {
     let socket = world.cluster.runner_socket(0);
-    // Of another thread, which ends after it: only its own user changes.
+    // Change the UID on a temporary thread, so that the rest of the process is unaffected.
     let connected = std::thread::spawn(move || {
         let nobody = rustix::process::Uid::from_raw(65_534);
         rustix::thread::set_thread_res_uid(nobody, nobody, nobody).unwrap();
@@ -78,7 +78,7 @@ fn killed_runner(world: &World) {
     let asked = Instant::now();
     let state = world.get(other, &format!("/sandbox/{}", sandbox.id)).expect(200).json();
     assert_eq!(state["state"], "started");
-    assert!(asked.elapsed() < AT_ONCE, "the node waits for nobody");
+    assert!(asked.elapsed() < AT_ONCE, "the request must not wait for the runner");
     world.cluster.restart_runner(sandbox.owner).unwrap();
     world.eventually(Duration::from_secs(60), || {
         let connected = UnixStream::connect(world.cluster.runner_socket(sandbox.owner));
@@ -87,11 +87,11 @@ fn killed_runner(world: &World) {
 
     let back = Instant::now();
     assert_eq!(world.exec(other, &sandbox, "echo still"), (0, "still\n".into()));
-    assert!(back.elapsed() < AT_ONCE, "{:?} after its return", back.elapsed());
-    assert_eq!(first("1"), before, "it is the same first process");
+    assert!(back.elapsed() < AT_ONCE, "exec took {:?} after the runner restarted", back.elapsed());
+    assert_eq!(first("1"), before, "PID 1 must not have restarted");
     let served = world.exec(other, &sandbox, "curl -sf http://127.0.0.1:7000/ >/dev/null && echo served");
-    assert_eq!(served, (0, "served\n".into()), "what it started goes on");
-    // And it is watched again: its end is noticed.
+    assert_eq!(served, (0, "served\n".into()), "background processes must keep running");
+    // The new runner monitors the sandbox and detects its exit.
     world.api(other, Method::POST, &format!("/sandbox/{}/stop", sandbox.id), None).expect(200);
     world.eventually(Duration::from_secs(60), || {
         let state = world.get(other, &format!("/sandbox/{}", sandbox.id)).json()["state"].clone();
@@ -99,8 +99,8 @@ fn killed_runner(world: &World) {
     });
 }
 
-/// The first sandbox of a cluster of its own. Docker's engine may have to load its image again, as other clusters remove theirs when they end, and
-/// the create answers after 30 s whatever the state is by then.
+/// Creates the first sandbox of a dedicated cluster and waits for it to start. Docker may have to reload the
+/// image, because other clusters remove theirs on exit, and a create returns after 30 s in any state.
 fn first_of(world: &World, cluster: &DevCluster) -> Value {
     let ask = |request: reqwest::RequestBuilder| {
         world.send(request.bearer_auth(&cluster.ready.api_key)).expect(200).json()
@@ -117,9 +117,9 @@ fn first_of(world: &World, cluster: &DevCluster) -> Value {
 fn killed_dev(world: &World) {
     let mut cluster =
         DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), world.cluster.runtime, 1, "local")
-            .expect("it starts");
+            .expect("the cluster starts");
     let id = first_of(world, &cluster)["id"].as_str().expect("an id").to_owned();
-    let run = host_sandboxes::run_of(&cluster, &id).expect("it runs");
+    let run = host_sandboxes::run_of(&cluster, &id).expect("the sandbox is running");
 
     let pids = cluster.kill_dev().unwrap();
 
@@ -127,19 +127,19 @@ fn killed_dev(world: &World) {
         let left: Vec<u32> = pids.iter().copied().filter(|pid| !gone(*pid)).collect();
         (left.is_empty(), left)
     });
-    assert!(gone(run.pid as u32), "the sandbox's first process is there still");
+    assert!(gone(run.pid as u32), "the sandbox's PID 1 is still running");
     assert!(!host_sandboxes::has(&cluster, &id).unwrap());
 }
 
-/// A cluster of its own: the others go on while its node is away.
+/// Uses a separate cluster, so that killing a node does not affect other tests.
 fn outliving_command(world: &World) {
     let cluster =
         DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), world.cluster.runtime, 3, "local")
-            .expect("it starts");
+            .expect("the cluster starts");
     let key = &cluster.ready.api_key;
     let post = |url: String, body: Value| world.send(world.http.post(url).bearer_auth(key).json(&body));
     let made = first_of(world, &cluster);
-    let (owner, _) = cluster.node_by_id(made["runnerId"].as_str().expect("an owner")).expect("one of ours");
+    let (owner, _) = cluster.node_by_id(made["runnerId"].as_str().expect("an owner")).expect("the owner is in the cluster");
     let other = (owner + 1) % 3;
     let session = |node: usize| {
         let sandbox = made["id"].as_str().expect("an id");
@@ -162,5 +162,5 @@ fn outliving_command(world: &World) {
     });
     let logs = get(&format!("{at}/logs")).expect(200);
     let expected: String = (1..=60).map(|number| format!("{number}\n")).collect();
-    assert_eq!(logs.body, expected, "also what it wrote while its node was away");
+    assert_eq!(logs.body, expected, "the log must include output from while the node was down");
 }

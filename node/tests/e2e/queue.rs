@@ -1,4 +1,4 @@
-//! Creates that wait for room, on a cluster whose nodes are full.
+//! Tests queued creates on a cluster with no free capacity.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,10 +14,10 @@ use crate::caught;
 use crate::world::{Answer, EU, World};
 
 const PLACED_WITHIN: Duration = Duration::from_secs(30);
-/// A minute is the shortest that a create can wait.
+/// The shortest queue timeout is one minute.
 const GIVEN_UP_WITHIN: Duration = Duration::from_secs(75);
 
-/// With a new SDK: the error that it has for this.
+/// Checks that a recent SDK raises its queue timeout error.
 const SDK: &str = "
 import sys
 from daytona import CreateSandboxFromSnapshotParams, Daytona, DaytonaConfig, DaytonaQueueTimeoutError
@@ -31,7 +31,7 @@ else:
 ";
 
 pub fn trials() -> Vec<Trial> {
-    vec![Suite::Default.test("queue::creates_wait_for_room_in_turn_and_are_given_up_in_time", || {
+    vec![Suite::Default.test("queue::queued_creates_are_placed_in_order_or_time_out", || {
         caught(|| {
             let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
             let world = World::new(DevCluster::start_small(atoll, EU.len(), 1).expect("the cluster starts"));
@@ -62,7 +62,7 @@ fn wait(world: &World) {
     let runs: Vec<Value> = EU.iter().map(|node| create(world, *node, json!({})).expect(200).json()).collect();
     let refused = create(world, 0, json!({ "name": "hasty" })).expect(503);
     assert!(refused.body.contains("no node can take this sandbox"), "{}", refused.body);
-    // No patience helps where every node is too small.
+    // A request that fits on no node is rejected instead of queued.
     create(world, 0, json!({ "cpu": 200, "queueTimeout": 5 })).expect(503);
 
     let python = Command::new(fixture("ATOLL_PYTHON"))
@@ -75,7 +75,7 @@ fn wait(world: &World) {
     let first =
         is_waiting(&create(world, 1, json!({ "name": "first", "queueTimeout": 9 })).expect(200).json(), 9);
 
-    // Whoever says nothing waits as long as their organization has it.
+    // Requests without a queue timeout use the organization's default.
     let organization = format!("/organizations/{}", world.cluster.ready.organization_id);
     let default = format!("{organization}/default-queue-timeout");
     world.api(2, Method::PATCH, &default, Some(json!({ "defaultQueueTimeout": 0 }))).expect(400);
@@ -100,11 +100,11 @@ fn wait(world: &World) {
     });
     assert!(given_up["queueTimedOutAt"].is_string() && given_up["queueTimeout"] == 1, "{given_up}");
     assert!(asked_at.elapsed() > Duration::from_secs(55), "{given_up}");
-    let output = python.wait_with_output().expect("it ends");
+    let output = python.wait_with_output().expect("wait for Python");
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && said.contains("waiting 1 minute for a runner"), "{said}");
 
-    // The next leader knows who waits, and who came first.
+    // The queue and its order survive a leader change.
     let leader = world.eventually(PLACED_WITHIN, || {
         let groups = world.get(0, "/cluster").expect(200).json()["groups"].clone();
         let region =
@@ -112,10 +112,10 @@ fn wait(world: &World) {
         let leader = region.and_then(|region| region["leader"].as_str().map(str::to_owned));
         (leader.is_some(), leader)
     });
-    let (leader, _) = world.cluster.node_by_id(&leader.expect("somebody leads")).expect("one of the nodes");
-    world.cluster.kill(leader).expect("it is killed");
+    let (leader, _) = world.cluster.node_by_id(&leader.expect("the region has a leader")).expect("one of the nodes");
+    world.cluster.kill(leader).expect("kill the leader");
     let alive = EU.into_iter().find(|node| *node != leader).expect("three nodes");
-    // Until then it may still be given sandboxes.
+    // The killed node can still receive placements until it is marked down.
     world.eventually(PLACED_WITHIN, || {
         let nodes = world.get(alive, "/cluster").expect(200).json()["nodes"].clone();
         let is_down = |node: &Value| node["id"] == world.cluster.node(leader).id && node["health"] == "down";
@@ -125,9 +125,9 @@ fn wait(world: &World) {
         let owner = sandbox["runnerId"].as_str().expect("an owner");
         world.cluster.node_by_id(owner).is_some_and(|(node, _)| node == leader)
     };
-    // The lost one would be the first to get room.
+    // Also delete the killed node's sandbox, which would otherwise take the freed capacity first.
     let ends = [runs.iter().find(is_lost), runs.iter().find(|sandbox| !is_lost(sandbox))];
-    for sandbox in ends.map(|sandbox| sandbox.expect("there is one")["id"].as_str().expect("an id")) {
+    for sandbox in ends.map(|sandbox| sandbox.expect("a matching sandbox")["id"].as_str().expect("an id")) {
         world.eventually(PLACED_WITHIN, || {
             let status = world.api(alive, Method::DELETE, &format!("/sandbox/{sandbox}"), None).status;
             (status == 200, status)

@@ -1,4 +1,4 @@
-//! Images in and out through any node's registry, with the tools that people have.
+//! Tests pushing and pulling images through any node's OCI registry with standard tools.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -16,15 +16,15 @@ use crate::world::{Answer, EU, US, World};
 
 pub const RULES: &[Rule] = &[
     ("an_image_pushed_to_one_node_is_pulled_from_all_others", everywhere),
-    ("what_docker_saved_is_pushed_and_listed_and_deleted", saved),
-    ("the_registry_asks_for_a_key_and_takes_no_other", keys),
-    ("the_digest_of_anothers_image_gives_nothing", foreign_digest),
-    ("a_large_blob_streams_in_and_out_and_in_parts", large),
-    ("a_granted_push_access_pushes_and_ends", push_access),
-    ("an_image_that_only_a_dead_node_has_is_not_waited_for", dead_node),
+    ("docker_archive_can_be_pushed_listed_and_deleted", saved),
+    ("registry_requires_a_valid_key", keys),
+    ("digest_gives_no_access_to_another_organizations_image", foreign_digest),
+    ("large_blobs_stream_and_support_range_requests", large),
+    ("push_credentials_can_push_but_not_administer", push_access),
+    ("image_on_a_dead_node_fails_fast", dead_node),
 ];
 
-/// An image with busybox and so many bytes of noise, as an archive that is an OCI layout.
+/// An OCI archive of an image that contains busybox and a file of random bytes.
 struct Archive {
     path: PathBuf,
     digest: Digest,
@@ -67,7 +67,7 @@ async fn make_image(dir: &Path, noise_bytes: usize, to: &Path) -> Digest {
     digest
 }
 
-/// Images of the cluster's organization at one node.
+/// A client for one node's registry, scoped to the cluster's first organization.
 struct Door {
     host: String,
     organization: String,
@@ -77,7 +77,7 @@ struct Door {
 impl Door {
     fn of(cluster: &DevCluster, node: usize) -> Door {
         Door {
-            host: cluster.node(node).http.strip_prefix("http://").expect("a plain door").to_owned(),
+            host: cluster.node(node).http.strip_prefix("http://").expect("an http:// URL").to_owned(),
             organization: cluster.ready.organization_id.clone(),
             credentials: format!("anybody:{}", cluster.ready.api_key),
         }
@@ -105,7 +105,7 @@ impl Door {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 
-    /// Copies an image back. Every blob is checked against its digest on the way; gives the manifest's.
+    /// Pulls an image, which verifies every blob's digest, and returns the manifest's digest.
     #[track_caller]
     fn pull(&self, name: &str) -> Digest {
         let dir = tempfile::tempdir().unwrap();
@@ -136,7 +136,7 @@ impl Door {
     }
 }
 
-/// The base snapshot's image under a name of the organization's own; gives that name.
+/// Pushes the base snapshot's image to the organization as `name`, and returns its full reference.
 pub fn push_base(world: &World, name: &str) -> String {
     let cache = std::env::var("ATOLL_CACHE_DIR").unwrap_or_else(|_| "/var/cache/atoll".to_owned());
     let door = Door::of(&world.cluster, EU[0]);
@@ -162,7 +162,7 @@ fn everywhere(world: &World) {
         assert_eq!(door.pull("busy:v1"), archive.digest, "node {node}");
         assert_eq!(door.pull(&format!("busy@{}", archive.digest)), archive.digest, "node {node}");
     }
-    // Once more to another region: it is all there already for whoever asks.
+    // Push again in another region, where the blobs are already available.
     let there = Door::of(&world.cluster, US);
     there.push(&archive.oci(), "busy:v2");
     assert_eq!(Door::of(&world.cluster, 1).pull("busy:v2"), archive.digest);
@@ -192,12 +192,12 @@ fn saved(world: &World) {
         let listed: Value = serde_json::from_slice(&listed.stdout).expect("a list");
         assert_eq!(listed["Tags"], serde_json::json!(["v1", "v2"]), "node {node}");
     }
-    // skopeo deletes by digest, and both tags are one image.
+    // skopeo deletes by digest, and both tags refer to the same image.
     let deleted = one.skopeo(&["delete"], "team/saved:v2");
     assert!(deleted.status.success(), "{}", String::from_utf8_lossy(&deleted.stderr));
     for node in EU {
         let door = Door::of(&world.cluster, node);
-        // Not while there is a node that does not answer, and might have it: other trials make such nodes.
+        // The registry returns 404 only if every node responds, and concurrent tests add unreachable nodes.
         world.eventually(Duration::from_secs(60), || {
             let missing = code(&world.send(ask(world, &door, Method::GET, "team/saved/manifests/v1")));
             (missing == (404, "MANIFEST_UNKNOWN".to_owned()), missing)
@@ -224,11 +224,11 @@ fn keys(world: &World) {
     assert!(!refused.status.success());
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(said.contains("unauthorized") || said.contains("authentication required"), "{said}");
-    // Its body is read, so that the client gets to read the answer.
+    // The node drains the request body, so that the client can read the error.
     let upload = ask(world, &door, Method::POST, "refused/blobs/uploads/?digest=x").body(vec![0; 8 << 20]);
     assert_eq!(code(&world.send(upload)), (401, "UNAUTHORIZED".to_owned()));
     let no_host = world.preview(1, "v2", Method::GET, "/v2/");
-    assert!(world.send(no_host).status >= 400, "no name below the preview domain leads here");
+    assert!(world.send(no_host).status >= 400, "preview hosts must not reach the registry");
 }
 
 fn foreign_digest(world: &World) {
@@ -279,7 +279,7 @@ fn large(world: &World) {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), &blob).unwrap();
 
-    // Waits for the go-ahead before it sends, and has no length: as Docker does it.
+    // Upload like Docker: chunked, with `Expect: 100-continue`.
     let begun = world.send(ask(world, &here, Method::POST, "big/blobs/uploads/")).expect(202);
     let at = format!("http://{}{}", here.host, begun.headers["location"].to_str().unwrap());
     let curl = Command::new("curl")
@@ -347,14 +347,14 @@ fn push_access(world: &World) {
 
 fn dead_node(world: &World) {
     let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), Runtime::Embedded, 3, "eu,eu,eu");
-    let cluster = cluster.expect("it starts");
+    let cluster = cluster.expect("the cluster starts");
     let archive = Archive::new(world, 1000);
     let doors = [0, 1, 2].map(|node| Door::of(&cluster, node));
     doors[1].push(&archive.oci(), "lost:v1");
     let path = "lost/manifests/v1";
     world.send(ask(world, &doors[0], Method::GET, path)).expect(200);
     world.send(ask(world, &doors[2], Method::GET, path)).expect(200);
-    // A manifest is kept where it was asked for, so only its name and its blobs are gone with the node.
+    // Nodes cache the manifests that they serve, so only the tag and the blobs are lost with the node.
     cluster.kill(1).unwrap();
 
     for door in [&doors[0], &doors[2]] {
@@ -365,10 +365,10 @@ fn dead_node(world: &World) {
         assert_eq!(*named, cluster.node(1).id.as_str());
         assert!(asked.elapsed() < Duration::from_secs(10), "{:?}", asked.elapsed());
         let head = world.send(ask(world, door, Method::HEAD, path));
-        assert_eq!(head.status, 404, "whoever would push it again may");
+        assert_eq!(head.status, 404, "HEAD must return 404 so that clients can push again");
     }
     doors[2].push(&archive.oci(), "kept:v1");
-    assert_eq!(doors[0].pull("kept:v1"), archive.digest, "with a dead node all else goes on");
+    assert_eq!(doors[0].pull("kept:v1"), archive.digest, "other images must work while a node is down");
 
     cluster.restart(1).unwrap();
     world.eventually(Duration::from_secs(60), || {

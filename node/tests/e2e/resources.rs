@@ -1,4 +1,4 @@
-//! What a sandbox has, and for how long; and that what was asked for is what is shown.
+//! Tests sandbox settings, resizing, recovery, TTLs and activity tracking.
 
 use std::process::Command;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::world::{US, World};
 const SOON: Duration = Duration::from_secs(60);
 
 pub const RULES: &[Rule] = &[
-    ("what_was_given_comes_back_as_it_was_given", comes_back),
-    ("programs_send_their_web_requests_through_the_proxy_that_is_set", proxied),
-    ("a_sandbox_at_rest_wakes_for_whoever_wants_to_reach_it_if_it_is_to", woken),
-    ("a_running_sandbox_is_resized_and_runs_on", resized),
-    ("a_stopped_sandbox_gets_a_larger_disk_and_no_disk_shrinks", larger_disk),
-    ("a_failed_sandbox_is_recovered_with_its_disk_however_often_that_is_asked", recovered),
-    ("a_sandbox_ends_when_its_time_is_over_whatever_it_does", ended),
-    ("use_is_seen_through_every_node", used),
+    ("sandbox_settings_round_trip", comes_back),
+    ("outbound_requests_use_the_configured_proxy", proxied),
+    ("wake_on_request_starts_an_inactive_sandbox", woken),
+    ("running_sandbox_is_resized_without_a_restart", resized),
+    ("disks_grow_but_never_shrink", larger_disk),
+    ("recover_is_idempotent_and_keeps_the_disk", recovered),
+    ("sandbox_is_deleted_when_its_ttl_expires", ended),
+    ("last_activity_is_visible_on_every_node", used),
 ];
 
 fn comes_back(world: &World) {
@@ -61,7 +61,7 @@ fn comes_back(world: &World) {
     }
 }
 
-/// It runs in the sandbox itself, and answers with its port and what it was asked for.
+/// An HTTP proxy that runs in the sandbox and responds with its port and the requested URL.
 const PROXY: &str = "
 import http.server
 class Proxy(http.server.BaseHTTPRequestHandler):
@@ -92,7 +92,7 @@ fn proxied(world: &World) {
     change(&url(3129)).expect(200);
     world.eventually(SOON, || (ask().1 == format!("3129 {ASKED}"), ask()));
     change("").expect(200);
-    world.eventually(SOON, || (ask().0 != 0, "it still has a proxy"));
+    world.eventually(SOON, || (ask().0 != 0, "the proxy is still in use"));
     change("proxy").expect(400);
 }
 
@@ -109,7 +109,7 @@ fn woken(world: &World) {
         }
         world.api(1, Method::POST, &format!("{path}/{rest}"), None).expect(200);
 
-        // Who only watches.
+        // A request that skips the activity update must not wake the sandbox.
         let watched = world.send(ask("true").header("x-daytona-skip-last-activity-update", "true"));
         assert!(watched.status >= 400, "{}", watched.body);
         std::thread::scope(|scope| {
@@ -123,7 +123,7 @@ fn woken(world: &World) {
         });
         assert_eq!(world.get(1, &path).expect(200).json()["state"], "started");
         let noted = world.exec(other, &sandbox, &format!("grep -c . /dev/shm/{rest}")).1;
-        assert_eq!(noted, "4\n", "a second start would have emptied it");
+        assert_eq!(noted, "4\n", "the sandbox must start only once");
     }
     let (token, ssh) = (world.preview_token(&sandbox, 8000), Ssh::to(world, &sandbox, other));
     world.serve(&sandbox, 8000, "python3 -m http.server 8000");
@@ -152,7 +152,7 @@ fn resized(world: &World) {
     let shown = resize(world, world.other_than(&sandbox), &sandbox.id, json!({ "cpu": 2, "memory": 2 }));
     let shown = shown.expect(200).json();
     assert_eq!((&shown["cpu"], &shown["memory"], &shown["state"]), (&json!(2), &json!(2), &json!("started")));
-    // More than it had before, and less than it has now.
+    // Allocate more than the old limit and less than the new one.
     let takes = "python3 -c 'x = b\"1\" * (1400 << 20); print(len(x) >> 20)'";
     assert_eq!(world.exec(1, &sandbox, takes), (0, "1400\n".into()));
 
@@ -160,7 +160,7 @@ fn resized(world: &World) {
         let metrics =
             world.send(world.toolbox(1, &sandbox, Method::GET, "/system/metrics")).expect(200).json();
         assert_eq!((&metrics["cpuCount"], &metrics["memTotal"]), (&json!(2), &json!(2_u64 << 30)));
-        // Which `nproc` reads.
+        // `nproc` reads this variable.
         assert_eq!(world.exec(1, &sandbox, "sh -c 'echo $OMP_NUM_THREADS'"), (0, "2\n".into()));
     }
 
@@ -176,7 +176,7 @@ fn resized(world: &World) {
     let too_much = resize(world, 1, &sandbox.id, json!({ "memory": 4096 }));
     assert!(too_much.status == 503 && too_much.body.contains("capacity"), "{}", too_much.body);
     resize(world, 2, &sandbox.id, json!({ "cpu": 2, "memory": 2 })).expect(200);
-    assert_eq!(host_sandboxes::run_of(&world.cluster, &sandbox.id).unwrap(), run, "it ran on");
+    assert_eq!(host_sandboxes::run_of(&world.cluster, &sandbox.id).unwrap(), run, "the sandbox must not restart");
 }
 
 fn larger_disk(world: &World) {
@@ -244,7 +244,7 @@ fn ended(world: &World) {
 
     for sandbox in [&running, &stopped] {
         world.eventually(Duration::from_secs(75), || {
-            // It is used all the time.
+            // Requests during the wait must not extend the TTL.
             let status = world.get(2, &at(sandbox, "")).status;
             std::thread::sleep(Duration::from_millis(200));
             (status == 404, status)
@@ -272,11 +272,11 @@ fn used(world: &World) {
     let refresh = || {
         world.api(2, Method::POST, &format!("/sandbox/{}/last-activity", sandbox.id), None).expect(201);
     };
-    moves("a word", &refresh);
+    moves("an activity refresh", &refresh);
     let before = last(2);
     std::thread::sleep(Duration::from_millis(5));
     refresh();
-    assert!(last(2) > before, "at once through the same node");
+    assert!(last(2) > before, "the same node must report the refresh immediately");
     world.api(0, Method::POST, &format!("/sandbox/{}/stop", sandbox.id), None).expect(200);
-    moves("a word while it is stopped", &refresh);
+    moves("an activity refresh while stopped", &refresh);
 }

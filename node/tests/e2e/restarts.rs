@@ -1,4 +1,4 @@
-//! A node is restarted under traffic, and comes back with the settings of an edge behind a proxy: three nodes that the trial has for itself.
+//! Restarts a node under load with reverse proxy settings, on a dedicated three-node cluster.
 
 use std::io::Write;
 use std::path::Path;
@@ -44,10 +44,10 @@ pub fn trials() -> Vec<Trial> {
 
 fn configure(world: &World, node: usize) {
     let node = world.cluster.node(node);
-    let file = node.restart_command.iter().skip_while(|word| *word != "--config").nth(1).expect("a file");
+    let file = node.restart_command.iter().skip_while(|word| *word != "--config").nth(1).expect("config path");
     let mut config: toml::Table = std::fs::read_to_string(file).unwrap().parse().unwrap();
     let access_log = node.data_dir.join(ACCESS_LOG).display().to_string();
-    assert_eq!(config.insert("access_log".into(), access_log.into()), None, "it is off by default");
+    assert_eq!(config.insert("access_log".into(), access_log.into()), None, "the access log is off by default");
     config.insert("trusted_proxies".into(), vec!["127.0.0.1"].into());
     config.insert("trust_forwarded_host".into(), true.into());
     config.insert("preview_tcp".into(), true.into());
@@ -58,7 +58,7 @@ fn restart_under_traffic(world: &World, sandbox: &Made<'_>, node: usize) {
     let page = |node| world.preview(node, &format!("8000-{}", sandbox.id), Method::GET, "/");
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // As a proxy does: another node is asked only if this one gives no answer at all.
+        // Like a load balancer, fall back to another node only if there is no response at all.
         let traffic = scope.spawn(|| {
             let mut elsewhere = 0;
             while !is_over.load(Ordering::Relaxed) {
@@ -90,7 +90,7 @@ fn restart_under_traffic(world: &World, sandbox: &Made<'_>, node: usize) {
         let restarted = restarting.join();
         is_over.store(true, Ordering::Relaxed);
         restarted.unwrap();
-        assert!(traffic.join().unwrap() > 0, "the node was never away");
+        assert!(traffic.join().unwrap() > 0, "the node was never unavailable");
     });
 }
 
@@ -107,7 +107,7 @@ fn settings_hold(world: &World, sandbox: &Made<'_>, node: usize) {
     assert!(link["url"].as_str().unwrap().starts_with("https://"), "{link}");
     assert!(
         link_through(sandbox.owner)["url"].as_str().unwrap().starts_with("http://"),
-        "that one trusts nobody"
+        "a node without trusted proxies must ignore forwarded headers"
     );
     let toolbox_through = |node| {
         let url = format!("{}/sandbox/{}/toolbox-proxy-url", world.cluster.api(node), sandbox.id);
@@ -133,7 +133,7 @@ fn settings_hold(world: &World, sandbox: &Made<'_>, node: usize) {
     client.args(["60", "openssl", "s_client", "-quiet", "-servername", &name, "-connect", address]);
     let mut client =
         client.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    // Without a host, no edge would pass it on as HTTP.
+    // The edge would not route HTTP without a `Host` header, so success proves that this is raw TCP.
     client.stdin.take().unwrap().write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
     let answer = String::from_utf8_lossy(&client.wait_with_output().unwrap().stdout).into_owned();
     assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");

@@ -1,4 +1,5 @@
-//! The unmodified public SDKs: a story each over three nodes, and every method through a node that owns nothing.
+//! Tests the unmodified public SDKs: one scenario across three nodes, and every method through a node that
+//! does not own the sandbox.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,15 +12,15 @@ use crate::world::{EU, Made, US, World};
 use crate::{Rule, catalogue, toolbox};
 
 pub const RULES: &[Rule] = &[
-    ("the_python_sdk_runs_its_story_over_three_nodes", python),
-    ("the_npm_sdk_runs_its_story_over_three_nodes", npm),
-    ("every_method_of_a_sandbox_itself_works_from_every_python_sdk", python_control),
-    ("every_method_of_a_sandbox_itself_works_from_the_npm_sdk", npm_control),
+    ("python_sdk_scenario_works_across_three_nodes", python),
+    ("npm_sdk_scenario_works_across_three_nodes", npm),
+    ("sandbox_control_methods_work_from_every_python_sdk", python_control),
+    ("sandbox_control_methods_work_from_the_npm_sdk", npm_control),
     ("the_python_sdk_uploads_build_contexts", python_contexts),
     ("the_npm_sdk_uploads_build_contexts", npm_contexts),
 ];
 
-/// In a sandbox whose image is built for it.
+/// These tests use a sandbox from a dedicated snapshot.
 pub const METHODS: &[Rule] = &[
     ("every_method_of_the_python_sdk_works_in_a_sandbox", python_methods),
     ("every_method_of_the_npm_sdk_works_in_a_sandbox", npm_methods),
@@ -33,26 +34,26 @@ pub const VOLUMES: &[Rule] =
 pub const SECRETS: &[Rule] =
     &[("secrets_work_from_the_python_sdk", python_secrets), ("secrets_work_from_the_npm_sdk", npm_secrets)];
 
-/// Only the embedded runtime builds them.
+/// Only the embedded runtime builds snapshots.
 pub const SNAPSHOTS: &[Rule] = &[
     ("snapshots_and_warm_pools_work_from_the_python_sdk", python_snapshots),
     ("snapshots_and_warm_pools_work_from_the_npm_sdk", npm_snapshots),
 ];
 
-/// The second interface, which SDKs from 2.0 speak.
+/// Tests for API v2, which SDK 2.0 and later use.
 pub const SECOND: &[Rule] = &[
-    ("every_method_of_the_python_sdk_2_works_or_says_why_not", python_second),
-    ("the_quickstart_of_the_python_sdk_2_runs_as_it_stands", quickstart),
-    ("the_python_sdk_2_speaks_both_interfaces_in_one_program", both),
+    ("python_sdk_2_methods_work_or_report_unsupported", python_second),
+    ("python_sdk_2_quickstart_runs_unmodified", quickstart),
+    ("python_sdk_2_mixes_api_v1_and_v2", both),
 ];
 
-pub const AGENTS: &[Rule] = &[("an_agents_client_uses_a_sandbox_by_tools", agent)];
+pub const AGENTS: &[Rule] = &[("mcp_client_uses_sandbox_tools", agent)];
 
-pub const INSPECTOR: &[Rule] = &[("the_mcp_inspector_uses_a_sandbox_by_tools", inspector)];
+pub const INSPECTOR: &[Rule] = &[("mcp_inspector_uses_sandbox_tools", inspector)];
 
 pub const BROWSER: &[Rule] = &[("a_browser_shows_the_web_terminal_and_a_desktop", browser)];
 
-pub const DASHBOARD: &[Rule] = &[("a_working_day_in_the_dashboard", dashboard)];
+pub const DASHBOARD: &[Rule] = &[("dashboard_workflows_work_in_a_browser", dashboard)];
 
 fn python(world: &World) {
     for python in current_pythons(world) {
@@ -122,7 +123,8 @@ fn npm_script(world: &World, script: &str) -> Command {
     command
 }
 
-/// Through the node of `us`, while the scripts make everything in `eu`. One that fails does not hide the next.
+/// Runs scripts through the `us` node while they create their resources in `eu`, and reports all failures
+/// together.
 fn from_afar(world: &World, commands: impl IntoIterator<Item = Command>) {
     let nodes = [US, EU[1], EU[2]].map(|index| &world.cluster.node(index).http);
     let failure = |mut command: Command| {
@@ -151,7 +153,7 @@ fn older_python_methods(world: &World) {
     methods_of(world, older_pythons("methods.py"));
 }
 
-/// The sync client is the async one on a loop of its own.
+/// The sync client wraps the async client in its own event loop, so it exercises both.
 fn python_second(world: &World) {
     let modes = if world.has_all_sdks() { &MODES[..] } else { &MODES[..1] };
     let pythons = fixture("ATOLL_SECOND_PYTHONS");
@@ -171,11 +173,12 @@ fn python_second(world: &World) {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// It pulls an image of Python and prints its version. As nobody may need the internet, a small image without Python takes its place.
+/// The quickstart pulls a Python image and prints its version. Tests must work offline, so a small image
+/// without Python is imported under that name.
 fn quickstart(world: &World) {
     const PULLED: &str = "docker.io/library/python:3.12";
     let pythons = fixture("ATOLL_SECOND_PYTHONS");
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let layout = dir.path().join("layout");
     catalogue::write_layout(&layout, "in place of Python\n", "amd64");
     catalogue::image(world, EU[0], &["import", layout.to_str().expect("text"), "--name", PULLED]);
@@ -257,14 +260,14 @@ fn in_modes(python: impl Fn() -> Command, script: &str, modes: &[&str]) -> Vec<C
     modes.iter().map(in_mode).collect()
 }
 
-/// An SDK that waits for what never comes ends in a failure.
+/// Builds a command with a timeout, so that a hung SDK fails the test.
 pub fn in_time(program: &str) -> Command {
     let mut command = Command::new("timeout");
     command.args(["300", program]);
     command
 }
 
-/// Each through a node that doesn't own its sandboxes. One that fails does not hide the next.
+/// Runs each command through a node that does not own its sandboxes, and reports all failures together.
 fn methods_of(world: &World, commands: impl IntoIterator<Item = Command>) {
     let failures = commands.into_iter().filter_map(|command| methods(world, command).err());
     let failures: Vec<_> = failures.collect();
@@ -279,14 +282,14 @@ fn methods(world: &World, mut command: Command) -> Result<(), String> {
     counted(command.args(desktop.iter().map(|desktop| &desktop.id)))
 }
 
-/// What is true of a version is told to users in a table.
+/// Runs the script and checks that the compatibility page lists its SDK version and method count.
 fn counted(command: &mut Command) -> Result<(), String> {
     const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/compatibility.md");
     let said = played(command)?;
     let counted = said.lines().rev().find_map(|line| line.strip_suffix(" methods called")?.split_once(": "));
-    let (version, count) = counted.ok_or("it does not count its methods")?;
+    let (version, count) = counted.ok_or("the script printed no method count")?;
     let row = format!("| {version} | {count} |");
-    let table = std::fs::read_to_string(TABLE).expect("the table is in the tree");
+    let table = std::fs::read_to_string(TABLE).expect("read the compatibility page");
     if table.contains(&row) { Ok(()) } else { Err(format!("{TABLE} lacks the row {row}")) }
 }
 
@@ -299,16 +302,17 @@ pub fn python_that_uploads(world: &World, script: &str) {
 
 const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 
-/// The system's and the cluster's, as an operator installs it.
+/// Creates a bundle of the system's CAs and the cluster's CA, as an operator would install it.
 fn authorities(world: &World) -> tempfile::NamedTempFile {
     let mut authorities = std::fs::read(SYSTEM_AUTHORITIES).unwrap_or_default();
     authorities.extend(std::fs::read(&world.cluster.ready.ca_cert).expect("the CA's certificate"));
-    let file = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(file.path(), authorities).expect("the authorities are written");
+    let file = tempfile::NamedTempFile::new().expect("create a file");
+    std::fs::write(file.path(), authorities).expect("write the CA bundle");
     file
 }
 
-/// In a mount namespace of its own, where these are the system's authorities: the SDK looks nowhere else.
+/// Builds a Python command with `bundle` mounted over the system's CA bundle in a new mount namespace. The
+/// SDK reads CAs from nowhere else.
 fn trusting(authorities: &Path, python: &str) -> Command {
     let mut command = in_time("unshare");
     command.args(["--mount", "sh", "-c", "mount --bind \"$1\" \"$2\" && shift 2 && exec \"$@\"", "sh"]);
@@ -328,10 +332,10 @@ fn story(world: &World, command: &mut Command) {
     played.unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// To its end: what it said on the way.
+/// Runs a test script to completion and returns its stdout.
 pub fn played(command: &mut Command) -> Result<String, String> {
-    // What it leaves there ends with it.
-    let temporary = tempfile::tempdir().expect("a folder");
+    // Give the script a `TMPDIR` that is deleted afterwards.
+    let temporary = tempfile::tempdir().expect("create a temporary directory");
     let output = command.env("TMPDIR", temporary.path()).output().expect("the interpreter runs");
     let (said, complained) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

@@ -1,4 +1,5 @@
-//! Secrets: a sandbox uses a key that it never sees. In a network of its own, as the host that gets the key is on the internet.
+//! Tests secret injection, which lets a sandbox use a key without seeing it. The cluster runs in its own
+//! network namespace, because the receiving host must have a public address.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,14 +12,14 @@ use crate::internet::{HOST, Internet, OTHER_HOST, Rule};
 use crate::world::{Made, World};
 
 const VALUE: &str = "sk-live-5up3r53cr37";
-/// Its node tells a running sandbox of other secrets at once; what a program then sends is a matter of moments.
+/// The time allowed for a changed secret to take effect in a running sandbox, which is normally immediate.
 const SOON: Duration = Duration::from_secs(60);
 
-pub const RULES: &[Rule] = &[("a_host_gets_the_value_and_the_sandbox_never_does", play)];
+pub const RULES: &[Rule] = &[("secret_reaches_the_host_but_not_the_sandbox", play)];
 
-pub const ON_GVISOR: &[Rule] = &[("a_host_gets_the_value_from_a_gvisor_sandbox", on_gvisor)];
+pub const ON_GVISOR: &[Rule] = &[("secret_injection_works_on_gvisor", on_gvisor)];
 
-pub const ON_DOCKER: &[crate::Rule] = &[("docker_has_no_secrets_and_says_so", no_secrets)];
+pub const ON_DOCKER: &[crate::Rule] = &[("docker_rejects_secrets", no_secrets)];
 
 fn no_secrets(world: &World) {
     let secret = json!({ "name": "docker", "value": VALUE });
@@ -66,14 +67,14 @@ fn play(internet: &Internet) {
     let (code, said) = world.exec(0, &sandbox, &pinned);
     assert!(code == 90 && said.contains("pinned public key"), "{code}: {said}");
     run(&world, &sandbox, &pinned.replace(HOST, OTHER_HOST).replace("-sS", "-sSk"));
-    // Nobody else gets it, who can prove his name as well.
+    // Other hosts get only the placeholder, even with a valid certificate.
     run(&world, &sandbox, &format!("curl -sSk https://{OTHER_HOST} -H \"X-Key: $KEY\""));
     assert_eq!(internet.last_seen()["headers"]["X-Key"], placeholder);
 
     let path = format!("/secret/{}", secret["id"].as_str().unwrap());
     world.api(1, Method::PATCH, &path, Some(json!({ "value": "sk-live-rotated" }))).expect(200);
     until_sent(internet, &world, &sandbox, "sk-live-rotated");
-    // The node's process is not what the sandbox runs in.
+    // Injection resumes after a node restart, which the sandbox survives.
     world.cluster.kill(sandbox.owner).unwrap();
     world.cluster.restart(sandbox.owner).unwrap();
     world.eventually(SOON, || {
@@ -83,7 +84,8 @@ fn play(internet: &Internet) {
     });
     until_sent(internet, &world, &sandbox, "sk-live-rotated");
 
-    // A value has a key of its own, and the sandbox's authority stays: programs that run have only read it once.
+    // Rotating the cluster secret must preserve the value, which has its own key, and the sandbox's CA, which
+    // running programs read only once.
     let authority = run(&world, &sandbox, "cat $NODE_EXTRA_CA_CERTS");
     world.api(0, Method::POST, "/cluster/rotate/secret", None).expect(204);
     until_sent(internet, &world, &sandbox, "sk-live-rotated");
@@ -93,13 +95,13 @@ fn play(internet: &Internet) {
 
     one_that_runs_gets_and_loses_secrets(internet, &world, placeholder);
     let refused = world.api(0, Method::POST, "/sandbox", Some(json!({ "secrets": [{ "KEY": "nowhere" }] })));
-    assert!(refused.expect(400).body.contains("no secret named"), "it says what is wrong");
+    assert!(refused.expect(400).body.contains("no secret named"), "the error must report the unknown secret");
     for path in ["/secret", &path, &format!("/sandbox/{}", sandbox.id)] {
         assert!(!world.get(0, path).expect(200).body.contains("sk-live"), "{path}");
     }
 }
 
-/// There is no nameserver here.
+/// Adds the test hosts to `/etc/hosts`, since this network has no DNS server.
 fn find_hosts(world: &World, sandbox: &Made<'_>) {
     run(world, sandbox, &format!("echo 203.0.113.10 {HOST} {OTHER_HOST} | sudo tee -a /etc/hosts"));
 }
@@ -112,7 +114,7 @@ fn every_program_can_use_it(internet: &Internet, world: &World, sandbox: &Made<'
         "node -e 'fetch(\"https://{HOST}\", {{headers: {{\"X-Key\": process.env.KEY}}}}).then(r => r.text()).then(console.log)'"
     );
     let curl = format!("curl -sS https://{HOST} -H \"X-Key: $KEY\"");
-    // `sudo` takes the variables that some programs look into away.
+    // `sudo` clears the environment variables that some programs use to find the CA.
     for program in
         [&*curl, &python, &node, &format!("sudo KEY=$KEY {curl}"), &format!("sudo KEY=$KEY {python}")]
     {
@@ -129,7 +131,7 @@ fn a_program_in_go_can_use_it(internet: &Internet, world: &World, sandbox: &Made
     let upload = world.toolbox(sandbox.owner, sandbox, Method::POST, "/files/upload-v2?path=/tmp/rclone");
     world.send(upload.body(std::fs::read("/usr/bin/rclone").expect("rclone is installed"))).expect(200);
     let ask = format!("/tmp/rclone copyurl --stdout --header \"X-Go: $KEY\" https://{HOST}/");
-    // Without variables, too.
+    // Also run under sudo, without the environment variables.
     run(world, sandbox, &format!("chmod +x /tmp/rclone && {ask} && sudo {ask} && rm /tmp/rclone"));
     assert_eq!(internet.last_seen()["headers"]["X-Go"], VALUE);
 }

@@ -127,14 +127,14 @@ const ONLY_ON_DOCKER: [&[Rule]; 6] = [
 ];
 
 const NOT_ON_GVISOR: [&str; 4] = [
-    // Of Linux, for programs that talk to it.
+    // Applies only to programs that use the host kernel directly.
     "a_sandbox_has_few_capabilities_and_a_seccomp_filter",
-    // The sandbox ends.
-    "a_fork_bomb_and_a_memory_bomb_stay_inside",
-    // But for the web terminal, which cannot see there who connects.
+    // Resource exhaustion terminates a gVisor sandbox.
+    "process_and_memory_exhaustion_are_contained",
+    // Everything works except the web terminal, which cannot identify its peer under gVisor.
     "every_operation_of_the_toolbox_is_served_as_documented",
-    // It looks for the step among the host's processes.
-    "a_build_that_nobody_waits_for_is_given_up_and_begins_again_when_asked_for",
+    // The test looks for the build step among the host's processes.
+    "abandoned_build_is_cancelled_and_can_be_restarted",
 ];
 
 /// The cluster, or the reason why it did not start. The first test that runs starts it.

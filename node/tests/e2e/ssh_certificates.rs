@@ -1,4 +1,4 @@
-//! SSH by certificates of an organization's own authority, made and shown by OpenSSH.
+//! Tests SSH login with OpenSSH certificates signed by an organization's CA.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -10,7 +10,7 @@ use crate::Rule;
 use crate::organizations::Tenant;
 use crate::world::{EU, World};
 
-pub const RULES: &[Rule] = &[("a_certificate_opens_what_it_names_while_its_authority_is_trusted", certified)];
+pub const RULES: &[Rule] = &[("ssh_certificate_requires_a_trusted_ca_and_matching_principal", certified)];
 
 fn certified(world: &World) {
     let dir = tempfile::tempdir().unwrap();

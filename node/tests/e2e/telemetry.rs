@@ -1,4 +1,4 @@
-//! The metrics of sandboxes over time.
+//! Tests the history and export of sandbox metrics.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use crate::Rule;
 use crate::organizations::Tenant;
 use crate::world::{EU, US, World};
 
-pub const RULES: &[Rule] = &[("metrics_are_kept_and_reach_their_organizations_collector", kept_and_sent)];
+pub const RULES: &[Rule] = &[("metrics_are_stored_and_exported_per_organization", kept_and_sent)];
 
-/// Three rounds.
+/// Three collection intervals.
 const MEASURED_WITHIN: Duration = Duration::from_secs(90);
 const LIMIT: &str = "daytona.sandbox.memory.limit";
 

@@ -1,5 +1,5 @@
-//! Every operation of the toolbox, called for real on a running sandbox through a node that doesn't own it, and the table of them:
-//! `daemon/COVERAGE.md`. With ATOLL_WRITE_COVERAGE=1 the table is written anew; otherwise it must be as it is.
+//! Calls every toolbox operation on a running sandbox, through a node that does not own it, and checks the
+//! results against `daemon/COVERAGE.md`. Set `ATOLL_WRITE_COVERAGE=1` to regenerate that file.
 
 pub mod facts;
 pub mod openapi;
@@ -20,7 +20,7 @@ use walk::{Outcome, Walk};
 
 pub const RULES: &[Rule] = &[("every_operation_of_the_toolbox_is_served_as_documented", coverage)];
 pub const OLD_PATH: &[Rule] =
-    &[("every_operation_of_the_toolbox_is_served_below_the_old_path_too", old_path)];
+    &[("toolbox_is_also_served_under_the_legacy_path", old_path)];
 
 const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../daemon/COVERAGE.md");
 const WRITE: &str = "ATOLL_WRITE_COVERAGE";
@@ -40,7 +40,7 @@ fn coverage(world: &World) {
     }
     expect_served(&facts, &outcomes);
     let committed = std::fs::read_to_string(TABLE).unwrap_or_default();
-    assert!(committed == table, "{TABLE} is not what it should be; run this again with {WRITE}=1:\n{table}");
+    assert!(committed == table, "{TABLE} is out of date; rerun with {WRITE}=1:\n{table}");
 }
 
 fn old_path(world: &World) {
@@ -50,12 +50,12 @@ fn old_path(world: &World) {
     expect_served(&facts, &walked(world, &facts, &sandbox, prefix));
 }
 
-/// The SDKs refuse a sandbox that isn't for theirs.
+/// Returns the language label, without which the SDKs reject a sandbox.
 pub fn language() -> Value {
     json!({ "code-toolbox-language": "python" })
 }
 
-/// The default snapshot has no entrypoint to look at.
+/// Creates a sandbox with an entrypoint, which the default snapshot lacks.
 pub fn with_entrypoint(world: &World) -> Made<'_> {
     let name = format!("with-entrypoint-{}", uuid::Uuid::new_v4().simple());
     let image = registry::push_base(world, &format!("{name}:1"));
@@ -84,7 +84,7 @@ fn walked(world: &World, facts: &Facts, sandbox: &Made<'_>, prefix: String) -> O
     steps::computer_use(&mut walk);
     steps::extras(&mut walk);
     steps::web_terminal(&mut walk);
-    // Nothing that was asked has harmed it.
+    // The sandbox still works after all requests.
     assert_eq!(walk.run("echo well"), "well\n");
     walk.outcomes
 }
@@ -100,8 +100,8 @@ pub fn desktop_snapshot(world: &World) -> Option<String> {
     })
 }
 
-/// What needs a desktop is called for real where there is one. What fails there counts; what it says otherwise is the default
-/// snapshot's.
+/// Reruns the computer use operations on the desktop snapshot, if the suite has it. Only failures override
+/// the outcomes from the default snapshot.
 fn with_desktop(world: &World, facts: &Facts, outcomes: &mut Outcomes) {
     let Some(name) = desktop_snapshot(world) else { return };
     let sandbox = world.create_of_large(EU[0], json!({ "snapshot": name }));
@@ -123,7 +123,7 @@ fn with_desktop(world: &World, facts: &Facts, outcomes: &mut Outcomes) {
 
 fn expect_served(facts: &Facts, outcomes: &Outcomes) {
     let untried = facts.operations.iter().filter(|operation| !outcomes.contains_key(&operation.name));
-    let untried = untried.map(|operation| format!("{}: nobody called it", operation.name));
+    let untried = untried.map(|operation| format!("{}: never called", operation.name));
     let failed = outcomes.iter().filter_map(|(name, outcome)| match outcome {
         Outcome::Failed(why) => Some(format!("{name}: {why}")),
         Outcome::NeedsDesktop if !is_computer_use(facts, name) => Some(format!("{name}: 503")),

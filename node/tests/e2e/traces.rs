@@ -1,5 +1,5 @@
-//! What an operator's OpenTelemetry collector gets, from a cluster of its own: three nodes in two regions, started with nothing but the
-//! standard's environment variable.
+//! Tests OpenTelemetry trace export on a dedicated cluster of three nodes in two regions, configured only
+//! through the standard environment variable.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
@@ -26,9 +26,9 @@ use crate::doors::Ssh;
 use crate::world::World;
 
 const VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
-/// Spans are sent every half second.
+/// Nodes export spans every half second.
 const SOON: Duration = Duration::from_secs(60);
-/// The cluster's nodes: two of `eu`, one of `us`.
+/// Node indices. Nodes 0 and 1 are in `eu`, and node 2 is in `us`.
 const ASKED: usize = 0;
 const FAR: usize = 2;
 
@@ -38,7 +38,7 @@ const RULES: &[Rule] = &[
     ("a_create_in_another_region_is_one_trace", create_far_away),
     ("a_create_on_another_node_is_one_trace", create_next_door),
     ("a_clients_trace_is_continued", continued),
-    ("every_door_is_traced_and_no_secret_is_in_any_span", secrets),
+    ("every_listener_is_traced_without_leaking_secrets", secrets),
 ];
 
 pub fn trials() -> Vec<Trial> {
@@ -52,7 +52,7 @@ pub fn trials() -> Vec<Trial> {
         })
     };
     let mut trials: Vec<Trial> = RULES.iter().map(of_traced).collect();
-    let silent = "traces::a_collector_that_never_answers_delays_no_request_and_no_stop";
+    let silent = "traces::unresponsive_collector_delays_neither_requests_nor_shutdown";
     trials.push(Suite::Default.test(silent, || caught(silent_collector)));
     trials
 }
@@ -65,7 +65,7 @@ fn cluster(nodes: usize, regions: &str, collector: SocketAddr) -> Result<DevClus
 }
 
 struct Traced {
-    // Stopped first, so that its last spans are still taken.
+    // Dropped before the collector, so that the final spans are still received.
     world: World,
     collector: Collector,
 }
@@ -77,7 +77,8 @@ impl Traced {
         Ok(Traced { world, collector })
     }
 
-    /// Waits for a span, and then for one below it for each of `below`, which are names of nodes and spans. Each is a child of the one before.
+    /// Waits for a chain of spans: one that matches `is_first`, then one per `(node, name)` in `descendants`,
+    /// each a child of the previous span.
     #[track_caller]
     fn chain(&self, is_first: impl Fn(&Seen) -> bool, below: &[(&str, &str)]) -> Vec<Seen> {
         self.world.eventually(SOON, || {
@@ -107,7 +108,7 @@ impl Traced {
     }
 }
 
-/// A span as it was received.
+/// A span that the collector received.
 #[derive(Debug, Clone)]
 struct Seen {
     node: String,
@@ -128,7 +129,7 @@ impl Seen {
     }
 }
 
-/// Takes what nodes send, as it is.
+/// An OTLP collector that stores raw request bodies.
 struct Collector {
     address: SocketAddr,
     received: Arc<Mutex<Vec<Bytes>>>,
@@ -145,7 +146,7 @@ impl Collector {
         };
         let router = Router::new().route("/v1/traces", post(take)).with_state(received.clone());
         let listener = threads.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("a free port");
-        let address = listener.local_addr().expect("it is bound");
+        let address = listener.local_addr().expect("the listener is bound");
         threads.spawn(async move { axum::serve(listener, router).await });
         Collector { address, received, _threads: threads }
     }
@@ -225,7 +226,7 @@ fn create_next_door(traced: &Traced) {
     let of_owner = [("n1", "Create"), ("n2", "make sandbox"), ("n2", "start")];
     traced.chain(|span| span.is_of("next-door"), &of_owner);
 
-    // Its toolbox, through the node that does not have it.
+    // Call the toolbox through a node that does not own the sandbox.
     let request =
         world.toolbox(ASKED, &sandbox, Method::GET, "/version").header("x-request-id", "toolbox-next-door");
     world.send(request).expect(200);
@@ -254,7 +255,7 @@ fn continued(traced: &Traced) {
     assert_eq!((&*chain[0].trace_id, &*chain[0].parent_id), (wanted, "00f067aa0ba902b7"));
     assert!(
         traced.collector.seen().iter().all(|span| span.trace_id != unwanted),
-        "its client wants no trace"
+        "an unsampled trace must not be exported"
     );
 }
 
@@ -278,7 +279,7 @@ fn secrets(traced: &Traced) {
     ] {
         world.send(request).expect(200);
     }
-    // Wrong ones are answered by other code.
+    // Invalid requests take different code paths.
     let path = "/s3cret-path?a=s3cret-query";
     let wrong = world.preview(FAR, &format!("8000-{signed}"), Method::POST, path).body("s3cret-body");
     assert!(world.send(wrong).status >= 400);
@@ -311,18 +312,18 @@ fn secrets(traced: &Traced) {
         let text = text.to_ascii_lowercase();
         received.windows(text.len()).any(|bytes| bytes == text.as_bytes())
     };
-    assert!(was_sent(&sandbox.id), "what is no secret can be found");
+    assert!(was_sent(&sandbox.id), "the search must find non-secret values");
     for secret in secrets.into_iter().chain(["s3cret"]) {
         assert!(!was_sent(secret), "{secret} was sent to the collector");
     }
 }
 
 fn silent_collector() {
-    // The kernel takes connections for it, and nobody ever reads what they bring.
+    // The kernel accepts connections on this listener, but nothing reads from them.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let world = World::new(cluster(1, "eu", silent.local_addr().unwrap()).unwrap());
 
-    // The collector is given up after 5 s.
+    // An export times out after 5 s, so a request that waited for it would fail this check.
     for _ in 0..200 {
         let asked = Instant::now();
         world.get(0, "/sandbox").expect(200);

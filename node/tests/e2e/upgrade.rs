@@ -1,5 +1,6 @@
-//! From an earlier release to this one: its cluster, with sandboxes in every state, gets this program node by node and loses nothing;
-//! and nodes of both join each other's clusters. `deploy/test.sh upgrade` runs them once for each release.
+//! Tests upgrades from an earlier release. A rolling upgrade must preserve sandboxes in every state, and
+//! nodes of either release must be able to join the other's cluster. `deploy/test.sh upgrade` runs these
+//! tests once per release.
 
 use std::ffi::OsStr;
 use std::panic::AssertUnwindSafe;
@@ -18,9 +19,9 @@ use crate::caught;
 use crate::membership::remove_remains;
 use crate::world::{EU, Made, World};
 
-/// The program of the earlier release.
+/// The variable with the path of the earlier release's binary.
 const RELEASED: &str = "ATOLL_RELEASED";
-/// An election, a boot, and a runner that looks at what runs.
+/// Covers an election, node startup, and the runner's scan of running sandboxes.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 const WRITTEN: &str = "written before the upgrade\n";
 
@@ -35,7 +36,7 @@ pub fn trials() -> Vec<Trial> {
 }
 
 fn start(released: &OsStr) -> World {
-    World::new(DevCluster::start(Path::new(released), Runtime::Embedded, EU.len(), "eu").expect("it starts"))
+    World::new(DevCluster::start(Path::new(released), Runtime::Embedded, EU.len(), "eu").expect("the cluster starts"))
 }
 
 fn post(world: &World, node: usize, sandbox: &Made<'_>, verb: &str) {
@@ -50,14 +51,14 @@ fn reaches(world: &World, node: usize, sandbox: &Made<'_>, state: &str) -> Value
     world.get(node, &format!("/sandbox/{}", sandbox.id)).json()
 }
 
-/// A sandbox with a file that must last.
+/// Creates a sandbox with a file that must survive the upgrade.
 fn with_file<'w>(world: &'w World, name: &str) -> Made<'w> {
     let made = world.create_with(0, json!({ "name": name, "labels": { "since": "before" }, "user": "root" }));
     assert_eq!(world.exec(0, &made, &format!("printf '{WRITTEN}' > /srv/file")).0, 0);
     made
 }
 
-/// Both of its processes, as an operator does it.
+/// Restarts both the node and its runner with `program`, as an operator would.
 fn replace(world: &World, node: usize, program: &Path) {
     if !world.cluster.is_gone(node) {
         world.cluster.kill(node).unwrap();
@@ -78,17 +79,18 @@ fn node_by_node(released: &OsStr) {
         let writer = scope.spawn(|| write(world, &busy.id, &is_over));
         let upgraded = std::panic::catch_unwind(AssertUnwindSafe(|| upgrade(world, released)));
         is_over.store(true, Ordering::Relaxed);
-        let written = writer.join().expect("the writer ends");
+        let written = writer.join().expect("join the writer thread");
         upgraded.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         written
     });
-    // A write that was not acknowledged may have been done.
+    // An unacknowledged write may still have been applied.
     let labels = &reaches(world, 1, &busy, "started")["labels"];
     let kept: u64 = labels["n"].as_str().and_then(|n| n.parse().ok()).expect("a number");
     assert!(acknowledged > 100 && kept >= last, "{acknowledged} writes, up to {last}: {labels}");
 }
 
-/// Numbers, through all nodes in turn, whichever of them are there: the last one that was acknowledged, and how many were.
+/// Writes increasing numbers through all nodes round-robin. Returns the last acknowledged number and the
+/// count of acknowledged writes.
 fn write(world: &World, sandbox_id: &str, is_over: &AtomicBool) -> (u64, u64) {
     let (mut number, mut last, mut acknowledged) = (0, 0, 0);
     while !is_over.load(Ordering::Relaxed) {
@@ -128,20 +130,20 @@ fn upgrade(world: &World, released: &OsStr) {
     for node in EU {
         replace(world, node, this);
         if node == EU[0] {
-            // Somebody has second thoughts.
+            // Roll the node back, then upgrade it again.
             replace(world, node, Path::new(released));
             assert_eq!(world.exec(node, &running, "cat /srv/file"), (0, WRITTEN.to_owned()));
             replace(world, node, this);
         }
         if node == EU[1] {
-            // The last node of the earlier release dies, and one of this release stands still meanwhile.
+            // Kill the last old node while an upgraded node is frozen.
             world.cluster.freeze(EU[0]).unwrap();
             world.cluster.kill(EU[2]).unwrap();
             std::thread::sleep(Duration::from_secs(2));
             world.cluster.thaw(EU[0]).unwrap();
             replace(world, EU[2], Path::new(released));
         }
-        // Older and newer nodes side by side.
+        // Check the mixed-version cluster through every node.
         for door in EU {
             reaches(world, door, &running, "started");
             world.eventually(SERVES_WITHIN, || {
@@ -155,7 +157,7 @@ fn upgrade(world: &World, released: &OsStr) {
         }
     }
 
-    assert_eq!(first(), began, "the same first process goes on");
+    assert_eq!(first(), began, "PID 1 must not have restarted");
     assert_eq!(reaches(world, 1, &running, "started")["labels"], json!({ "since": "before" }));
     for sandbox in [&stopped, &paused, &archived, &running] {
         if sandbox.id == running.id {
@@ -168,26 +170,26 @@ fn upgrade(world: &World, released: &OsStr) {
     }
     let copy = world.create_with(1, json!({ "snapshot": "of-before", "user": "root" }));
     assert_eq!(world.exec(0, &copy, "cat /srv/file"), (0, WRITTEN.to_owned()));
-    // What only this release can do.
+    // Use a feature that requires the upgrade.
     let resized =
         world.api(0, Method::POST, &format!("/sandbox/{}/resize", running.id), Some(json!({ "cpu": 2 })));
     assert_eq!(resized.expect(200).json()["cpu"], 2);
 }
 
-/// A node of the earlier release joins a cluster of this one, and the other way round; either serves what the others own.
+/// A node of the earlier release joins a cluster of this release, and vice versa. It must serve sandboxes
+/// that other nodes own.
 fn joined_by_the_other(released: &OsStr) {
     let this = Path::new(env!("CARGO_BIN_EXE_atoll"));
     for (cluster_program, joining_program) in [(this, Path::new(released)), (Path::new(released), this)] {
         let cluster = DevCluster::start(cluster_program, Runtime::Embedded, EU.len(), "eu");
-        let world = &World::new(cluster.expect("it starts"));
+        let world = &World::new(cluster.expect("the cluster starts"));
         let made = world.create(0);
         let joined = Joined::start(world, joining_program);
 
         let request = world.http.get(format!("{}/sandbox/{}", joined.api(), made.id));
         let shown = world.send(request.bearer_auth(&world.cluster.ready.api_key)).expect(200).json();
         assert_eq!(shown["state"], "started");
-        // What is decided with it as a member: it holds the log, too.
-        // It may be placed on the new node.
+        // The new member also replicates this write, and may receive the sandbox.
         let later = world.api(1, Method::POST, "/sandbox", Some(json!({}))).expect(200).json();
         let url = format!(
             "{}/toolbox/{}/process/execute",
@@ -202,7 +204,7 @@ fn joined_by_the_other(released: &OsStr) {
     }
 }
 
-/// Ended when dropped.
+/// A joined node that is terminated on drop.
 struct Joined {
     process: Child,
     dir: tempfile::TempDir,

@@ -1,4 +1,4 @@
-//! Volumes: files that several sandboxes share and that outlive all of them.
+//! Tests volumes, which sandboxes share and which outlive them.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,23 +11,23 @@ use crate::Rule;
 use crate::world::{EU, Made, US, World};
 
 pub const RULES: &[Rule] = &[
-    ("sandboxes_of_all_doors_share_a_volume_that_outlives_them", shared),
-    ("what_mounts_a_volume_is_made_in_its_region", across_regions),
-    ("volumes_of_two_nodes_come_together_unless_both_are_in_use", together),
-    ("a_volume_that_cannot_be_is_refused_in_words", refused),
-    ("a_sandbox_that_stops_finds_its_volume_again", stopped),
-    ("a_volume_and_its_sandboxes_go_on_when_their_node_is_killed", killed),
+    ("volume_is_shared_and_outlives_its_sandboxes", shared),
+    ("sandbox_is_created_in_its_volumes_region", across_regions),
+    ("volumes_are_colocated_unless_both_are_in_use", together),
+    ("invalid_volume_requests_are_rejected_with_a_reason", refused),
+    ("volume_is_remounted_after_a_stop", stopped),
+    ("volume_and_its_sandboxes_fail_over_together", killed),
 ];
 
-pub const ALONE: &[Rule] = &[("volumes_come_together_on_a_node_that_takes_sandboxes", away_from_cordon)];
+pub const ALONE: &[Rule] = &[("volume_colocation_avoids_cordoned_nodes", away_from_cordon)];
 
-pub const ON_DOCKER: &[Rule] = &[("docker_has_no_volumes_and_says_so", no_volumes)];
+pub const ON_DOCKER: &[Rule] = &[("docker_rejects_volumes", no_volumes)];
 
 const DATA: &str = "/home/daytona/data";
-/// Judged down after 6 s. Then the volume starts, and then who mounts it.
+/// Covers the 6 s until a node is marked down, plus restarting the volume and then its sandboxes.
 const GOES_ON_WITHIN: Duration = Duration::from_secs(60);
 
-/// Deleted when the trial ends, with whatever the trial left in it.
+/// A volume that is deleted, with its contents, on drop.
 struct Volume<'w> {
     world: &'w World,
     id: String,
@@ -42,7 +42,8 @@ impl<'w> Volume<'w> {
         Volume { world, id: made["id"].as_str().expect("an id").to_owned(), name }
     }
 
-    /// The node that is asked makes it, unless it is much busier than another.
+    /// Creates a volume on a different node. A volume is placed on the node that receives the request, unless
+    /// that node is much busier than another.
     fn on_another_node(&self, name: &'static str) -> Volume<'w> {
         let mut tries = EU.into_iter().cycle().take(30).map(|door| Volume::new(self.world, door, name));
         tries.find(|other| other.node() != self.node()).expect("there are three nodes")
@@ -69,7 +70,7 @@ fn shared(world: &World) {
     let volume = Volume::new(world, 0, "shared");
     let first = world.create_with(1, volume.mounted(DATA, None));
     let second = world.create_with(2, volume.mounted("/srv", Some("deep/in")));
-    assert_eq!(first.owner, second.owner, "both are where the volume is");
+    assert_eq!(first.owner, second.owner, "both sandboxes must be on the volume's node");
 
     let shown = world.get(0, &format!("/sandbox/{}", second.id)).expect(200).json();
     assert_eq!(
@@ -92,7 +93,7 @@ fn shared(world: &World) {
             "{listed:?}"
         );
         assert_eq!(world.get(node, "/volumes/by-name/shared").expect(200).json()["id"], volume.id);
-        // It is no sandbox to anybody.
+        // The volume must not be visible as a sandbox.
         assert!(!world.get(node, "/sandbox").expect(200).body.contains(&volume.id));
         for path in [format!("/sandbox/{}", volume.id), "/sandbox/volume%2Fshared".to_owned()] {
             world.get(node, &path).expect(404);
@@ -124,7 +125,7 @@ fn together(world: &World) {
 fn away_from_cordon(world: &World) {
     let first = Volume::new(world, 0, "left");
     let second = first.on_another_node("right");
-    // Of volumes that nobody mounts, this one would stay.
+    // Without the cordon, the unmounted volume with the lowest ID would stay in place.
     let lowest = [&first, &second].into_iter().min_by_key(|volume| &volume.id).unwrap();
     let cordoned = lowest.node();
     let cordon = format!("/cluster/nodes/{}/cordon", cordoned.as_str().unwrap());
@@ -202,10 +203,10 @@ fn stopped(world: &World) {
     assert_eq!(world.exec(0, &user, &format!("cat {DATA}/file")).1, "kept\n");
 }
 
-/// A cluster of its own: the others go on while its node is away.
+/// Uses a separate cluster, so that killing a node does not affect other tests.
 fn killed(world: &World) {
     let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
-    let world = World::new(DevCluster::start(atoll, world.cluster.runtime, 3, "local").expect("it starts"));
+    let world = World::new(DevCluster::start(atoll, world.cluster.runtime, 3, "local").expect("the cluster starts"));
     let often = json!({ "name": "moves", "labels": { "atoll/checkpoint-interval": "5" } });
     let volume = world.api(0, Method::POST, "/volumes", Some(often)).expect(200).json();
     let volume = |door: usize| {
@@ -224,7 +225,7 @@ fn killed(world: &World) {
     for user in &users {
         world.api(0, Method::POST, &format!("/sandbox/{}/backup", user.id), None).expect(200);
     }
-    // The first checkpoint to arrive may have been begun before the write.
+    // Wait for two checkpoints, because the first may have started before the write.
     for round in 0..2 {
         let before = volume(0)["backupCreatedAt"].clone();
         assert_eq!(world.exec(0, &users[0], &format!("touch {DATA}/round-{round}")).0, 0);
@@ -249,11 +250,11 @@ fn killed(world: &World) {
     for user in &users {
         assert_eq!(world.get(door, &format!("/sandbox/{}", user.id)).expect(200).json()["runnerId"], home);
     }
-    // What one writes, the other reads, there too.
+    // The sandboxes still share the volume on the new node.
     assert_eq!(world.exec(door, &users[0], &format!("sh -c 'echo more > {DATA}/more'")).0, 0);
     assert_eq!(world.exec(door, &users[1], &format!("cat {DATA}/more")).1, "more\n");
 
-    // Who slept through it follows when it is started.
+    // The stopped sandbox follows the volume when it starts.
     world.cluster.restart(lost).unwrap();
     world.eventually(GOES_ON_WITHIN, || {
         let answer = world.api(door, Method::POST, &format!("/sandbox/{}/start", idle.id), None);

@@ -1,4 +1,4 @@
-//! Sandboxes that run before anybody has asked for them, on a cluster of their own: elsewhere every create would take them.
+//! Tests warm pools on a dedicated cluster, because other tests' creates would claim the pooled sandboxes.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -10,16 +10,16 @@ use serde_json::{Value, json};
 use crate::Rule;
 use crate::world::{EU, Made, US, World};
 
-pub const RULES: &[Rule] = &[("warm_pools_fill_serve_refill_make_room_and_drain", life_of_a_pool)];
+pub const RULES: &[Rule] = &[("warm_pools_fill_serve_refill_yield_capacity_and_drain", life_of_a_pool)];
 
-/// For a pool to become as full as it is to be.
+/// How long a pool may take to reach its target size.
 const FILLED_WITHIN: Duration = Duration::from_secs(60);
 
 fn life_of_a_pool(outer: &World) {
     let runtime = outer.cluster.runtime;
     let cluster = DevCluster::start(Path::new(env!("CARGO_BIN_EXE_atoll")), runtime, 4, "eu,eu,eu,us");
     let world = World::new(cluster.expect("the cluster starts"));
-    // One failure must not leave the others' logs unseen.
+    // Catch the panic to print this cluster's logs.
     let story = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         let pool = fills(&world);
         serves_whom_it_fits(&world, &pool);
@@ -41,7 +41,7 @@ fn pools(world: &World, node: usize) -> Vec<Value> {
 
 fn until_size(world: &World, pool: &str, size: u32) -> Value {
     world.eventually(FILLED_WITHIN, || {
-        let found = pools(world, 0).into_iter().find(|found| found["id"] == pool).expect("the pool is there");
+        let found = pools(world, 0).into_iter().find(|found| found["id"] == pool).expect("the pool exists");
         (found["currentSize"] == size, found)
     })
 }
@@ -63,9 +63,9 @@ fn fills(world: &World) -> String {
     for node in EU {
         assert_eq!(pools(world, node).len(), 1);
         let listed = world.get(node, "/sandbox").expect(200).json();
-        assert_eq!(listed["items"], json!([]), "a member is nobody's");
+        assert_eq!(listed["items"], json!([]), "pool members must not be listed");
     }
-    // In the other region too it is seen, and counted by asking.
+    // The other region also lists the pool, and queries its size remotely.
     assert_eq!(pools(world, US)[0]["currentSize"], 3);
     let again = json!({ "snapshot": world.cluster.ready.default_snapshot, "pool": 1, "target": "eu" });
     let refused = world.api(0, Method::POST, "/warm-pools", Some(again)).expect(409);
@@ -77,7 +77,7 @@ fn fills(world: &World) -> String {
     pool
 }
 
-/// As it is made: with what a create may say beside the snapshot.
+/// Claims a pooled sandbox with the options that a claim can apply, and checks them.
 fn claim<'w>(world: &'w World, node: usize, pool: &str, name: &str) -> Made<'w> {
     let body = json!({
         "name": name, "env": { "COLOR": "blue" }, "user": "root", "labels": { "a": "b" }, "public": true,
@@ -112,17 +112,17 @@ fn serves_whom_it_fits(world: &World, pool: &str) {
         until_size(world, pool, 3);
         let sandbox = claim(world, node, pool, &format!("mine-{node}"));
         is_whose_it_is(world, &sandbox);
-        // A name that is taken is refused as ever, and costs no member.
+        // A duplicate name is rejected without consuming a pool member.
         until_size(world, pool, 3);
         let taken = json!({ "name": format!("mine-{node}") });
         world.api(node, Method::POST, "/sandbox", Some(taken)).expect(409);
         assert_eq!(until_size(world, pool, 3)["currentSize"], 3);
         claimed.push(sandbox);
     }
-    // What is asked for with other resources is made as ever.
+    // A request with different resources bypasses the pool.
     let other = world.create_with(0, json!({ "memory": 2 }));
     assert_eq!(world.get(1, &format!("/sandbox/{}", other.id)).expect(200).json()["warmPoolId"], Value::Null);
-    // A stop and a start keep what the claim said.
+    // The claim's settings survive a stop and a start.
     let first = &claimed[0];
     for verb in ["stop", "start"] {
         world.api(2, Method::POST, &format!("/sandbox/{}/{verb}", first.id), None).expect(200);
@@ -137,7 +137,7 @@ fn concurrent_claims_differ(world: &World, pool: &str) {
         let create =
             |node| move || world.api(node, Method::POST, "/sandbox", Some(json!({}))).expect(200).json();
         let creates: Vec<_> = EU.into_iter().map(|node| scope.spawn(create(node))).collect();
-        creates.into_iter().map(|create| create.join().expect("it is answered")).collect()
+        creates.into_iter().map(|create| create.join().expect("the create succeeds")).collect()
     });
 
     let made: Vec<Made<'_>> = made.iter().map(|made| world.made(made)).collect();
@@ -161,7 +161,7 @@ fn nobody_is_handed_what_is_half_made(world: &World, pool: &str) {
     let warm = ask(json!({}));
     let cold = ask(json!({ "memory": 2 }));
 
-    assert_eq!(warm, cold, "the same refusal, warm or cold");
+    assert_eq!(warm, cold, "warm and cold creates must fail identically");
     assert_eq!(warm.0, "error");
     until_size(world, pool, 3);
 }
@@ -170,7 +170,7 @@ fn survives_its_node(world: &World, pool: &str) {
     until_size(world, pool, 3);
     let sandbox = claim(world, 0, pool, "survivor");
     until_size(world, pool, 3);
-    // Not the one that was asked: whoever owns the claimed one.
+    // Kill the claimed sandbox's owner, which may not be the node that received the request.
     world.cluster.kill(sandbox.owner).unwrap();
     world.cluster.restart(sandbox.owner).unwrap();
 
@@ -181,7 +181,7 @@ fn survives_its_node(world: &World, pool: &str) {
             world.block_on(async { request.send().await.is_ok_and(|answer| answer.status().is_success()) });
         (ready, ready)
     });
-    // Each node notices by itself that its connection to the killed one is none any more.
+    // Each node detects its broken connection to the killed node independently.
     world.eventually(Duration::from_secs(60), || {
         let statuses =
             EU.map(|node| world.send(world.toolbox(node, &sandbox, Method::GET, "/version")).status);
@@ -193,7 +193,7 @@ fn survives_its_node(world: &World, pool: &str) {
     is_whose_it_is(world, &next);
 }
 
-/// The one node of `us` gets room for four sandboxes.
+/// Limits the only `us` node to four sandboxes, and checks that the pool leaves headroom and yields capacity.
 fn leaves_and_makes_room(world: &World) {
     let config = world.cluster.node(US).restart_command.last().expect("a config").clone();
     let text = std::fs::read_to_string(&config).unwrap();
@@ -213,12 +213,13 @@ fn leaves_and_makes_room(world: &World) {
 
     let stuck = world.eventually(FILLED_WITHIN, || {
         let found =
-            pools(world, US).into_iter().find(|found| found["id"] == pool).expect("the pool is there");
+            pools(world, US).into_iter().find(|found| found["id"] == pool).expect("the pool exists");
         (found["currentSize"] == 3 && found["errorReason"].is_string(), found)
     });
     let reason = stuck["errorReason"].as_str().expect("a reason");
     assert!(reason.contains("is reserved") && reason.contains("is at its limit"), "{reason}");
-    // None of these fits a member, so each needs room: the first finds some, the others take that of members.
+    // These requests do not match the pool. The first uses the free capacity, and the others evict pool
+    // members.
     let made: Vec<Made<'_>> =
         (0..4).map(|n| world.create_with(n % 3, json!({ "target": "us", "memory": 2 }))).collect();
     assert!(made.iter().all(|sandbox| sandbox.owner == US));
@@ -245,7 +246,7 @@ fn drains(world: &World, pool: &str) {
     world.api(1, Method::DELETE, &path, None).expect(404);
     world.api(1, Method::PATCH, &path, Some(json!({ "pool": 2 }))).expect(404);
     is_whose_it_is(world, &kept);
-    // Nothing is left but what somebody has.
+    // Only the claimed sandbox remains.
     world.eventually(Duration::from_secs(60), || {
         let cluster = world.get(0, "/cluster").expect(200).json();
         let held: u64 = EU.iter().map(|node| sandboxes_on(&cluster, &world.cluster.node(*node).id)).sum();

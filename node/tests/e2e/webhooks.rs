@@ -1,4 +1,5 @@
-//! Webhooks, with a receiver on this machine that refuses each message twice and checks signatures with the library of the standard.
+//! Tests webhooks with a local receiver that rejects each message twice and verifies signatures with the
+//! Standard Webhooks library.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -19,15 +20,15 @@ use standardwebhooks::Webhook;
 use crate::caught;
 use crate::world::{EU, US, World};
 
-/// Each message is refused twice, and asks for a second's wait.
+/// How many times the receiver rejects each message, with `Retry-After: 1`.
 const REFUSED: usize = 2;
-/// Also by a leader that has yet to be elected.
+/// Includes time for a leader election.
 const HEARD_WITHIN: Duration = Duration::from_secs(60);
-/// A node's sandboxes start elsewhere when it is judged dead.
+/// Includes time for a dead node's sandboxes to fail over.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 
 pub fn trials() -> Vec<Trial> {
-    let name = "webhooks::every_event_reaches_its_receiver_also_when_leaders_die";
+    let name = "webhooks::events_are_delivered_across_leader_failures";
     vec![Suite::Default.test(name, || {
         caught(|| {
             let atoll = Path::new(env!("CARGO_BIN_EXE_atoll"));
@@ -43,7 +44,7 @@ pub fn trials() -> Vec<Trial> {
     })]
 }
 
-/// What the receiver has taken, by message.
+/// The receiver's signing secrets and its records, keyed by message ID.
 #[derive(Default)]
 struct Heard {
     secrets: Vec<String>,
@@ -58,10 +59,10 @@ struct Receiver {
 }
 
 impl Receiver {
-    /// Ends with the process.
+    /// Starts a receiver that runs until the process exits.
     fn start() -> Receiver {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let url = format!("http://{}/hook", listener.local_addr().expect("it is bound"));
+        let url = format!("http://{}/hook", listener.local_addr().expect("the listener is bound"));
         let heard = Arc::new(Mutex::new(Heard::default()));
         let receiver = Receiver { url, heard: heard.clone() };
         std::thread::spawn(move || {
@@ -77,7 +78,7 @@ impl Receiver {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// In the order in which it has happened, as far as that is the same region's.
+    /// Returns the accepted events. Events from the same region are in chronological order.
     fn taken(&self) -> Vec<Value> {
         let number = |id: &str| id.split('_').nth(2).and_then(|number| number.parse::<u64>().ok());
         let heard = self.heard();
@@ -87,7 +88,7 @@ impl Receiver {
         taken.into_iter().map(|(_, event)| event.clone()).collect()
     }
 
-    /// The states that one thing went through, if nothing between them is missing.
+    /// Returns a resource's sequence of states, or `None` if a transition is missing.
     fn story(&self, id: &str) -> Option<Vec<String>> {
         let mut events = self.taken().into_iter().filter(|event| event["id"] == id);
         let mut states = vec![events.next()?["state"].as_str()?.to_owned()];
@@ -161,7 +162,7 @@ fn play(world: &World) {
     assert!(receiver.heard().wrong.is_empty(), "{:?}", receiver.heard().wrong);
 }
 
-/// Of sandboxes in both regions, volumes, a bucket and snapshots.
+/// Checks the events for sandboxes in both regions, a volume, a bucket and a snapshot.
 fn everything(world: &World, receiver: &Receiver) {
     let there = world.create_with(EU[1], json!({ "target": "us" }));
     let here = world.create(EU[1]);
@@ -178,14 +179,14 @@ fn everything(world: &World, receiver: &Receiver) {
         let shown = world.get(US, "/snapshots/kept");
         (shown.status == 200 && shown.json()["state"] == "active", shown.body)
     });
-    let snapshot: Value = serde_json::from_str(&snapshot).expect("it was read before");
+    let snapshot: Value = serde_json::from_str(&snapshot).expect("valid JSON");
     let snapshot = snapshot["id"].as_str().expect("an id");
     world.api(EU[2], Method::DELETE, &format!("/snapshots/{snapshot}"), None).expect(200);
     let volume =
         world.api(EU[0], Method::POST, "/volumes", Some(json!({ "name": "data" }))).expect(200).json();
     let volume = volume["id"].as_str().expect("an id");
     world.api(EU[0], Method::DELETE, &format!("/volumes/{volume}"), None).expect(200);
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a temporary directory");
     let service = S3::start(dir.path()).expect("the service starts");
     let bucket = json!({
         "endpoint": service.endpoint(), "bucket": BUCKET, "accessKeyId": ACCESS_KEY_ID, "secretAccessKey": SECRET_KEY,
@@ -203,12 +204,12 @@ fn everything(world: &World, receiver: &Receiver) {
             (has_ended, (story, receiver.taken()))
         })
     };
-    let story = ended(&id, "destroyed").0.expect("it has ended");
+    let story = ended(&id, "destroyed").0.expect("a complete history");
     assert_eq!(story[..2], ["creating", "started"], "{story:?}");
     assert!(story.contains(&"snapshotting".to_owned()), "{story:?}");
     ended(&there.id, "started");
     ended(volume, "deleted");
-    assert_eq!(ended(bucket, "deleted").0.expect("it has ended"), ["ready", "deleted"]);
+    assert_eq!(ended(bucket, "deleted").0.expect("a complete history"), ["ready", "deleted"]);
     world.eventually(HEARD_WITHIN, || {
         let taken = receiver.taken();
         let of_it: BTreeSet<String> =
@@ -217,7 +218,7 @@ fn everything(world: &World, receiver: &Receiver) {
     });
 }
 
-/// Messages are on their way, and refused, when both groups lose their leader.
+/// Kills the leader of each Raft group while deliveries are being retried.
 fn failover(world: &World, receiver: &Receiver) {
     let leader = |group: &str| {
         let cluster = world.get(EU[0], "/cluster").expect(200).json();
@@ -228,13 +229,13 @@ fn failover(world: &World, receiver: &Receiver) {
     for group in ["region/eu", "cluster"] {
         let dies = world
             .eventually(SERVES_WITHIN, || (leader(group).is_some(), leader(group)))
-            .expect("it is there");
+            .expect("the group has a leader");
         if dies == US {
-            // Alone in its region, it would take that along.
+            // Killing the only `us` node would take down its region.
             continue;
         }
         let stays = EU.into_iter().find(|node| *node != dies).expect("three nodes");
-        // One that the leader's end leaves alone.
+        // Find a sandbox that the leader does not own.
         let mut tries = (0..10).map(|_| world.create(stays));
         let sandbox = tries.find(|made| made.owner != dies).expect("there is more than one node");
         let snapshot = json!({ "name": group.replace('/', "-") });
@@ -242,7 +243,7 @@ fn failover(world: &World, receiver: &Receiver) {
             .api(stays, Method::POST, &format!("/sandbox/{}/snapshot", sandbox.id), Some(snapshot))
             .expect(200);
 
-        world.cluster.kill(dies).expect("it dies");
+        world.cluster.kill(dies).expect("kill the leader");
 
         let story = world.eventually(HEARD_WITHIN, || {
             let story = receiver.story(&sandbox.id);
@@ -250,8 +251,8 @@ fn failover(world: &World, receiver: &Receiver) {
                 story.as_ref().is_some_and(|it| it.len() > 2 && it.last().is_some_and(|it| it == "started"));
             (is_whole, (story, receiver.taken()))
         });
-        assert_eq!(story.0.expect("it is whole")[..2], ["creating", "started"]);
-        world.cluster.restart(dies).expect("it starts");
+        assert_eq!(story.0.expect("a complete history")[..2], ["creating", "started"]);
+        world.cluster.restart(dies).expect("restart the node");
         world.eventually(SERVES_WITHIN, || {
             let ready = world.http.get(format!("{}/health/ready", world.cluster.api(dies)));
             let ready = world.try_send(ready).is_ok_and(|answer| answer.status == 200);
@@ -260,7 +261,7 @@ fn failover(world: &World, receiver: &Receiver) {
     }
 }
 
-/// By its owner, through different nodes.
+/// Tests the endpoint management API through different nodes.
 fn looked_after(world: &World, receiver: &Receiver, of: &str, endpoint: &str) {
     let shown = world.get(EU[1], &format!("{of}/messages?limit=200")).expect(200).json();
     let all = shown["items"].as_array().expect("a list");
@@ -268,18 +269,18 @@ fn looked_after(world: &World, receiver: &Receiver, of: &str, endpoint: &str) {
     let delivered = all.iter().filter(|message| message["state"] == "delivered");
     let attempts: Vec<usize> =
         delivered.map(|it| it["deliveries"][0]["attempts"].as_array().expect("a list").len()).collect();
-    // A leader that dies does not say what became of its last ones.
+    // A killed leader loses the record of its last attempts, so not every message shows its retries.
     assert!(attempts.iter().any(|count| *count > REFUSED), "{shown}");
 
     let secret = world.api(US, Method::POST, &format!("{endpoint}/secret/rotate"), None).expect(200).json();
     assert!(secret["previousSignsUntil"].is_string(), "{secret}");
-    // Sealed anew with the cluster's next secret, both go on to sign.
+    // Both signing secrets stay valid after being re-encrypted with a new cluster secret.
     world.api(EU[0], Method::POST, "/cluster/rotate/secret", None).expect(204);
     assert_eq!(world.get(EU[1], &format!("{endpoint}/secret")).expect(200).json(), secret);
     receiver.heard().secrets.push(secret["secret"].as_str().expect("a secret").to_owned());
     let test = world.api(EU[2], Method::POST, &format!("{endpoint}/test"), None).expect(202).json();
     let id = test["messageId"].as_str().expect("an id").to_owned();
-    // A test is tried once, and the rest is up to its owner.
+    // A test message is attempted once, and only retried manually.
     for asked in 1..=REFUSED + 1 {
         let state = if asked > REFUSED { "delivered" } else { "failed" };
         world.eventually(HEARD_WITHIN, || {

@@ -1,4 +1,4 @@
-//! The cluster under test and the few ways to talk to it. Every method says which node's door it uses.
+//! The cluster under test, with helpers that send requests through a chosen node.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -9,13 +9,13 @@ use reqwest::Method;
 use reqwest::header::HeaderMap;
 use serde_json::{Value, json};
 
-/// Indices of the cluster's nodes: three of `eu`, one of `us`.
+/// Node indices in the shared cluster: three nodes in `eu` and one in `us`.
 pub const EU: [usize; 3] = [0, 1, 2];
 pub const US: usize = 3;
 
 pub struct World {
     pub cluster: DevCluster,
-    /// Tests that belong to several suites use the fixtures of this one.
+    /// The suite being run, which determines the available fixtures.
     pub suite: Suite,
     pub http: reqwest::Client,
     runtime: tokio::runtime::Runtime,
@@ -30,7 +30,7 @@ pub struct Answer {
 impl Answer {
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body)
-            .unwrap_or_else(|error| panic!("{error} in answer {}: {}", self.status, self.body))
+            .unwrap_or_else(|error| panic!("{error} in response {}: {}", self.status, self.body))
     }
 
     #[track_caller]
@@ -40,7 +40,7 @@ impl Answer {
     }
 }
 
-/// A sandbox that is deleted when the trial ends, however it ends.
+/// A sandbox that is deleted on drop.
 pub struct Made<'w> {
     world: &'w World,
     pub id: String,
@@ -50,7 +50,7 @@ pub struct Made<'w> {
 impl Drop for Made<'_> {
     fn drop(&mut self) {
         let url = format!("{}/sandbox/{}", self.world.cluster.api(self.owner), self.id);
-        // Its node may be one that the trial has killed.
+        // Ignore errors, since the test may have killed the owner.
         let _ =
             self.world.try_send(self.world.http.delete(url).bearer_auth(&self.world.cluster.ready.api_key));
     }
@@ -63,18 +63,18 @@ impl World {
 
     pub fn for_suite(cluster: DevCluster, suite: Suite) -> World {
         let runtime =
-            tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("threads start");
+            tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("build the Tokio runtime");
         let http =
             reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy().build().expect("a client");
         World { cluster, suite, http, runtime }
     }
 
-    /// Whether the suite has the desktop snapshot.
+    /// Returns whether the suite has the desktop snapshot.
     pub fn has_desktop(&self) -> bool {
         self.suite == Suite::Desktop || self.has_all_sdks()
     }
 
-    /// Whether the suite has the older and the newest SDK versions as well as the pinned ones.
+    /// Returns whether the suite has the older and newest SDK versions as well as the pinned ones.
     pub fn has_all_sdks(&self) -> bool {
         matches!(self.suite, Suite::Sdks | Suite::Docker | Suite::Gvisor)
     }
@@ -83,7 +83,7 @@ impl World {
         self.runtime.block_on(future)
     }
 
-    /// The REST API through one node, as the cluster's first key.
+    /// Sends a REST request through `node` with the cluster's first API key.
     pub fn api(&self, node: usize, method: Method, path: &str, body: Option<Value>) -> Answer {
         let url = format!("{}{path}", self.cluster.api(node));
         let mut request = self.http.request(method, url).bearer_auth(&self.cluster.ready.api_key);
@@ -93,7 +93,7 @@ impl World {
         self.send(request)
     }
 
-    /// A command of the administrator. Returns what it prints, or why it fails.
+    /// Runs an `atoll` command as the administrator. Returns stdout on success and stderr on failure.
     pub fn atoll(&self, arguments: &[&str]) -> Result<String, String> {
         let output = Command::new(env!("CARGO_BIN_EXE_atoll"))
             .args(arguments)
@@ -106,7 +106,7 @@ impl World {
         }
     }
 
-    /// Asks again while the node has no leader to read from, as its answer says to.
+    /// Sends a GET request, retrying on 503 while the node has no leader.
     pub fn get(&self, node: usize, path: &str) -> Answer {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
@@ -119,10 +119,10 @@ impl World {
     }
 
     pub fn send(&self, request: reqwest::RequestBuilder) -> Answer {
-        self.try_send(request).unwrap_or_else(|error| panic!("no answer: {error:?}"))
+        self.try_send(request).unwrap_or_else(|error| panic!("request failed: {error:?}"))
     }
 
-    /// Of a node that may be away.
+    /// Sends a request to a node that may be down.
     pub fn try_send(&self, request: reqwest::RequestBuilder) -> reqwest::Result<Answer> {
         self.block_on(async {
             let answer = request.send().await?;
@@ -137,7 +137,8 @@ impl World {
         self.made(&made)
     }
 
-    /// Of an image that may have to be brought to the node first: the create answers after 30 s whatever the state is by then.
+    /// Creates a sandbox and waits for it to start. Use this if the node may have to fetch the image, because
+    /// a create returns after 30 s in any state.
     pub fn create_of_large(&self, node: usize, body: Value) -> Made<'_> {
         let made = self.api(node, Method::POST, "/sandbox", Some(body)).expect(200).json();
         let path = format!("/sandbox/{}", made["id"].as_str().expect("an id"));
@@ -149,7 +150,7 @@ impl World {
         self.made(&made)
     }
 
-    /// A sandbox as an answer shows it.
+    /// Wraps a sandbox from an API response, so that it is deleted on drop.
     pub fn made(&self, made: &Value) -> Made<'_> {
         let owner = made["runnerId"].as_str().expect("runnerId is the owner");
         let (owner, _) = self.cluster.node_by_id(owner).expect("the owner is one of the nodes");
@@ -160,7 +161,7 @@ impl World {
         self.create_with(node, json!({}))
     }
 
-    /// A node of the sandbox's region that does not own it.
+    /// Returns an `eu` node that does not own the sandbox.
     pub fn other_than(&self, sandbox: &Made<'_>) -> usize {
         EU.into_iter().find(|node| *node != sandbox.owner).expect("three nodes, one owner")
     }
@@ -176,7 +177,7 @@ impl World {
         self.http.request(method, url).bearer_auth(&self.cluster.ready.api_key)
     }
 
-    /// Runs a command to its end, through the given node.
+    /// Runs a command through `node`, and returns its exit code and output.
     #[track_caller]
     pub fn exec(&self, node: usize, sandbox: &Made<'_>, command: &str) -> (i64, String) {
         let request = self
@@ -187,7 +188,7 @@ impl World {
         (answer["exitCode"].as_i64().expect("an exit code"), result)
     }
 
-    /// A request for the sandbox's port by its preview host, through the given node. Carries no credential.
+    /// Builds a preview request through `node`, without credentials.
     pub fn preview(
         &self,
         node: usize,
@@ -207,7 +208,7 @@ impl World {
         link["token"].as_str().expect("a token").to_owned()
     }
 
-    /// Starts a command that goes on, and waits until something listens on the port.
+    /// Starts a background command and waits until `port` accepts connections.
     pub fn serve(&self, sandbox: &Made<'_>, port: u16, command: &str) {
         let session = format!("serve-{port}");
         let post =
@@ -224,7 +225,7 @@ impl World {
         assert_eq!(self.exec(0, sandbox, &format!("bash -c '{probe}'")).0, 0, "nothing listens on {port}");
     }
 
-    /// Looks again until the condition holds; panics with what was seen last.
+    /// Polls until the condition holds. On timeout, panics with the last observed value.
     #[track_caller]
     pub fn eventually<T: std::fmt::Debug>(&self, within: Duration, look: impl Fn() -> (bool, T)) -> T {
         let deadline = Instant::now() + within;
@@ -233,7 +234,7 @@ impl World {
             if holds {
                 return seen;
             }
-            assert!(Instant::now() < deadline, "not within {within:?}; seen last: {seen:?}");
+            assert!(Instant::now() < deadline, "timed out after {within:?}; last value: {seen:?}");
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -1,4 +1,4 @@
-//! The life of an organization, in which every operation that is served has its turn.
+//! Calls every supported operation over the lifecycle of one organization.
 
 use reqwest::Method;
 use serde_json::json;

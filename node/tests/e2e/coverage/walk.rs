@@ -1,4 +1,4 @@
-//! Asks for operations by their names, through a node of another region, and checks each answer.
+//! A client that calls operations by name through a node in another region, and validates each response.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use crate::world::{Answer, US, World};
 
 pub struct Walk<'w> {
     pub world: &'w World,
-    /// Of who asks.
+    /// The API key to send.
     pub key: String,
-    /// The status of each operation that was asked for.
+    /// The response status of each operation called so far.
     pub served: BTreeMap<String, u16>,
     operations: &'w [Operation],
     reference: Reference,
@@ -33,12 +33,12 @@ impl<'w> Walk<'w> {
         }
     }
 
-    /// What stands for a parameter of paths from now on.
+    /// Sets the value of a path parameter for subsequent requests.
     pub fn set(&mut self, name: &str, value: impl Into<Value>) {
         self.parameters.insert(format!("{{{name}}}"), value.into().as_str().expect(name).to_owned());
     }
 
-    /// Creates something, whose id stands for the parameter from now on.
+    /// Creates a resource and binds its ID to the path parameter.
     pub fn make(&mut self, parameter: &str, request: &str, body: Value) {
         let made = self.send(request, body);
         self.set(parameter, made["id"].clone());
@@ -48,7 +48,7 @@ impl<'w> Walk<'w> {
         self.send(request, Value::Null)
     }
 
-    /// Each of the words is the rest of a path.
+    /// Calls `request` once for each whitespace-separated path suffix.
     pub fn ask_below(&mut self, request: &str, words: &str) {
         for rest in words.split_whitespace() {
             self.ask(&format!("{request}/{rest}"));

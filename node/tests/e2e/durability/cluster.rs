@@ -108,7 +108,7 @@ impl Cluster {
         response["result"].as_str().unwrap().to_owned()
     }
 
-    /// The name of the sandbox's node, or `None` if that node has left.
+    /// Returns the name of the sandbox's node, or `None` if that node has left.
     pub fn owner(&self, id: &str) -> Option<String> {
         let (owner, status) = (&self.sandbox(id)["runnerId"], self.get("/api/cluster"));
         let node = status["nodes"].as_array().unwrap().iter().find(|node| node["id"] == *owner)?;

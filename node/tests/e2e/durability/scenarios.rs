@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 
 use super::cluster::{Cluster, TIMEOUT};
 
-/// The sum of a metric over the nodes that `atoll dev` has started and that still run.
+/// Sums a metric over the running nodes that `atoll dev` started.
 fn metric(cluster: &Cluster, name: &str) -> f64 {
     let (world, ready) = (&cluster.world, &cluster.world.cluster.ready);
     let pages = ready.nodes.iter().filter_map(|node| {

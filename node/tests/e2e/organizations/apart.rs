@@ -1,4 +1,4 @@
-//! What one organization can find out about another: nothing.
+//! Tests that an organization can learn nothing about another.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use serde_json::json;
 use super::Tenant;
 use crate::world::{EU, US, World};
 
-/// Of each of two questions, in turn.
+/// The number of request pairs in a timing comparison.
 const TIMED: usize = 200;
 
 pub fn apart(world: &World) {
@@ -49,7 +49,7 @@ pub fn apart(world: &World) {
         assert_eq!(organizations.as_array().unwrap().len(), 1, "{organizations}");
         tenant.ask(node, Method::GET, &format!("/organizations/{own}"), None).expect(403);
 
-        // Whether there is one cannot be told from the answer.
+        // The response must not reveal whether the resource exists.
         for (list, id) in &things {
             let [of_theirs, of_nobodys] = [id.clone(), nobodys_like(id)].map(|id| {
                 let answer = tenant.ask(node, Method::DELETE, &format!("{list}/{id}"), None);
@@ -105,7 +105,7 @@ pub fn apart(world: &World) {
     tenant.ask(EU[0], Method::POST, "/organizations", Some(json!({ "name": "another" }))).expect(403);
     tenant.ask(EU[0], Method::POST, "/cluster/tokens", Some(json!({}))).expect(403);
 
-    // The name is free, and means each organization's own.
+    // Names are scoped to the organization.
     let made = tenant.ask(EU[0], Method::POST, "/sandbox", Some(json!({ "name": name }))).expect(200).json();
     assert_eq!(tenant.ask(US, Method::GET, &format!("/sandbox/{name}"), None).json()["id"], made["id"]);
     assert_eq!(world.get(US, &format!("/sandbox/{name}")).json()["id"], theirs.id);
@@ -114,12 +114,13 @@ pub fn apart(world: &World) {
     world.api(EU[0], Method::DELETE, &path, None).expect(204);
 }
 
-/// The same id with another end.
+/// Returns a similar ID that does not exist.
 fn nobodys_like(id: &str) -> String {
     format!("{}{}", &id[..id.len() - 4], if id.ends_with("0000") { "1111" } else { "0000" })
 }
 
-/// Neither answer may be the slower one in most pairs. How long they take does not matter, so a busy machine changes nothing.
+/// Checks for a timing side channel: neither path may be slower in most pairs. Only relative times count, so
+/// machine load does not affect the result.
 fn takes_as_long(tenant: &Tenant<'_>, node: usize, paths: [&str; 2]) {
     let took = |path: &str| -> Duration {
         let began = Instant::now();
@@ -131,7 +132,7 @@ fn takes_as_long(tenant: &Tenant<'_>, node: usize, paths: [&str; 2]) {
         _ => took(paths[1]) < took(paths[0]),
     };
     let slower = (0..TIMED).filter(is_first_slower).count();
-    // Seven standard deviations of a fair coin.
+    // The bounds are seven standard deviations from the mean for a fair coin.
     assert!(
         (TIMED / 4..=TIMED * 3 / 4).contains(&slower),
         "{} is slower in {slower} of {TIMED} pairs",

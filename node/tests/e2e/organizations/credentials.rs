@@ -19,7 +19,7 @@ use crate::world::{Answer, US, World};
 const KEY_LIFETIME: Duration = Duration::from_secs(15);
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 
-/// Sends requests through a node of another region than the sandboxes'.
+/// Sends requests through a node outside the sandboxes' region.
 struct Client<'w> {
     world: &'w World,
     token: String,

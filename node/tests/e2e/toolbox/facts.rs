@@ -1,4 +1,5 @@
-//! The toolbox's operations and models as data, and whether an answer is one of them. `toolbox_operations.json` says where they are from.
+//! Loads the toolbox's operations and models, and validates responses against them. `toolbox_operations.json`
+//! records their source.
 
 use std::collections::BTreeMap;
 
@@ -22,26 +23,26 @@ pub struct Operation {
     pub method: String,
     pub path: String,
     pub success: Vec<u16>,
-    /// A type, or `empty`, `bytes`, `multipart`, `websocket`.
+    /// The response type: a type name, or `empty`, `bytes`, `multipart` or `websocket`.
     pub answer: String,
 }
 
 impl Facts {
     pub fn read() -> Facts {
-        let text = std::fs::read_to_string(FILE).expect("the facts are in the tree");
-        let facts: Facts = serde_json::from_str(&text).expect("the facts are as this module has them");
+        let text = std::fs::read_to_string(FILE).expect("read the toolbox spec");
+        let facts: Facts = serde_json::from_str(&text).expect("parse the toolbox spec");
         assert_eq!(facts.operations.len(), 107);
         facts
     }
 
     pub fn operation(&self, name: &str) -> &Operation {
         let found = self.operations.iter().find(|operation| operation.name == name);
-        found.unwrap_or_else(|| panic!("{name} is no operation of the toolbox"))
+        found.unwrap_or_else(|| panic!("unknown toolbox operation {name}"))
     }
 
-    /// What is wrong with a value that should be of a type.
+    /// Validates `value` against the type `ty`, and returns the first mismatch.
     pub fn misfit(&self, of: &str, value: &Value) -> Option<String> {
-        self.misfit_at("answer", of, value)
+        self.misfit_at("response", of, value)
     }
 
     fn misfit_at(&self, at: &str, of: &str, value: &Value) -> Option<String> {
@@ -50,15 +51,15 @@ impl Facts {
             "string" => value.is_string(),
             "boolean" => value.is_boolean(),
             "number" => value.is_number(),
-            // 1.0 is none: the generated clients are strict.
+            // The generated clients reject 1.0 as an integer.
             "integer" => value.is_i64() || value.is_u64(),
             _ => return self.compound_misfit(at, of, value),
         };
-        (!fits).then(|| format!("{at} is no {of}: {}", shortened(value)))
+        (!fits).then(|| format!("{at}: expected {of}, found {}", shortened(value)))
     }
 
     fn compound_misfit(&self, at: &str, of: &str, value: &Value) -> Option<String> {
-        let no = |what: &str| Some(format!("{at} is no {what}: {}", shortened(value)));
+        let no = |what: &str| Some(format!("{at}: expected {what}, found {}", shortened(value)));
         if let Some(item) = of.strip_prefix('[').and_then(|of| of.strip_suffix(']')) {
             let Some(items) = value.as_array() else { return no("list") };
             let mut items = items.iter().enumerate();
@@ -73,7 +74,7 @@ impl Facts {
             let known = value.as_str().is_some_and(|value| words.iter().any(|word| word == value));
             return if known { None } else { no(of) };
         }
-        let fields = self.models.get(of).unwrap_or_else(|| panic!("{of} is no model of the toolbox"));
+        let fields = self.models.get(of).unwrap_or_else(|| panic!("unknown toolbox model {of}"));
         let Some(object) = value.as_object() else { return no(of) };
         fields.iter().find_map(|(name, of)| {
             let (name, required) = match name.strip_suffix('?') {

@@ -1,8 +1,8 @@
-//! The facts as an OpenAPI document, for a program that makes requests up.
+//! Converts the toolbox spec to an OpenAPI document for the fuzzer.
 
 use serde_json::{Map, Value, json};
 
-/// The file's own JSON; the rest of this folder reads only what it needs of it.
+/// Builds the document from the spec's raw JSON, because `ToolboxSpec` parses only some of the fields.
 pub fn document(facts: &Value) -> Value {
     let mut paths = Map::new();
     for operation in facts["operations"].as_array().expect("a list") {
@@ -14,7 +14,7 @@ pub fn document(facts: &Value) -> Value {
         schemas.insert(name.clone(), model(fields));
     }
     for (name, words) in facts["enums"].as_object().expect("enums") {
-        // Clients take codes that they don't know.
+        // Clients accept unknown error codes.
         let schema =
             if name == "DaemonErrorCode" { json!({ "type": "string" }) } else { json!({ "enum": words }) };
         schemas.insert(name.clone(), schema);
@@ -42,7 +42,7 @@ fn described(operation: &Value) -> Value {
         }
         responses.insert(status.to_string(), response);
     }
-    // Whose failures name files.
+    // `upload_files` has its own error format, which lists files.
     if operation["operation"] != "upload_files" {
         responses.insert(
             "default".into(),
@@ -107,7 +107,7 @@ fn schema(of: &str) -> Value {
     }
 }
 
-/// Name, type, and whether it must be there.
+/// Yields each field's name, its type, and whether it is required.
 fn fields_of(fields: &Value) -> impl Iterator<Item = (&str, &str, bool)> {
     fields.as_object().into_iter().flatten().map(|(name, of)| {
         let (name, required) = optional(name);

@@ -1,4 +1,5 @@
-//! Every operation, each with a request that means something, in an order in which it can. One function per group of the facts.
+//! Calls every operation with a realistic request, in dependency order. Each function covers one group of the
+//! spec.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,7 @@ use super::walk::{Outcome, Walk, call};
 use crate::doors::ECHO;
 
 const HOME: &str = "/home/daytona";
-/// A shell's own line, in a terminal.
+/// Terminal input whose output differs from its echo, followed by exit code 5.
 const LEAVE_WITH_5: &str = "echo shell-$((40+2)); exit 5\n";
 const EDITOR_DEADLINE: Duration = Duration::from_secs(30);
 const PORT_SCAN_DEADLINE: Duration = Duration::from_secs(20);
@@ -187,7 +188,7 @@ pub fn ports(walk: &mut Walk) {
     let serve =
         json!({ "command": "cd ~/served && python3 -m http.server 8000 --bind 127.0.0.1", "runAsync": true });
     walk.send(Method::POST, "/process/session/server/exec", call().json(serve));
-    // It is looked for once a second.
+    // The daemon scans ports once a second.
     let deadline = Instant::now() + PORT_SCAN_DEADLINE;
     let mut listed = walk.call("get_ports", call());
     while !listed.to_string().contains("8000") && Instant::now() < deadline {
@@ -200,7 +201,7 @@ pub fn ports(walk: &mut Walk) {
     let name = "ANY /proxy/{port}/{path}";
     let page = walk.extra(name, Method::GET, "/proxy/8000/page", call(), 200, "bytes");
     walk.check(name, page.body == "served\n", &page.body);
-    // A server that knows no such method says so itself.
+    // The 501 comes from the proxied server, which does not support PUT.
     walk.extra(name, Method::PUT, "/proxy/8000/page", call().json(json!({})), 501, "bytes");
     let name = "GET /proxy/{port}/{path} as a WebSocket";
     walk.send(Method::PUT, &format!("/files{HOME}/echo.py"), call().text(ECHO));
@@ -362,7 +363,7 @@ fn region_of(region: bool) -> super::walk::Call {
     }
 }
 
-/// An editor, whose nodes can be focused, given a value and invoked.
+/// Exercises the accessibility operations on a text editor's window.
 fn windows_and_nodes(walk: &mut Walk) {
     let has_desktop = walk.outcomes.get("start_computer_use") == Some(&Outcome::Served);
     if has_desktop {
@@ -390,7 +391,7 @@ fn windows_and_nodes(walk: &mut Walk) {
     walk.call("invoke_accessibility_node", call().json(json!({ "id": quit })));
 }
 
-/// What is served and in no list of the client.
+/// Calls the routes that the public client does not list.
 pub fn extras(walk: &mut Walk) {
     let home =
         walk.extra("GET /project-dir", Method::GET, "/project-dir", call(), 200, "UserHomeDirResponse");

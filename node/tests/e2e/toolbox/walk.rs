@@ -1,4 +1,4 @@
-//! One sandbox, asked through one node, and what became of each operation.
+//! A toolbox client that calls one sandbox through one node and records the outcome of each operation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const SOCKET_DEADLINE: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     Served,
-    /// Refused with a 503 that says what to do.
+    /// Rejected with a 503 that points to the desktop snapshot.
     NeedsDesktop,
     /// Not served, or not as documented.
     Failed(String),
@@ -28,14 +28,14 @@ pub struct Walk<'w> {
     pub world: &'w World,
     pub facts: &'w Facts,
     pub sandbox: &'w Made<'w>,
-    /// Does not own the sandbox.
+    /// The node that receives the requests. It does not own the sandbox.
     pub node: usize,
-    /// Before the operation's path.
+    /// The URL prefix for each operation's path.
     prefix: String,
     pub outcomes: BTreeMap<String, Outcome>,
 }
 
-/// A request, but for what the facts say of it.
+/// A request's parameters and body. The spec supplies its method and path.
 #[derive(Default)]
 pub struct Call {
     parameters: Vec<(&'static str, String)>,
@@ -69,7 +69,8 @@ impl Call {
         self
     }
 
-    /// Parts of a form: the name with whatever follows it, and the content.
+    /// Sets a multipart body. Each part is a field name, including any further disposition parameters, and
+    /// its content.
     pub fn form(mut self, parts: &[(&str, &str)]) -> Call {
         let parts = parts.iter().map(|(name, content)| {
             format!("--of-the-form\r\nContent-Disposition: form-data; name={name}\r\n\r\n{content}\r\n")
@@ -109,7 +110,7 @@ fn escaped(value: &str) -> String {
         .collect()
 }
 
-/// What was read of a WebSocket, as text, and how it was closed.
+/// The text received on a WebSocket, and its close code and reason.
 #[derive(Default, Debug)]
 pub struct Heard {
     pub text: String,
@@ -122,7 +123,7 @@ impl<'w> Walk<'w> {
         Walk { world, facts, sandbox, node, prefix, outcomes: BTreeMap::new() }
     }
 
-    /// Calls an operation, and judges the answer. What is none is null.
+    /// Calls an operation and validates the response. Returns the body, or null if it is not JSON.
     pub fn call(&mut self, name: &str, call: Call) -> Value {
         let answer = self.answer(name, call);
         serde_json::from_str(&answer.body).unwrap_or(Value::Null)
@@ -158,7 +159,7 @@ impl<'w> Walk<'w> {
     fn is_clear_503(&self, answer: &Answer) -> bool {
         let Ok(mut body) = serde_json::from_str::<Value>(&answer.body) else { return false };
         let says_what_to_do = body["message"].as_str().is_some_and(|message| message.contains("desktop"));
-        // Clients take codes that they don't know.
+        // Clients accept unknown error codes.
         body["code"].take();
         answer.status == 503 && says_what_to_do && self.facts.misfit("ErrorResponse", &body).is_none()
     }
@@ -180,7 +181,7 @@ impl<'w> Walk<'w> {
         self.record(name, self.judged(&[success], "bytes", answer));
     }
 
-    /// Whatever failed first is what is told.
+    /// Records an outcome. The first failure takes precedence.
     pub fn record(&mut self, name: &str, outcome: Outcome) {
         let known = self.outcomes.entry(name.to_owned()).or_insert_with(|| outcome.clone());
         if matches!(outcome, Outcome::Failed(_)) && !matches!(known, Outcome::Failed(_)) {
@@ -188,14 +189,14 @@ impl<'w> Walk<'w> {
         }
     }
 
-    /// What an answer must say beyond its model.
+    /// Records a failure unless `condition` holds, for checks beyond the response schema.
     pub fn check(&mut self, name: &str, holds: bool, seen: impl std::fmt::Debug) {
         if !holds {
-            self.record(name, Outcome::Failed(format!("answered with something else: {seen:?}")));
+            self.record(name, Outcome::Failed(format!("unexpected response: {seen:?}")));
         }
     }
 
-    /// One that is not among the operations.
+    /// Calls a route that is not in the spec.
     pub fn extra(
         &mut self,
         name: &str,
@@ -214,7 +215,7 @@ impl<'w> Walk<'w> {
         self.converse(name, self.request(target), say, |_| false)
     }
 
-    /// For a WebSocket of the toolbox.
+    /// Builds a WebSocket request for the toolbox.
     pub fn request(&self, target: &str) -> Request<()> {
         let base = self.world.cluster.node(self.node).http.replace("http://", "ws://");
         let mut request = format!("{base}{}{target}", self.prefix).into_client_request().unwrap();
@@ -224,7 +225,7 @@ impl<'w> Walk<'w> {
         request
     }
 
-    /// For a WebSocket of a preview.
+    /// Builds a WebSocket request for a preview URL.
     pub fn preview_request(&self, label: &str, token: &str, target: &str) -> Request<()> {
         let base = self.world.cluster.node(self.node).http.replace("http://", "ws://");
         let mut request = format!("{base}{target}").into_client_request().unwrap();
@@ -234,7 +235,7 @@ impl<'w> Walk<'w> {
         request
     }
 
-    /// Says all, hears all until the other end closes or enough was heard.
+    /// Sends `messages`, then reads until the peer closes or `is_done` returns true.
     pub fn converse(
         &mut self,
         name: &str,
@@ -286,7 +287,7 @@ impl<'w> Walk<'w> {
         }
     }
 
-    /// By the toolbox as any caller, not as a trial of it.
+    /// Runs a helper command without recording an outcome.
     pub fn run(&self, command: &str) -> String {
         let (code, said) = self.world.exec(self.node, self.sandbox, command);
         assert_eq!(code, 0, "{command}: {said}");
