@@ -1,4 +1,4 @@
-//! Questions and answers between replicas, over streams that are kept for the next question.
+//! Request-response calls between replicas over pooled streams.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -12,12 +12,13 @@ use atoll_mesh::stream::{StreamError, StreamHeader, read_message, write_message}
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Above the biggest batch and the most log that a follower is sent at once.
+/// Larger than any proposal batch or append request.
 pub const MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 const IDLE_STREAMS_MAX: usize = 8;
 const OPEN_WITHIN: Duration = Duration::from_secs(2);
 
-/// Asks peers through streams of one kind. Drop a question to give it up: its stream is closed, not kept.
+/// Sends requests to peers over streams of one type. Dropping a call cancels it and closes its stream instead
+/// of returning it to the pool.
 pub struct Caller {
     link: Arc<dyn Link>,
     header: StreamHeader,
@@ -29,7 +30,8 @@ impl Caller {
         Caller { link, header, idle: Mutex::default() }
     }
 
-    /// The question must bear repetition: a kept stream may turn out to be dead, and a fresh one is tried then.
+    /// Sends a request and returns the response. The request must be idempotent, because it is retried on a
+    /// new stream if a pooled stream fails.
     pub async fn ask<Q: Serialize, A: DeserializeOwned>(
         &self,
         peer: NodeId,
@@ -70,7 +72,7 @@ impl Caller {
     }
 }
 
-/// Answers questions on a stream until the peer ends it or something is wrong with it.
+/// Serves requests until the peer closes the stream or an error occurs.
 pub async fn answer_all<Q, A, F>(
     mut stream: ByteStream,
     mut answer: impl FnMut(Q) -> F,

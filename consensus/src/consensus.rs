@@ -1,4 +1,4 @@
-//! A node's part in every Raft group it belongs to: opens replicas, serves peers, tells when one has died.
+//! Manages this node's Raft replicas: opens them, serves their peers and reports fatal errors.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -31,25 +31,27 @@ const REGION_SPACE_PREFIX: &str = "region/";
 
 pub struct ConsensusConfig {
     pub node_id: NodeId,
-    /// Logs and snapshots live below it; nothing else may.
+    /// Directory reserved for Raft logs and snapshots.
     pub data_dir: PathBuf,
-    /// Of the groups of regions, whose voters are close to each other.
+    /// Timings for region groups, whose voters are close to each other.
     pub timings: Timings,
-    /// Of the group `cluster`, whose voters may be as far apart as its regions. See [`Timings::across`].
+    /// Timings for the `cluster` group, whose voters may span regions. See [`Timings::with_round_trip`].
     pub cluster_timings: Timings,
     pub compaction: Compaction,
-    /// Everything of Raft runs here, so that busy proxies cause no elections. One thread will do: whatever takes long is left to its blocking threads.
+    /// A dedicated runtime for Raft, so that proxy load cannot trigger elections. One worker thread is
+    /// enough, because slow work runs on its blocking pool.
     pub runtime: tokio::runtime::Handle,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timings {
-    /// Also the deadline of each heartbeat: above a round trip.
+    /// Heartbeat interval. It is also the timeout of each heartbeat, so it must exceed the round-trip time.
     pub heartbeat_ms: u64,
     pub election_min_ms: u64,
-    /// Followers trust a silent leader this long.
+    /// How long followers wait for a silent leader.
     pub election_max_ms: u64,
-    /// How long a proposal or a linearizable read is tried, over elections, before `NoLeader`.
+    /// How long a proposal or linearizable read is retried, across elections, before it fails with
+    /// `NoLeader`.
     pub no_leader_after_ms: u64,
 }
 
@@ -60,13 +62,13 @@ impl Default for Timings {
 }
 
 impl Timings {
-    /// For voters between which a round trip takes so long. A heartbeat that is not answered before the next one is given up, so
-    /// shorter timings would never have anything decided.
+    /// Extends the timings for the given round-trip time between voters. A heartbeat times out when the next
+    /// is due, so shorter timings would prevent all commits.
     pub fn across(self, round_trip_ms: u64) -> Timings {
         Timings {
             // The first append also opens its stream.
             heartbeat_ms: self.heartbeat_ms + round_trip_ms * 3 / 2,
-            // A lost packet takes the time of two more round trips.
+            // Retransmitting a lost packet takes two more round trips.
             election_min_ms: self.election_min_ms + 4 * round_trip_ms,
             election_max_ms: self.election_max_ms + 5 * round_trip_ms,
             no_leader_after_ms: self.no_leader_after_ms + 12 * round_trip_ms,
@@ -74,11 +76,11 @@ impl Timings {
     }
 }
 
-/// When a replica's log is folded into a snapshot at the latest.
+/// Limits on how long a replica's log grows before it is compacted into a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compaction {
     pub snapshot_every_entries: u64,
-    /// Entries that stay in the log behind a snapshot, for followers that lag a little.
+    /// Entries retained after a snapshot, for slightly lagging followers.
     pub entries_kept: u64,
 }
 
@@ -88,7 +90,7 @@ impl Default for Compaction {
     }
 }
 
-/// A cheap handle; all clones are the same node.
+/// A cheaply cloneable handle to this node's Raft replicas.
 #[derive(Clone)]
 pub struct Consensus {
     node: Arc<Node>,
@@ -101,7 +103,7 @@ struct Node {
     hosting: tokio::sync::Mutex<()>,
 }
 
-/// What opening one more replica takes.
+/// Shared resources for opening replicas.
 struct Host {
     node_id: NodeId,
     timings: Timings,
@@ -117,7 +119,7 @@ struct Host {
 }
 
 impl Consensus {
-    /// Opens the storage (one process at a time) and the local replicas that exist. `cluster` is always hosted.
+    /// Locks the storage and opens the existing local replicas. The `cluster` group is always hosted.
     pub async fn open(config: ConsensusConfig, link: Arc<dyn Link>) -> anyhow::Result<Consensus> {
         let data_dir = config.data_dir.clone();
         let opened = config.runtime.spawn_blocking(move || JournaledDisk::open(&data_dir)).await;
@@ -125,7 +127,7 @@ impl Consensus {
         Consensus::open_on(config, link, Arc::new(disk), DiskWork::Threads).await
     }
 
-    /// As [`Consensus::open`], on a disk of the caller's choice; `data_dir` is not used.
+    /// Like [`Consensus::open`], but uses `disk` and ignores `data_dir`.
     pub async fn open_on(
         config: ConsensusConfig,
         link: Arc<dyn Link>,
@@ -161,7 +163,8 @@ impl Consensus {
         Ok(consensus)
     }
 
-    /// Opens or creates this node's replica of the group. A new one stays silent until a leader adds it, or `found`.
+    /// Opens or creates this node's replica of the group. A new replica is idle until a leader adds it or
+    /// `bootstrap` is called.
     pub async fn host(&self, group: GroupName) -> anyhow::Result<()> {
         let GroupName::Region(region) = &group else { return Ok(()) };
         let _one_at_a_time = self.node.hosting.lock().await;
@@ -175,7 +178,7 @@ impl Consensus {
         Ok(())
     }
 
-    /// Makes this node the sole voter of a group that nobody has founded. Does nothing if the replica has any history.
+    /// Bootstraps a new group with this node as its only voter. Does nothing if the replica has any history.
     pub async fn found(&self, group: GroupName) -> anyhow::Result<()> {
         self.host(group.clone()).await?;
         let front = self.front(&group).context("the group was hosted just now")?;
@@ -186,12 +189,12 @@ impl Consensus {
         self.node.cluster.clone()
     }
 
-    /// `None` unless this node hosts the region.
+    /// Returns the region's group if this node hosts it.
     pub fn region(&self, region: &RegionName) -> Option<RegionGroup> {
         self.node.regions.read().unwrap_or_else(PoisonError::into_inner).get(region).cloned()
     }
 
-    /// Serves a stream that a peer opened with a `Raft`, `RaftSnapshot` or `Propose` header, to its end.
+    /// Serves a peer's `Raft`, `RaftSnapshot` or `Propose` stream until it closes.
     pub async fn serve(&self, peer: NodeId, header: StreamHeader, stream: ByteStream) {
         let (StreamHeader::Raft { group }
         | StreamHeader::RaftSnapshot { group }
@@ -214,17 +217,18 @@ impl Consensus {
                 }
             };
             if let Some(Err(error)) = cancelled.run_until_cancelled(served).await {
-                tracing::debug!(%peer, %error, "a peer's stream broke");
+                tracing::debug!(%peer, %error, "peer stream failed");
             }
         };
-        // On Raft's runtime, whoever has accepted the stream.
+        // Run on the Raft runtime, regardless of which runtime accepted the stream.
         let served = AbortOnDropHandle::new(self.node.host.tasks.spawn_on(served, &self.node.host.runtime));
         if let Err(error) = served.await {
             tracing::error!(%peer, %error, "serving a peer's stream failed");
         }
     }
 
-    /// Waits until all nodes know this command version, and then stores in a way that earlier releases do not read.
+    /// Waits until all nodes support command version `since`, then switches to a storage format that earlier
+    /// releases cannot read.
     pub async fn modernize_storage(&self, since: u32) -> std::io::Result<()> {
         let cluster = self.cluster();
         let mut changes = cluster.changes();
@@ -242,17 +246,17 @@ impl Consensus {
         std::iter::once(self.node.cluster.status()).chain(regions.values().map(Group::status)).collect()
     }
 
-    /// Resolves, with the cause, when a replica has died: the process must end then.
+    /// Waits for a replica to fail and returns the cause. The process must then exit.
     pub async fn stopped(&self) -> String {
         let mut ended = self.node.host.ended.subscribe();
         match ended.wait_for(Option::is_some).await.map(|cause| cause.clone()) {
             Ok(Some(cause)) => cause,
-            // `self` holds the sender, and the condition says there is a cause.
+            // Unreachable: `self` holds the sender, and the predicate guarantees a cause.
             Ok(None) | Err(_) => std::future::pending().await,
         }
     }
 
-    /// Ends all replicas. Proposals in flight are lost or not, as in a crash.
+    /// Shuts down all replicas. As in a crash, proposals in flight may or may not commit.
     pub async fn shutdown(&self) {
         let host = &self.node.host;
         host.cancelled.cancel();
@@ -291,7 +295,7 @@ impl Host {
             work: self.work,
             link: Arc::clone(&self.link),
         };
-        // openraft spawns where it is started.
+        // openraft spawns its tasks on the current runtime.
         let opening = AbortOnDropHandle::new(self.runtime.spawn(Replica::open::<S>(setup)));
         let opened = opening.await.context("open the replica")?;
         let (replica, machine) = opened.with_context(|| format!("open the replica of {space}"))?;

@@ -1,7 +1,6 @@
-//! The disk as replicas need it: values under ordered keys in named spaces, and one snapshot per space.
+//! The storage interface for replicas: named spaces of ordered key-value pairs, with one snapshot per space.
 //!
-//! Behind this trait the storage engine can be changed. A write survives a crash only after the next [`Disk::sync`];
-//! a saved snapshot survives as soon as the call returns.
+//! A write is durable only after the next [`Disk::sync`]. A snapshot is durable as soon as it has been saved.
 
 use std::fmt;
 use std::future::Future;
@@ -17,43 +16,45 @@ pub mod memory;
 mod recent;
 pub mod sled;
 
-/// The keys of a log's entries begin with this. Unlike other pairs, they are soon removed again.
+/// Key prefix of log entries. Unlike other pairs, these are short-lived.
 pub const ENTRY: &[u8] = b"log/";
 
 pub trait Disk: Send + Sync + 'static {
-    /// Names of all spaces that were ever written to.
+    /// Returns the names of all spaces that have been written to.
     fn spaces(&self) -> io::Result<Vec<String>>;
 
     fn get(&self, space: &str, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 
-    /// Pairs in key order. Stops early once `bytes_max` bytes of values are reached, but never before the first pair.
+    /// Returns pairs in key order, stopping once the values reach `bytes_max` bytes. The first pair is always
+    /// included.
     fn scan(&self, space: &str, range: Range<Vec<u8>>, bytes_max: usize) -> io::Result<Vec<Pair>>;
 
-    /// The pair with the greatest key of the range.
+    /// Returns the pair with the greatest key in the range.
     fn last(&self, space: &str, range: Range<Vec<u8>>) -> io::Result<Option<Pair>>;
 
-    /// Makes all changes or none, and after every earlier write.
+    /// Applies the changes atomically, ordered after all earlier writes.
     fn write(&self, space: &str, changes: Vec<Change>) -> io::Result<()>;
 
-    /// As [`Disk::write`], for a thread that must not wait for a disk. Gives the changes back if it might have to.
+    /// A non-blocking [`Disk::write`]. Returns the changes unapplied if writing them might block.
     fn write_at_once(&self, space: &str, changes: Vec<Change>) -> io::Result<Option<Vec<Change>>> {
         self.write(space, changes).map(|()| None)
     }
 
-    /// Everything written before this call survives the loss of power.
+    /// Makes all earlier writes durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Stores from now on in a way that is quicker, and unknown to earlier releases: once no one goes back to them.
+    /// Switches to a faster format that earlier releases cannot read. Call this only once a downgrade is
+    /// ruled out.
     fn modernize(&self) -> io::Result<()> {
         Ok(())
     }
 
     fn snapshot(&self, space: &str) -> io::Result<Option<SnapshotFile>>;
 
-    /// Keeps the snapshot unless a newer one is there: of two names the greater one is the newer.
+    /// Saves the snapshot unless a newer one exists. A greater name means a newer snapshot.
     fn save_snapshot(&self, space: &str, name: &str, bytes: &[u8]) -> io::Result<SnapshotFile>;
 
-    /// A place for a snapshot that arrives piece by piece. Dropped unfinished, it leaves nothing behind.
+    /// Returns a sink for a snapshot that arrives in chunks. Dropping an unfinished sink discards its data.
     fn receive_snapshot(&self, space: &str) -> io::Result<Box<dyn SnapshotSink>>;
 }
 
@@ -65,7 +66,7 @@ pub enum Change {
     RemoveRange(Range<Vec<u8>>),
 }
 
-/// Bytes of a snapshot. They stay readable while the handle lives, even if a newer one has replaced them.
+/// A handle to a snapshot's bytes, which stay readable even after a newer snapshot replaces them.
 #[derive(Clone)]
 pub struct SnapshotFile(Arc<dyn SnapshotBytes>);
 
@@ -104,12 +105,12 @@ impl fmt::Debug for SnapshotFile {
     }
 }
 
-/// Where calls to a [`Disk`], which block, are made.
+/// Determines where blocking [`Disk`] calls run.
 #[derive(Debug, Clone, Copy)]
 pub enum DiskWork {
     /// On the runtime's blocking threads.
     Threads,
-    /// Here, after a wait on the runtime's clock: for simulated time.
+    /// Inline, after a delay on the runtime's clock. Used with simulated time.
     Simulated { latency: Duration },
 }
 

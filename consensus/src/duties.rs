@@ -1,5 +1,5 @@
-//! What every replica watches in itself, and what a leader does for its group. Nothing is handed over: all of it is
-//! worked out anew from what the replica sees.
+//! Background tasks that monitor a replica and, on the leader, reconcile the group's membership. They derive
+//! everything from the replica's current view, so a leader change needs no handover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,11 +17,11 @@ const WATCH_EVERY: Duration = Duration::from_millis(50);
 const COMPARE_EVERY: Duration = Duration::from_millis(200);
 const COMPARE_AT_MOST_EVERY: Duration = Duration::from_millis(10);
 const CHANGE_WITHIN: Duration = Duration::from_secs(5);
-/// A leader that no quorum answers speaks again after this many of the longest election timeouts: time for the others
-/// to elect, and a bound for when they cannot because only this leader's log is complete.
+/// How long a leader without a quorum suspends heartbeats, in maximum election timeouts. This gives the
+/// others time to elect a leader, and bounds the outage if only this leader's log is complete.
 const SILENCE_ELECTIONS: u32 = 5;
 
-/// Since when this node leads, and in which term.
+/// The term and start time of this node's leadership, if it is the leader.
 #[derive(Clone, Default)]
 pub struct Reign(Arc<Mutex<Option<(u64, Instant)>>>);
 
@@ -40,8 +40,8 @@ impl Reign {
     }
 }
 
-/// Who leads, as far as this replica knows. One task keeps it up to date and wakes all others in order: openraft's own
-/// `watch` would wake them in random order.
+/// The current leader as known to this replica. A single task updates it and wakes waiters in order, whereas
+/// openraft's `watch` channel wakes them in random order.
 #[derive(Default)]
 pub struct Leadership {
     known: Mutex<Leader>,
@@ -51,7 +51,7 @@ pub struct Leadership {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Leader {
     pub node: Option<NodeId>,
-    /// It is this node.
+    /// Whether this node is the leader.
     pub here: bool,
     term: u64,
     ended: bool,
@@ -62,7 +62,7 @@ impl Leadership {
         *self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Resolves as soon as the leader is another than `before`.
+    /// Waits until the leader differs from `before`.
     pub async fn changed_from(&self, before: Leader) {
         loop {
             let changed = self.changed.notified();
@@ -83,8 +83,8 @@ impl Leadership {
     }
 }
 
-/// Keeps the reign and the leadership up to date, silences a leader that has lost its quorum, stands for election where that is overdue, and tells
-/// when the replica has ended.
+/// Tracks leadership, suspends heartbeats after quorum loss, starts overdue elections and reports when the
+/// replica stops.
 pub async fn watch_replica(
     name: String,
     replica: Replica,
@@ -120,22 +120,23 @@ pub async fn watch_replica(
         }
         replica.look_after_leader();
         replica.look_after_log().await;
-        // Too late is as good as changed.
+        // A timeout is handled like a change.
         let _ = timeout(WATCH_EVERY, changes.changed()).await;
     }
 }
 
-/// A partial partition can leave an old leader in touch with too few voters to commit, but with enough to keep the
-/// others from electing: each append renews a voter's lease (openraft#2080). So such a leader falls silent for a while.
+/// Suspends the heartbeats of a leader that has lost its quorum. In a partial partition, the leader may reach
+/// too few voters to commit but enough to block an election, because each append renews a voter's lease
+/// (openraft#2080).
 ///
 /// ```text
-/// speaking ──no quorum for 2 elections──▶ silent ──5 elections, or no leader any more──▶ speaking
+/// active ──no quorum for 2 election timeouts──▶ suspended ──5 timeouts, or stepped down──▶ active
 /// ```
 struct Watchdog {
     patience: Duration,
     silence: Duration,
     silent_until: Option<Instant>,
-    /// After a silence the leader gets as much patience as a new one.
+    /// After resuming, the leader gets the same grace period as a new leader.
     patient_until: Option<Instant>,
 }
 
@@ -171,7 +172,7 @@ impl Watchdog {
     }
 }
 
-/// While this node leads, brings the group's membership to what the cluster's nodes call for, one step at a time.
+/// While this node leads, reconciles the group's membership with the cluster's nodes, one change at a time.
 pub async fn keep_membership(name: String, replica: Replica, wanted: impl WantedMembers) {
     let mut log_before = 0;
     loop {
@@ -180,33 +181,33 @@ pub async fn keep_membership(name: String, replica: Replica, wanted: impl Wanted
             Some(step) => timeout(CHANGE_WITHIN, take_step(&name, &replica, step)).await == Ok(Ok(())),
             None => false,
         };
-        // After a step there may be another to take at once; what did not work is tried again later.
+        // Continue immediately after a successful step. Otherwise, wait before retrying.
         if !changed {
             log_before = view.last_log.unwrap_or(0);
-            // On each change and on each tick.
+            // Wake on the next change or tick.
             let _ = timeout(COMPARE_EVERY, wanted.changed()).await;
             sleep(COMPARE_AT_MOST_EVERY).await;
         }
     }
 }
 
-/// Where a group learns who should be in it.
+/// The source of a group's desired members.
 pub trait WantedMembers: Send + Sync + 'static {
-    /// `None`: ask again later.
+    /// Returns the desired members, or `None` if the caller should retry later.
     fn members(&self) -> Option<BTreeMap<NodeId, Member>>;
-    /// Resolves at the next change after the call; a change may be missed.
+    /// Waits for the next change. Changes may be missed.
     fn changed(&self) -> impl Future<Output = ()> + Send;
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Change(MembershipChange),
-    /// An earlier leader ended between two sets of voters.
+    /// Completes a joint configuration left by a previous leader.
     Finish(BTreeSet<NodeId>),
 }
 
 fn next_step(view: &View, members: &BTreeMap<NodeId, Member>, log_before: u64) -> Option<Step> {
-    // Without members the local replica of the cluster has not arrived yet, and knows nobody.
+    // An empty member list means that the local cluster replica has not caught up yet.
     if !view.leading || members.is_empty() {
         return None;
     }

@@ -8,8 +8,8 @@ use crate::state::cluster::ClusterState;
 
 /// The newest command version that this build understands.
 ///
-/// While no node is lost, a leader proposes on its own only commands of version 1, whatever the current nodes
-/// support: a node of that version may join later and read the log from its beginning.
+/// Unless a node is lost, the commands that a leader proposes automatically are all of version 1, because a
+/// node of that version may join later and replay the log.
 pub const COMMAND_VERSION: u32 = 19;
 
 /// A capability that every node must have before any node uses it.
@@ -109,7 +109,7 @@ pub enum Feature {
     InterruptedArchives,
     /// Restoring more than one region from a backup.
     RegionRestore,
-    /// Tokens and invitations that end with the API key that issued them.
+    /// Tokens and invitations that are revoked with the API key that issued them.
     KeyBoundTokens,
 }
 

@@ -1,12 +1,11 @@
-//! The way into a group from anywhere: packs proposals into batches and readers into rounds, and takes both to the
-//! leader, wherever it is now.
+//! Batches proposals and linearizable reads, and routes them to the current leader.
 //!
 //! ```text
-//! propose ─▶ queue ─▶ batches (few in flight) ─▶ here, if this node leads, else one question to the leader ─▶ outcomes
-//! linearize ─▶ queue ─▶ one round for all that wait ─▶ read index ─▶ wait until applied here
+//! propose ─▶ queue ─▶ batch ─▶ local write, or one request to the leader ─▶ outcomes
+//! linearize ─▶ queue ─▶ one round for all waiting reads ─▶ read index ─▶ wait until applied
 //! ```
-//! A leader never passes on what a peer asked of it, so a question travels one hop. A follower that has applied its batch before the leader's answer
-//! has come does not wait for that.
+//! Requests from peers are never forwarded again, so a request takes at most one hop. A follower that applies
+//! its batch before the leader responds returns the outcomes immediately.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -31,13 +30,14 @@ use crate::sessions::{Bytes, ProposalId};
 pub const COMMAND_BYTES_MAX: usize = 256 * 1024;
 const BATCH_PROPOSALS_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 512 * 1024;
-/// On their way to the leader.
+/// Maximum concurrent batches forwarded to the leader.
 const BATCHES_IN_FLIGHT_MAX: usize = 2;
-/// openraft has one append at a time under way to each follower. A second batch would arrive no sooner, and cost every disk another sync.
+/// Maximum concurrent batches on the leader. openraft sends one append at a time to each follower, so a
+/// second batch would arrive no sooner and would cost every disk another sync.
 const BATCHES_WRITTEN_MAX: usize = 1;
 const PROPOSALS_QUEUED_MAX: usize = 4096;
 const READERS_QUEUED_MAX: usize = 4096;
-/// Between two tries, unless the leader changes before.
+/// Delay between retries. A leader change ends it early.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 pub struct Front {
@@ -46,9 +46,9 @@ pub struct Front {
     witness: Box<dyn Witness>,
     leadership: Arc<Leadership>,
     caller: Caller,
-    /// Sets this process's proposals apart from all others'.
+    /// A random ID that distinguishes this process's proposals from all others.
     run: u64,
-    /// How long a question is tried before [`GroupError::NoLeader`].
+    /// How long a request is retried before it fails with [`GroupError::NoLeader`].
     answer_within: Duration,
     is_command: fn(&[u8]) -> bool,
     numbers: Mutex<Numbers>,
@@ -56,7 +56,7 @@ pub struct Front {
     readers: mpsc::Sender<Waiting<(), u64>>,
 }
 
-/// The tasks' ends of the queues.
+/// The receiving ends of the request queues.
 pub struct Queues {
     proposals: mpsc::Receiver<Waiting<Proposal, Decided>>,
     readers: mpsc::Receiver<Waiting<(), u64>>,
@@ -96,7 +96,7 @@ enum Question {
 enum ForwardResponse {
     Outcomes {
         outcomes: Vec<Bytes>,
-        /// A replica that has applied so far has applied all of them.
+        /// The log index by which all of the proposals are applied.
         index: u64,
     },
     ReadIndex(u64),
@@ -106,7 +106,7 @@ enum ForwardResponse {
     NotDecided(String),
 }
 
-/// What became of a proposal, and the entry that a replica must have applied to show it.
+/// A proposal's outcome, and the log index that a replica must apply to reflect it.
 #[derive(Debug, Clone)]
 pub struct Decided {
     pub outcome: Bytes,
@@ -119,7 +119,7 @@ struct Numbers {
     open: BTreeSet<u64>,
 }
 
-/// A command that somebody here waits for.
+/// Marks a sequence number as pending until dropped.
 struct Numbered<'a> {
     numbers: &'a Mutex<Numbers>,
     number: u64,
@@ -161,7 +161,7 @@ impl Front {
         .await
     }
 
-    /// What the local replica must have applied for a linearizable read.
+    /// Returns the index that the local replica must apply before a linearizable read.
     pub async fn read_index(&self) -> Result<u64, GroupError> {
         self.until_answered(&self.readers, || ()).await
     }
@@ -198,10 +198,10 @@ impl Front {
                     return Err(GroupError::Stopped { group: self.name.clone(), cause });
                 }
                 Ok(Err(RequestFailure::NotDecided(cause))) => {
-                    tracing::debug!(group = self.name, ?cause, "the group did not decide; trying again");
-                    // From here on something may have been proposed.
+                    tracing::debug!(group = self.name, ?cause, "the Raft request failed; retrying");
+                    // The command may have been proposed by now, so `Overloaded` would be wrong.
                     refused = Err(self.no_leader());
-                    // Too late is as good as changed.
+                    // Retry after a leader change or the delay.
                     let _ = timeout(RETRY_AFTER, self.leadership.changed_from(leader)).await;
                 }
                 Err(_elapsed) => return Err(self.no_leader()),
@@ -209,7 +209,7 @@ impl Front {
         }
     }
 
-    /// Packs and carries proposals and readers until it is dropped.
+    /// Batches and submits proposals and reads until the future is dropped.
     pub async fn carry_all(self: Arc<Front>, queues: Queues) {
         let Queues { proposals, readers } = queues;
         tokio::join!(Arc::clone(&self).carry_proposals(proposals), self.carry_readers(readers));
@@ -277,7 +277,7 @@ impl Front {
             decided = &mut decided => reply_all(replies, decided),
             seen = self.witness.until_seen(&ids), if !leader.here => {
                 reply_all(replies, Ok(seen));
-                // Its stream is kept only when the answer has been read.
+                // The stream only returns to the pool once the response has been read.
                 let _ = decided.await;
             }
         }
@@ -285,7 +285,8 @@ impl Front {
 
     async fn carry_readers(&self, mut queue: mpsc::Receiver<Waiting<(), u64>>) {
         let mut round = Vec::new();
-        // Whoever comes during a round waits for the next: this one may have begun too early for it.
+        // Reads that arrive during a round wait for the next, because the current read index may be too old
+        // for them.
         while queue.recv_many(&mut round, READERS_QUEUED_MAX).await > 0 {
             let leader = self.leadership.now();
             let (readers, refused) = split_by_leader(std::mem::take(&mut round), leader);
@@ -311,7 +312,7 @@ impl Front {
         }
     }
 
-    /// Gives up when the leader changes, as the answer may never come then.
+    /// Awaits a request, but fails if the leader changes, because the response may then never arrive.
     async fn while_led_by<T>(
         &self,
         leader: Leader,
@@ -336,7 +337,7 @@ impl Front {
         self.caller.ask(leader, &question).await.map_err(|error| NotDecided::Unknown(error.to_string()))
     }
 
-    /// Answers what peers ask of this node as the leader.
+    /// Serves the requests that peers forward to this node as the leader.
     pub async fn serve(&self, stream: ByteStream) -> Result<(), StreamError> {
         answer_all(stream, |question| self.answer(question)).await
     }
@@ -370,7 +371,7 @@ impl Front {
     }
 }
 
-/// Who has gone away misses nothing.
+/// Sends each caller its result, ignoring callers that have cancelled.
 fn reply_all(replies: Vec<Reply<Decided>>, decided: Result<(Vec<Bytes>, u64), NotDecided>) {
     match decided {
         Ok((outcomes, index)) => {
@@ -408,14 +409,15 @@ async fn enqueue<Q, A>(
 type Carried<Q, A> = Vec<Waiting<Q, A>>;
 type Refused<Q, A> = Vec<Waiting<Q, A>>;
 
-/// A node that does not lead carries its own questions to the leader, and refuses those of peers.
+/// Splits requests into accepted and rejected ones. A follower accepts local requests and rejects those from
+/// peers.
 fn split_by_leader<Q, A>(waiting: Vec<Waiting<Q, A>>, leader: Leader) -> (Carried<Q, A>, Refused<Q, A>) {
     waiting.into_iter().partition(|waiting| leader.here || waiting.asker == Asker::Here)
 }
 
 impl<Q, A> Waiting<Q, A> {
     fn answer(self, answer: Result<A, NotDecided>) {
-        // Who has gone away misses nothing.
+        // The caller may have cancelled.
         let _ = self.reply.send(answer);
     }
 }

@@ -1,4 +1,4 @@
-//! What the rest of a node may ask of a Raft group. Leaders, terms, retries and forwarding stay behind it.
+//! The public interface of a Raft group. It hides leader discovery, retries and forwarding.
 
 use std::sync::Arc;
 
@@ -41,9 +41,9 @@ impl<S: Replicated> Group<S> {
         &self.front
     }
 
-    /// Has the command decided by the group, wherever its leader is, and answers with what it did, which this node's
-    /// [`Group::read`] shows from then on. It is retried over elections for [`crate::Timings::no_leader_after_ms`] and
-    /// applied at most once.
+    /// Commits the command through the leader and returns its outcome. Later calls to [`Group::read`] on this
+    /// node reflect it. The command is retried across elections for [`crate::Timings::no_leader_after_ms`]
+    /// and applied at most once.
     pub async fn propose(&self, command: S::Command) -> Result<S::Outcome, GroupError> {
         let command = wire::encode(&command).map_err(|error| self.not_understood(&error))?;
         let span = info_span!(target: SPANS, "propose", "atoll.group" = self.front.name());
@@ -59,7 +59,7 @@ impl<S: Replicated> Group<S> {
         wire::decode(&decided.outcome.0).map_err(|error| self.not_understood(&error))
     }
 
-    /// After this, [`Group::read`] sees every command that was answered anywhere before this call.
+    /// Waits until [`Group::read`] reflects every command acknowledged on any node before this call.
     pub async fn linearize(&self) -> Result<(), GroupError> {
         let deadline = Instant::now() + self.front.answer_within();
         let index = self.front.read_index().await?;
@@ -68,22 +68,23 @@ impl<S: Replicated> Group<S> {
             .map_err(|_elapsed| self.front.no_leader())
     }
 
-    /// Reads this node's replica as it is now, which may be behind. Must not block: applying waits for it.
+    /// Reads the local replica, which may be stale. The closure must not block, because it delays applying
+    /// entries.
     pub fn read<T>(&self, look: impl FnOnce(&S) -> T) -> T {
         self.machine.read(look)
     }
 
-    /// For Raft's own thread. `None`: it would have to wait, perhaps behind a long reader.
+    /// A non-blocking [`Group::read`] for use on the Raft thread. Returns `None` if the lock is unavailable.
     pub fn try_read<T>(&self, look: impl FnOnce(&S) -> T) -> Option<T> {
         self.machine.try_read(look)
     }
 
-    /// Resolves at the next change of the local replica after the call.
+    /// Waits for the next change to the local replica.
     pub(crate) async fn changed(&self) {
         self.machine.changed().await;
     }
 
-    /// The index of the last applied entry; changes after each change of the local replica.
+    /// Subscribes to the index of the last applied entry.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.machine.changes()
     }
@@ -100,12 +101,13 @@ impl<S: Replicated> Group<S> {
         }
     }
 
-    /// Whom this replica believes to lead; may be out of date.
+    /// Returns the leader known to this replica, which may be out of date.
     pub fn leader(&self) -> Option<NodeId> {
         self.leader_of(&self.front.replica().view())
     }
 
-    /// Nobody, if this node leads and no quorum has answered it for as long as a proposal may wait for a leader.
+    /// Returns the view's leader, or `None` if this node leads but has not heard from a quorum within the
+    /// request timeout.
     fn leader_of(&self, view: &View) -> Option<NodeId> {
         let silent_for = view.quorum_silent_for.filter(|_| view.leading).unwrap_or_default();
         view.leader.filter(|_| silent_for <= self.front.answer_within())
@@ -115,42 +117,42 @@ impl<S: Replicated> Group<S> {
         self.front.replica().view().leading
     }
 
-    /// For how long no quorum has answered this node. `None` unless it leads.
+    /// Returns the time since a quorum last acknowledged this node, or `None` if it is not the leader.
     pub fn quorum_silent_for(&self) -> Option<std::time::Duration> {
         let view = self.front.replica().view();
         view.quorum_silent_for.filter(|_| view.leading)
     }
 
-    /// Since when this node has been leading without interruption.
+    /// Returns when this node's current leader term started.
     pub fn leader_since(&self) -> Option<Instant> {
         self.reign.since()
     }
 
-    /// Outcomes are written by leaders of any version that this node may share a cluster with; not to understand one
-    /// is an operator's mistake, and this node cannot go on.
+    /// Treats a codec error as fatal. Outcomes from all compatible versions can be decoded, so a failure
+    /// means that the cluster mixes incompatible versions.
     fn not_understood(&self, error: &wire::WireError) -> GroupError {
         GroupError::Stopped { group: self.front.name().to_owned(), cause: error.to_string() }
     }
 }
 
-/// Why a proposal or a linearizable read got no answer.
+/// An error from a proposal or linearizable read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
-    /// No leader answered in time. Nothing is known of the proposal: it may have been applied.
+    /// No leader responded in time. The proposal may or may not have been applied.
     #[error("no leader of {group} can be reached")]
     NoLeader { group: String },
-    /// Too many proposals wait already; nothing was proposed.
+    /// The queue is full. Nothing was proposed.
     #[error("too many proposals are queued for {group}")]
     Overloaded { group: String },
     /// The command is too big for the log; nothing was proposed.
     #[error("a command of {bytes} bytes is too large for {group}; the limit is {bytes_max}")]
     TooLarge { group: String, bytes: usize, bytes_max: usize },
-    /// This node's replica has stopped for good (storage failed): the process must end.
+    /// This node's replica has stopped permanently after a storage failure. The process must exit.
     #[error("the replica of {group} has stopped: {cause}")]
     Stopped { group: String, cause: String },
 }
 
-/// For `GET /api/cluster` and `atoll cluster status`.
+/// A group's status, as shown by `GET /api/cluster` and `atoll cluster status`.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct GroupStatus {
     /// `cluster` or `region/<name>`.

@@ -1,12 +1,13 @@
-//! Until when a node may own sandboxes, as its region's leader grants it with each heartbeat, and how it goes on when that was over.
+//! The lease that allows a node to run sandboxes. The region's leader renews it with each heartbeat.
 //!
-//! A grant counts from when the heartbeat was *sent*, and back to when a quorum last answered the leader: from then on, others may have
-//! elected a new one, which waits `node_down_after_ms` before it gives anybody's sandboxes away.
+//! A grant starts when the heartbeat was *sent*, minus the time since the leader last heard from a quorum. A
+//! new leader may have been elected since then, and it waits `node_down_after_ms` before it reassigns any
+//! sandboxes.
 //!
 //! ```text
-//!  leased ──no grant for self_fence_after──▶ fenced: everything is frozen, connections are cut
-//!     ▲                                         │ a grant again
-//!     └── what is still this node's own goes on ◀── read the region anew: the rest is removed
+//!  leased ──no grant for self_fence_after──▶ fenced: sandboxes frozen, connections closed
+//!     ▲                                         │ new grant
+//!     └── resume the remaining sandboxes ◀── catch up; remove reassigned sandboxes
 //! ```
 
 use std::future::Future;
@@ -17,22 +18,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::group::RegionGroup;
 
-/// What the region's leader answers to a heartbeat. Others answer nothing.
+/// The region leader's response to a heartbeat. Other nodes return no grant.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Grant {
-    /// For how long no quorum has answered the leader.
+    /// Time since the leader last heard from a quorum.
     pub quorum_silent_ms: u64,
 }
 
 impl Grant {
-    /// `None` unless this node leads.
+    /// Issues a grant if this node is the leader.
     pub fn now(region: &RegionGroup) -> Option<Grant> {
         let silent = region.quorum_silent_for()?;
         Some(Grant { quorum_silent_ms: u64::try_from(silent.as_millis()).unwrap_or(u64::MAX) })
     }
 }
 
-/// The grants of one node. All times are on a clock of its own that also runs while the machine sleeps.
+/// Tracks the expiry of a node's lease. All times are on a local clock that keeps running while the machine
+/// is suspended.
 pub struct Grants {
     fence_after: Duration,
     until: Mutex<Duration>,
@@ -50,7 +52,7 @@ impl Grants {
         *known = until.max(*known);
     }
 
-    /// `None` if it is over.
+    /// Returns the remaining lease time, or `None` if the lease has expired.
     pub fn left(&self, now: Duration) -> Option<Duration> {
         let until = *self.until.lock().unwrap_or_else(PoisonError::into_inner);
         until.checked_sub(now).filter(|left| !left.is_zero())
@@ -59,27 +61,30 @@ impl Grants {
 
 /// A node that may own sandboxes only while it has a lease.
 pub trait Tenant: Sync {
-    /// Of what the region's leader has granted. `None`: it is over.
+    /// Returns the remaining lease time, or `None` if the lease has expired.
     fn left(&self) -> Option<Duration>;
 
-    /// Lets sandboxes run for this long, whatever becomes of this process. Returns whether they were frozen since the last lease; an error if
-    /// nobody was told.
+    /// Allows sandboxes to run for `remaining`, even if this process exits. Returns whether they were frozen
+    /// since the last extension, or an error if the extension was not delivered.
     fn lease(&self, left: Duration) -> impl Future<Output = Result<bool, ()>> + Send;
 
-    /// Fenced, it serves no sandbox and leaves all as they are. Afterwards it resumes those of its list.
+    /// Sets the fenced state. A fenced node neither serves nor changes sandboxes. Once unfenced, it resumes
+    /// those assigned to it.
     fn set_fenced(&self, fenced: bool);
 
-    /// Waits until the replica has all that was decided before this call. `false`: it cannot be known.
+    /// Waits until the replica has applied everything committed before this call. Returns `false` if that
+    /// cannot be confirmed.
     fn catch_up(&self) -> impl Future<Output = bool> + Send;
 
-    /// Whether the region takes this node for dead, and may be giving its sandboxes away.
+    /// Returns whether the region has marked this node down, and may be reassigning its sandboxes.
     fn is_down(&self) -> bool;
 
-    /// Takes the list of its sandboxes from the replica. `false`: there is none yet.
+    /// Reloads this node's sandbox assignments from the replica. Returns `false` if they are not available
+    /// yet.
     fn take_list(&self) -> bool;
 }
 
-/// To be called every half second or so. Returns whether the node is fenced from now on.
+/// Renews the lease and returns whether the node is now fenced. Call this about every half second.
 pub async fn renew(tenant: &impl Tenant, was_fenced: bool) -> bool {
     let left = tenant.left();
     let had_ended = tenant.lease(left.unwrap_or_default()).await.unwrap_or(false);
@@ -90,7 +95,7 @@ pub async fn renew(tenant: &impl Tenant, was_fenced: bool) -> bool {
         tracing::warn!("lease expired; freezing this node's sandboxes");
         tenant.set_fenced(true);
     }
-    // Only after this is it known which sandboxes are still this node's own.
+    // The node must catch up to learn which sandboxes it still owns.
     if left.is_none() || !tenant.catch_up().await || tenant.is_down() || !tenant.take_list() {
         return true;
     }
@@ -115,7 +120,7 @@ mod tests {
 
         grants.take(Grant { quorum_silent_ms: 1_000 }, at(98));
         assert_eq!(grants.left(at(100)), Some(at(1)));
-        // The answer to an older question came later.
+        // A late response to an older heartbeat does not shorten the lease.
         grants.take(Grant { quorum_silent_ms: 0 }, at(96));
         assert_eq!(grants.left(at(100)), Some(at(1)));
 

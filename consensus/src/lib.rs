@@ -1,4 +1,5 @@
-//! Truth: what the cluster has decided. Pure state machines, the openraft adaptor that replicates them, leader duties.
+//! The cluster's replicated state: pure state machines, the openraft adapter that replicates them, and the
+//! leader's scheduling policies.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 

@@ -1,8 +1,8 @@
-//! Who votes in a Raft group: 1, 3 or 5 nodes, spread over regions, then zones; everyone else is a learner.
-//! Pure: the shell tells what is, and gets one step at a time.
+//! Voter selection. A group has 1, 3 or 5 voters, spread across regions and then zones. All other nodes are
+//! learners. This module performs no I/O: it takes the current membership and returns one change at a time.
 //!
 //! ```text
-//! joined ──AddLearner──▶ learner ──caught up, wanted──▶ voter ──unwanted──▶ learner ──left──▶ Remove
+//! joined ──AddLearner──▶ learner ──caught up, selected──▶ voter ──demoted──▶ learner ──left──▶ Remove
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,16 +11,16 @@ use atoll_api::ids::{NodeId, RegionName};
 
 use crate::state::cluster::NodeRecord;
 
-/// Voters of a group, at most: more would make each commit wait for more nodes and gain little.
+/// Maximum voters per group. More would slow down commits for little benefit.
 pub const VOTERS_MAX: usize = 5;
 
-/// Where a node is and since when, which is all that counts for its vote.
+/// The node attributes that affect voter selection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     pub region: RegionName,
     pub zone: Option<String>,
     pub joined_at_ms: u64,
-    /// It may be about to leave.
+    /// A cordoned node may be about to leave.
     pub cordoned: bool,
 }
 
@@ -47,13 +47,13 @@ pub struct GroupMembers {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MembershipChange {
     AddLearner(NodeId),
-    /// The whole new set. Voters that are not in it stay as learners.
+    /// Replaces the voter set. Former voters become learners.
     ChangeVoters(BTreeSet<NodeId>),
-    /// A learner that has left the cluster.
+    /// Removes a learner that has left the cluster.
     Remove(NodeId),
 }
 
-/// How many of `nodes` nodes vote.
+/// Returns the number of voters for a group of `nodes` nodes.
 pub fn voter_count(nodes: usize) -> usize {
     match nodes {
         0 => 0,
@@ -63,17 +63,17 @@ pub fn voter_count(nodes: usize) -> usize {
     }
 }
 
-/// The best set of voters among `nodes`. The present voters stay when there are as many as wanted, all of them still
-/// members, and no other set is spread better. The only voter of two nodes hands its vote over when it is cordoned: should it leave first,
-/// the other one could decide nothing.
+/// Returns the best voter set among `nodes`. The current voters are kept if their number is right, all are
+/// still members, and no other set is better spread. In a two-node group, a cordoned sole voter is replaced,
+/// because the other node could not commit if it left.
 pub fn wanted_voters(nodes: &BTreeMap<NodeId, Member>, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let wanted = best_spread(nodes, voters);
     let is_sound = voters.len() == wanted.len() && voters.iter().all(|node_id| nodes.contains_key(node_id));
     if is_sound && crowding(nodes, voters) <= crowding(nodes, &wanted) { voters.clone() } else { wanted }
 }
 
-/// The next step towards the wanted membership; `None`: nothing to do now. Newcomers first, as a group must know everyone
-/// before it can choose; a learner that has not caught up is never given a vote.
+/// Returns the next change towards the desired membership, if any. New nodes are added first, so that all are
+/// considered as voters. A learner is never promoted before it has caught up.
 pub fn next_change(group: &GroupMembers, nodes: &BTreeMap<NodeId, Member>) -> Option<MembershipChange> {
     let GroupMembers { voters, learners, caught_up } = group;
     let newcomer = nodes
@@ -93,8 +93,8 @@ pub fn next_change(group: &GroupMembers, nodes: &BTreeMap<NodeId, Member>) -> Op
     gone.map(|node_id| MembershipChange::Remove(*node_id))
 }
 
-/// Takes one node after the other: from the region that has fewest yet, there from the emptiest zone, a present voter
-/// rather than another, the oldest rather than a newer one.
+/// Selects voters greedily. Prefers the region with the fewest voters, then the zone with the fewest, then
+/// current voters, then older nodes.
 fn best_spread(nodes: &BTreeMap<NodeId, Member>, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let mut chosen: BTreeSet<NodeId> = BTreeSet::new();
     let mut in_region: BTreeMap<&RegionName, usize> = BTreeMap::new();
@@ -120,7 +120,8 @@ fn best_spread(nodes: &BTreeMap<NodeId, Member>, voters: &BTreeSet<NodeId>) -> B
     chosen
 }
 
-/// Smaller is better spread: how many pairs of voters share a region; then, a zone; then, whether the only voter is cordoned.
+/// Scores a voter set; lower is better. Compares the pairs of voters that share a region, then the pairs that
+/// share a zone, then whether the only voter is cordoned.
 fn crowding(nodes: &BTreeMap<NodeId, Member>, voters: &BTreeSet<NodeId>) -> (usize, usize, bool) {
     let mut in_region: BTreeMap<&RegionName, usize> = BTreeMap::new();
     let mut in_zone: BTreeMap<(&RegionName, &Option<String>), usize> = BTreeMap::new();

@@ -1,9 +1,9 @@
-//! Chooses the node for a new sandbox. This is policy, so it is not part of the replicated state machine: any node
-//! chooses from its own view, and `apply` validates the choice.
+//! Chooses the node for a new sandbox. This is policy, so it is not part of the replicated state machine: any
+//! node chooses from its own view, and `apply` validates the choice.
 //!
-//! Of two candidates the less loaded one wins. That spreads a burst of creates from many nodes, none of which sees the
-//! others' choices yet. The asking node is one of the two if possible, and gets a bonus, because a local sandbox saves
-//! a network hop.
+//! Placement uses the power of two choices: the less loaded of two candidates wins. This spreads a burst of
+//! creates from nodes that cannot see each other's choices yet. The requesting node is a candidate if
+//! possible, and gets a bonus because a local sandbox saves a network hop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,34 +15,35 @@ use atoll_api::sandbox::{Desired, Resources, SandboxSpec};
 use crate::state::cluster::ClusterState;
 use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState};
 
-/// A node that was silent for longer (five heartbeats) gets no new sandboxes, well before it is judged Down.
+/// A node that is silent for longer than this (five heartbeats) gets no new sandboxes, well before it is
+/// marked down.
 pub const SILENT_AFTER_MS: u64 = 2_500;
-/// A node with this many creates in progress is passed over.
+/// A node with this many creates in progress is skipped.
 pub const CREATES_IN_FLIGHT_MAX: u32 = 128;
 
-/// What each create in progress adds to a node's burden. Burdens are in thousandths of a node.
+/// Load score added for each create in progress. Scores are in thousandths of a node.
 const CREATE_BURDEN: u64 = 20;
-/// The asking node wins unless its burden exceeds the other candidate's by more than this.
+/// The requesting node wins unless its load score exceeds the other candidate's by more than this.
 pub(crate) const LOCAL_BONUS: u64 = 150;
 
 /// A node's last heartbeat. Nodes without a view count as never heard from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodeLoadView {
-    /// `None`: never.
+    /// Time since the last heartbeat, or `None` if none has arrived.
     pub heard_ms_ago: Option<u64>,
     pub creates_in_flight: u32,
-    /// How busy the host's CPUs are, in thousandths of all of them.
+    /// Host CPU utilization in thousandths.
     pub cpu_busy_permille: u32,
-    /// Its runner is unavailable, or the host lacks something that sandboxes need.
+    /// The runner is unavailable, or the host does not meet the requirements for sandboxes.
     pub cannot_run: bool,
-    /// Creates have failed there again and again.
+    /// Creates have failed repeatedly on this node.
     pub is_failing: bool,
-    /// It has come and gone several times lately.
+    /// The node has gone down and come back several times recently.
     pub is_unsteady: bool,
 }
 
 impl NodeLoadView {
-    /// What is wrong with the node, whatever it is asked for.
+    /// Returns the reason, if any, why the node is unfit for all sandboxes.
     pub fn fault(&self) -> Option<Reason> {
         match self.heard_ms_ago {
             None => Some(Reason::NeverHeardFrom),
@@ -54,7 +55,8 @@ impl NodeLoadView {
     }
 }
 
-/// As if nothing spoke against nodes but what might have passed by now. `None` if that changes nothing.
+/// Returns `loads` with the failing and flapping flags cleared, since those problems may be over. Returns
+/// `None` if no flag was set.
 pub(crate) fn given_a_chance(
     loads: &BTreeMap<NodeId, NodeLoadView>,
 ) -> Option<BTreeMap<NodeId, NodeLoadView>> {
@@ -64,7 +66,7 @@ pub(crate) fn given_a_chance(
     loads.values().any(is_doubtful).then(all)
 }
 
-/// What a node must have for a sandbox.
+/// A sandbox's requirements of its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Needs {
     pub resources: Resources,
@@ -84,7 +86,7 @@ impl From<Resources> for Needs {
 }
 
 impl Needs {
-    /// What one node must have for both.
+    /// Combines the requirements of two sandboxes on the same node.
     pub fn plus(self, other: Needs) -> Needs {
         Needs {
             resources: self.resources.plus(other.resources),
@@ -97,12 +99,12 @@ impl Needs {
 pub struct PlaceRequest<'a> {
     pub needs: Needs,
     pub asking_node_id: NodeId,
-    /// Nodes that have already refused this sandbox.
+    /// Nodes that have already rejected this sandbox.
     pub refused_by: &'a BTreeSet<NodeId>,
     pub random: u64,
 }
 
-/// Why each node of the region was passed over. `Display` gives the message for the user.
+/// The reason why each node in the region was skipped. `Display` produces the message for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unschedulable {
     /// Sorted by name.
@@ -136,13 +138,15 @@ pub enum Reason {
 }
 
 impl Unschedulable {
-    /// Whether a node was passed over for what is usually over within seconds: the asking node has only just started, or that one has.
+    /// Returns whether a node was skipped only because it or the requesting node has just started, which
+    /// usually resolves within seconds.
     pub fn is_brief(&self) -> bool {
         self.nodes.iter().any(|node| matches!(node.reason, Reason::NeverHeardFrom | Reason::Returning))
     }
 }
 
-/// Returns the node that should run the sandbox. `cluster` only provides the nodes' names. Doubtful nodes are better than none.
+/// Returns the node that should run the sandbox, using failing or flapping nodes as a last resort. `cluster`
+/// only provides node names.
 pub fn place(
     cluster: &ClusterState,
     region: &RegionState,
@@ -159,7 +163,7 @@ pub fn place(
     }
 }
 
-/// Whether nothing speaks against this node.
+/// Returns whether the node is eligible for a sandbox with these requirements.
 pub fn can_take(
     region: &RegionState,
     loads: &BTreeMap<NodeId, NodeLoadView>,
@@ -201,7 +205,8 @@ fn place_well(
     Ok(if weight(second) < weight(first) { second.0 } else { first.0 })
 }
 
-/// The two candidates. The asking node comes first if it is able. If only one node is able, it is returned twice.
+/// Picks two candidates, with the requesting node first if it is eligible. A single eligible node is returned
+/// twice.
 fn two_of(able: &[(NodeId, u64)], request: &PlaceRequest<'_>) -> Option<((NodeId, u64), (NodeId, u64))> {
     let count = able.len();
     if count == 0 {
@@ -213,13 +218,14 @@ fn two_of(able: &[(NodeId, u64)], request: &PlaceRequest<'_>) -> Option<((NodeId
     if count == 1 {
         return Some((able[first], able[first]));
     }
-    // One of the others: skip the first.
+    // Draw the second candidate from the remaining nodes.
     let other = draw(request.random & 0xffff_ffff, count - 1);
     let second = if other < first { other } else { other + 1 };
     Some((able[first], able[second]))
 }
 
-/// Why the node cannot take the sandbox, or `None`. The longest-lasting cause takes precedence.
+/// Returns the reason, if any, why the node cannot run the sandbox. The longest-lasting cause takes
+/// precedence.
 pub(crate) fn why_not(
     node: &RegionNode,
     usage: NodeUsage,
@@ -229,7 +235,7 @@ pub(crate) fn why_not(
     match node.health {
         NodeHealth::Ready => {}
         NodeHealth::Cordoned => return Some(Reason::Cordoned),
-        // It is heard from again, and the leader will say so.
+        // Heartbeats have resumed, so the leader will mark the node ready soon.
         NodeHealth::Down if load.heard_ms_ago.is_some_and(|ms| ms <= SILENT_AFTER_MS) => {
             return Some(Reason::Returning);
         }
@@ -260,8 +266,8 @@ pub(crate) fn why_not(
     }
 }
 
-/// The node's burden once the sandbox is there, in thousandths: the share of its scarcest resource, half of its CPU
-/// load, and the creates in progress.
+/// Returns the node's load score with the sandbox added, in thousandths. It sums the allocated share of the
+/// scarcest resource, half the CPU utilization and a penalty for creates in progress.
 pub(crate) fn burden(node: &RegionNode, usage: NodeUsage, load: &NodeLoadView, resources: Resources) -> u64 {
     let after = usage.plus(NodeUsage::of(resources, Desired::Running));
     let share = |used: u64, total: u32| used.saturating_mul(1_000) / u64::from(total).max(1);

@@ -1,5 +1,6 @@
-//! What a region's leader proposes on each tick. It is computed from the state and the last heartbeats alone, so
-//! leaders hand nothing over, and a lost proposal is repeated on the next tick.
+//! Computes the commands that a region's leader proposes on each tick. The plan depends only on the state and
+//! the last heartbeats, so a leader change needs no handover and a lost proposal is repeated on the next
+//! tick.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,31 +13,35 @@ use crate::state::region::{
     NodeHealth, NodeUsage, RegionCommand, RegionNode, RegionState, SandboxRecord, VolumeAffinity,
 };
 
-/// Milliseconds since the last heartbeat of each node; `None` or no entry: none received yet. The leader itself is
-/// included, with 0.
+/// Milliseconds since each node's last heartbeat. `None` or a missing entry means that none has arrived. The
+/// leader's own entry is 0.
 pub type Liveness = BTreeMap<NodeId, Option<u64>>;
 
-/// The nodes that are to take no new sandboxes.
+/// The nodes that must not receive new sandboxes.
 pub type Cordoned = BTreeSet<NodeId>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlanConfig {
-    /// A node that was silent for this long is judged Down. Default 6,000. Must exceed the nodes'
+    /// A node that is silent for this long is marked down. Defaults to 6,000 and must exceed the nodes'
     /// `self_fence_after_ms`.
     pub node_down_after_ms: u64,
-    /// When this node became the region's leader, on the clock of `now_ms`. A new leader may have missed heartbeats,
-    /// for example because it has just started, so it judges no node Down until it has led for `node_down_after_ms`.
+    /// When this node became the region's leader, on the same clock as `now_ms`. A new leader may have missed
+    /// heartbeats, for example because it has just started, so it marks no node down until it has led for
+    /// `node_down_after_ms`.
     pub leader_since_ms: u64,
 }
 
-/// Maximum sandboxes placed again per plan; the rest follow on the next tick.
+/// Maximum sandboxes rescheduled per plan; the rest follow on the next tick.
 pub const REPLACEMENTS_MAX: usize = 64;
-/// Maximum sandboxes deleted per plan because their `destroy_at_ms` has passed, and because no node has had room; the rest follow on the next tick.
+/// Maximum deletions per plan, applied separately to expired sandboxes and queue timeouts; the rest follow on
+/// the next tick.
 pub const ENDS_MAX: usize = 64;
-/// Lookups check the expiry themselves, so dropping expired tokens can wait until one log entry drops many.
+/// Delay before expired tokens are removed, so that one log entry removes many. Lookups check the expiry
+/// themselves.
 pub const EXPIRE_LAG_MS: u64 = 30_000;
 
-/// Returns at most one command per node, one for tokens, twice [`ENDS_MAX`] deletes and [`REPLACEMENTS_MAX`] placements.
+/// Returns at most one command per node, one for tokens, twice [`DELETIONS_MAX`] deletes and
+/// [`REPLACEMENTS_MAX`] placements.
 pub fn plan(
     state: &RegionState,
     liveness: &Liveness,
@@ -59,7 +64,7 @@ pub fn plan(
     }));
     let in_vain = state.waited_in_vain(now_ms).take(ENDS_MAX);
     commands.extend(in_vain.map(|sandbox_id| RegionCommand::TimeOutSandbox { sandbox_id, now_ms }));
-    // How many nodes are down counts, so all of them must be known first.
+    // Failover depends on how many nodes are down, so commit those changes first.
     let is_judging = |command: &RegionCommand| {
         matches!(command, RegionCommand::JudgeNode { health: NodeHealth::Down, .. })
     };
@@ -81,7 +86,7 @@ fn judge_nodes(
     for (node_id, node) in &state.nodes {
         // A node without any heartbeat counts as silent for as long as this node has led.
         let silent_ms = liveness.get(node_id).copied().flatten().unwrap_or(u64::MAX);
-        // One that is being restarted has said so.
+        // A node that announced a restart gets extra time.
         let patience_ms = config.node_down_after_ms.saturating_add(node.away_ms);
         let is_dead = silent_ms >= patience_ms && listened_ms >= patience_ms;
         // Half the limit, so that a node close to it does not flap.
@@ -98,8 +103,8 @@ fn judge_nodes(
     }
 }
 
-/// Places sandboxes of dead nodes on others: those that nobody has started, so no data is lost, and those that were running and have a
-/// checkpoint.
+/// Reschedules the sandboxes of dead nodes that either never started, and so have no data, or were running
+/// and have a checkpoint.
 fn place_again(
     state: &RegionState,
     liveness: &Liveness,
@@ -112,9 +117,9 @@ fn place_again(
         .flat_map(|(node_id, _)| state.assignments(*node_id))
         .filter(|(_, record)| record.desired == Desired::Running)
         .filter(|(_, record)| record.phase == Phase::Pending || state.may_restart(record))
-        // Linked sandboxes must be on the node of the other one, so they wait until it is back.
+        // A linked sandbox must share a node with its link target, so it waits for that node to return.
         .filter(|(_, record)| record.spec.link.is_none());
-    // What this plan assigns to each node, as the state does not include it yet.
+    // Usage added by this plan, which the state does not include yet.
     let mut planned: BTreeMap<NodeId, NodeUsage> = BTreeMap::new();
     let placements = to_place.filter_map(|(sandbox_id, record)| {
         let generation = Generation(record.placement.generation.0.checked_add(1)?);
@@ -127,18 +132,18 @@ fn place_again(
             };
             is_tied && barred.can_run(node_id, &record.spec)
         };
-        // A volume's users follow it.
+        // Sandboxes that mount a volume move with it.
         let users = state.users_of(sandbox_id).map(|(_, user)| user).filter(|user| {
             user.desired == Desired::Running && user.placement.node_id == record.placement.node_id
         });
-        // Also one that is stopped has to start there some day.
+        // Include stopped sandboxes, which must be able to start on that node later.
         let isolation = state.users_of(sandbox_id).map(|(_, user)| user.spec.isolation).max();
         let own = Needs::from(&record.spec);
         let own = Needs { isolation: own.isolation.max(isolation.unwrap_or_default()), ..own };
         let with_users = users.fold(own, |all, user| all.plus(Needs::from(&user.spec)));
         let holders = record.storage.checkpoint.as_ref().map(|checkpoint| &checkpoint.holders);
         let best = |needs: Needs| {
-            // Who has the disk need not fetch it.
+            // Prefer nodes that already have the checkpoint.
             let near = holders.and_then(|near| {
                 least_burdened(state, liveness, &planned, needs, |node_id| {
                     near.contains(node_id) && may_go(node_id)
@@ -147,7 +152,7 @@ fn place_again(
             let node_id = near.or_else(|| least_burdened(state, liveness, &planned, needs, may_go))?;
             Some((node_id, needs.resources))
         };
-        // Some of its users are better than none.
+        // If no node fits all of the volume's sandboxes, place the volume anyway so that some can run.
         let (node_id, resources) = best(with_users).or_else(|| best(own))?;
         let share = planned.entry(node_id).or_default();
         *share = share.plus(NodeUsage::of(resources, Desired::Running));

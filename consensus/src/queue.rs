@@ -1,6 +1,8 @@
-//! Who of the sandboxes that wait for room gets it, and where. Policy like [`crate::place`]: the leader proposes it, and `apply` validates it.
+//! Schedules sandboxes that are waiting for capacity. As with [`crate::place`], this is policy: the leader
+//! proposes placements and `apply` validates them.
 //!
-//! Whoever came first is served first. One that fits nowhere lets those pass that need less, as the room might be of no use to it for long.
+//! The queue is FIFO, but smaller sandboxes may overtake one that fits on no node, so that free capacity does
+//! not sit idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +15,14 @@ use crate::warm::make_room;
 
 /// Maximum sandboxes placed per plan; the rest follow on the next tick.
 pub const TURNS_MAX: usize = 64;
-/// How many different wishes of one organization may be in vain before its others are left for later.
+/// After this many distinct unschedulable requests, an organization's remaining sandboxes are skipped for
+/// this plan.
 const IN_VAIN_MAX: usize = 32;
 
-/// What the region's own state does not say.
+/// Scheduling restrictions that are not part of the region's state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Barred {
-    /// Organizations that get nothing now.
+    /// Organizations whose sandboxes must not be scheduled now.
     pub organizations: BTreeSet<OrganizationId>,
     /// Nodes that cannot run sandboxes with secrets.
     pub without_secrets: BTreeSet<NodeId>,
@@ -28,7 +31,7 @@ pub struct Barred {
 }
 
 impl Barred {
-    /// Whether the node can run such a sandbox, were there room.
+    /// Returns whether the node supports the sandbox's features, regardless of capacity.
     pub fn can_run(&self, node_id: &NodeId, spec: &SandboxSpec) -> bool {
         (spec.secrets.is_empty() || !self.without_secrets.contains(node_id))
             && (spec.buckets.is_empty() || !self.without_buckets.contains(node_id))
@@ -39,11 +42,11 @@ impl Barred {
 pub struct Turn {
     pub sandbox_id: SandboxId,
     pub placement: Placement,
-    /// Members of warm pools that have to go first.
+    /// Warm pool members to evict first.
     pub instead_of: Vec<SandboxId>,
 }
 
-/// Doubtful nodes are better than none, as for a new sandbox.
+/// Returns placements for queued sandboxes, using failing or flapping nodes as a last resort.
 pub fn turns(region: &RegionState, loads: &BTreeMap<NodeId, NodeLoadView>, barred: &Barred) -> Vec<Turn> {
     let turns = turns_on_good_nodes(region, loads, barred);
     if !turns.is_empty() {
@@ -57,7 +60,7 @@ fn turns_on_good_nodes(
     loads: &BTreeMap<NodeId, NodeLoadView>,
     barred: &Barred,
 ) -> Vec<Turn> {
-    // What this plan assigns to each node, as the state does not include it yet.
+    // Usage added by this plan, which the state does not include yet.
     let mut planned: BTreeMap<NodeId, NodeUsage> = BTreeMap::new();
     let mut in_vain = Vec::new();
     let mut in_vain_of: BTreeMap<OrganizationId, usize> = BTreeMap::new();
@@ -98,7 +101,7 @@ fn turns_on_good_nodes(
             continue;
         }
         let elsewhere = region.nodes.keys().copied().filter(|node_id| !may_go(node_id)).collect();
-        // What has to go is only known for the nodes as they are.
+        // Evictions are computed from the current state, so they are only valid if nothing else is planned.
         let room = planned.is_empty().then(|| make_room(region, loads, needs, &elsewhere)).flatten();
         if let Some((node_id, instead_of)) = room {
             return vec![Turn { sandbox_id, placement: placement(node_id), instead_of }];
@@ -109,7 +112,7 @@ fn turns_on_good_nodes(
     turns
 }
 
-/// Whether some node could ever take it, were it empty.
+/// Returns whether the sandbox would fit on some node if that node were empty.
 pub fn may_get_room(region: &RegionState, needs: Needs) -> bool {
     let wanted = NodeUsage::of(needs.resources, Desired::Running);
     region.nodes.values().any(|node| {
@@ -122,12 +125,12 @@ pub fn may_get_room(region: &RegionState, needs: Needs) -> bool {
     })
 }
 
-/// The build of its image may have failed meanwhile.
+/// Returns whether the sandbox should still start. Its image build may have failed while it was queued.
 fn may_start(record: &SandboxRecord) -> bool {
     record.desired == Desired::Running && record.phase == Phase::Pending
 }
 
-/// `None` if it has no room.
+/// Returns the node's load score, or `None` if the node cannot run the sandbox.
 fn burden_with(
     node: &RegionNode,
     usage: NodeUsage,

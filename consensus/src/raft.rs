@@ -1,4 +1,4 @@
-//! The openraft adaptor. Nothing of openraft is named outside of this folder.
+//! The openraft adapter. No openraft types are used outside this module.
 
 mod candidacy;
 mod growth;

@@ -1,4 +1,4 @@
-//! What a state must offer to be replicated: a pure, deterministic `apply`.
+//! Traits for replicated state machines.
 
 use atoll_api::ids::RegionOrdinal;
 use serde::Serialize;
@@ -8,7 +8,8 @@ use crate::state::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Webhoo
 use crate::state::outbox::{Outbox, OutboxCommand};
 use crate::state::region::{RegionCommand, RegionOutcome, RegionState};
 
-/// Every replica applies the same commands in the same order and must come to the same value.
+/// A deterministic state machine. Replicas that apply the same commands in the same order must reach the same
+/// state.
 pub trait Replicated: Default + Clone + Serialize + DeserializeOwned + Send + Sync + 'static {
     type Command: Serialize + DeserializeOwned + Send + Sync + 'static;
     type Outcome: Serialize + DeserializeOwned + Send + 'static;
@@ -34,10 +35,10 @@ impl Replicated for RegionState {
     }
 }
 
-/// A state whose events go to webhooks.
+/// A state machine that emits webhook events.
 pub trait HasOutbox: Replicated {
     fn outbox(&self) -> &Outbox;
-    /// `None`: it is the cluster's.
+    /// Returns the region's ordinal, or `None` for the cluster state.
     fn region(&self) -> Option<RegionOrdinal>;
     fn about_outbox(command: OutboxCommand) -> Self::Command;
 }

@@ -1,29 +1,29 @@
-//! Exactly once: what each proposer has had applied, so that saying a command again does not do it again.
+//! Client sessions, which deduplicate retried proposals so that each is applied exactly once.
 //!
-//! A proposer numbers its commands and, with each, tells below which number it waits for no answer any more. The
-//! replicas keep the outcomes from there on, in the state, so that all of them judge a repetition alike.
+//! A proposer numbers its commands and includes the lowest number that it is still waiting for. Outcomes from
+//! that number on are kept in the replicated state, so all replicas handle a duplicate in the same way.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// Of how many runs outcomes are kept at most: far more than nodes that propose at the same time.
+/// Maximum sessions retained. Far more than the number of concurrent proposers.
 const RUNS_MAX: usize = 4096;
 
-/// Names one command of one run of a node's process.
+/// Uniquely identifies a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProposalId {
-    /// Drawn at random at every start.
+    /// Chosen at random whenever the process starts.
     pub run: u64,
     pub number: u64,
-    /// The run waits for nothing below this number.
+    /// The proposer no longer waits for any proposal below this number.
     pub done_below: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sessions {
     by_run: BTreeMap<u64, Session>,
-    /// Counts uses, to find the run that has said nothing for longest.
+    /// A logical clock for LRU eviction.
     uses: u64,
 }
 
@@ -34,16 +34,16 @@ struct Session {
     outcomes: BTreeMap<u64, Bytes>,
 }
 
-/// Encoded bytes, written as such and not as a list of numbers.
+/// Bytes that serialize as a binary string instead of a list of numbers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Bytes(pub Vec<u8>);
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Seen {
     Never,
-    /// It was applied, and this came of it.
+    /// The proposal was already applied, with this outcome.
     Before(Bytes),
-    /// A late copy of something that nobody waits for: it must not be applied.
+    /// A late duplicate that the proposer no longer waits for. It must not be applied.
     TooLate,
 }
 
@@ -65,7 +65,7 @@ impl Sessions {
         session.outcomes.get(&id.number).cloned().map_or(Seen::Never, Seen::Before)
     }
 
-    /// What came of it, if it was applied and somebody may still wait for it.
+    /// Returns the outcome of an applied proposal, if it is still retained.
     pub fn outcome(&self, id: &ProposalId) -> Option<&Bytes> {
         self.by_run.get(&id.run)?.outcomes.get(&id.number)
     }

@@ -1,6 +1,7 @@
-//! Several nodes' consensus in one process, for tests: a simulated network, disks that lose what was not synced, one seed.
+//! Runs several nodes in one process for deterministic tests, with a simulated network and disks that lose
+//! unsynced writes.
 //!
-//! All nodes are in one region. Calls panic when something that must happen does not: this is for tests only.
+//! All nodes are in one region. Methods panic on failure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,14 +35,14 @@ pub struct Simulation {
     pub timings: Timings,
     pub cluster_timings: Timings,
     pub compaction: Compaction,
-    /// Of nodes that start from now on.
+    /// Applies to nodes started after it is set.
     pub disk_latency: Duration,
     started: Instant,
     door: Door,
     nodes: BTreeMap<NodeId, SimNode>,
 }
 
-/// What serves a node's streams.
+/// Creates a node's stream handler.
 type Door = Arc<dyn Fn(NodeId, Consensus) -> Arc<dyn StreamHandler> + Send + Sync>;
 
 #[derive(Default)]
@@ -60,7 +61,7 @@ impl StreamHandler for Serve {
 }
 
 impl Simulation {
-    /// Everything random on this thread comes from the seed from now on.
+    /// Creates a simulation and seeds all randomness on this thread.
     pub fn new(seed: u64) -> Simulation {
         crate::seed_this_thread(seed);
         Simulation {
@@ -75,7 +76,7 @@ impl Simulation {
         }
     }
 
-    /// For nodes that start from now on. Streams of groups must still get to [`Consensus::serve`].
+    /// Sets the stream handler for nodes started later. It must pass Raft streams to [`Consensus::serve`].
     pub fn serve_with(
         &mut self,
         door: impl Fn(NodeId, Consensus) -> Arc<dyn StreamHandler> + Send + Sync + 'static,
@@ -83,7 +84,7 @@ impl Simulation {
         self.door = Arc::new(door);
     }
 
-    /// A cluster of nodes 1 to `size`, all members, with as many voters as it wants.
+    /// Starts a cluster of nodes 1 to `size` and waits for the full number of voters.
     pub async fn cluster(seed: u64, size: u64) -> Simulation {
         let mut simulation = Simulation::new(seed);
         simulation.found(NodeId(1)).await;
@@ -138,14 +139,14 @@ impl Simulation {
         };
         let work = DiskWork::Simulated { latency: self.disk_latency };
         let opened = Consensus::open_on(config, self.network.link(node), Arc::new(disk), work).await;
-        let consensus = opened.expect("a node starts on what it has synced");
+        let consensus = opened.expect("a node can start from its synced data");
         consensus.host(GroupName::Region(Simulation::region())).await.expect("a node can host its region");
         self.network.start(node, (self.door)(node, consensus.clone()));
         sim_node.running = Some(consensus.clone());
         consensus
     }
 
-    /// Kills the node and its power: a random part of what was not synced is lost.
+    /// Simulates a power loss on the node. A random suffix of its unsynced writes is lost.
     pub async fn crash(&mut self, node: NodeId) {
         self.network.crash(node);
         let sim_node = self.nodes.get_mut(&node).expect("the node was started");
@@ -156,7 +157,7 @@ impl Simulation {
         }
     }
 
-    /// A crash after which the node comes back on an empty disk.
+    /// Crashes the node and erases its disk.
     pub async fn wipe(&mut self, node: NodeId) {
         self.crash(node).await;
         self.nodes[&node].disk.wipe();
@@ -164,7 +165,7 @@ impl Simulation {
 
     pub async fn found(&mut self, node: NodeId) {
         let consensus = self.start(node).await;
-        consensus.found(GroupName::Cluster).await.expect("a new cluster can be founded");
+        consensus.found(GroupName::Cluster).await.expect("bootstrap the cluster");
         let identity = ClusterIdentity {
             denies_private_networks: false,
             cluster_id: uuid::Uuid::nil(),
@@ -183,8 +184,8 @@ impl Simulation {
         };
         self.decide(node, token).await;
         let region = Simulation::region();
-        consensus.found(GroupName::Region(region.clone())).await.expect("a new region can be founded");
-        let region = consensus.region(&region).expect("the node hosts it");
+        consensus.found(GroupName::Region(region.clone())).await.expect("bootstrap the region");
+        let region = consensus.region(&region).expect("the node hosts the region");
         for command in [
             RegionCommand::FoundRegion {
                 ordinal: Simulation::ordinal(),
@@ -197,26 +198,26 @@ impl Simulation {
         }
     }
 
-    /// All of them at the same moment.
+    /// Starts the nodes together and admits them to the cluster.
     pub async fn join(&mut self, nodes: Vec<NodeId>) {
         for node in &nodes {
             self.start(*node).await;
         }
         let member = self.up()[0];
-        let region = self.node(member).region(&Simulation::region()).expect("the node hosts it");
+        let region = self.node(member).region(&Simulation::region()).expect("the node hosts the region");
         for node in nodes {
             self.decide(member, self.admission(node, Some(TokenHash::of(JOIN_TOKEN)))).await;
             assert_eq!(region.propose(self.offer(node)).await, Ok(RegionOutcome::Applied));
         }
     }
 
-    /// Has the cluster group decide, asked on this node.
+    /// Commits a cluster command through the given node.
     pub async fn decide(&self, node: NodeId, command: ClusterCommand) {
         let outcome = self.node(node).cluster().propose(command).await;
         assert_eq!(outcome, Ok(ClusterOutcome::Applied));
     }
 
-    /// Until both groups have this many voters on every node that is up, and a leader.
+    /// Waits until every running node sees a leader and this many voters in both groups.
     pub async fn until_voters(&self, voters: usize, within: Duration) {
         eventually(within, &format!("both groups have {voters} voters"), || {
             self.up().into_iter().all(|node| {
@@ -227,11 +228,11 @@ impl Simulation {
         .await;
     }
 
-    /// Who leads the region, as one that is up and in touch with it sees it.
+    /// Waits for a running node that considers itself the region's leader, and returns it.
     pub async fn region_leader(&self) -> NodeId {
         let leader = || self.up().into_iter().find(|node| self.leads_region(*node));
         eventually(Duration::from_secs(20), "the region has a leader", || leader().is_some()).await;
-        leader().expect("there was one just now")
+        leader().expect("the region has a leader")
     }
 
     fn leads_region(&self, node: NodeId) -> bool {
@@ -272,12 +273,12 @@ impl Simulation {
     }
 }
 
-/// Waits for the condition, and panics with `what` if it does not come about in time.
+/// Waits for the condition, and panics with `description` on timeout.
 pub async fn eventually(within: Duration, what: &str, condition: impl Fn() -> bool) {
     let met = timeout(within, async {
         while !condition() {
             sleep(Duration::from_millis(10)).await;
         }
     });
-    assert!(met.await.is_ok(), "not within {within:?}: {what}");
+    assert!(met.await.is_ok(), "timed out after {within:?} waiting until {what}");
 }

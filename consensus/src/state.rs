@@ -1,5 +1,5 @@
-//! The pure state machines. They use std, serde and `api` only: no clock, no randomness, no I/O.
-//! Commands carry decisions, with the time and the new ids inside; `apply` judges them and never makes policy.
+//! The pure state machines. They use only std, serde and `api`, with no clock, randomness or I/O. Commands
+//! carry decisions, timestamps and new IDs; `apply` validates them and contains no policy.
 
 pub mod cluster;
 pub mod outbox;

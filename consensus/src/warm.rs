@@ -1,9 +1,9 @@
-//! Policy of warm pools: which members to create and where, which to delete, and which to hand out. Like placement, it
-//! is not part of the replicated state machine: the proposer chooses from its own view, and `apply` validates the
-//! choice.
+//! Warm pool policy: which members to create and where, which to delete, and which to hand out. Like
+//! placement, it is not part of the replicated state machine: the proposer chooses from its own view, and
+//! `apply` validates the choice.
 //!
-//! A pool never gets in the way of ordinary creates: members leave a quarter of each node free, few are created at a
-//! time, and a create that finds no room takes theirs.
+//! Pools never block regular creates. Members leave a quarter of each node free, only a few start at a time,
+//! and a create that finds no capacity evicts them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,15 +20,15 @@ use crate::state::region::{NodeHealth, NodeUsage, RegionNode, RegionState, Sandb
 pub const CREATES_IN_FLIGHT_MAX: usize = 4;
 /// Maximum members deleted per plan; the rest follow in the next one.
 pub const RETIRES_MAX: usize = 64;
-/// Members leave one part in this many of each node free.
+/// Members leave `1 / HEADROOM_DIVISOR` of each node free.
 const KEPT_FREE_DIVISOR: u32 = 4;
 
-/// A pool of this region, as its leader sees it.
+/// The desired state of a pool in this region.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WantedPool {
     pub organization_id: OrganizationId,
     pub size: u32,
-    /// The spec of a new member, or why there can be none.
+    /// The spec for new members, or the reason why none can be created.
     pub member: Result<SandboxSpec, String>,
     /// Backoff after failures: no member is created before this time.
     pub not_before_ms: u64,
@@ -51,12 +51,12 @@ pub enum WarmStep {
 pub enum RetireCause {
     /// The pool no longer exists, or its snapshot is gone or unusable.
     PoolGone,
-    /// The snapshot has changed since.
+    /// The snapshot has changed since the member was created.
     Outdated,
     Surplus,
-    /// Its node is cordoned or down.
+    /// The member's node is cordoned or down.
     NodeLeaves,
-    /// It stopped, or somebody stopped it.
+    /// The member exited or was stopped.
     NotRunning,
     Failed {
         reason: String,
@@ -125,7 +125,7 @@ impl WarmPlan {
                 None => kept.push((sandbox_id, record)),
             }
         }
-        // Running members are kept first, and of those the oldest.
+        // Prefer keeping ready members, oldest first.
         kept.sort_by_key(|(sandbox_id, record)| (!record.is_ready(), record.created_at_ms, *sandbox_id));
         let surplus = kept.split_off(kept.len().min(pool.size as usize));
         self.retire(pool_id, surplus.into_iter().map(|(sandbox_id, _)| sandbox_id), &RetireCause::Surplus);
@@ -133,7 +133,7 @@ impl WarmPlan {
     }
 
     /// Adds one member at a time, always to the pool that is emptiest in proportion to its size.
-    #[allow(clippy::too_many_arguments, reason = "one caller, which has each under this name")]
+    #[allow(clippy::too_many_arguments, reason = "the only caller has these values as locals")]
     fn refill(
         &mut self,
         cluster: &ClusterState,
@@ -144,7 +144,7 @@ impl WarmPlan {
         in_flight: usize,
         now_ms: u64,
     ) {
-        // What this plan assigns to each node, as the state does not include it yet.
+        // Usage added by this plan, which the state does not include yet.
         let mut planned: BTreeMap<NodeId, NodeUsage> = BTreeMap::new();
         let mut blocked: BTreeSet<WarmPoolId> = BTreeSet::new();
         for _ in in_flight..CREATES_IN_FLIGHT_MAX {
@@ -203,7 +203,7 @@ fn why_retire(region: &RegionState, record: &SandboxRecord, pool: &WantedPool) -
     }
 }
 
-/// The least burdened node that still keeps enough room free for other sandboxes.
+/// Returns the least loaded node that would keep enough headroom for other sandboxes.
 fn place_member(
     cluster: &ClusterState,
     region: &RegionState,
@@ -251,8 +251,8 @@ pub struct PickRequest<'a> {
     pub random: u64,
 }
 
-/// Picks a member on the least burdened node. The asking node gets a bonus, because it saves a network hop. The choice
-/// among that node's members is random, so that creates on other nodes seldom pick the same one.
+/// Picks a member on the least loaded node. The requesting node gets a bonus because it saves a network hop.
+/// The member is chosen at random within the node, so that concurrent creates rarely collide.
 pub fn pick_member(
     region: &RegionState,
     loads: &BTreeMap<NodeId, NodeLoadView>,
@@ -280,8 +280,8 @@ pub fn pick_member(
     Some((members[(request.random % members.len() as u64) as usize], node_id))
 }
 
-/// Which members to delete so that a new sandbox fits, on the node where the fewest have to go. `None` if that would
-/// not help.
+/// Returns the node on which the fewest evictions make a new sandbox fit, and the members to evict. Returns
+/// `None` if eviction would not help.
 pub fn make_room(
     region: &RegionState,
     loads: &BTreeMap<NodeId, NodeLoadView>,
@@ -299,7 +299,7 @@ pub fn make_room(
     choices.into_iter().min().map(|(_, node_id, members)| (node_id, members))
 }
 
-/// Like [`make_room`], for a sandbox that is on the node already and needs this much more.
+/// Like [`plan_evictions`], for a sandbox that needs more resources on its current node.
 pub fn make_room_on(
     region: &RegionState,
     node_id: NodeId,
@@ -313,7 +313,7 @@ pub fn make_room_on(
     })
 }
 
-/// Members that are still starting are deleted before those that run.
+/// Selects members to evict until `fits` holds, starting with those that are not ready.
 fn evictions(
     region: &RegionState,
     node_id: NodeId,

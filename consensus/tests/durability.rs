@@ -1,5 +1,5 @@
-//! What the real disk acknowledged survives the loss of power: on a FUSE file system that keeps what was not synced in
-//! memory only, for bytes and for names alike. Needs /dev/fuse and the right to mount; skipped, loudly, without.
+//! Checks that acknowledged writes survive a power loss, using a FUSE file system that discards unsynced data
+//! and directory entries. Requires `/dev/fuse` and permission to mount.
 
 use std::fs::File;
 use std::io;
@@ -38,13 +38,13 @@ fn what_was_synced_survives_and_what_was_not_is_lost() {
     assert_eq!(
         disk.get(SPACE, &[40]).unwrap(),
         None,
-        "the file system does not forget, so this test proves nothing"
+        "the file system kept an unsynced write, so this test proves nothing"
     );
 }
 
 #[test]
 fn what_was_synced_survives_although_the_journal_was_full_meanwhile() {
-    // Few enough to be carried over to the next run, and too many.
+    // Test one log that is small enough to carry over to the next segment, and one that is not.
     for kept in [30, 50] {
         a_log_survives_of_which_so_many_entries_are(kept);
     }
@@ -55,13 +55,13 @@ fn a_log_survives_of_which_so_many_entries_are(kept: u8) {
     let disk = JournaledDisk::open(&power.path().join("data")).unwrap();
     let key = |number: u8| [ENTRY, &[number]].concat();
     let pair = |number: u8| (key(number), vec![number; 100_000]);
-    // Written once, three runs before the end.
+    // This entry is written only once, three segments before the end.
     disk.write(SPACE, vec![Change::Put { key: key(255), value: pair(255).1 }]).unwrap();
     for number in 0..=250u8 {
         let (removed, (key, value)) = (key(0)..key(number.saturating_sub(kept)), pair(number));
         disk.write(SPACE, vec![Change::RemoveRange(removed), Change::Put { key, value }]).unwrap();
         disk.sync().unwrap();
-        // The first run ends at one of those in the middle.
+        // The first segment fills up between entries 82 and 85.
         if number % 50 == 0 || (82..86).contains(&number) {
             let after = power.after_power_loss();
             let disk = JournaledDisk::open(&after.path().join("data")).unwrap();
@@ -113,14 +113,14 @@ fn put(number: u8) -> Change {
     Change::Put { key: vec![number], value: value(number) }
 }
 
-/// Some of them are cut into pieces.
+/// Returns a test value. The larger ones span several chunks.
 fn value(number: u8) -> Vec<u8> {
     vec![number; 1 + usize::from(number) * 3_000]
 }
 
-/// A disk and the folder where it is mounted, until it is dropped.
+/// A disk that stays mounted on a temporary directory until dropped.
 struct Powered {
-    // In this order: unmount, then remove the mount point.
+    // Drop order matters: unmount before removing the mount point.
     disk: FaultyDisk,
     mount_point: tempfile::TempDir,
 }

@@ -1,4 +1,5 @@
-//! Groups of several nodes: what was answered stays, wherever it was asked and whatever dies. On simulated time.
+//! Tests of multi-node Raft groups, mostly on simulated time. Acknowledged writes must survive failures,
+//! regardless of which node accepted them.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -98,7 +99,7 @@ async fn many_proposals_at_once_are_all_decided_on_leader_and_followers() {
     until_all_have(&simulation, 0..600).await;
 }
 
-/// Hears proposals of peers, and its answers to them never arrive.
+/// Accepts forwarded proposals but drops the responses.
 struct Unheard(Consensus);
 
 #[async_trait]
@@ -265,7 +266,7 @@ async fn a_leader_that_no_quorum_answers_is_shown_as_none() {
         simulation.crash(other).await;
     }
 
-    eventually(Duration::from_secs(10), "it knows of no leader", || cluster.status().leader.is_none()).await;
+    eventually(Duration::from_secs(10), "the node reports no leader", || cluster.status().leader.is_none()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -277,7 +278,7 @@ async fn voters_on_three_continents_keep_their_leader() {
     simulation.network.set_weather(Weather {
         delay_ms: ONE_WAY_MS - 10..=ONE_WAY_MS,
         lost_per_mille: 10,
-        // A round trip and a half, as QUIC waits.
+        // QUIC retransmits after about 1.5 round trips.
         retransmit_ms: 3 * ONE_WAY_MS..=4 * ONE_WAY_MS,
     });
     simulation.found(N1).await;
@@ -297,7 +298,7 @@ async fn voters_on_three_continents_keep_their_leader() {
         }
     }
 
-    assert_eq!(terms(), before, "nobody was elected for ten minutes");
+    assert_eq!(terms(), before, "there should be no election for ten minutes");
     assert!(slowest < Duration::from_secs(4), "{slowest:?}");
 }
 
@@ -332,7 +333,7 @@ async fn a_command_too_big_for_the_log_is_refused() {
     assert!(matches!(refused, Err(GroupError::TooLarge { .. })), "{refused:?}");
 }
 
-/// One node has no peers.
+/// A link for a single node without peers.
 struct NoLink;
 
 #[async_trait]
@@ -389,9 +390,9 @@ async fn a_long_reader_delays_what_is_applied_and_nothing_else_on_the_thread() {
     is_reading.await.unwrap();
 
     let mut proposed = pin!(group.propose(put(1)));
-    // Long enough for the members to be compared, which reads the state, too.
+    // Long enough for the membership controller to run, which also reads the state.
     assert!(timeout(Duration::from_millis(500), &mut proposed).await.is_err());
-    done.send(()).expect("the thread went on while the state was read");
+    done.send(()).expect("the read did not block the runtime thread");
 
     proposed.await.unwrap();
     assert_eq!(reader.join().unwrap(), Ok(()));
@@ -429,10 +430,10 @@ async fn who_is_left_of_a_lost_majority_goes_on_alone_with_all_it_knew() {
     assert!(has(&simulation.node(N4), 0..21));
     let removed = simulation.node(N4).cluster().read(|state| state.removed_nodes.len());
     assert_eq!(removed, 3);
-    // Another one that is left joins it with what it had.
+    // Another survivor rejoins with its existing log.
     let other = NodeId(5);
     simulation.start(other).await;
-    eventually(Duration::from_secs(20), "the other one follows", || has(&simulation.node(other), 0..21))
+    eventually(Duration::from_secs(20), "the second survivor catches up", || has(&simulation.node(other), 0..21))
         .await;
     assert_eq!(simulation.node(other).cluster().leader(), Some(N4));
 }
@@ -446,7 +447,7 @@ async fn a_replica_that_is_made_of_a_state_leads_and_takes_others_in() {
 
     let offline = Offline::on(Arc::new(simulation.disk(N1)));
     offline.begin_with(&GroupName::Cluster, N1, state.clone()).unwrap();
-    assert!(offline.begin_with(&GroupName::Cluster, N1, state).is_err(), "there is one now");
+    assert!(offline.begin_with(&GroupName::Cluster, N1, state).is_err(), "the replica already exists");
     simulation.start(N1).await;
     simulation.decide(N1, put(3)).await;
 
@@ -457,7 +458,7 @@ async fn a_replica_that_is_made_of_a_state_leads_and_takes_others_in() {
 async fn the_first_of_two_nodes_can_leave() {
     let mut simulation = Simulation::cluster(SEED, 2).await;
     simulation.decide(N2, ClusterCommand::CordonNode { node_id: N1, cordoned: true }).await;
-    eventually(Duration::from_secs(20), "the other one votes", || {
+    eventually(Duration::from_secs(20), "the second node is the only voter", || {
         simulation.node(N2).statuses().iter().all(|group| group.voters == [N2] && group.leader == Some(N2))
     })
     .await;
@@ -487,7 +488,7 @@ async fn followers_whose_disks_are_slower_than_a_heartbeat_keep_up_with_steady_w
     assert!(slowest < Duration::from_millis(2_000), "{slowest:?}");
 }
 
-/// Its disk is slow, so a follower has the entry first.
+/// The leader's disk is slow, so a follower persists the entry first.
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_loses_an_entry_which_a_follower_has_does_not_go_on_in_its_term() {
     let mut simulation = Simulation::new(21);
@@ -507,12 +508,12 @@ async fn a_leader_that_loses_an_entry_which_a_follower_has_does_not_go_on_in_its
         isolation: None,
     };
     let leader = region(&simulation, 1);
-    // The last change of voters is still being synced.
+    // Wait for the last membership change to be synced.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(leader.is_leader());
 
     let unanswered = tokio::time::timeout(Duration::from_millis(40), leader.propose(offer(8))).await;
-    assert!(unanswered.is_err(), "it is not on the leader's disk yet");
+    assert!(unanswered.is_err(), "the entry is not synced on the leader yet");
     assert!(
         (1..=3).all(|node| region(&simulation, node).read(|state| !state.nodes.contains_key(&NodeId(8))))
     );

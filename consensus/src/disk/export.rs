@@ -1,7 +1,9 @@
-//! A space with its log, vote and snapshot as one file, so that a storage engine can be changed or a replica inspected.
+//! Exports a space (log, vote and snapshot) to a single file, for changing storage engines or inspecting a
+//! replica.
 //!
-//! The file is `magic`, then records `kind (u8) ‖ length (u32) ‖ bytes ‖ …` big endian: pairs, at most one snapshot, and
-//! an end mark with the CRC-32 of all before it. Only a replica that does not run can be exported or imported.
+//! The file contains `magic` followed by big-endian records of the form `kind (u8) ‖ length (u32) ‖ bytes ‖
+//! …`: the pairs, at most one snapshot, and an end marker with the CRC-32 of all preceding bytes. The replica
+//! must be stopped during export and import.
 
 use std::io::{self, Read, Write};
 
@@ -13,7 +15,7 @@ const SNAPSHOT: u8 = 2;
 const END: u8 = 3;
 const WHOLE_SPACE_END: &[u8] = &[0xff];
 const PAIRS_BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
-/// Of one record's part; above any value that a replica writes.
+/// Maximum size of a record field. Larger than any value that a replica writes.
 const PART_BYTES_MAX: usize = 4 * 1024 * 1024 * 1024 - 1;
 
 pub fn export(disk: &dyn Disk, space: &str, to: &mut dyn Write) -> io::Result<()> {
@@ -39,7 +41,8 @@ pub fn export(disk: &dyn Disk, space: &str, to: &mut dyn Write) -> io::Result<()
     to.inner.write_all(&sum.to_be_bytes())
 }
 
-/// Fills an empty space; durable on return. A damaged file is refused, and may leave a part behind: wipe it then.
+/// Imports into an empty space and syncs it. A corrupt file is rejected but may be partially imported, so
+/// wipe the space after an error.
 pub fn import(disk: &dyn Disk, space: &str, snapshot_name: &str, from: &mut dyn Read) -> io::Result<()> {
     if disk.last(space, Vec::new()..WHOLE_SPACE_END.to_vec())?.is_some() || disk.snapshot(space)?.is_some() {
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{space} is not empty")));
@@ -98,7 +101,7 @@ impl Summed<&mut dyn Read> {
     fn read_part(&mut self) -> io::Result<Vec<u8>> {
         let length = u32::from_be_bytes(self.read_array()?);
         let mut bytes = Vec::new();
-        // Not allocated by what the file says, but by what it holds.
+        // Grow the buffer while reading instead of trusting the declared length.
         let read = (&mut *self.inner).take(u64::from(length)).read_to_end(&mut bytes)?;
         if read != length as usize {
             return Err(damaged("it ends too early"));

@@ -1,9 +1,10 @@
-//! Files to which writes are appended, and synced once for all of them, before a database takes them in.
+//! A write-ahead journal with group commit.
 //!
-//! Two files take turns. Each use of one is a *run*, and what an earlier run has left behind its end counts no more. A record is
-//! `magic (u32) ‖ length of the body (u32) ‖ run (u64) ‖ crc32 of the key, the run and the body (u32) ‖ body`, big endian, and begins at a multiple of
-//! eight. As each is synced before the next one is written, only the last record of a run can be torn. The key is known to this disk alone: what users
-//! have stored never looks like a record.
+//! Two files are used alternately. Each use of a file is a *segment*, and data left past its end by an
+//! earlier segment is ignored. A record is `magic (u32) ‖ body length (u32) ‖ segment (u64) ‖ CRC-32 of key,
+//! segment and body (u32) ‖ body`, big-endian and aligned to eight bytes. Each record is synced before the
+//! next is written, so only the last record of a segment can be torn. The key is private to this disk, so
+//! user data cannot be mistaken for a record.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,7 +14,8 @@ use std::path::Path;
 const MAGIC: u32 = 0xA701_10C6;
 const HEAD_BYTES: usize = 20;
 const ALIGNMENT: usize = 8;
-/// A file grows by so many zeros at a time. A sync of bytes that it has already need not wait for the file system's own journal.
+/// Files are extended with zeros in steps of this size. Syncing already allocated bytes does not wait for the
+/// file system's journal.
 const GROWTH_BYTES: u64 = 32 * 1024;
 const PAGE_BYTES: u64 = 4096;
 const NAMES: [&str; 2] = ["journal-0", "journal-1"];
@@ -26,15 +28,15 @@ pub struct Journal {
     lengths: [u64; 2],
     run: u64,
     offset: u64,
-    /// A run ends after so many, besides those that it carries over from the one before.
+    /// Size at which a segment is full, excluding the bytes carried over from the previous segment.
     run_bytes: u64,
     carried_bytes: u64,
-    /// For good: after a failed write nobody can tell what is there.
+    /// Set permanently after a failed write, because the file's contents are then unknown.
     failed: bool,
 }
 
 impl Journal {
-    /// Two empty files, whatever was there.
+    /// Creates an empty journal, truncating any existing files.
     pub fn create(dir: &Path, key: Key, run_bytes: u64) -> io::Result<Journal> {
         let create = |name| -> io::Result<File> {
             let file = OpenOptions::new().create(true).write(true).truncate(true).open(dir.join(name))?;
@@ -54,7 +56,7 @@ impl Journal {
         })
     }
 
-    /// The bodies of all records of the last two runs, in order.
+    /// Returns the record bodies of the last two segments, in order.
     pub fn read(dir: &Path, key: &Key) -> io::Result<Vec<Vec<u8>>> {
         let mut runs = Vec::new();
         for name in NAMES {
@@ -67,7 +69,7 @@ impl Journal {
         runs.sort_by_key(|run| run.number);
         let newest = runs.last().map_or(0, |run| run.number);
         for run in &runs {
-            // Of a run that ends early, and of one that should have come before or after the other.
+            // Detect records after a gap in this segment, and a recent segment whose first record is missing.
             let expected = if run.number == 0 { newest } else { run.number };
             if run.stray.is_some_and(|stray| stray >= expected.max(1)) {
                 let message = "the journal is damaged: records are missing before others";
@@ -81,12 +83,12 @@ impl Journal {
         self.offset >= self.carried_bytes + self.run_bytes
     }
 
-    /// What earlier runs hold is not to be written over: the database has not taken it in.
+    /// Rejects all further appends, to protect segments that were not flushed to the database.
     pub fn give_up(&mut self) {
         self.failed = true;
     }
 
-    /// Durable on return.
+    /// Appends a record and syncs it.
     pub fn append(&mut self, body: &[u8]) -> io::Result<()> {
         if self.failed {
             return Err(io::Error::other("an earlier write of the journal, or of sled, failed"));
@@ -111,7 +113,8 @@ impl Journal {
         }
         if end > self.lengths[turn] {
             self.lengths[turn] = end.next_multiple_of(GROWTH_BYTES);
-            // The kernel keeps what one call writes in one piece, and a later write into it makes all of that piece dirty.
+            // Write one page at a time. The kernel caches a larger write as one folio, and any later write
+            // would dirty all of it.
             for page in (end.next_multiple_of(PAGE_BYTES)..self.lengths[turn]).step_by(PAGE_BYTES as usize) {
                 self.files[turn].write_all_at(&[0; PAGE_BYTES as usize], page)?;
             }
@@ -122,13 +125,15 @@ impl Journal {
         Ok(())
     }
 
-    /// Any pages of a record may be those that reach the disk. If its first did not, the earlier run would be read with a hole in it.
+    /// Erases the first header of the file's previous segment. Pages can reach the disk in any order, so if a
+    /// new record's first page were lost, the old segment would otherwise be read with a hole in it.
     fn end_earlier_run(&self, turn: usize) -> io::Result<()> {
         self.files[turn].write_all_at(&[0; HEAD_BYTES], 0)?;
         self.files[turn].sync_data()
     }
 
-    /// What comes next goes to the other file: what that holds must be in the database, or again in this run.
+    /// Switches to the other file. That file's contents must already be in the database or rewritten in the
+    /// current segment.
     pub fn begin_run(&mut self, carried_bytes: u64) {
         self.carried_bytes = carried_bytes;
         self.run += 1;
@@ -138,10 +143,10 @@ impl Journal {
 
 #[derive(Default)]
 struct Run {
-    /// 0: none begins here.
+    /// Zero if the file does not start with a valid record.
     number: u64,
     bodies: Vec<Vec<u8>>,
-    /// The highest run of a record that is not part of this one.
+    /// The highest segment number among valid records outside this segment.
     stray: Option<u64>,
 }
 
@@ -268,7 +273,7 @@ mod tests {
             let is_padding = at % record >= HEAD_BYTES + 30;
             match at / record {
                 _ if is_padding => assert_eq!(read.unwrap().len(), 4),
-                // As if it had been torn.
+                // Corruption in the last record is indistinguishable from a torn write.
                 3 => assert_eq!(read.unwrap().len(), 3),
                 _ => assert!(read.is_err(), "byte {at}"),
             }

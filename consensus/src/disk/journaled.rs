@@ -1,12 +1,16 @@
-//! The disk of a node: a journal, and the sled database that takes in what is still there when a run of the journal is full.
+//! A node's storage: a write-ahead journal in front of sled. Live data is flushed to sled whenever a journal
+//! segment fills up.
 //!
 //! ```text
-//! write ─▶ recent (in memory) ─sync─▶ journal ─full─▶ settling ─▶ sled
-//! read  ─▶ recent, else settling, else sled
+//! write ─▶ memtable ─sync─▶ journal ─full─▶ flushing ─▶ sled
+//! read  ─▶ memtable, else flushing, else sled
 //! ```
-//! One append and one fdatasync do for all that waits. Most of a Raft log is purged within a run, and the rest is written again at the start of the
-//! next one unless it is large: sled would keep several times its size in memory, for entries that are about to go. A folder that an earlier release
-//! has written goes on without a journal, which that release could not read, until [`Disk::modernize`].
+//! All pending writes share one append and one fdatasync. Most Raft entries are purged within a segment. The
+//! rest are rewritten at the start of the next segment unless they are large, because sled would use several
+//! times their size in memory for entries that are about to be purged.
+//!
+//! A directory created by an earlier release is used without a journal, which that release cannot read, until
+//! [`Disk::upgrade_format`] is called.
 
 use std::io;
 use std::ops::{Bound, Range};
@@ -21,16 +25,17 @@ use super::recent::{Pairs, Recent, decode, encode};
 use super::sled::{SledDisk, sync_dir};
 use super::{Change, Disk, Pair, SnapshotFile, SnapshotSink};
 
-/// Of a run of the journal. More of them mean fewer writes of the database, and more memory for what it has yet to take in.
+/// Size of a journal segment. Larger segments mean fewer database writes, but more unflushed data in memory.
 const RUN_BYTES: u64 = 8 * 1024 * 1024;
-/// Of what sled takes in at once.
+/// Number of pairs per sled batch.
 const SETTLED_AT_ONCE: usize = 256;
 
 pub struct JournaledDisk {
     dir: PathBuf,
     run_bytes: u64,
     shared: Arc<Shared>,
-    /// Held while the journal is synced: who comes meanwhile finds its writes synced, or syncs all that have gathered.
+    /// Held while syncing the journal. The next holder either finds its writes already synced, or syncs all
+    /// accumulated writes.
     syncing: Mutex<Syncing>,
 }
 
@@ -44,14 +49,14 @@ struct Memory {
     is_journaled: bool,
     recent: Recent,
     settling: Arc<Recent>,
-    /// Of `recent`, not yet in the journal.
+    /// Encoded changes that are in `memtable` but not yet in the journal.
     pending: Vec<u8>,
     writes: u64,
 }
 
 #[derive(Default)]
 struct Syncing {
-    /// `None`: sled syncs.
+    /// `None` if writes are synced through sled directly.
     journal: Option<Journal>,
     writes: u64,
     settler: Option<JoinHandle<io::Result<()>>>,
@@ -89,10 +94,10 @@ impl JournaledDisk {
         self.shared.settle(&recent)
     }
 
-    /// A new one, with a key of its own: sled has everything.
+    /// Starts a new journal with a new key. All earlier writes must already be in sled.
     fn begin_journal(&self) -> io::Result<()> {
         let mut syncing = self.syncing();
-        // Nothing is written meanwhile.
+        // Block writes during the switch.
         let mut memory = self.shared.memory_mut();
         if memory.is_journaled {
             return Ok(());
@@ -106,7 +111,7 @@ impl JournaledDisk {
         Ok(())
     }
 
-    /// For the next sync.
+    /// Applies the changes in memory and buffers them for the next sync.
     fn gather(&self, memory: &mut Memory, space: &str, changes: Vec<Change>) -> io::Result<()> {
         let gathered = memory.pending.len();
         if let Err(error) = encode(space, &changes, &mut memory.pending) {
@@ -130,7 +135,7 @@ impl JournaledDisk {
 }
 
 impl Shared {
-    // What a panic left half changed is in no journal: the next start begins before it.
+    // Poisoning is ignored: a change interrupted by a panic is not in the journal, so a restart discards it.
     fn memory(&self) -> RwLockReadGuard<'_, Memory> {
         self.memory.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -139,7 +144,7 @@ impl Shared {
         self.memory.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has sled take everything in, durably.
+    /// Writes the memtable to sled and syncs it.
     fn settle(&self, recent: &Recent) -> io::Result<()> {
         for (space, pairs) in &recent.spaces {
             let pairs: Vec<_> = pairs.iter().collect();
@@ -156,7 +161,7 @@ impl Memory {
         self.settling.spaces.get(space)
     }
 
-    /// What is known of the range without sled, in key order.
+    /// Returns the in-memory pairs in the range, in key order.
     fn known(&self, space: &str, range: &Range<Vec<u8>>) -> Pairs {
         let mut known = Pairs::new();
         for pairs in [self.settling_pairs(space), self.recent.spaces.get(space)].into_iter().flatten() {
@@ -165,7 +170,7 @@ impl Memory {
         known
     }
 
-    /// The first key from `from` on that is known without sled.
+    /// Returns the first in-memory pair between `from` and `end`.
     fn next<'m>(
         &'m self,
         space: &str,
@@ -212,7 +217,7 @@ impl Disk for JournaledDisk {
         let mut from = Bound::Included(range.start.clone());
         loop {
             let known = memory.next(space, from.as_ref().map(Vec::as_slice), &range.end);
-            // A broken pair below comes first, so that it is not passed over.
+            // An error from sled sorts first, so that it is not skipped.
             let is_below_first = match (below.peek(), &known) {
                 (Some(Ok((key, _))), Some((known, _))) => key.as_slice() < *known,
                 (Some(_), _) => true,
@@ -255,7 +260,7 @@ impl Disk for JournaledDisk {
             if !known.contains_key(&pair.0) {
                 return Ok(Some(pair));
             }
-            // It was removed since.
+            // The key has a tombstone in memory.
             below.end = pair.0;
         }
     }
@@ -274,7 +279,7 @@ impl Disk for JournaledDisk {
             Ok(mut memory) if memory.is_journaled && only_puts => {
                 self.gather(&mut memory, space, changes).map(|()| None)
             }
-            // Whoever has the lock may be reading sled.
+            // The lock holder may be blocked reading sled.
             Ok(_) | Err(_) => Ok(Some(changes)),
         }
     }
@@ -295,7 +300,8 @@ impl Disk for JournaledDisk {
         let mut memory = self.shared.memory_mut();
         let pending = std::mem::take(&mut memory.pending);
         let written = memory.writes;
-        // Together with what goes into this run, and nothing else: sled may keep only what the journal has.
+        // Take these under the same lock as the pending writes, because sled must only contain journaled
+        // data.
         let settling = settles.then(|| {
             let (settling, carried) = memory.recent.take_settling((self.run_bytes / 2) as usize);
             (memory.settling, memory.pending) = (Arc::new(settling), carried);
@@ -336,7 +342,7 @@ impl Disk for JournaledDisk {
 }
 
 impl Drop for JournaledDisk {
-    /// The next process may open the folder at once.
+    /// Waits for a running flush, so that the directory can be reopened immediately.
     fn drop(&mut self) {
         let settler = self.syncing().settler.take();
         if let Some(Ok(Err(error))) = settler.map(JoinHandle::join) {
@@ -359,7 +365,7 @@ mod tests {
     enum Step {
         Write(usize, Vec<Change>),
         Sync,
-        /// Another process opens the folder.
+        /// Closes and reopens the directory.
         Restart,
         Look(usize, Range<Vec<u8>>, usize),
     }
@@ -389,7 +395,7 @@ mod tests {
         #[test]
         fn it_shows_what_a_disk_in_memory_shows(steps in prop::collection::vec(step(), 1..80)) {
             let dir = tempfile::tempdir().unwrap();
-            // A run is over after a few writes.
+            // A segment fills up after a few writes.
             let open = || JournaledDisk::open_with_runs_of(9_000, dir.path()).unwrap();
             let (mut disk, model) = (open(), MemoryDisk::default());
             for step in steps {

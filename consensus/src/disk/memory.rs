@@ -1,4 +1,4 @@
-//! A disk in memory for simulated crashes: what was not synced is lost, as it would be with the power.
+//! An in-memory disk for crash simulation. Unsynced writes are lost on power failure.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{Change, Disk, Pair, SnapshotBytes, SnapshotFile, SnapshotSink};
 
-/// Clones are the same disk. Handles from before a loss of power fail; [`MemoryDisk::powered`] makes one for a new start.
+/// Clones share the same disk. A power loss invalidates all existing handles; [`MemoryDisk::reopen`] returns
+/// a new one.
 #[derive(Clone, Default)]
 pub struct MemoryDisk {
     platter: Arc<Mutex<Platter>>,
@@ -26,7 +27,7 @@ struct Platter {
 type Spaces = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
 impl MemoryDisk {
-    /// The power fails: of the writes since the last sync only the first `kept` reached the platter.
+    /// Simulates a power loss that only the first `surviving` unsynced writes survive.
     pub fn lose_power(&self, kept: usize) {
         let mut platter = self.locked();
         platter.power_losses += 1;
@@ -46,7 +47,7 @@ impl MemoryDisk {
         self.locked().unsynced.len()
     }
 
-    /// A new machine: everything is gone.
+    /// Erases all data, as if the machine had been replaced.
     pub fn wipe(&self) {
         let mut platter = self.locked();
         *platter = Platter { power_losses: platter.power_losses + 1, ..Platter::default() };
@@ -134,7 +135,7 @@ impl Disk for MemoryDisk {
     }
 }
 
-/// `BTreeMap::range` panics on a range that ends before it starts; here that is an empty one.
+/// Turns an inverted range into an empty one, because `BTreeMap::range` would panic.
 fn bounded(range: &Range<Vec<u8>>) -> Range<Vec<u8>> {
     range.start.clone()..range.end.clone().max(range.start.clone())
 }
@@ -151,7 +152,7 @@ fn change_all(spaces: &mut Spaces, space: &str, changes: Vec<Change>) {
     }
 }
 
-/// Also stands for "no bytes yet".
+/// Snapshot bytes in memory. Also used as an empty placeholder.
 pub struct MemoryBytes(pub Arc<Vec<u8>>);
 
 impl SnapshotBytes for MemoryBytes {

@@ -1,4 +1,4 @@
-//! What was written since the database below last took everything in.
+//! Writes that have not been flushed to the database yet.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +9,7 @@ use super::{Change, ENTRY};
 const PUT: u8 = 1;
 const REMOVE: u8 = 2;
 
-/// Of each key, the newest value, or `None` if it was removed.
+/// The latest value of each key. `None` is a tombstone.
 pub type Pairs = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 #[derive(Default)]
@@ -18,7 +18,8 @@ pub struct Recent {
 }
 
 impl Recent {
-    /// `below`: keys of the range that are known further down, where a removal has to be remembered.
+    /// Applies the changes. `stored_keys` returns the keys of a range in the lower layers, which need
+    /// tombstones when removed.
     pub fn change(
         &mut self,
         space: &str,
@@ -32,7 +33,7 @@ impl Recent {
         for change in changes {
             match change {
                 Change::Put { key, mut value } => {
-                    // It has grown by doubling, and stays for long.
+                    // The value is long-lived, so release its spare capacity.
                     value.shrink_to_fit();
                     pairs.insert(key, Some(value));
                 }
@@ -50,8 +51,8 @@ impl Recent {
         Ok(())
     }
 
-    /// Takes out what is for the database. The entries of logs stay if they fit into `bytes_max`: then the second part is a record's body that
-    /// writes them again.
+    /// Removes and returns the pairs to flush. Log entries stay in the memtable if they fit in `bytes_max`,
+    /// and the second result is then a record body that rewrites them.
     pub fn take_settling(&mut self, bytes_max: usize) -> (Recent, Vec<u8>) {
         let stays = |key: &[u8], value: &Option<Vec<u8>>| key.starts_with(ENTRY) && value.is_some();
         let entries = || {

@@ -1,9 +1,10 @@
-//! One sled database per node, and snapshots as files beside it.
+//! Storage in one sled database per node, with snapshots in separate files.
 //!
-//! Three things sled does not do are done here. Its `flush` ends in `sync_file_range`, which is not durable, so
-//! [`Disk::sync`] adds an fdatasync of its file. Pages of its tree above 128 KiB go to files that it never syncs, and a
-//! page holds several values, so values are cut into pieces of 4 KiB. And its own lock fails obscurely, so a lock file of
-//! ours comes first.
+//! This module works around three problems in sled:
+//! - `flush` uses `sync_file_range`, which is not durable, so [`Disk::sync`] adds an fdatasync.
+//! - Pages over 128 KiB go to files that sled never syncs. A page holds several values, so values are split
+//!   into 4 KiB chunks.
+//! - Its lock error is obscure, so a separate lock file is acquired first.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
@@ -20,25 +21,25 @@ use super::{Change, Disk, Pair, SnapshotBytes, SnapshotFile, SnapshotSink, journ
 
 const FORMAT_KEY: &[u8] = b"format";
 const PLAIN: &[u8] = b"1";
-/// The newest writes are in a journal, which releases before it do not read.
+/// Format in which the latest writes are in a journal. Earlier releases cannot read it.
 const JOURNALED: &[u8] = b"2";
 const JOURNAL_KEY: &[u8] = b"journal";
 const CACHE_BYTES: u64 = 2 * 1024 * 1024;
-/// A leaf of sled's tree holds up to 17 pieces, and must stay below a quarter of a segment, 128 KiB.
+/// A sled leaf holds up to 17 chunks and must stay below 128 KiB, a quarter of a sled segment.
 const PIECE_BYTES_MAX: usize = 4 * 1024;
-/// A predecessor that is just ending may hold the lock this long.
+/// How long to wait for an exiting process to release the lock.
 const LOCKED_AT_MOST: Duration = Duration::from_secs(2);
 const LOCK_AGAIN_AFTER: Duration = Duration::from_millis(20);
 const SNAPSHOT_SUFFIX: &str = ".snapshot";
 const TEMPORARY_SUFFIX: &str = ".tmp";
 
-/// Every value is stored in pieces: `key ‖ piece number (u16)` → `more to come (u8) ‖ bytes`.
+/// Values are stored in chunks: `key ‖ chunk number (u16)` → `continuation flag (u8) ‖ bytes`.
 const LAST_PIECE: u8 = 0;
 const MORE_PIECES: u8 = 1;
 
 pub struct SledDisk {
     db: sled::Db,
-    /// sled's own data file, for fdatasync: same inode, so it covers sled's dirty pages and the file's length.
+    /// A second handle to sled's data file. An fdatasync on it covers sled's dirty pages and the file length.
     data: File,
     snapshots_dir: PathBuf,
     is_new: bool,
@@ -60,7 +61,7 @@ impl SledDisk {
         let disk = SledDisk { db, data, snapshots_dir, is_new, temporaries: AtomicU64::new(0), _lock: lock };
         disk.check_format()?;
         disk.sync().context("sync the Raft log")?;
-        // The names of the files must survive as well as their bytes.
+        // Make the directory entries durable too.
         for dir in [sled_dir.as_path(), data_dir, data_dir.parent().unwrap_or(data_dir)] {
             sync_dir(dir).with_context(|| format!("sync {}", dir.display()))?;
         }
@@ -82,18 +83,19 @@ impl SledDisk {
         Ok(())
     }
 
-    /// Nothing was ever stored here.
+    /// Returns whether the database was newly created.
     pub fn is_new(&self) -> bool {
         self.is_new
     }
 
-    /// `None`: everything is here, and there is no journal.
+    /// Returns the journal key, or `None` if there is no journal.
     pub fn journal_key(&self) -> anyhow::Result<Option<journal::Key>> {
         let key = self.db.get(JOURNAL_KEY)?;
         key.map(|key| key.as_ref().try_into().context("the key of the journal is damaged")).transpose()
     }
 
-    /// From now on releases that know no journal refuse this folder. Durable on return, with all that was written before.
+    /// Stores the journal key and syncs all writes. Releases without journal support reject this directory
+    /// afterwards.
     pub fn set_journal_key(&self, key: &journal::Key) -> io::Result<()> {
         let mut batch = sled::Batch::default();
         batch.insert(FORMAT_KEY, JOURNALED);
@@ -121,7 +123,7 @@ impl SledDisk {
         Ok(std::iter::from_fn(move || next_pair(&mut pieces).transpose()))
     }
 
-    /// As [`Disk::write`], for pairs of which each has its last value, or `None` if it is removed.
+    /// Like [`Disk::write`], but takes the final value of each key. `None` removes the key.
     pub fn settle(&self, space: &str, pairs: &[(&Vec<u8>, &Option<Vec<u8>>)]) -> io::Result<()> {
         let tree = self.tree(space)?;
         let mut batch = sled::Batch::default();
@@ -191,8 +193,8 @@ impl Disk for SledDisk {
 
     fn write(&self, space: &str, changes: Vec<Change>) -> io::Result<()> {
         let tree = self.tree(space)?;
-        // One piece in place of at most one is atomic by itself, and spares the manifest that a batch costs: the common
-        // case of an append. sled writes and waits for each manifest and each batch apart.
+        // Fast path for appends: replacing at most one chunk with one chunk is atomic without a batch. A
+        // batch costs an extra manifest, which sled writes and waits for separately.
         if let [Change::Put { key, value }] = changes.as_slice()
             && value.len() <= PIECE_BYTES_MAX
             && old_pieces(&tree, key)?.len() <= 1
@@ -238,7 +240,7 @@ impl Disk for SledDisk {
         fs::rename(&temporary, &path)?;
         sync_dir(&dir)?;
         let saved = FileBytes::open(&path)?;
-        // A newer one may have been installed while this one was built.
+        // A newer snapshot may have been installed while this one was being built.
         let all = files_with_suffix(&dir, SNAPSHOT_SUFFIX)?;
         let newest = all.iter().max();
         for old in all.iter().filter(|path| Some(*path) != newest) {
@@ -256,7 +258,7 @@ impl Disk for SledDisk {
     }
 }
 
-/// `None`: no more of them.
+/// Reassembles the next pair from its chunks.
 fn next_pair(pieces: &mut sled::Iter) -> io::Result<Option<Pair>> {
     let mut open: Option<Pair> = None;
     for piece in pieces {
@@ -270,12 +272,12 @@ fn next_pair(pieces: &mut sled::Iter) -> io::Result<Option<Pair>> {
     }
     match open {
         None => Ok(None),
-        Some(_) => Err(damaged("a value's last piece is missing")),
+        Some(_) => Err(damaged("a value's last chunk is missing")),
     }
 }
 
 fn replace(tree: &sled::Tree, batch: &mut sled::Batch, key: &[u8], value: Option<&[u8]>) -> io::Result<()> {
-    // A longer, older value would leave its last pieces behind.
+    // A longer previous value would leave trailing chunks behind.
     for old in old_pieces(tree, key)? {
         batch.remove(old);
     }
@@ -291,7 +293,8 @@ fn old_pieces(tree: &sled::Tree, key: &[u8]) -> io::Result<Vec<sled::IVec>> {
     Ok(pieces.collect::<Result<Vec<_>, _>>()?.into_iter().filter(ours).collect())
 }
 
-/// Of a database that was closed in this process, sled's threads may hold its lock for a moment.
+/// Opens sled, retrying while it is locked. Its background threads may hold the lock briefly after this
+/// process closes the database.
 fn open_sled(dir: &Path) -> sled::Result<sled::Db> {
     let config = sled::Config::new().path(dir).cache_capacity(CACHE_BYTES).flush_every_ms(None);
     let patient_until = Instant::now() + LOCKED_AT_MOST;
@@ -368,11 +371,11 @@ fn parse_piece<'a>(piece_key: &'a [u8], piece: &'a [u8]) -> io::Result<(&'a [u8]
     let key = piece_key.len().checked_sub(2).map(|at| &piece_key[..at]);
     match (key, piece.split_first()) {
         (Some(key), Some((more, body))) => Ok((key, *more, body)),
-        _ => Err(damaged("a piece is too short")),
+        _ => Err(damaged("a chunk is too short")),
     }
 }
 
-/// The least byte string that is greater than `key` and all that begin with it and two more bytes.
+/// Returns the exclusive upper bound of `key` and all its chunk keys.
 fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0xff, 0xff, 0]].concat()
 }
@@ -384,7 +387,7 @@ fn damaged(what: &str) -> io::Error {
 struct FileBytes {
     file: File,
     length: u64,
-    /// Removed with the last handle.
+    /// A file to delete when the last handle is dropped.
     temporary: Option<PathBuf>,
 }
 

@@ -1,4 +1,4 @@
-//! Who votes, and the way there.
+//! Tests for voter selection and membership changes.
 
 use proptest::prelude::*;
 
@@ -12,7 +12,8 @@ fn set(nodes: &[u64]) -> BTreeSet<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-/// `"eu/a eu/b us"`: node 1 in region eu, zone a, and so on, each younger than the one before.
+/// Parses a topology such as `"eu/a eu/b us"`, where node 1 is in region `eu`, zone `a`. Nodes join in the
+/// order listed.
 fn nodes(places: &str) -> BTreeMap<NodeId, Member> {
     let member = |(position, place): (usize, &str)| {
         let (region, zone) =
@@ -60,8 +61,8 @@ fn the_only_voter_of_two_hands_its_vote_over_when_it_is_cordoned() {
     };
 
     assert_eq!(wanted_voters(&cordoned("eu eu", 1), &set(&[1])), set(&[2]));
-    assert_eq!(wanted_voters(&cordoned("eu us", 1), &set(&[2])), set(&[2]), "and keeps it");
-    assert_eq!(wanted_voters(&cordoned("eu", 1), &set(&[1])), set(&[1]), "there is no other");
+    assert_eq!(wanted_voters(&cordoned("eu us", 1), &set(&[2])), set(&[2]), "the new voter is kept");
+    assert_eq!(wanted_voters(&cordoned("eu", 1), &set(&[1])), set(&[1]), "no other node can vote");
     assert_eq!(wanted_voters(&cordoned("eu eu eu eu", 1), &set(&[1, 2, 3])), set(&[1, 2, 3]));
 }
 
@@ -189,7 +190,7 @@ proptest! {
             group.caught_up = group.learners.clone();
             let Some(change) = next_change(&group, &nodes) else { break };
             steps += 1;
-            prop_assert!(steps < 60, "does not come to rest");
+            prop_assert!(steps < 60, "membership does not converge");
             match change {
                 MembershipChange::AddLearner(node_id) => {
                     prop_assert!(nodes.contains_key(&node_id));
@@ -198,7 +199,7 @@ proptest! {
                 MembershipChange::ChangeVoters(voters) => {
                     prop_assert!(voters.len() % 2 == 1);
                     let known = |node_id: &NodeId| group.voters.contains(node_id) || group.learners.contains(node_id);
-                    prop_assert!(voters.iter().all(known), "everyone is a learner first");
+                    prop_assert!(voters.iter().all(known), "a voter must be a learner first");
                     group.learners.extend(&group.voters);
                     group.learners.retain(|node_id| !voters.contains(node_id));
                     group.voters = voters;

@@ -1,4 +1,4 @@
-//! Where sandboxes go, and what is said when they go nowhere.
+//! Tests for placement and its error messages.
 
 use atoll_api::ids::NodeId;
 use proptest::prelude::*;
@@ -24,7 +24,8 @@ struct Scene {
 }
 
 impl Scene {
-    /// Empty nodes 1 to `count`, all heard from; node 99, which is elsewhere, asks.
+    /// Creates empty, healthy nodes 1 to `count`. The request comes from node 99, which is outside the
+    /// region.
     fn with_nodes(count: u64) -> Scene {
         Scene {
             world: World::with_nodes(count),
@@ -60,7 +61,7 @@ impl Scene {
 
     fn why_not(&self) -> String {
         let text = self.place(0).unwrap_err().to_string();
-        text.strip_prefix("no node can take this sandbox: ").expect("says what failed").to_owned()
+        text.strip_prefix("no node can take this sandbox: ").expect("the message has the expected prefix").to_owned()
     }
 }
 

@@ -1,4 +1,4 @@
-//! What a leader proposes, tick by tick.
+//! Tests for the leader's planner.
 
 use atoll_api::buckets::BucketMount;
 use atoll_api::ids::NodeId;
@@ -71,7 +71,7 @@ fn a_new_leader_judges_nobody_dead_before_it_has_listened() {
     for liveness in [never_heard, no_entry, heard(&[(1, 0), (2, 60_000)])] {
         assert_eq!(judgements(&state, &liveness, NOW_MS + 5_999, &config), []);
         assert_eq!(judgements(&state, &liveness, NOW_MS + 6_000, &config), [(2, NodeHealth::Down)]);
-        assert_eq!(judgements(&state, &liveness, NOW_MS - 1, &config), [], "a clock that went back");
+        assert_eq!(judgements(&state, &liveness, NOW_MS - 1, &config), [], "the clock went backwards");
     }
 }
 
@@ -122,7 +122,7 @@ fn what_a_dead_node_never_started_goes_to_a_living_one() {
 
     let planned = plan(&world.state, &heard(&[(2, 0), (3, 0)]), &Cordoned::new(), NOW_MS + 4, &CONFIG);
 
-    assert_eq!(planned, [place(1, at(3, 2))], "to the emptier of the two");
+    assert_eq!(planned, [place(1, at(3, 2))], "the less loaded node wins");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn what_a_dead_node_had_started_waits_for_it() {
     }
 }
 
-/// On the first of four nodes, which is down. The second and the third have its checkpoint.
+/// Creates four nodes. Node 1 owns a sandbox and is down, and nodes 2 and 3 have its checkpoint.
 fn lost_with_checkpoint() -> World {
     let mut world = World::with_nodes(4).running(1, 1);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2, 3])));
@@ -173,12 +173,12 @@ fn what_a_dead_node_ran_starts_from_its_checkpoint_where_that_is() {
     let mut world = lost_with_checkpoint();
     assert_eq!(placed(&world.state, &all_alive), [place(1, at(2, 2))]);
 
-    // Full, and the next one has room.
+    // Fill each preferred node in turn.
     for (n, next) in [(2, 3), (3, 4)] {
         let mut huge = new_sandbox(&format!("huge{n}"), n);
         huge.spec.resources = ROOM;
         world.accept(create(n as u8, huge));
-        assert_eq!(placed(&world.state, &all_alive), [place(1, at(next, 2))], "the last one fetches it");
+        assert_eq!(placed(&world.state, &all_alive), [place(1, at(next, 2))], "the next node with capacity is chosen");
     }
 }
 
@@ -189,7 +189,7 @@ fn a_volume_goes_first_and_to_where_there_is_room_for_all_that_mount_it() {
         world.accept(report_checkpoint(n, (1, 1), held_by(&[1, 2, 3])));
     }
     world.accept(promise(1));
-    // On the second node there is room for the volume, and not for its user.
+    // Node 2 has capacity for the volume, but not for the sandbox that mounts it.
     let mut large = new_sandbox("large", 2);
     large.spec.resources = Resources { cpu: ROOM.cpu - 1, ..SMALL };
     world.accept(create(9, large));
@@ -203,7 +203,7 @@ fn a_volume_goes_first_and_to_where_there_is_room_for_all_that_mount_it() {
         large.spec.resources = Resources { cpu: ROOM.cpu - 1, ..SMALL };
         full.accept(create(10 + node as u8, large));
     }
-    assert_eq!(placed(&full.state, &all_alive), [place(1, at(2, 2))], "better than nowhere");
+    assert_eq!(placed(&full.state, &all_alive), [place(1, at(2, 2))], "the volume is placed even if its sandbox does not fit");
 
     world.accept(place(1, at(3, 2)));
     assert_eq!(placed(&world.state, &all_alive), [place(2, at(3, 2))]);
@@ -415,7 +415,7 @@ fn a_sandbox_on_gvisor_goes_only_to_a_node_that_has_it() {
     let planned = |world: &World| {
         plan(&world.state, &heard(&[(1, 9_000), (2, 0), (3, 0)]), &Cordoned::new(), NOW_MS, &CONFIG)
     };
-    assert_eq!(planned(&world), [], "both others share their kernels");
+    assert_eq!(planned(&world), [], "no other node has gVisor");
 
     install(&mut world, 3);
 

@@ -1,4 +1,4 @@
-//! Who gets room that has become free, in small regions.
+//! Tests for scheduling queued sandboxes.
 
 use atoll_api::buckets::BucketMount;
 use atoll_api::isolation::Isolation;
@@ -30,7 +30,7 @@ fn next(world: &World, barred: &Barred) -> Vec<SandboxId> {
 #[test]
 fn whoever_came_first_is_served_first_and_as_many_as_there_is_room_for() {
     let mut world = World::with_nodes(1);
-    // The ids are in another order than the requests.
+    // Queue order differs from ID order.
     for n in [3, 1, 2] {
         world.accept(queue(n, of_cpus(&format!("s{n}"), 2), 5));
     }

@@ -1,9 +1,10 @@
-//! Who stands for election, and when. Left alone, openraft's replicas each wait for a random time after they stopped trusting a silent leader, may
-//! then stand at once and get in each other's way, and wait for two more of the longest timeouts if they ever lost because their log lacked an entry.
-//! So a voter stands
+//! Triggers elections sooner than openraft would. By default, each replica waits a random time after the
+//! leader's lease expires, so votes can split, and a replica that once lost because of a shorter log waits
+//! two more maximum timeouts. Here, a voter starts an election:
 //!
-//! - in its turn: the first one as soon as no other trusts the leader either, the next when that one had time to win;
-//! - when it turns a candidate down because its own log has more: that one cannot win.
+//! - in rank order: the first as soon as the lease has expired on all voters, and each later one after its
+//!   predecessor had time to win;
+//! - when it rejects a candidate with a shorter log, because that candidate cannot win.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,38 +16,38 @@ use tokio::time::{Instant, timeout};
 
 use super::types::{TypeConfig, Vote};
 
-/// In a row. After them, openraft's own timers go on.
+/// Maximum consecutive attempts before falling back to openraft's own timers.
 const TRIES: usize = 4;
 
 pub struct Candidacy {
     node_id: u64,
     raft: Raft<TypeConfig>,
-    /// As long as followers trust a silent leader. Who stands earlier only disturbs it.
+    /// How long followers wait for a silent leader. An earlier election would only disrupt it.
     lease: Duration,
-    /// The others may have heard the leader by so much later.
+    /// The heartbeat interval. Other voters may have heard from the leader up to this much later.
     heartbeat: Duration,
-    /// Words of a leader that this one is still writing down.
+    /// Number of append requests that this replica is still persisting.
     listening: AtomicUsize,
     known: Mutex<Known>,
 }
 
-/// As long as it is there, a leader is being heard.
+/// Suppresses elections while an append request is being processed.
 pub struct Listening<'c>(&'c AtomicUsize);
 
 #[derive(Default)]
 struct Known {
     heard_leader_at: Option<Instant>,
-    /// The last leader that was elected, as [`Candidacy::look`] has seen.
+    /// The last committed vote seen by [`ElectionTrigger::tick`].
     elected: Option<Vote>,
-    /// Turned down as its log has less than this one's.
+    /// A candidate that was rejected because its log is behind this replica's.
     hopeless: Option<u64>,
     stands: bool,
 }
 
-/// What became of a try.
+/// The outcome of one election attempt.
 enum Outcome {
     Decided,
-    /// This one stands in the later term, or in the same one by the higher id.
+    /// The given node is a candidate in a later term, or in the same term with a higher ID.
     Ahead(u64),
     Nothing,
 }
@@ -56,7 +57,7 @@ impl Candidacy {
         Candidacy { node_id, raft, lease, heartbeat, listening: AtomicUsize::new(0), known: Mutex::default() }
     }
 
-    /// A slow disk here is no fault of the leader's.
+    /// Marks an append as in progress, so that a slow local disk is not mistaken for a silent leader.
     pub fn listen(&self) -> Listening<'_> {
         self.listening.fetch_add(1, Ordering::AcqRel);
         Listening(&self.listening)
@@ -75,7 +76,7 @@ impl Candidacy {
         }
     }
 
-    /// Call it often.
+    /// Starts an election if one is due. Call this frequently.
     pub fn look(self: &Arc<Self>) {
         if self.listening.load(Ordering::Acquire) > 0 {
             return;
@@ -83,7 +84,7 @@ impl Candidacy {
         let vote = self.raft.metrics().borrow().vote;
         let silent_for = {
             let mut known = self.known();
-            // Its first word may not be noted yet, and what came before it was another one's.
+            // Reset the timer for a new leader, whose first append may not have been recorded yet.
             if vote.is_committed() && known.elected.replace(vote) != Some(vote) {
                 known.heard_leader_at = known.heard_leader_at.map(|_| Instant::now());
             }
@@ -133,7 +134,7 @@ impl Candidacy {
         let mut metrics = self.raft.metrics();
         let before = metrics.borrow_and_update().vote;
         if self.raft.trigger().elect().await.is_err() {
-            // The replica has ended.
+            // The replica has stopped.
             return Outcome::Decided;
         }
         let other = |vote: &Vote| vote.leader_id().voted_for().filter(|node_id| *node_id != self.node_id);
@@ -155,14 +156,15 @@ impl Drop for Listening<'_> {
 }
 
 impl Known {
-    /// `None`: there was no leader since this process began.
+    /// Returns the time since the last leader contact, or `None` if there was none since the process started.
     fn silent_for(&self) -> Option<Duration> {
         self.heard_leader_at.map(|heard_at| heard_at.elapsed())
     }
 }
 
-/// How many others stand before this voter when the leader is lost: in a circle by their ids, so that no dead one is first each time. `None`: it does
-/// not follow a leader (a candidate stands again by itself), or has no vote.
+/// Returns how many voters start an election before this one. Voters are ordered in a ring by ID, starting
+/// after the lost leader, so that a dead voter is not always first. Returns `None` for non-voters and
+/// replicas that are not following a leader; a candidate retries on its own.
 fn turn_of(node_id: u64, metrics: &RaftMetrics<u64, EmptyNode>) -> Option<u32> {
     if metrics.state != ServerState::Follower || !metrics.vote.is_committed() {
         return None;
@@ -188,6 +190,6 @@ mod tests {
         assert_eq!(turns(1), [Some(0), Some(0), Some(1), Some(2)]);
         assert_eq!(turns(6), [Some(1), Some(2), Some(0), Some(0)]);
         assert_eq!(turns(9), [Some(0), Some(1), Some(2), Some(0)]);
-        assert_eq!(turn(5, 1, &[1, 4, 6]), None, "a learner does not stand");
+        assert_eq!(turn(5, 1, &[1, 4, 6]), None, "a learner has no rank");
     }
 }

@@ -1,14 +1,14 @@
-//! Folds a log into a snapshot when it has become larger than one. openraft counts entries only, and under load each holds many commands: thousands
-//! of those would fill the memory, and be written to the disk twice.
+//! Triggers compaction when the log outgrows the last snapshot. openraft only counts entries, but under load
+//! each entry holds many commands, so thousands of them would fill memory and be written to disk twice.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Below it, a snapshot's syncs would cost more than they save.
+/// Below this log size, a snapshot's fsyncs would cost more than they save.
 const LOG_BYTES_MIN: usize = 512 * 1024;
 
 #[derive(Default)]
 pub struct Growth {
-    /// Of commands, since a snapshot was last asked for.
+    /// Command bytes applied since the last snapshot request.
     applied_bytes: AtomicUsize,
     snapshot_bytes: AtomicUsize,
 }
@@ -22,7 +22,7 @@ impl Growth {
         self.snapshot_bytes.store(usize::try_from(bytes_total).unwrap_or(usize::MAX), Ordering::Relaxed);
     }
 
-    /// Says so once.
+    /// Returns whether a snapshot is due, and resets the counter if so.
     pub fn is_snapshot_due(&self) -> bool {
         let enough = LOG_BYTES_MIN.max(self.snapshot_bytes.load(Ordering::Relaxed));
         let taken = |bytes: usize| (bytes >= enough).then_some(0);

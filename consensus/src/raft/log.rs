@@ -16,7 +16,7 @@ use super::tail::Tail;
 use super::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 use crate::disk::{Change, Disk, DiskWork, ENTRY};
 
-/// A follower that lags gets at most about this much in one message.
+/// Approximate size limit of the entries sent to a lagging follower in one message.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
 const VOTE: &[u8] = b"meta/vote";
@@ -64,7 +64,7 @@ impl LogStore {
             .await
     }
 
-    /// Returns before they are synced where [`Overlap`] allows it.
+    /// Writes the entries. Returns before they are synced if [`ParallelSync`] allows it.
     async fn write_entries(&self, entries: &[Entry]) -> io::Result<()> {
         let put = |entry: &Entry| {
             Ok(Change::Put { key: entry_key(entry.get_log_id().index), value: encode(entry)? })
@@ -151,8 +151,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.read(VOTE).await.map_err(|error| StorageIOError::read_vote(&error).into())
     }
 
-    /// openraft applies entries when this has returned. The mark itself is not synced: it only spares a restarted replica the wait for a leader to
-    /// tell it again.
+    /// Records the commit index; openraft applies the entries once this returns. The index itself is not
+    /// synced, because it only saves a restarted replica from waiting for the leader to resend it.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let saved = async {
             self.overlap.until_synced(committed).await?;
@@ -203,7 +203,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
-/// The entries from this one on.
+/// Returns all entries starting at `index`.
 pub(super) fn entries_from(disk: &dyn Disk, space: &str, index: u64) -> io::Result<Vec<Entry>> {
     let pairs = disk.scan(space, entry_key(index)..AFTER_ENTRIES.to_vec(), usize::MAX)?;
     pairs.iter().map(|(_, bytes)| decode(bytes)).collect()
@@ -213,7 +213,7 @@ pub(super) fn vote(disk: &dyn Disk, space: &str) -> io::Result<Option<Vote>> {
     disk.get(space, VOTE)?.map(|bytes| decode(&bytes)).transpose()
 }
 
-/// Adds entries to a log that no replica uses, with the vote under which they are.
+/// Appends entries and saves the vote. The replica must not be running.
 pub(super) fn append(disk: &dyn Disk, space: &str, vote: &Vote, entries: &[Entry]) -> io::Result<()> {
     let mut changes = vec![put(VOTE, vote)?];
     for entry in entries {
@@ -227,7 +227,7 @@ fn entry_key(index: u64) -> Vec<u8> {
     [ENTRY, &index.to_be_bytes()].concat()
 }
 
-/// The key before which a range that excludes `index` ends.
+/// Returns the exclusive end key of a range that stops before `index`.
 fn end_key(index: u64) -> Vec<u8> {
     if index == u64::MAX { AFTER_ENTRIES.to_vec() } else { entry_key(index) }
 }

@@ -1,7 +1,8 @@
-//! A group's state in memory: applies decided entries, and saves and loads it as snapshot files.
+//! A group's in-memory state machine. Applies committed entries, and saves and loads snapshots.
 //!
-//! A snapshot file is `magic ‖ crc32 of the rest (u32) ‖ length of the head (u32) ‖ head ‖ state`, big endian; head and
-//! state are [`atoll_api::wire`]. It is durable before openraft hears of it, so that a purged log is never missed.
+//! A snapshot file is `magic ‖ CRC-32 of the rest (u32) ‖ header length (u32) ‖ header ‖ state`, big-endian,
+//! with the header and state encoded by [`atoll_api::wire`]. The file is synced before it is reported to
+//! openraft, so purging the log is always safe.
 
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -26,7 +27,7 @@ use crate::sessions::{Bytes, ProposalId, Seen, Sessions};
 
 const MAGIC: &[u8; 8] = b"ATOLLSN1";
 const PREFIX_BYTES: usize = MAGIC.len() + 4 + 4;
-/// Of the commands that Raft's own thread applies at once.
+/// Maximum size of the commands applied directly on the Raft thread.
 const APPLIED_IN_PLACE_BYTES_MAX: usize = 64 * 1024;
 
 /// Clones are handles to the same replica's state.
@@ -40,8 +41,8 @@ struct Shared<S> {
     space: String,
     applied: RwLock<Applied<S>>,
     changes: watch::Sender<u64>,
-    /// As `changes`, for waiters inside of this crate: a `watch` wakes them in random order, and no simulation could be
-    /// repeated.
+    /// Like `changes`, for waiters in this crate. A `watch` channel wakes waiters in random order, which
+    /// would make simulations nondeterministic.
     changed: Notify,
     growth: Arc<Growth>,
 }
@@ -53,7 +54,7 @@ pub(super) struct Applied<S> {
     pub(super) contents: Contents<S>,
 }
 
-/// What a snapshot's body holds.
+/// The body of a snapshot.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(bound = "S: Replicated")]
 pub(super) struct Contents<S> {
@@ -73,7 +74,7 @@ impl<S: Replicated> Clone for Machine<S> {
 }
 
 impl<S: Replicated> Machine<S> {
-    /// Loads the newest snapshot; the log brings the rest.
+    /// Loads the latest snapshot. Later entries are replayed from the log.
     pub fn open(disk: Arc<dyn Disk>, work: DiskWork, space: &str) -> io::Result<Machine<S>> {
         let applied = Applied::load(&*disk, space)?;
         let changes = watch::Sender::new(index_of(applied.last));
@@ -107,7 +108,7 @@ impl<S: Replicated> Machine<S> {
         self.shared.changes.subscribe()
     }
 
-    /// Resolves at the next change after the call.
+    /// Waits for the next change.
     pub async fn changed(&self) {
         self.shared.changed.notified().await;
     }
@@ -123,9 +124,10 @@ impl<S: Replicated> Machine<S> {
     }
 }
 
-/// Tells what came of proposals, whatever the state is.
+/// Provides the outcomes of proposals, independently of the state's type.
 pub trait Witness: Send + Sync {
-    /// Resolves when this replica has applied all of them, with their outcomes and the index that it has come to. It may miss that moment.
+    /// Waits until this replica has applied all the proposals, and returns their outcomes and the applied
+    /// index. This is best effort and may never resolve.
     fn until_seen<'a>(&'a self, proposals: &'a [ProposalId]) -> BoxFuture<'a, (Vec<Bytes>, u64)>;
 }
 
@@ -148,7 +150,7 @@ impl<S: Replicated> Witness for Machine<S> {
 }
 
 impl<S: Replicated> Shared<S> {
-    #[allow(clippy::result_large_err, reason = "openraft asks for this type")]
+    #[allow(clippy::result_large_err, reason = "openraft requires this type")]
     fn apply(
         &self,
         mut applied: RwLockWriteGuard<'_, Applied<S>>,
@@ -170,7 +172,7 @@ impl<S: Replicated> Shared<S> {
         self.changed.notify_waiters();
     }
 
-    // A panic inside `apply` ends the replica; what readers see until the process has ended is of no matter.
+    // Poisoning is ignored: a panic in `apply` stops the replica, and the process exits soon after.
     fn applied(&self) -> RwLockReadGuard<'_, Applied<S>> {
         self.applied.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -181,7 +183,7 @@ impl<S: Replicated> Shared<S> {
 }
 
 impl<S: Replicated> Applied<S> {
-    /// The newest snapshot.
+    /// Loads the latest snapshot.
     pub(super) fn load(disk: &dyn Disk, space: &str) -> io::Result<Applied<S>> {
         let Some(file) = disk.snapshot(space)? else { return Ok(Applied::default()) };
         let (meta, contents) = parse(&file.read_all()?)?;
@@ -213,7 +215,8 @@ impl<S: Replicated> Applied<S> {
     }
 }
 
-/// A leader checks this before it proposes for others: what does not decode would stop every replica.
+/// Returns whether the command can be decoded. The leader checks forwarded proposals, because an undecodable
+/// entry would stop every replica.
 pub fn decodes<S: Replicated>(command: &[u8]) -> bool {
     wire::decode::<S::Command>(command).is_ok()
 }
@@ -264,13 +267,14 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
         {
             return self.shared.apply(applied, &entries);
         }
-        // They take long, or a reader may, and this thread has heartbeats to send.
+        // The batch is large or a reader holds the lock. Offload it so that heartbeats are not delayed.
         let shared = Arc::clone(&self.shared);
         let applied = self.shared.work.run(move || Ok(shared.apply(shared.applied_mut(), &entries))).await;
         applied.map_err(|error| StorageIOError::write_state_machine(&error))?
     }
 
-    /// Nothing is applied until this returns. A large state takes longer to copy than heartbeats may wait.
+    /// Clones the state on the blocking pool, because cloning a large state would delay heartbeats. No
+    /// entries are applied until this returns.
     async fn get_snapshot_builder(&mut self) -> Builder<S> {
         let shared = Arc::clone(&self.shared);
         let applied = self.shared.work.run(move || Ok(shared.applied().clone())).await;
@@ -320,7 +324,7 @@ impl<S: Replicated> RaftStateMachine<TypeConfig> for Machine<S> {
     }
 }
 
-/// The state as it was when the builder was made; applying goes on meanwhile.
+/// Holds a copy of the state, so that entries can be applied while the snapshot is written.
 pub struct Builder<S: Replicated> {
     shared: Arc<Shared<S>>,
     applied: Option<Applied<S>>,
@@ -340,7 +344,7 @@ fn index_of(last: Option<LogId>) -> u64 {
     last.map_or(0, |id| id.index)
 }
 
-/// Sorts by age.
+/// Returns a file name that sorts from oldest to newest.
 fn file_name(meta: &SnapshotMeta) -> String {
     let (index, term) = meta.last_log_id.map_or((0, 0), |id| (id.index, id.leader_id.term));
     format!("{index:020}-{term:020}")
@@ -363,7 +367,7 @@ fn parse<S: Replicated>(bytes: &[u8]) -> io::Result<(SnapshotMeta, Contents<S>)>
     if crc32fast::hash(&bytes[MAGIC.len() + 4..]) != sum {
         return Err(damaged("its checksum differs"));
     }
-    let (head, body) = rest.split_at_checked(head_length).ok_or_else(|| damaged("its head is too short"))?;
+    let (head, body) = rest.split_at_checked(head_length).ok_or_else(|| damaged("its header is truncated"))?;
     let head: Head = wire::decode(head).map_err(|error| damaged(&error.to_string()))?;
     let contents = wire::decode(body).map_err(|error| damaged(&error.to_string()))?;
     Ok((head.meta, contents))
@@ -372,14 +376,14 @@ fn parse<S: Replicated>(bytes: &[u8]) -> io::Result<(SnapshotMeta, Contents<S>)>
 fn parse_meta(file: &SnapshotFile) -> io::Result<SnapshotMeta> {
     let (_, head_length) = parse_prefix(&file.read_at(0, PREFIX_BYTES)?)?;
     if file.bytes_total() < (PREFIX_BYTES + head_length) as u64 {
-        return Err(damaged("its head is too short"));
+        return Err(damaged("its header is truncated"));
     }
     let head = file.read_at(PREFIX_BYTES as u64, head_length)?;
     let head: Head = wire::decode(&head).map_err(|error| damaged(&error.to_string()))?;
     Ok(head.meta)
 }
 
-/// The checksum, and the length of the head in bytes.
+/// Returns the checksum and the header length in bytes.
 fn parse_prefix(prefix: &[u8]) -> io::Result<(u32, usize)> {
     let numbers = prefix.strip_prefix(MAGIC).ok_or_else(|| damaged("its header is invalid"))?;
     let number =

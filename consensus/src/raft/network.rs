@@ -1,4 +1,4 @@
-//! openraft's RPCs as questions to peers, and snapshots as streams of their own.
+//! The openraft transport. RPCs use pooled streams, and each snapshot uses its own stream.
 
 use std::future::Future;
 use std::io;
@@ -29,7 +29,7 @@ use crate::calls::{Caller, MESSAGE_BYTES_MAX, answer_all};
 use crate::disk::{Disk, DiskWork, SnapshotFile, SnapshotSink};
 
 const CHUNK_BYTES: usize = 256 * 1024;
-/// After so many heartbeats an append is given up.
+/// Append timeout, in heartbeat intervals.
 const APPEND_HEARTBEATS_MAX: u32 = 20;
 const OPEN_SNAPSHOT_WITHIN: Duration = Duration::from_secs(5);
 
@@ -46,7 +46,7 @@ enum RaftResponse {
     Stopped(String),
 }
 
-/// Goes before the file's bytes.
+/// Sent before the snapshot's bytes.
 #[derive(Serialize, Deserialize)]
 struct Offer {
     vote: Vote,
@@ -60,7 +60,7 @@ enum Taken {
     Failed(String),
 }
 
-/// All that a replica sends to its peers goes through here, so that a leader can be silenced.
+/// Carries all of a replica's outgoing Raft traffic, which allows suspending a leader's replication.
 #[derive(Clone)]
 pub struct GroupNetwork {
     shared: Arc<Shared>,
@@ -73,7 +73,7 @@ struct Shared {
     work: DiskWork,
     retry_after: Duration,
     overlap: Overlap,
-    /// A leader of this term or an earlier one says nothing. 0: nobody is silenced.
+    /// Replication is suspended for leaders up to this term. Zero means that it is not suspended.
     silenced_term: AtomicU64,
 }
 
@@ -122,15 +122,16 @@ pub struct Peer {
     shared: Arc<Shared>,
     target: NodeId,
     late: Option<Append>,
-    /// The last entry of a late append that the peer has taken, until openraft has heard of it.
+    /// The last entry of a slow append that the peer accepted, until it is reported to openraft.
     arrived: Option<LogId>,
 }
 
-/// Entries on their way. openraft waits one heartbeat for them, and then sends them again with all that have come since. A peer whose disk or link
-/// takes longer would never catch up, so they stay on their way, and the next call goes on waiting for them.
+/// An append in flight. openraft times out after one heartbeat and resends the entries along with newer ones,
+/// so a peer with a slower disk or link would never catch up. Instead, the request stays in flight and the
+/// next call resumes waiting for it.
 struct Append {
     last: LogId,
-    /// Never locked: openraft wants a peer to be `Sync`.
+    /// Never locked. The mutex only makes `Peer` `Sync`, as openraft requires.
     answer: Mutex<BoxFuture<'static, Result<RaftResponse, LinkError>>>,
 }
 
@@ -152,7 +153,7 @@ impl Peer {
         self.late = Some(Append { last, answer: Mutex::new(Box::pin(answer)) });
     }
 
-    /// Can be dropped without losing anything.
+    /// Waits for the append in flight, if any. This method is cancel safe.
     async fn finish_append(&mut self) -> Option<(LogId, Result<RaftResponse, LinkError>)> {
         let answer = self.late.as_mut()?.answer.get_mut().unwrap_or_else(PoisonError::into_inner).await;
         Some((self.late.take()?.last, answer))
@@ -195,8 +196,8 @@ impl RaftNetwork<TypeConfig> for Peer {
         let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
             return self.ask(Question::Append(rpc)).await?.of_append();
         };
-        // The late answer itself must not count for this call, from whose beginning leases are counted. So the peer is asked whether it has
-        // those entries, which it answers without its disk.
+        // Leases are measured from the start of this call, so the late response must not count for it.
+        // Confirm the entries with an empty append instead, which needs no disk I/O on the peer.
         if let Some(arrived) = self.arrived.filter(|id| rpc.entries.iter().any(|entry| entry.log_id == *id)) {
             let probe = AppendEntriesRequest {
                 vote: rpc.vote,
@@ -211,7 +212,7 @@ impl RaftNetwork<TypeConfig> for Peer {
             }
         }
         self.begin_append(last, rpc);
-        let (_, answer) = self.finish_append().await.expect("one has begun");
+        let (_, answer) = self.finish_append().await.expect("an append is in flight");
         answer.map_err(peer_error)?.of_append()
     }
 
@@ -255,7 +256,7 @@ impl RaftNetwork<TypeConfig> for Peer {
 
 fn peer_error<E: std::error::Error>(error: LinkError) -> PeerError<E> {
     match error {
-        // Only these make openraft wait before it tries again.
+        // openraft only backs off for `Unreachable`.
         LinkError::UnknownPeer(_) | LinkError::Unreachable { .. } | LinkError::Refused { .. } => {
             RPCError::Unreachable(Unreachable::new(&error))
         }
@@ -264,7 +265,7 @@ fn peer_error<E: std::error::Error>(error: LinkError) -> PeerError<E> {
 }
 
 impl RaftResponse {
-    #[allow(clippy::result_large_err, reason = "openraft asks for this type")]
+    #[allow(clippy::result_large_err, reason = "openraft requires this type")]
     fn of_append<E: std::error::Error>(self) -> Result<AppendEntriesResponse<u64>, PeerError<E>> {
         match self {
             RaftResponse::Append(answer) => Ok(answer),

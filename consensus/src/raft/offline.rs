@@ -1,4 +1,5 @@
-//! Replicas of a node that does not run: to look at them, to go on without voters that are lost for good, and to make them of a backup.
+//! Offline access to a stopped node's replicas, for inspection, recovery from permanent quorum loss, and
+//! restoring backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,24 +21,24 @@ use crate::disk::journaled::JournaledDisk;
 use crate::replicated::Replicated;
 use crate::sessions::{Bytes, ProposalId};
 
-/// Of one entry. It is not to be larger than those that a leader makes.
+/// Commands per entry, chosen to keep entries no larger than a leader's.
 const BATCH_COMMANDS: usize = 128;
 
-/// The storage of a node whose process does not run.
+/// The storage of a stopped node.
 pub struct Offline {
     disk: Arc<dyn Disk>,
 }
 
-/// What a replica knows, all of its log included.
+/// A replica's state after applying its entire log.
 pub struct Remains<S> {
     pub state: S,
     pub voters: BTreeSet<NodeId>,
-    /// Term and index of the last entry. Of two replicas, the one with the greater pair knows all that the other does.
+    /// Term and index of the last entry. The replica with the greater pair is the more up to date.
     pub last: (u64, u64),
 }
 
 impl Offline {
-    /// Fails while a node uses it.
+    /// Opens the storage. Fails while a node is using it.
     pub fn open(data_dir: &Path) -> anyhow::Result<Offline> {
         Ok(Offline::on(Arc::new(JournaledDisk::open(data_dir)?)))
     }
@@ -46,7 +47,7 @@ impl Offline {
         Offline { disk }
     }
 
-    /// `None` if there is nothing of the group here.
+    /// Loads the group's replica, or returns `None` if there is none.
     pub fn remains<S: Replicated>(&self, group: &GroupName) -> io::Result<Option<Remains<S>>> {
         let applied = self.applied::<S>(&space(group))?;
         Ok(applied.last.map(|last| Remains {
@@ -56,8 +57,9 @@ impl Offline {
         }))
     }
 
-    /// Makes this node the only voter of the group, and then has the group decide the commands. Everything in the log counts as decided;
-    /// what only others had is lost. Never on two nodes: there would be two groups.
+    /// Forces this node to be the group's only voter, and appends the commands. The entire local log is
+    /// treated as committed, and entries that only other nodes had are lost. Running this on two nodes causes
+    /// a split brain.
     pub fn go_on_alone<S: Replicated>(
         &self,
         group: &GroupName,
@@ -82,7 +84,7 @@ impl Offline {
         log::append(&*self.disk, &space, &Vote::new(term, me.0), &entries)
     }
 
-    /// Makes a replica of the state, with this node as the only voter. There must be none.
+    /// Creates a replica from `state` with this node as the only voter. Fails if a replica exists.
     pub fn begin_with<S: Replicated>(&self, group: &GroupName, me: NodeId, state: S) -> io::Result<()> {
         let space = space(group);
         if self.applied::<S>(&space)?.last.is_some() {
@@ -116,7 +118,8 @@ fn alone(me: NodeId) -> Membership<u64, EmptyNode> {
 }
 
 fn batches<S: Replicated>(commands: &[S::Command]) -> io::Result<Vec<Batch>> {
-    // A run of its own, so that no answer to an earlier one is taken for theirs. Nobody waits for answers to these.
+    // Use a new session, so that these commands are not deduplicated against earlier ones. No caller waits
+    // for their outcomes.
     let run = random();
     let proposal = |(command, number): (&S::Command, u64)| {
         let command = Bytes(wire::encode(command).map_err(io::Error::other)?);

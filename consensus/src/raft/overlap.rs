@@ -1,10 +1,12 @@
-//! Lets a leader sync its log while its followers sync theirs, as in section 10.2.1 of Ongaro's dissertation. openraft sends an entry only when it is
-//! told that the entry is on disk, so it is told early. Three rules keep that safe:
+//! Lets a leader sync its log in parallel with its followers, as in section 10.2.1 of Ongaro's dissertation.
+//! openraft only replicates an entry after it is reported as durable, so it is reported early. Three rules
+//! keep this safe:
 //!
-//! - An entry that is not synced here is not applied, and no peer hears that it is committed: openraft has counted this replica for the quorum.
-//! - A change of vote syncs all that was written, so only a leader ever has such an entry.
-//! - The vote by which it leads is stored as that of a candidate. After a crash it would otherwise go on in the same term, and give the index of an
-//!   entry that it has lost, and a follower has, to another one.
+//! - An entry that is not synced locally is neither applied nor announced as committed, because openraft has
+//!   counted this replica towards the quorum.
+//! - Changing the vote syncs all writes, so only a leader can have unsynced entries.
+//! - The leader's vote is stored as uncommitted. Otherwise it could resume the same term after a crash, and
+//!   reuse the index of a lost entry that a follower has.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,10 +17,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::types::{LogId, Vote};
 
-/// Clones are of the same log.
+/// Tracks a log's background sync. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Overlap {
-    /// `None`: this log is always synced first.
+    /// `None` disables parallel sync.
     node_id: Option<u64>,
     state: Arc<Mutex<State>>,
 }
@@ -26,7 +28,7 @@ pub struct Overlap {
 #[derive(Default)]
 struct State {
     leads: bool,
-    /// The last sync that was begun, and the first index that was not synced before it.
+    /// The first index covered by the latest sync, and that sync's completion.
     sync: Option<(u64, Synced)>,
 }
 
@@ -37,7 +39,7 @@ impl Overlap {
         Overlap { node_id: Some(node_id), state: Arc::default() }
     }
 
-    /// Returns what is to be stored, before anything more is appended.
+    /// Records a vote change and returns the vote to store. Call this before appending further entries.
     pub fn votes(&self, vote: &Vote) -> Vote {
         let leads =
             vote.is_committed() && self.node_id.is_some() && vote.leader_id().voted_for() == self.node_id;
@@ -49,7 +51,7 @@ impl Overlap {
         self.state().leads
     }
 
-    /// The one before must have ended.
+    /// Starts a background sync. The previous one must have finished.
     pub fn begin(&self, first_index: u64, sync: impl Future<Output = io::Result<()>> + Send + 'static) {
         let synced = AbortOnDropHandle::new(tokio::spawn(sync)).map(|ended| match ended {
             Ok(synced) => synced.map_err(|error| error.to_string()),

@@ -1,4 +1,4 @@
-//! One replica of one group: what the rest of the crate does with openraft.
+//! A replica of one Raft group. Wraps openraft for the rest of the crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,7 +55,7 @@ pub struct Replica {
     work: DiskWork,
 }
 
-/// What the replica believes now.
+/// The replica's current view of the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
     pub leader: Option<NodeId>,
@@ -63,32 +63,33 @@ pub struct View {
     pub term: u64,
     pub voters: BTreeSet<NodeId>,
     pub learners: BTreeSet<NodeId>,
-    /// The membership is between two sets of voters.
+    /// Whether the membership is a joint configuration.
     pub changing: bool,
     pub last_log: Option<u64>,
     pub last_applied: Option<u64>,
-    /// How far each member's log is known to equal the leader's. Empty unless leading.
+    /// The match index of each member. Empty unless this replica is the leader.
     pub matched: BTreeMap<NodeId, Option<u64>>,
-    /// Since when no quorum has answered the leader. `None` unless leading, or before the first answer.
+    /// Time since a quorum last acknowledged the leader. `None` on other replicas and before the first
+    /// acknowledgement.
     pub quorum_silent_for: Option<Duration>,
-    /// Why the replica has ended.
+    /// The fatal error that stopped the replica.
     pub ended: Option<String>,
 }
 
-/// Why a replica could not decide something.
+/// An error from a write or read index request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotDecided {
-    /// Ask there, or look again.
+    /// This replica is not the leader. Retry on `leader`, or wait for an election.
     NotLeader {
         leader: Option<NodeId>,
     },
-    /// No quorum answered, or leadership was lost on the way.
+    /// The outcome is unknown: no quorum responded, or leadership changed during the request.
     Unknown(String),
     Stopped(String),
 }
 
 impl Replica {
-    /// Must be called on the runtime that is to run the replica.
+    /// Opens the replica, which runs on the current runtime.
     pub async fn open<S: Replicated>(setup: ReplicaSetup) -> anyhow::Result<(Replica, Machine<S>)> {
         let ReplicaSetup { node_id, group, space, timings, compaction, disk, work, link } = setup;
         let config = Config {
@@ -109,7 +110,8 @@ impl Replica {
         };
         let overlap = match group {
             GroupName::Region(_) => Overlap::of(node_id.0),
-            // A restart of its leader would cost an election of seconds, and its writes wait for distance and not for disks.
+            // Disabled here: a leader restart would force an election lasting seconds, and this group's
+            // writes are limited by network latency, not disks.
             GroupName::Cluster => Overlap::default(),
         };
         let heartbeat = Duration::from_millis(timings.heartbeat_ms);
@@ -124,16 +126,15 @@ impl Replica {
         Ok((Replica { raft, candidacy, growth, network, node_id, space, disk, work }, machine))
     }
 
-    /// Does nothing if the replica has any history.
+    /// Initializes the group with this node as its only voter. Does nothing if the replica has any history.
     pub async fn found(&self) -> anyhow::Result<()> {
         match self.raft.initialize(BTreeMap::from([(self.node_id.0, EmptyNode {})])).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(error) => Err(error).context("found the group"),
+            Err(error) => Err(error).context("bootstrap the group"),
         }
     }
 
-    /// Has a batch decided. Only the leader can; the outcomes are in the order of the proposals. With them comes the
-    /// index of the entry that holds them.
+    /// Commits a batch. Returns the outcomes in proposal order and the entry's log index. Leader only.
     pub async fn write(&self, batch: Batch) -> Result<(Vec<Bytes>, u64), NotDecided> {
         match self.raft.client_write(batch).await {
             Ok(written) => Ok((written.data.0, written.log_id.index)),
@@ -147,7 +148,8 @@ impl Replica {
         }
     }
 
-    /// An index up to which a replica must have applied to see all that was answered before this call. Leader only.
+    /// Returns the index that a replica must apply to see all writes acknowledged before this call. Leader
+    /// only.
     pub async fn read_index(&self) -> Result<u64, NotDecided> {
         match self.raft.get_read_log_id().await {
             Ok((read_log_id, _applied)) => Ok(read_log_id.index().unwrap_or(0)),
@@ -169,19 +171,19 @@ impl Replica {
         ViewWatch(self.raft.server_metrics())
     }
 
-    /// Leader only.
+    /// Adds the nodes as learners. Leader only.
     pub async fn add_learners(&self, nodes: &BTreeSet<NodeId>) -> Result<(), String> {
         let nodes = nodes.iter().map(|node| (node.0, EmptyNode {})).collect();
         self.change(ChangeMembers::AddNodes(nodes), Demoted::StayLearners).await
     }
 
-    /// Leader only; all must be members. Voters that are not among them stay as learners.
+    /// Replaces the voters with existing members. Former voters become learners. Leader only.
     pub async fn set_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), String> {
         let voters = voters.iter().map(|node| node.0).collect();
         self.change(ChangeMembers::ReplaceAllVoters(voters), Demoted::StayLearners).await
     }
 
-    /// Leader only; none may be a voter.
+    /// Removes the nodes, which must not be voters. Leader only.
     pub async fn drop_learners(&self, nodes: &BTreeSet<NodeId>) -> Result<(), String> {
         let nodes = nodes.iter().map(|node| node.0).collect();
         self.change(ChangeMembers::RemoveNodes(nodes), Demoted::Leave).await
@@ -192,25 +194,27 @@ impl Replica {
         self.raft.change_membership(changes, retain).await.map(|_| ()).map_err(|error| error.to_string())
     }
 
-    /// Stands for election if that is overdue. Call it often.
+    /// Starts an election if one is overdue. Call this frequently.
     pub fn look_after_leader(&self) {
         self.candidacy.look();
     }
 
-    /// Makes a snapshot if the log has grown enough. What came since the one before stays, for followers that lag. Call it often.
+    /// Takes a snapshot if the log has grown enough. Entries since the previous snapshot are kept for lagging
+    /// followers. Call this frequently.
     pub async fn look_after_log(&self) {
         if !self.growth.is_snapshot_due() {
             return;
         }
         let before = self.raft.metrics().borrow().snapshot;
-        // These fail only when the replica has ended, which its view shows.
+        // These calls only fail if the replica has stopped, which its view reports.
         let _ = self.raft.trigger().snapshot().await;
         if let Some(before) = before {
             let _ = self.raft.trigger().purge_log(before.index).await;
         }
     }
 
-    /// As leader of the term, says nothing to any peer until [`Replica::speak`], so that they elect another.
+    /// Stops replicating in this term until [`Replica::resume_replication`], so that peers can elect another
+    /// leader.
     pub fn silence(&self, term: u64) {
         self.network.silence(term);
     }
@@ -242,7 +246,8 @@ enum Demoted {
 pub struct ViewWatch(watch::Receiver<RaftServerMetrics<u64, EmptyNode>>);
 
 impl ViewWatch {
-    /// Waits until the leader, the term or the members may have changed. An ended replica changes no more.
+    /// Waits until the leader, term or membership may have changed. Never resolves after the replica has
+    /// stopped.
     pub async fn changed(&mut self) {
         if self.0.changed().await.is_err() {
             std::future::pending().await

@@ -14,7 +14,7 @@ thread_local! {
     static SEEDED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// From now on every replica that this thread runs draws its election timeouts from the seed.
+/// Seeds the election timeouts of all replicas that run on this thread.
 pub fn seed_this_thread(seed: u64) {
     SEEDED.set(Some(seed));
 }
@@ -23,7 +23,7 @@ pub fn random() -> u64 {
     ThreadRandom.next_u64()
 }
 
-/// The thread's seeded sequence if there is one, else the operating system's randomness.
+/// Uses the thread's seeded sequence if there is one, and system randomness otherwise.
 pub struct ThreadRandom;
 
 impl RngCore for ThreadRandom {

@@ -1,5 +1,5 @@
-//! The newest entries of a log, in memory. Each is read right after it is written, once for every peer and once to be applied; from the disk,
-//! each of those reads would wait for another thread.
+//! An in-memory cache of the latest log entries. Each entry is read right after it is written, once per peer
+//! and once to apply it, and a disk read would have to wait for another thread.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -9,10 +9,10 @@ use openraft::EntryPayload;
 use super::types::Entry;
 
 const ENTRIES_MAX: usize = 64;
-/// Less than a follower is sent at once.
+/// Smaller than the size limit of one append request.
 const BYTES_MAX: usize = 512 * 1024;
 
-/// Has no gaps.
+/// A contiguous suffix of the log.
 #[derive(Default)]
 pub struct Tail {
     entries: VecDeque<Entry>,
@@ -20,7 +20,7 @@ pub struct Tail {
 }
 
 impl Tail {
-    /// `None` unless all are here.
+    /// Returns the entries if the entire range is cached.
     pub fn entries(&self, range: &Range<u64>) -> Option<Vec<Entry>> {
         let first = self.entries.front()?.log_id.index;
         let position = |index: u64| usize::try_from(index.checked_sub(first)?).ok();
@@ -48,7 +48,7 @@ impl Tail {
     }
 }
 
-/// Of its commands.
+/// Returns the total size of the entry's commands.
 pub fn bytes_of(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(batch) => batch.proposals.iter().map(|proposal| proposal.command.0.len()).sum(),

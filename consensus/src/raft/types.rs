@@ -1,4 +1,4 @@
-//! The shapes that openraft is told to replicate: batches of encoded commands, for every kind of group the same.
+//! The types that openraft replicates. All groups use the same batches of encoded commands.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +26,7 @@ pub type StoredMembership = openraft::StoredMembership<u64, openraft::EmptyNode>
 pub type SnapshotMeta = openraft::SnapshotMeta<u64, openraft::EmptyNode>;
 pub type Snapshot = openraft::Snapshot<TypeConfig>;
 
-/// One log entry: many commands, one sync.
+/// A log entry. Batching lets many commands share one fsync.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
     pub proposals: Vec<Proposal>,
@@ -34,10 +34,10 @@ pub struct Batch {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// Version of the envelope, not of the command inside. A replica that does not know it stops.
+    /// Version of the envelope, not of the command. A replica stops if it sees an unknown version.
     pub version: u32,
     pub id: ProposalId,
-    /// [`atoll_api::wire`] of the group's command.
+    /// The command, encoded with [`atoll_api::wire`].
     pub command: Bytes,
 }
 
@@ -45,6 +45,6 @@ impl Proposal {
     pub const VERSION: u32 = 1;
 }
 
-/// What came of each proposal of a batch, in order.
+/// The outcome of each proposal in a batch, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcomes(pub Vec<Bytes>);

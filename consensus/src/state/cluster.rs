@@ -1,4 +1,4 @@
-//! The `cluster` group: who belongs to the cluster and what all regions share.
+//! The state of the `cluster` group: cluster membership and the data shared by all regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,8 +55,8 @@ pub use webhooks::{
     ReplacedSecret, WEBHOOKS_PER_ORGANIZATION_MAX, WebhookChange, WebhookCommand, WebhookRecord,
 };
 
-/// A replica of the cluster's state. Same commands in the same order give equal values, byte for byte.
-/// Only [`ClusterState::apply`] changes it; the fields are public to be read.
+/// A replica of the cluster's state. The same commands in the same order produce byte-identical states. Only
+/// [`ClusterState::apply`] changes it; the fields are public for reading.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
     pub identity: Option<ClusterIdentity>,
@@ -66,19 +66,20 @@ pub struct ClusterState {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unrestored_regions: BTreeMap<RegionName, RegionOrdinal>,
     pub nodes: BTreeMap<NodeId, NodeRecord>,
-    /// Nodes that were removed: their certificates are refused for ever.
+    /// Removed nodes, whose certificates are permanently rejected.
     pub removed_nodes: BTreeMap<NodeId, u64>,
     pub join_tokens: BTreeMap<TokenHash, JoinTokenRecord>,
     pub organizations: BTreeMap<OrganizationId, OrganizationRecord>,
-    /// Kept for ever, as a region may see long after that one of its sandboxes is nobody's any more.
+    /// Tombstones of deleted organizations. They are permanent, because a region may find an orphaned sandbox
+    /// much later.
     #[serde(default)]
     pub deleted_organizations: BTreeMap<OrganizationId, u64>,
     pub api_keys: BTreeMap<TokenHash, ApiKeyRecord>,
-    /// Everybody's, by name.
+    /// Global snapshots, by name.
     pub snapshots: BTreeMap<String, SnapshotRecord>,
     #[serde(default)]
     pub warm_pools: BTreeMap<WarmPoolId, WarmPoolRecord>,
-    /// Those of organizations.
+    /// Snapshots owned by organizations.
     #[serde(default)]
     pub own_snapshots: BTreeMap<OrganizationId, OwnSnapshots>,
     #[serde(default)]
@@ -87,49 +88,50 @@ pub struct ClusterState {
     pub secrets: BTreeMap<uuid::Uuid, SecretRecord>,
     #[serde(default)]
     pub buckets: BTreeMap<SandboxId, BucketRecord>,
-    /// Sealed. Set before the first secret.
+    /// The sealed seed from which sandbox CAs are derived. Set before the first secret is created.
     #[serde(default)]
     pub authority_seed: Option<Vec<u8>>,
     /// See [`ClusterCommand::HoldVersion`].
     #[serde(default)]
     pub held_version: Option<u32>,
-    /// What has taken the place of the cluster's secret, each sealed with the one before.
+    /// The rotated cluster secrets, each sealed with its predecessor.
     #[serde(default)]
     pub new_secrets: Vec<Vec<u8>>,
     #[serde(default)]
     pub ca_change: Option<CaChange>,
-    /// Of the CA that signs.
+    /// Sequence number of the signing CA.
     #[serde(default)]
     pub ca_number: u32,
     #[serde(default)]
     pub users: BTreeMap<UserId, UserRecord>,
     #[serde(default)]
     pub members: BTreeMap<OrganizationId, BTreeMap<UserId, MemberRecord>>,
-    /// Those that organizations have made.
+    /// Custom roles created by organizations.
     #[serde(default)]
     pub roles: BTreeMap<uuid::Uuid, RoleRecord>,
-    /// Those that nobody has answered.
+    /// Pending invitations.
     #[serde(default)]
     pub invitations: BTreeMap<uuid::Uuid, InvitationRecord>,
     #[serde(default)]
     pub webhooks: BTreeMap<uuid::Uuid, WebhookRecord>,
-    /// Of what happens to snapshots.
+    /// Webhook events for snapshots and buckets.
     #[serde(default)]
     pub outbox: Outbox,
-    /// What organizations may use in each region where they have no quota of their own. The regions' leaders tell them.
+    /// The quota for organizations without their own in a region. Each region's leader copies it into the
+    /// region's state.
     #[serde(default)]
     pub default_quota: DefaultQuota,
     #[serde(default)]
     pub acme_account: Option<AcmeAccountRecord>,
     #[serde(default)]
     pub public_certificate: Option<PublicCertificateRecord>,
-    /// What nodes show the authority for each name of the last order (TLS-ALPN-01): the digest of its key authorization.
+    /// The TLS-ALPN-01 key authorization digest for each name in the latest ACME order.
     #[serde(default)]
     pub acme_proofs: BTreeMap<String, [u8; 32]>,
-    /// By their host names.
+    /// Custom domains, by host name.
     #[serde(default)]
     pub domains: BTreeMap<String, DomainRecord>,
-    /// Of sandboxes that are being created.
+    /// Names reserved for sandboxes that are being created.
     #[serde(default)]
     pub reserved_names: BTreeMap<uuid::Uuid, NameReservation>,
 }
@@ -138,10 +140,10 @@ pub struct ClusterState {
 pub struct ClusterIdentity {
     pub cluster_id: uuid::Uuid,
     pub ca_certificate_pem: String,
-    /// Sealed with the cluster secret, which is in no log.
+    /// Sealed with the cluster secret, which never appears in a log in plaintext.
     pub sealed_ca_key: Vec<u8>,
     pub sealed_ssh_host_key: Vec<u8>,
-    /// Whether new nodes close private networks to their sandboxes by default.
+    /// Whether new nodes block sandbox access to private networks by default.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub denies_private_networks: bool,
     pub created_at_ms: u64,
@@ -166,7 +168,7 @@ pub struct NodeRecord {
     /// Newest command version that this node understands.
     pub command_version: u32,
     pub joined_at_ms: u64,
-    /// Takes no new sandboxes. The leader of its region carries that out there.
+    /// Whether the node is closed to new sandboxes. Its region's leader copies this into the region's state.
     #[serde(default)]
     pub cordoned: bool,
     #[serde(default)]
@@ -187,7 +189,7 @@ pub struct NodeAddresses {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeCapacity {
-    /// What may be promised to sandboxes, already multiplied by the node's overcommit.
+    /// Allocatable resources, including the node's overcommit factor.
     pub total: Resources,
     pub sandboxes_max: u32,
 }
@@ -203,12 +205,13 @@ pub struct OrganizationRecord {
     pub name: String,
     pub created_by: UserId,
     pub created_at_ms: u64,
-    /// Where a sandbox is created that names no region. `None`: in that of the node that is asked.
+    /// The region for creates that specify none. `None` selects the region of the node that receives the
+    /// request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_region: Option<RegionName>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspension: Option<Suspension>,
-    /// For how long its creates wait for room that do not say. `None`: not at all.
+    /// Default time that a create waits for capacity. `None` disables queueing by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_queue_minutes: Option<u32>,
     #[serde(default, skip_serializing_if = "OrganizationSettings::is_default")]
@@ -226,38 +229,39 @@ pub struct ApiKeyRecord {
     pub created_at_ms: u64,
     #[serde(default)]
     pub expires_at_ms: Option<u64>,
-    /// Administering is not among them.
+    /// The key's permissions, apart from `may_administer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permissions: Permissions,
-    /// To the minute.
+    /// Time of last use, with a resolution of one minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_used_at_ms: Option<u64>,
 }
 
-/// Decisions about the cluster. Variants and fields are only ever added.
+/// The commands in the cluster's log. Variants and fields may be added but never removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterCommand {
-    /// Once, on the first node. Rejected when the identity is set to another value.
+    /// Sets the cluster's identity on the first node. Rejected if a different identity is already set.
     Found {
         identity: ClusterIdentity,
     },
-    /// Said again, it does not give used uses back. Forgets tokens that expired long ago.
+    /// Creates a join token and prunes long-expired ones. Repeating the command does not restore consumed
+    /// uses.
     CreateJoinToken {
         token_hash: TokenHash,
         uses: u32,
         expires_at_ms: u64,
         now_ms: u64,
     },
-    /// Takes one use of the token (`None` only for the founding node, so only while there is no node) and admits the
-    /// node. Idempotent by node id: a member takes no second use, and its record stays (see `UpdateNode`).
-    /// A region that does not exist yet is created, founded by this node.
+    /// Admits a node and consumes one use of the token. Only the first node may omit the token. Idempotent by
+    /// node ID: an existing member consumes no use and keeps its record (see `UpdateNode`). If the node's
+    /// region does not exist, it is created with this node as its bootstrap node.
     AdmitNode {
         token_hash: Option<TokenHash>,
         node_id: NodeId,
         node: NodeRecord,
         now_ms: u64,
     },
-    /// A node says where it is now and what it can hold (at every start).
+    /// Updates a node's addresses, capacity and version. Proposed whenever the node starts.
     UpdateNode {
         node_id: NodeId,
         addresses: NodeAddresses,
@@ -268,17 +272,18 @@ pub enum ClusterCommand {
         node_id: NodeId,
         now_ms: u64,
     },
-    /// Whether the node takes new sandboxes. Those that it has stay and can be started again.
+    /// Cordons or uncordons a node. Its existing sandboxes stay and can still be started.
     CordonNode {
         node_id: NodeId,
         cordoned: bool,
     },
-    /// Nothing newer than this is used, even when all nodes know more, so that nodes can go back to the release that knows no more.
-    /// `None` ends that.
+    /// Caps the command version even if all nodes support a newer one, so that they can be downgraded. `None`
+    /// removes the cap.
     HoldVersion {
         command_version: Option<u32>,
     },
-    /// Everything that is sealed comes with it, sealed anew. `secret` itself is sealed with the one before.
+    /// Rotates the cluster secret and reseals every sealed value. `secret` is sealed with the previous
+    /// secret.
     ReplaceSecret {
         secret: Vec<u8>,
         resealed: Vec<Resealed>,
@@ -287,14 +292,14 @@ pub enum ClusterCommand {
         before: Vec<u8>,
         after: Vec<u8>,
     },
-    /// Begins to replace the CA. The rest follows from what the nodes report. `before` is the sealed key of the one that signs now: if
-    /// that was sealed anew meanwhile, nobody could open this one.
+    /// Starts a CA rotation, which then advances as nodes report. `before` is the current CA's sealed key. It
+    /// detects a concurrent secret rotation, after which `sealed_key` could not be unsealed.
     IntroduceCa {
         certificate_pem: String,
         before: Vec<u8>,
         sealed_key: Vec<u8>,
     },
-    /// Which CAs a node works with now.
+    /// Reports the CAs that a node currently uses.
     NoteCas {
         node_id: NodeId,
         cas: NodeCas,
@@ -307,7 +312,8 @@ pub enum ClusterCommand {
         organization_id: OrganizationId,
         organization: OrganizationRecord,
     },
-    /// Rejected (NotFound) unless the organization is there. Forgets keys that expired before this one was made.
+    /// Stores a key and prunes keys that expired before its creation. Rejected with `NotFound` if the
+    /// organization does not exist.
     PutApiKey {
         key_hash: TokenHash,
         key: ApiKeyRecord,
@@ -317,88 +323,89 @@ pub enum ClusterCommand {
         key_hash: TokenHash,
         key: ApiKeyRecord,
     },
-    /// Applied also when there is none.
+    /// Succeeds even if the key does not exist.
     DeleteApiKey {
         key_hash: TokenHash,
     },
-    /// Like `DeleteApiKey`, but not the last one that may administer the cluster for ever.
+    /// Like `DeleteApiKey`, but rejected for the last non-expiring administrator key.
     RemoveApiKey {
         key_hash: TokenHash,
     },
-    /// When keys were last used, as a node has seen it. Only in logs of versions 13 to 16.
+    /// Records when a node last saw each key used. Only appears in logs of versions 13 to 16.
     NoteKeyUses {
         used: BTreeMap<TokenHash, u64>,
     },
-    /// One that is everybody's. Replaces the one with this name.
+    /// Creates or replaces a global snapshot.
     PutSnapshot {
         name: String,
         snapshot: SnapshotRecord,
     },
-    /// Everybody's. Applied also when there is none.
+    /// Deletes a global snapshot, if it exists.
     DeleteSnapshot {
         name: String,
     },
-    /// Rejected when the organization has one for this snapshot and region, and when together they would be too many.
-    /// Applied again when it is there as it was asked for.
+    /// Rejected if the organization already has a pool for this snapshot and region, or if a size limit would
+    /// be exceeded. Idempotent.
     CreateWarmPool {
         pool_id: WarmPoolId,
         pool: WarmPoolRecord,
     },
-    /// 0 drains it.
+    /// A size of 0 drains the pool.
     ResizeWarmPool {
         pool_id: WarmPoolId,
         size: u32,
         now_ms: u64,
     },
-    /// Applied also when there is none.
+    /// Succeeds even if the pool does not exist.
     DeleteWarmPool {
         pool_id: WarmPoolId,
     },
-    /// What keeps the pool from being full, as its region's leader sees it. Applied also when there is no such pool.
+    /// Records why the region's leader cannot fill the pool. Succeeds even if the pool does not exist.
     NoteWarmPool {
         pool_id: WarmPoolId,
         error_reason: Option<String>,
     },
-    /// One of an organization, mostly still to be made ready. Rejected when the name is taken by another one.
+    /// Creates an organization's snapshot, usually in the pending state. Rejected if the name is taken.
     CreateSnapshot {
         name: String,
         snapshot: Box<SnapshotRecord>,
     },
-    /// A node begins to make it ready. Only the next attempt, and only of one that is not ready.
+    /// Assigns the preparation of a snapshot to a node. Accepted only for the next attempt on a snapshot that
+    /// is not ready.
     ClaimSnapshot {
         key: SnapshotKey,
         attempt: u64,
         node_id: NodeId,
         now_ms: u64,
     },
-    /// The end of the newest attempt; of any other it is rejected.
+    /// Reports the result of the latest attempt. Reports for other attempts are rejected.
     ReportSnapshot {
         key: SnapshotKey,
         attempt: u64,
         report: SnapshotReport,
         now_ms: u64,
     },
-    /// One whose attempt failed is to be tried again.
+    /// Returns a failed snapshot to the pending state.
     RetrySnapshot {
         key: SnapshotKey,
         attempt: u64,
         now_ms: u64,
     },
-    /// Only of one that is ready.
+    /// Activates or deactivates a ready snapshot.
     ActivateSnapshot {
         key: SnapshotKey,
         activation: Activation,
         now_ms: u64,
     },
-    /// It was used.
+    /// Records a use of the snapshot.
     TouchSnapshot {
         key: SnapshotKey,
         now_ms: u64,
     },
-    /// Applied also when there is none. Sandboxes that were made of it stay.
+    /// Deletes a snapshot, if it exists. Sandboxes created from it are unaffected.
     RemoveSnapshot {
         key: SnapshotKey,
-        /// For webhooks. Nodes of earlier releases drop it.
+        /// Timestamp of the webhook event. Earlier releases ignore it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         now_ms: Option<u64>,
     },
@@ -410,41 +417,42 @@ pub enum ClusterCommand {
         registry_id: uuid::Uuid,
         organization_id: OrganizationId,
     },
-    /// `before` is what it must replace.
+    /// Sets the seed if its current value is `before`.
     PutAuthoritySeed {
         before: Option<Vec<u8>>,
         after: Vec<u8>,
     },
-    /// `before` is the sealed key of the one that it replaces; `None`: it is new.
+    /// Creates or updates a secret. `before` is the current sealed key, or `None` for a new secret.
     PutSecret {
         secret_id: uuid::Uuid,
         before: Option<Vec<u8>>,
         secret: Box<SecretRecord>,
     },
-    /// Sandboxes that have it lose its variable.
+    /// Deletes a secret. Sandboxes that use it lose the environment variable.
     DeleteSecret {
         secret_id: uuid::Uuid,
         organization_id: OrganizationId,
     },
-    /// Rejected when another one has its name.
+    /// Rejected if the name is taken.
     PutBucket {
         bucket_id: SandboxId,
         bucket: Box<BucketRecord>,
     },
-    /// Sandboxes that mount it cannot start any more.
+    /// Deletes a bucket. Sandboxes that mount it can no longer start.
     DeleteBucket {
         bucket_id: SandboxId,
         organization_id: OrganizationId,
-        /// For webhooks.
+        /// Timestamp of the webhook event.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         now_ms: Option<u64>,
     },
-    /// Rejected when another one has its name.
+    /// Rejected if the name is taken.
     CreateOrganization {
         organization_id: OrganizationId,
         organization: OrganizationRecord,
     },
-    /// With everything that it has. Rejected if nobody could administer the cluster then.
+    /// Deletes an organization and all its resources. Rejected if the cluster would have no administrator
+    /// left.
     DeleteOrganization {
         organization_id: OrganizationId,
         now_ms: u64,
@@ -453,13 +461,14 @@ pub enum ClusterCommand {
         organization_id: OrganizationId,
         change: OrganizationChange,
     },
-    /// The first time, with an organization of their own. Later only name and address are new.
+    /// Creates the user and a personal organization on first login. Later logins only update the name and
+    /// email address.
     LogIn {
         user_id: UserId,
         user: Box<UserRecord>,
         organization: Box<OrganizationRecord>,
     },
-    /// Rejected if nobody could let others in then.
+    /// Rejected if the organization would have no owner left.
     SetMemberAccess {
         organization_id: OrganizationId,
         user_id: UserId,
@@ -467,27 +476,28 @@ pub enum ClusterCommand {
         role_ids: BTreeSet<uuid::Uuid>,
         now_ms: u64,
     },
-    /// With their keys. Rejected if nobody could let others in then, or administer the cluster.
+    /// Removes a member and their API keys. Rejected if no organization owner or cluster administrator would
+    /// be left.
     RemoveMember {
         organization_id: OrganizationId,
         user_id: UserId,
         now_ms: u64,
     },
-    /// Rejected when another one has its name.
+    /// Rejected if the name is taken.
     PutRole {
         role_id: uuid::Uuid,
         role: Box<RoleRecord>,
     },
-    /// Whoever has it loses what it let them do.
+    /// Deletes a role. Its members lose the permissions that it granted.
     DeleteRole {
         role_id: uuid::Uuid,
         organization_id: OrganizationId,
     },
-    /// Rejected when another one is for the same address.
+    /// Rejected if another invitation exists for the same email address.
     PutInvitation {
         invitation_id: uuid::Uuid,
         invitation: Box<InvitationRecord>,
-        /// Otherwise rejected if it has been answered meanwhile.
+        /// If false, the command is rejected unless the invitation is still pending.
         is_new: bool,
     },
     AcceptInvitation {
@@ -495,7 +505,7 @@ pub enum ClusterCommand {
         joining: Box<Joining>,
         now_ms: u64,
     },
-    /// Nobody will take it. Applied also when there is none.
+    /// Cancels an invitation, if it exists.
     EndInvitation {
         invitation_id: uuid::Uuid,
     },
@@ -511,7 +521,7 @@ pub enum ClusterCommand {
         reservation: NameReservation,
         now_ms: u64,
     },
-    /// Applied also when there is none.
+    /// Succeeds even if the reservation does not exist.
     ReleaseName {
         id: uuid::Uuid,
     },
@@ -553,19 +563,19 @@ pub enum ClusterRejection {
     SealedChanged,
     #[error("a CA rotation is already in progress")]
     CaIsBeingReplaced,
-    /// A node that is a member asks to join another region: it must leave first.
+    /// A member tried to join another region without leaving first.
     #[error("the node is a member in region {0}")]
     NodeInRegion(RegionName),
     #[error("there is no region {0}")]
     RegionUnknown(RegionName),
-    /// The one that there is can be given another size.
+    /// Resize the existing pool instead.
     #[error("a warm pool of this snapshot already exists in this region: {0}")]
     WarmPoolExists(WarmPoolId),
     #[error("{0}")]
     TooManyWarm(String),
     #[error("a snapshot named {0} already exists")]
     SnapshotNameTaken(String),
-    /// Not a state in which that can be done.
+    /// The snapshot's state does not allow the operation.
     #[error("the snapshot is {0}")]
     SnapshotIs(String),
     #[error("attempt {current} is the newest")]

@@ -1,11 +1,11 @@
-//! Events on their way to organizations' webhooks, and what became of the last ones. Each Raft group has an outbox for what happens in it, and
-//! notes an event in the step that causes it.
+//! A transactional outbox for webhook events and their recent delivery results. Each Raft group has its own,
+//! and records an event in the transition that causes it.
 //!
 //! ```text
-//!              every endpoint has it ┌──▶ delivered: the newest few
-//!  note ─▶ waiting ── Report ────────┼──▶ given up: for a week ── Resend ──▶ waiting
-//!             │                      └──▶ gone: no endpoint wants it
-//!             └── too many: the oldest is dropped, and counted
+//!                               ┌──▶ delivered to all endpoints: the latest are kept
+//!  push ─▶ waiting ── Report ───┼──▶ given up: kept for a week ── Resend ──▶ waiting
+//!             │                 └──▶ removed: no endpoint is subscribed
+//!             └── overflow: the oldest is dropped and counted
 //! ```
 
 use std::collections::BTreeMap;
@@ -20,28 +20,28 @@ use super::region::{Failover, Stage};
 pub const WAITING_PER_ORGANIZATION_MAX: usize = 1_000;
 pub const DELIVERED_PER_ORGANIZATION_MAX: usize = 100;
 pub const GIVEN_UP_PER_ORGANIZATION_MAX: usize = 500;
-/// Of all organizations of one group.
+/// Limit across all organizations in a group.
 pub const MESSAGES_MAX: usize = 20_000;
 pub const GIVEN_UP_REMEMBERED_MS: u64 = 7 * 24 * 3_600 * 1_000;
-/// Of one message to one endpoint: the last ones are remembered.
+/// Number of recent attempts kept per delivery.
 pub const ATTEMPTS_REMEMBERED_MAX: usize = 4;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outbox {
-    /// Of the newest message.
+    /// Sequence number of the newest message.
     pub last_number: u64,
-    /// Only organizations that have endpoints have one: the events of others are not noted.
+    /// Only organizations with endpoints have a mailbox. Events of other organizations are discarded.
     pub mailboxes: BTreeMap<OrganizationId, Mailbox>,
 }
 
-/// Messages by number. Each is in one of the maps.
+/// An organization's messages by sequence number. Each message is in exactly one map.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mailbox {
     pub waiting: BTreeMap<u64, Message>,
     pub delivered: BTreeMap<u64, Message>,
-    /// Some endpoint has not got it, and nobody tries any more.
+    /// Messages that failed for at least one endpoint and are no longer retried.
     pub given_up: BTreeMap<u64, Message>,
-    /// How many were dropped because too many waited, and reached nobody.
+    /// Number of messages dropped on overflow without reaching any endpoint.
     pub dropped: u64,
 }
 
@@ -49,18 +49,18 @@ pub struct Mailbox {
 pub struct Message {
     pub at_ms: u64,
     pub event: Event,
-    /// By endpoint. Empty until somebody has looked which ones want it.
+    /// Deliveries by endpoint. Empty until the subscribed endpoints have been determined.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub deliveries: BTreeMap<Uuid, Delivery>,
 }
 
-/// What has happened, as the state knows it. What receivers read is made of it when it is sent, so that releases can differ in that.
+/// An event in internal form. The payload is derived at delivery time, so it can differ between releases.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
     Sandbox(SandboxChange),
     Snapshot(SnapshotChange),
     Bucket(BucketChange),
-    /// Somebody tries an endpoint.
+    /// A test event for one endpoint.
     Test {
         test_id: Uuid,
         endpoint_id: Uuid,
@@ -70,15 +70,15 @@ pub enum Event {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxChange {
     pub sandbox_id: SandboxId,
-    /// Its name in the state, if it is a volume.
+    /// The record's internal name, if it is a volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<String>,
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub isolation: Isolation,
     pub created_at_ms: u64,
-    /// `None`: it is new.
+    /// `None` if the sandbox was created.
     pub before: Option<Stage>,
-    /// `None`: it is gone.
+    /// `None` if the sandbox was removed.
     pub after: Option<Stage>,
     /// Set if this change is a restart from a checkpoint on another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -90,13 +90,13 @@ pub struct SnapshotChange {
     pub snapshot_id: Uuid,
     pub name: String,
     pub created_at_ms: u64,
-    /// In the public API's words. `None`: it is new.
+    /// The state's name in the public API, or `None` if the snapshot was created.
     pub before: Option<String>,
-    /// `None`: it was removed.
+    /// `None` if the snapshot was removed.
     pub after: Option<String>,
 }
 
-/// A bucket that is mounted like a volume was made or deleted. It is ready all the time between.
+/// The creation or deletion of a mountable bucket. A bucket is ready throughout its lifetime.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketChange {
     pub bucket_id: SandboxId,
@@ -105,14 +105,14 @@ pub struct BucketChange {
     pub is_there: bool,
 }
 
-/// One message to one endpoint.
+/// The delivery of one message to one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
-    /// Grows with each change, so that a report about an earlier state of it is recognized.
+    /// Incremented on every change, to detect stale reports.
     pub revision: u64,
-    /// Attempts since it was first sent, or sent again by somebody.
+    /// Number of attempts since the first send or the last manual resend.
     pub tries: u32,
-    /// The last ones, oldest first.
+    /// The most recent attempts, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attempts: Vec<Attempt>,
     pub next: Next,
@@ -120,7 +120,7 @@ pub struct Delivery {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Next {
-    /// It is sent then.
+    /// The next attempt is scheduled for this time.
     At {
         at_ms: u64,
     },
@@ -132,30 +132,30 @@ pub enum Next {
 pub struct Attempt {
     pub at_ms: u64,
     pub took_ms: u64,
-    /// What the receiver has answered; `None`: nothing.
+    /// The HTTP status, or `None` if there was no response.
     pub status: Option<u16>,
-    /// Why it failed.
+    /// Why the attempt failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-/// Commands about the outbox of a group. Variants and fields are only ever added.
+/// Outbox commands. Variants and fields may be added but never removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OutboxCommand {
-    /// The organization has endpoints from now on.
+    /// Starts recording an organization's events.
     Watch {
         organization_id: OrganizationId,
     },
-    /// It has none any more. Its messages are forgotten.
+    /// Stops recording an organization's events and deletes its messages.
     Unwatch {
         organization_id: OrganizationId,
     },
-    /// What became of many messages. Whatever is not as the reports assume stays as it is.
+    /// Records a batch of delivery results. Stale reports are ignored.
     Report {
         reports: Vec<Report>,
         now_ms: u64,
     },
-    /// `None`: to every endpoint that has not got it.
+    /// Resends a message. Without `endpoint_id`, it goes to every endpoint that has not received it.
     Resend {
         organization_id: OrganizationId,
         number: u64,
@@ -174,7 +174,7 @@ pub enum OutboxCommand {
 pub struct Report {
     pub organization_id: OrganizationId,
     pub number: u64,
-    /// Empty: no endpoint wants it.
+    /// Empty if no endpoint is subscribed to the message.
     pub deliveries: BTreeMap<Uuid, Delivery>,
 }
 
@@ -183,7 +183,7 @@ pub struct Report {
 pub struct Unknown;
 
 impl Delivery {
-    /// To be sent at once.
+    /// Creates a delivery that is due at `at_ms`.
     pub fn due(at_ms: u64) -> Delivery {
         Delivery { revision: 0, tries: 0, attempts: Vec::new(), next: Next::At { at_ms } }
     }
@@ -225,7 +225,7 @@ impl Mailbox {
         all.into_iter().find_map(|all| all.remove(&number))
     }
 
-    /// Puts a message where it belongs now.
+    /// Inserts a message into the map that matches its delivery status.
     fn put(&mut self, number: u64, message: Message) {
         let mut nexts = message.deliveries.values().map(|delivery| delivery.next);
         if nexts.clone().any(|next| matches!(next, Next::At { .. })) {
@@ -237,7 +237,7 @@ impl Mailbox {
         }
     }
 
-    /// What nobody will miss goes first.
+    /// Evicts one message, preferring delivered messages and then failed ones.
     fn drop_one(&mut self) {
         if self.delivered.pop_first().is_none() && self.given_up.pop_first().is_none() {
             self.drop_waiting();
@@ -266,7 +266,7 @@ impl Outbox {
         self.mailboxes.values().all(Mailbox::is_empty)
     }
 
-    /// Whether messages were given up so long ago that a report is to forget them.
+    /// Returns whether any failed message is past its retention time, and would be pruned by a report.
     pub fn has_expired(&self, now_ms: u64) -> bool {
         let mut given_up = self.mailboxes.values().flat_map(|mailbox| mailbox.given_up.values());
         given_up.any(|message| is_expired(message, now_ms))
@@ -280,7 +280,7 @@ impl Outbox {
         self.mailboxes.remove(&organization_id);
     }
 
-    /// Does nothing for organizations without endpoints.
+    /// Enqueues an event. Does nothing for organizations without endpoints.
     pub(super) fn note(&mut self, organization_id: OrganizationId, at_ms: u64, event: Event) {
         if !self.watches(organization_id) {
             return;
@@ -369,7 +369,7 @@ impl Outbox {
                 Some(endpoint_id) => *id == endpoint_id,
                 None => delivery.next != Next::Delivered,
             };
-            // Said again, it changes nothing.
+            // Skip deliveries that are already due, which makes the command idempotent.
             let is_due = matches!(delivery.next, Next::At { at_ms } if at_ms <= now_ms);
             if is_meant && !is_due {
                 delivery.revision = delivery.revision.saturating_add(1);
@@ -378,21 +378,21 @@ impl Outbox {
             }
         }
         match message.deliveries.is_empty() {
-            // Nobody has looked at it yet.
+            // The message has not been dispatched yet.
             true => drop(mailbox.waiting.insert(number, message)),
             false => mailbox.put(number, message),
         }
         Ok(())
     }
 
-    /// Panics with the broken rule.
+    /// Panics if an invariant is violated.
     pub(super) fn check(&self) {
-        assert!(self.len() <= MESSAGES_MAX, "the outbox is bounded");
+        assert!(self.len() <= MESSAGES_MAX, "the outbox exceeds its limit");
         for (organization_id, mailbox) in &self.mailboxes {
-            assert!(mailbox.waiting.len() <= WAITING_PER_ORGANIZATION_MAX, "{organization_id}'s too");
+            assert!(mailbox.waiting.len() <= WAITING_PER_ORGANIZATION_MAX, "the mailbox of {organization_id} exceeds its limit");
             let mut numbers: Vec<u64> = mailbox.messages().map(|(number, _)| number).collect();
             numbers.sort_unstable();
-            assert!(numbers.windows(2).all(|pair| pair[0] < pair[1]), "each message is in one place");
+            assert!(numbers.windows(2).all(|pair| pair[0] < pair[1]), "a message is in more than one map");
             assert!(
                 numbers.last().is_none_or(|last| *last <= self.last_number),
                 "numbers are never used twice"
@@ -400,9 +400,9 @@ impl Outbox {
             let is_open = |message: &Message| {
                 message.deliveries.is_empty() || message.deliveries.values().any(Delivery::is_waiting)
             };
-            assert!(mailbox.waiting.values().all(is_open), "somebody waits for what is waiting");
+            assert!(mailbox.waiting.values().all(is_open), "a waiting message has no pending delivery");
             let mut settled = mailbox.delivered.values().chain(mailbox.given_up.values());
-            assert!(!settled.any(is_open), "nobody waits for the rest");
+            assert!(!settled.any(is_open), "a finished message has a pending delivery");
         }
     }
 }

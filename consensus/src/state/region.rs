@@ -69,7 +69,7 @@ pub use volumes::{VOLUMES_MAX, VolumeAffinity, some_of};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredRegion")]
 pub struct RegionState {
-    /// Set by `FoundRegion`. Sandbox ids of other regions are rejected.
+    /// Set by `BootstrapRegion`. Sandbox IDs from other regions are rejected.
     pub ordinal: Option<RegionOrdinal>,
     pub nodes: BTreeMap<NodeId, RegionNode>,
     pub sandboxes: BTreeMap<SandboxId, SandboxRecord>,
@@ -77,19 +77,19 @@ pub struct RegionState {
     pub names: BTreeMap<OrganizationId, BTreeMap<String, SandboxId>>,
     pub ssh_tokens: BTreeMap<TokenHash, SshTokenRecord>,
     pub preview_tokens: BTreeMap<TokenHash, PreviewTokenRecord>,
-    /// Ids of deleted sandboxes that a late repetition of `CreateSandbox` must not bring back, with the time from which
-    /// each may be forgotten (Unix time in milliseconds).
+    /// IDs of deleted sandboxes that a delayed duplicate `CreateSandbox` must not recreate, with their expiry
+    /// in Unix milliseconds.
     pub tombstones: BTreeMap<SandboxId, u64>,
-    /// Sandboxes that have waited for room in vain.
+    /// Sandboxes that timed out waiting for capacity.
     pub timed_out: BTreeMap<OrganizationId, BTreeMap<SandboxId, SandboxRecord>>,
     /// Organizations without an entry have the default quota.
     pub quotas: BTreeMap<OrganizationId, Quota>,
     pub default_quota: DefaultQuota,
-    /// See [`RegionCommand::FoundRegion`].
+    /// See [`RegionCommand::BootstrapRegion`].
     pub metered_since_ms: Option<u64>,
     pub meters: BTreeMap<OrganizationId, Meter>,
     pub itemized: Itemized,
-    /// Of what happens to sandboxes and volumes.
+    /// Webhook events for sandboxes and volumes.
     pub outbox: Outbox,
     /// Derived from the fields above, so it is never stored.
     #[serde(skip_serializing)]
@@ -172,8 +172,8 @@ pub struct RegionNode {
     pub health: NodeHealth,
     /// When `health` last changed.
     pub changed_at_ms: u64,
-    /// Whether it was `Cordoned` when it was last up. Leaders of earlier releases look here when it returns; newer ones ask
-    /// [`crate::state::cluster::NodeRecord::cordoned`].
+    /// Whether the node was `Cordoned` when it was last up. Leaders of earlier releases read this when the
+    /// node returns; newer ones use [`crate::state::cluster::NodeRecord::cordoned`].
     #[serde(default)]
     pub cordoned: bool,
     /// See [`FencePromise`].
@@ -181,10 +181,10 @@ pub struct RegionNode {
     pub fences: bool,
     #[serde(default)]
     pub away_ms: u64,
-    /// It will never come back. See [`RegionCommand::GiveUpNode`].
+    /// Whether the node is permanently gone. See [`RegionCommand::GiveUpNode`].
     #[serde(default)]
     pub is_given_up: bool,
-    /// The most that it can give a sandbox.
+    /// The strongest isolation that the node supports.
     #[serde(default)]
     pub isolation: Isolation,
 }
@@ -192,25 +192,25 @@ pub struct RegionNode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeHealth {
     Ready,
-    /// Takes no new sandboxes.
+    /// Accepts no new sandboxes.
     Cordoned,
-    /// Judged dead by the region's leader. Its sandboxes are Lost until their owner reports again or they are placed
-    /// again. But Pending ones stay Pending (nobody has started them), Failed ones keep their reason, and Archiving ones
-    /// whose disk is captured already become Archived.
+    /// Declared dead by the region's leader. The node's sandboxes are `Lost` until it reports again or they
+    /// are rescheduled. As exceptions, `Pending` and `Failed` sandboxes keep their phase, and `Archiving`
+    /// sandboxes whose disk is already captured become `Archived`.
     Down,
 }
 
-/// The request that a sandbox was created by, so that its repetition creates no second one. An organization uses a key once, until the
+/// The idempotency key of the request that created a sandbox. The organization cannot reuse the key until the
 /// sandbox is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateRequest {
     pub key: TokenHash,
-    /// Of what was asked for.
+    /// Hash of the request's contents.
     pub content: TokenHash,
 }
 
-/// Marks a sandbox that was created for a warm pool. Until it is claimed it is a member of the pool: it belongs to the
-/// pool's organization, but is not listed, holds no name, and nobody can connect to it.
+/// Marks a sandbox that was created for a warm pool. Until it is claimed, it belongs to the pool's
+/// organization but is not listed, reserves no name and accepts no connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warm {
     pub pool_id: WarmPoolId,
@@ -224,7 +224,7 @@ pub struct SshTokenRecord {
     pub sandbox_id: SandboxId,
     pub expires_at_ms: u64,
     pub created_at_ms: u64,
-    /// `None`: not known.
+    /// `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<Issuer>,
 }
@@ -234,7 +234,7 @@ pub struct PreviewTokenRecord {
     pub sandbox_id: SandboxId,
     pub port: u16,
     pub expires_at_ms: u64,
-    /// `None`: not known.
+    /// `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<Issuer>,
 }
@@ -280,10 +280,10 @@ pub enum RegionRejection {
     StaleSigningKey { current: u32 },
     #[error("the sandbox is being deleted")]
     Deleting,
-    /// Its owner is not Down and may have started it.
+    /// The owner is not down and may have started the sandbox.
     #[error("the sandbox has a live owner")]
     OwnerAlive,
-    /// For example `Pending` and `Lost`, which are decided here and never reported.
+    /// Some phases, such as `Pending` and `Lost`, are only set by the state machine.
     #[error("an owner does not report this phase")]
     NotReportable,
     #[error("{sandboxes} sandboxes are placed on the node")]
@@ -291,20 +291,20 @@ pub enum RegionRejection {
     /// Only a running sandbox can be paused.
     #[error("the sandbox is not running")]
     NotRunning,
-    /// It is changing from one phase to another.
+    /// The sandbox is between phases.
     #[error("sandbox state change in progress")]
     InTransition,
     /// Only a stopped sandbox can be archived.
     #[error("the sandbox must be stopped first")]
     NotStopped,
-    /// It is deleted when it stops, so there is nothing to archive.
+    /// The sandbox is deleted when it stops, so there is nothing to archive.
     #[error("an ephemeral sandbox cannot be archived")]
     Ephemeral,
     #[error("the sandbox is archived")]
     Archived,
     #[error("the sandbox is not archived")]
     NotArchived,
-    /// It has failed, or its owner is Down.
+    /// The sandbox has failed, or its owner is down.
     #[error("the sandbox has no disk that could be copied now")]
     NoDisk,
     #[error("the sandbox's image was not built; create the sandbox again")]
@@ -315,7 +315,7 @@ pub enum RegionRejection {
     TooManyCaptures(u64),
     #[error("a sandbox can only be linked to one that runs on the same node and is not linked itself")]
     NotLinkable,
-    /// Its node may be out of touch, and would let it run on without knowing that others may start it now.
+    /// A partitioned owner would miss the label change and keep the sandbox running while it fails over.
     #[error("stop the sandbox first: the label atoll/on-partition cannot go back to fence while it runs")]
     RunsAlone,
     #[error("a linked sandbox must be ephemeral: its autoDeleteInterval is 0")]
@@ -324,7 +324,7 @@ pub enum RegionRejection {
     TooManyLinked(u64),
     #[error("there is no volume {0} here")]
     NoVolume(String),
-    /// Or it is not ready yet.
+    /// Also returned if the volume is not ready yet.
     #[error("{0}: the sandbox and its volumes are currently on different nodes; try again")]
     VolumeElsewhere(String),
     #[error("a sandbox can have at most 8 volumes, not {0}, and a warm pool member cannot have any")]
@@ -336,13 +336,13 @@ pub enum RegionRejection {
     TokenTaken,
     #[error("the sandbox already has {0} preview links")]
     TooManyTokens(u64),
-    /// It is not a running member of a warm pool that matches the request.
+    /// The sandbox is not a running warm pool member that matches the request.
     #[error("the sandbox cannot be claimed")]
     NotClaimable,
     /// Another create claimed it first.
     #[error("the sandbox was claimed already")]
     Claimed,
-    /// It is a member of a warm pool, which can only run or be deleted.
+    /// A warm pool member can only run or be deleted.
     #[error("the sandbox has not been claimed from its warm pool")]
     Unclaimed,
     #[error(

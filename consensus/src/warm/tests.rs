@@ -1,4 +1,4 @@
-//! What is made, given up and handed out, for small regions.
+//! Tests for the warm pool policy.
 
 use super::*;
 use crate::state::region::tests::world::{
@@ -56,7 +56,7 @@ fn member(world: &mut World, pool_id: WarmPoolId, n: u8, node: u64, phase: Phase
     }
 }
 
-/// One node with members that run.
+/// Creates one node with `count` running members.
 fn with_members(count: u8) -> World {
     let mut world = World::with_nodes(1);
     for n in 1..=count {
@@ -99,7 +99,7 @@ fn the_emptiest_pool_comes_first() {
 
 #[test]
 fn members_leave_a_part_of_each_node_free_and_the_pool_says_so() {
-    // Of four CPUs one is kept: three members, and never a fourth.
+    // One of the four CPUs is headroom, so only three members fit.
     let world = with_members(3);
 
     let plan = plan(&world.state, &[(POOL, wanted(4))]);
@@ -137,7 +137,7 @@ fn what_is_of_no_use_goes_with_the_reason() {
     ];
     assert_eq!(retires(&plan), expected);
     assert_eq!(plan.troubles[&POOL], "no disk");
-    // What is going still has its room.
+    // Retiring members still occupy capacity.
     assert_eq!(creates(&plan), [(POOL, 1)]);
 }
 
@@ -228,7 +228,7 @@ fn a_create_without_room_takes_that_of_as_few_members_as_can_be() {
     assert_eq!(room(SMALL), Some((NodeId(1), vec![sandbox_id(1)])));
     let two = Resources { cpu: 2, ..SMALL };
     assert_eq!(room(two), Some((NodeId(1), vec![sandbox_id(1), sandbox_id(2)])));
-    assert_eq!(room(Resources { cpu: 4, ..SMALL }), None, "one CPU is a sandbox's that somebody has");
+    assert_eq!(room(Resources { cpu: 4, ..SMALL }), None, "a user's sandbox holds one CPU");
     let refused = [NodeId(1)].into();
     assert_eq!(make_room(&world.state, &heard(&world.state), SMALL.into(), &refused), None);
     assert_eq!(make_room_on(&world.state, NodeId(1), 1, 1), Some(vec![sandbox_id(1)]));

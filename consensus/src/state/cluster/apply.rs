@@ -1,5 +1,5 @@
-//! Judges each command against the cluster's state. Total (no input makes it panic), deterministic, and every command may
-//! be said twice.
+//! Validates and applies cluster commands. `apply` is deterministic, never panics, and is idempotent for
+//! every command.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::{
     NodeAddresses, NodeCapacity, NodeRecord, RegionRecord,
 };
 
-/// How long an expired join token is kept, so that who comes with it learns that it has expired.
+/// How long an expired join token is kept, so that it is reported as expired instead of unknown.
 pub const JOIN_TOKEN_REMEMBERED_MS: u64 = 24 * 60 * 60 * 1_000;
 
 pub(super) type ApplyResult = Result<(), ClusterRejection>;
@@ -186,7 +186,7 @@ impl ClusterState {
                 false => Err(ClusterRejection::NodeInRegion(member.region.clone())),
             };
         }
-        // Whoever has no good token learns nothing else about the cluster.
+        // Check the token first, so that other errors reveal nothing to unauthorized callers.
         self.check_join_token(token_hash, now_ms)?;
         if self.nodes.values().any(|member| member.name == node.name) {
             return Err(ClusterRejection::NodeNameTaken(node.name));

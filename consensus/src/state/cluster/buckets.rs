@@ -1,4 +1,5 @@
-//! Buckets of S3-compatible services that an organization's sandboxes mount like volumes. No replica can read the keys without the cluster's secret.
+//! S3-compatible buckets that sandboxes mount like volumes. Their credentials are sealed with the cluster
+//! secret.
 
 use std::fmt;
 
@@ -14,16 +15,16 @@ pub const BUCKETS_PER_ORGANIZATION_MAX: usize = 100;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketRecord {
     pub organization_id: OrganizationId,
-    /// What the organization calls it. No other bucket of the organization has this name.
+    /// The name in Atoll, unique within the organization.
     pub name: String,
     pub endpoint: Endpoint,
     pub region: String,
-    /// What the service calls it.
+    /// The bucket's name in the storage service.
     pub bucket: String,
-    /// Without a slash at either end; empty: all of the bucket.
+    /// Key prefix without leading or trailing slashes. Empty for the whole bucket.
     pub prefix: String,
     pub read_only: bool,
-    /// Both parts of the key, sealed for the purpose that names this bucket's id.
+    /// The access key ID and secret, sealed with a label that includes the bucket's ID.
     pub sealed_key: Vec<u8>,
     pub created_at_ms: u64,
 }
@@ -44,7 +45,7 @@ impl fmt::Debug for BucketRecord {
 }
 
 impl ClusterState {
-    /// Replaces the one with this id, which stays its organization's.
+    /// Creates or replaces a bucket. Its organization cannot change.
     pub(super) fn put_bucket(&mut self, bucket_id: SandboxId, bucket: BucketRecord) -> ApplyResult {
         if !self.organizations.contains_key(&bucket.organization_id) {
             return Err(ClusterRejection::NotFound);
@@ -69,7 +70,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Applied also when there is none.
+    /// Deletes the bucket, if it exists.
     pub(super) fn delete_bucket(
         &mut self,
         bucket_id: SandboxId,
@@ -84,7 +85,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// For webhooks.
+    /// Emits a webhook event for the change.
     fn note_bucket(&mut self, bucket_id: SandboxId, bucket: &BucketRecord, change: Change) {
         let (is_there, at_ms) = match change {
             Change::Made => (true, bucket.created_at_ms),

@@ -1,4 +1,4 @@
-//! Custom domains: host names of an organization's own, each of which leads to one port of a sandbox.
+//! Custom domains, each of which routes an organization's host name to a sandbox port.
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 use serde::{Deserialize, Serialize};
@@ -12,15 +12,16 @@ pub struct DomainRecord {
     pub organization_id: OrganizationId,
     pub sandbox_id: SandboxId,
     pub port: u16,
-    /// Its key is not sealed anew when the cluster's secret is replaced: the leader gets another certificate then.
+    /// Its key is not resealed when the cluster secret is rotated. The leader obtains a new certificate
+    /// instead.
     pub certificate: Option<PublicCertificateRecord>,
-    /// Why the last attempt to get one has failed.
+    /// Why the last certificate request failed.
     pub failure: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DomainCommand {
-    /// One that is there keeps its certificate.
+    /// Creates or retargets a domain. An existing domain keeps its certificate.
     Point {
         name: String,
         organization_id: OrganizationId,
@@ -37,7 +38,7 @@ pub enum DomainCommand {
     },
 }
 
-/// Whether the name is the domain, or below it.
+/// Returns whether `name` is `domain` or one of its subdomains.
 pub fn is_within(name: &str, domain: &str) -> bool {
     name.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
@@ -87,7 +88,7 @@ impl ClusterState {
         }
     }
 
-    /// Those that their organization may no longer have.
+    /// Removes the domains that their organization is no longer allowed to use.
     pub(super) fn forget_foreign_domains(&mut self) {
         self.domains.retain(|name, domain| is_given(self.organizations.get(&domain.organization_id), name));
     }

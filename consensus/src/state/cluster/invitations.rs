@@ -1,4 +1,5 @@
-//! Invitations into organizations. Whoever has the token of one may take it; one that has ended leaves no record.
+//! Invitations to organizations. Any holder of an invitation's token can accept it. Accepted and cancelled
+//! invitations are deleted.
 
 use std::collections::BTreeSet;
 
@@ -16,16 +17,16 @@ pub const INVITATIONS_PER_ORGANIZATION_MAX: usize = 200;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InvitationRecord {
     pub organization_id: OrganizationId,
-    /// In lower case.
+    /// The lowercase email address.
     pub email: String,
     pub role: MemberRole,
     pub role_ids: BTreeSet<Uuid>,
-    /// Ends with their right to invite.
+    /// The invitation is revoked if this user loses the right to invite.
     pub inviter: UserId,
-    /// The API key that last created or changed the invitation. Deleting the key ends the invitation.
+    /// The API key that last created or changed the invitation. Deleting the key revokes the invitation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inviter_key: Option<TokenHash>,
-    /// As the invited are told.
+    /// The inviter's name as shown to the invitee.
     pub invited_by: String,
     pub token_hash: TokenHash,
     pub created_at_ms: u64,
@@ -33,11 +34,11 @@ pub struct InvitationRecord {
     pub expires_at_ms: u64,
 }
 
-/// Who takes an invitation.
+/// The user who accepts an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joining {
     pub user_id: UserId,
-    /// Of somebody who is no user yet.
+    /// The record to create if the user does not exist yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<UserRecord>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -56,7 +57,7 @@ impl ClusterState {
         self.invitations.iter().find(|(_, invitation)| is_it(invitation)).map(|(id, found)| (*id, found))
     }
 
-    /// Replaces the one with this id, which must still be there unless it `is_new`. Forgets those that have expired.
+    /// Stores an invitation and prunes expired ones. Unless `is_new`, the invitation must still exist.
     pub(super) fn put_invitation(
         &mut self,
         invitation_id: Uuid,
@@ -95,7 +96,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Said again by the same user, it changes nothing.
+    /// Adds the invitee as a member. Idempotent for the same user.
     pub(super) fn accept_invitation(
         &mut self,
         invitation_id: Uuid,

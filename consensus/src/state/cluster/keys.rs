@@ -1,4 +1,4 @@
-//! API keys. Each has a name of its own among its user's, by which it is shown and deleted.
+//! API keys. Keys are listed and deleted by name, which is unique among a user's keys.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,12 @@ use atoll_api::tokens::TokenHash;
 
 use super::{ApiKeyRecord, ApplyResult, ClusterRejection, ClusterState};
 
-/// Including those that were made for single pushes of images.
+/// Includes the temporary keys for image pushes.
 pub const KEYS_PER_ORGANIZATION_MAX: usize = 2_000;
 
 impl ApiKeyRecord {
-    /// The cluster always keeps such a key: it may administer it and make others.
+    /// Returns whether this is a non-expiring administrator key that can create other keys. The cluster
+    /// always keeps at least one.
     pub(super) fn administers_for_ever(&self) -> bool {
         self.may_administer
             && self.expires_at_ms.is_none()
@@ -30,7 +31,7 @@ impl ClusterState {
         if self.member_permissions(key.organization_id, key.user_id).is_none() {
             return Err(ClusterRejection::NotMember);
         }
-        // Many keys are made for an hour.
+        // Prune expired keys, since many are valid for only an hour.
         self.api_keys.retain(|_, known| known.expires_at_ms.is_none_or(|at_ms| at_ms > key.created_at_ms));
         self.api_keys.insert(key_hash, key);
         Ok(())
@@ -56,7 +57,7 @@ impl ClusterState {
         self.put_api_key(key_hash, key)
     }
 
-    /// Applied also when there is none.
+    /// Deletes the key, if it exists.
     pub(super) fn remove_api_key(&mut self, key_hash: TokenHash) -> ApplyResult {
         let Some(key) = self.api_keys.get(&key_hash) else { return Ok(()) };
         let mut others = self.api_keys.iter().filter(|(hash, _)| **hash != key_hash);
@@ -68,7 +69,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Those that are gone by now don't matter.
+    /// Updates last-use times, ignoring deleted keys.
     pub(super) fn note_key_uses(&mut self, used: BTreeMap<TokenHash, u64>) {
         for (key_hash, at_ms) in used {
             if let Some(key) = self.api_keys.get_mut(&key_hash) {
@@ -90,7 +91,7 @@ impl ClusterState {
                 .is_some_and(|roles| allow(&roles, permission))
     }
 
-    /// By the name that its user gave it.
+    /// Looks up a user's key by name.
     pub fn api_key_named(
         &self,
         organization_id: OrganizationId,

@@ -1,6 +1,7 @@
-//! Users, the organizations that they belong to, and what their roles let them do there.
+//! Users, organization memberships and roles.
 //!
-//! Whoever only has a key that an administrator made is no [`UserRecord`]: the key alone says what it may do.
+//! A key-only user, who just has an API key from an administrator, has no [`UserRecord`]. The key alone
+//! determines their permissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,12 +19,12 @@ pub const ROLES_PER_ORGANIZATION_MAX: usize = 100;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserRecord {
     pub name: String,
-    /// In lower case. Empty: none is known.
+    /// The lowercase email address, or empty if unknown.
     pub email: String,
-    /// Whether whom they logged in by says that it is theirs.
+    /// Whether the identity provider has verified the address.
     pub email_verified: bool,
     pub created_at_ms: u64,
-    /// Of those who log in by themselves: an organization that was made with them.
+    /// The personal organization created at the user's first login.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub personal: Option<OrganizationId>,
 }
@@ -34,7 +35,7 @@ pub struct MemberRecord {
     pub role_ids: BTreeSet<Uuid>,
     pub created_at_ms: u64,
     pub updated_at_ms: u64,
-    /// By which they became one.
+    /// The invitation through which the member joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invitation_id: Option<Uuid>,
 }
@@ -51,7 +52,7 @@ impl MemberRecord {
     }
 }
 
-/// One that an organization has made.
+/// A custom role.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoleRecord {
     pub organization_id: OrganizationId,
@@ -63,7 +64,7 @@ pub struct RoleRecord {
 }
 
 impl ClusterState {
-    /// What the user's roles let them do there. `None`: they are no member.
+    /// Returns the permissions granted by the user's roles, or `None` if the user is not a member.
     pub fn member_permissions(
         &self,
         organization_id: OrganizationId,
@@ -79,8 +80,8 @@ impl ClusterState {
         })
     }
 
-    /// Whether what the user has made there ends. Who belongs to nothing any more may have been forgotten, and then looks like one who only ever
-    /// had keys.
+    /// Returns whether the user has left the organization, which revokes the access they issued there. A user
+    /// without memberships may have been pruned, and is then treated as a key-only user.
     pub fn has_left(&self, organization_id: OrganizationId, user_id: UserId) -> bool {
         match self.users.contains_key(&user_id) {
             true => self.member_permissions(organization_id, user_id).is_none(),
@@ -104,7 +105,7 @@ impl ClusterState {
         self.members.iter().filter(move |(_, members)| is_there(members)).map(|(id, _)| *id)
     }
 
-    /// Somebody logs in. The first time, they get an organization of their own.
+    /// Records a login. The first login creates the user and their personal organization.
     pub(super) fn log_in(
         &mut self,
         user_id: UserId,
@@ -132,7 +133,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Those who belong to nothing any more are forgotten when their place is needed.
+    /// Checks that another user can be added, possibly by pruning users without memberships.
     pub(super) fn check_users(&self) -> ApplyResult {
         let is_full = self.users.len() >= USERS_MAX;
         match is_full && self.users.keys().all(|user_id| !self.is_left_over(*user_id)) {
@@ -154,7 +155,7 @@ impl ClusterState {
         self.users.insert(user_id, user);
     }
 
-    /// Somebody who had only keys becomes a user.
+    /// Creates a user record for a key-only user.
     pub(super) fn ensure_user(&mut self, user_id: UserId, now_ms: u64) -> ApplyResult {
         if self.users.contains_key(&user_id) {
             return Ok(());
@@ -173,7 +174,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// A new user is an owner wherever they have a key: what the keys may not do they still may not.
+    /// Makes a new user an owner of every organization in which they have a key. The keys' own restrictions
+    /// still apply.
     fn own_by_keys(&mut self, user_id: UserId, now_ms: u64) {
         for key in self.api_keys.values().filter(|key| key.user_id == user_id) {
             self.members.entry(key.organization_id).or_default().insert(user_id, MemberRecord::owner(now_ms));
@@ -211,7 +213,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// With all keys that they have there. Applied also when they are no member.
+    /// Removes a member and their keys in the organization. Succeeds if the user has already left.
     pub(super) fn remove_member(
         &mut self,
         organization_id: OrganizationId,
@@ -240,7 +242,8 @@ impl ClusterState {
         self.invitations.retain(|_, it| it.organization_id != organization_id || it.inviter != inviter);
     }
 
-    /// Whether nobody could administer the cluster without their keys there.
+    /// Returns whether the user's keys in this organization are the cluster's only permanent administrator
+    /// keys.
     fn has_last_administrators_key(&self, organization_id: OrganizationId, user_id: UserId) -> bool {
         let is_theirs = |key: &ApiKeyRecord| key.user_id == user_id && key.organization_id == organization_id;
         let mut administrators = self.api_keys.values().filter(|key| key.administers_for_ever()).peekable();
@@ -260,7 +263,8 @@ impl ClusterState {
         }
     }
 
-    /// Somebody must always be able to let others in. A key that may do everything is as good as an owner.
+    /// Checks that the organization has another owner to manage members. An unrestricted, non-expiring key of
+    /// a key-only user counts as an owner.
     fn check_other_owner(&self, organization_id: OrganizationId, user_id: UserId) -> ApplyResult {
         let members = self.members.get(&organization_id);
         let is_owner = |member: &MemberRecord| member.role == MemberRole::Owner;
@@ -293,7 +297,7 @@ impl ClusterState {
         }
     }
 
-    /// Replaces the one with this id.
+    /// Creates or replaces a role.
     pub(super) fn put_role(&mut self, role_id: Uuid, role: RoleRecord) -> ApplyResult {
         if !self.organizations.contains_key(&role.organization_id) || built_in_role(role_id).is_some() {
             return Err(ClusterRejection::NotFound);
@@ -313,7 +317,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Its members lose what it let them do. Applied also when there is none.
+    /// Deletes the role, if it exists, and removes it from members and invitations.
     pub(super) fn delete_role(&mut self, role_id: Uuid, organization_id: OrganizationId) -> ApplyResult {
         match self.roles.get(&role_id) {
             None => return Ok(()),
@@ -338,10 +342,10 @@ impl ClusterState {
 
     pub(super) fn check_members(&self) {
         for (organization_id, members) in &self.members {
-            assert!(self.organizations.contains_key(organization_id), "{organization_id} has members");
-            assert!(!members.is_empty(), "{organization_id} has a list with somebody in it");
+            assert!(self.organizations.contains_key(organization_id), "unknown organization {organization_id} has members");
+            assert!(!members.is_empty(), "{organization_id} has an empty member list");
             for (user_id, member) in members {
-                assert!(self.users.contains_key(user_id), "{user_id} is a user");
+                assert!(self.users.contains_key(user_id), "member {user_id} has no user record");
                 assert_eq!(self.check_roles(*organization_id, &member.role_ids), Ok(()), "{user_id}");
             }
         }
@@ -349,7 +353,7 @@ impl ClusterState {
             let permissions = self.member_permissions(key.organization_id, key.user_id);
             assert!(
                 permissions.is_some(),
-                "{} is a member, so that the key {:?} counts",
+                "non-member {} has the key {:?}",
                 key.user_id,
                 key.name
             );
@@ -357,21 +361,21 @@ impl ClusterState {
         for (role_id, role) in &self.roles {
             assert!(
                 self.organizations.contains_key(&role.organization_id),
-                "{role_id} is of an organization"
+                "{role_id} has no organization"
             );
         }
         for (invitation_id, invitation) in &self.invitations {
             let organization_id = invitation.organization_id;
             assert!(
                 self.organizations.contains_key(&organization_id),
-                "{invitation_id} is of an organization"
+                "{invitation_id} has no organization"
             );
             assert_eq!(self.check_roles(organization_id, &invitation.role_ids), Ok(()), "{invitation_id}");
         }
     }
 }
 
-/// One that every organization has.
+/// A role that exists in every organization.
 #[derive(Debug, PartialEq, Eq)]
 pub struct BuiltInRole {
     pub id: Uuid,
@@ -389,7 +393,7 @@ const fn built_in(
     BuiltInRole { id: Uuid::from_u128(number), name, description, permissions }
 }
 
-/// By the ids that the public API gives them.
+/// The built-in roles, with the IDs defined by the public API.
 pub const BUILT_IN_ROLES: [BuiltInRole; 8] = {
     use Permission::*;
     [

@@ -1,4 +1,5 @@
-//! Keeps two regions from giving the same name to a sandbox at the same time. Which names are taken, only the regions know.
+//! Name reservations, which stop two regions from concurrently creating sandboxes with the same name. Only
+//! regions store the names in use.
 
 use atoll_api::ids::{OrganizationId, RegionName};
 use serde::{Deserialize, Serialize};
@@ -10,9 +11,9 @@ use super::{ApplyResult, ClusterRejection, ClusterState};
 pub struct NameReservation {
     pub organization_id: OrganizationId,
     pub name: String,
-    /// Its own log decides between several creates there.
+    /// The reserving region. Its own log resolves conflicts within the region.
     pub region: RegionName,
-    /// In case that nobody releases it.
+    /// Expiry time, in case the reservation is never released.
     pub until_ms: u64,
 }
 
@@ -55,7 +56,7 @@ mod tests {
         };
 
         assert!(reserve(&mut state, 1, 1, "eu", 0) && reserve(&mut state, 2, 1, "eu", 0));
-        assert!(reserve(&mut state, 3, 2, "us", 0), "that of another organization");
+        assert!(reserve(&mut state, 3, 2, "us", 0), "names are scoped to an organization");
         state.release_name(Uuid::from_u128(1)).unwrap();
         assert!(!reserve(&mut state, 4, 1, "us", 99));
         assert!(reserve(&mut state, 4, 1, "us", 100));

@@ -1,4 +1,4 @@
-//! Organizations. Each has its own sandboxes, keys, snapshots and everything else, and sees nothing of another's.
+//! Organizations, which own sandboxes, keys, snapshots and other resources and are isolated from each other.
 
 use std::collections::BTreeSet;
 
@@ -8,30 +8,31 @@ use serde::{Deserialize, Serialize};
 
 use super::{ApiKeyRecord, ApplyResult, ClusterRejection, ClusterState, OrganizationRecord};
 
-/// Besides the personal ones of users.
+/// Excludes personal organizations.
 pub const ORGANIZATIONS_MAX: usize = 1_000;
 
-/// Until then it can neither create nor start anything.
+/// A suspended organization cannot create or start anything.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Suspension {
     pub at_ms: u64,
     pub reason: String,
-    /// `None`: until an administrator ends it.
+    /// `None` lasts until an administrator lifts the suspension.
     pub until_ms: Option<u64>,
-    /// After this its sandboxes are stopped.
+    /// Grace period before the organization's sandboxes are stopped.
     pub grace_hours: u32,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OrganizationSettings {
-    /// Where the metrics of its sandboxes are sent.
+    /// The destination for sandbox metrics.
     pub collector: Option<Collector>,
-    /// The least that its new sandboxes and its builds get.
+    /// Minimum isolation for new sandboxes and builds.
     pub isolation: Isolation,
-    /// Public keys, as OpenSSH writes them. Certificates of users that they have signed open its sandboxes.
+    /// Public keys of SSH CAs in OpenSSH format. User certificates signed by them grant access to the
+    /// organization's sandboxes.
     pub ssh_authorities: BTreeSet<String>,
-    /// Its members may have these names, and those below them, lead to sandboxes.
+    /// Domains, including their subdomains, that members may route to sandboxes.
     pub domains: BTreeSet<String>,
 }
 
@@ -41,13 +42,14 @@ impl OrganizationSettings {
     }
 }
 
-/// Of OpenTelemetry.
+/// An OpenTelemetry collector.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collector {
     pub endpoint: String,
-    /// Sealed with the cluster's secret. It is short however long the headers are, as one command replaces all such keys.
+    /// A data key sealed with the cluster secret. A secret rotation reseals all such keys in one command, so
+    /// they must be small.
     pub sealed_key: Vec<u8>,
-    /// Sealed with that key.
+    /// The request headers, sealed with the data key.
     pub sealed_headers: Vec<u8>,
 }
 
@@ -55,7 +57,7 @@ pub struct Collector {
 pub enum OrganizationChange {
     DefaultRegion(Option<RegionName>),
     Suspension(Option<Suspension>),
-    /// This and the following are proposed only if every node supports them.
+    /// This variant and the following ones are proposed only if every node supports them.
     DefaultQueueMinutes(Option<u32>),
     Collector(Option<Collector>),
     Isolation(Isolation),
@@ -88,7 +90,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Said again, it changes nothing.
+    /// Creates an organization. Idempotent.
     pub(super) fn create_organization(
         &mut self,
         organization_id: OrganizationId,
@@ -137,7 +139,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// With all that it has here. Its sandboxes and volumes are deleted by the leaders of their regions, which see that it is gone.
+    /// Deletes the organization and its cluster-wide resources. Region leaders then delete its sandboxes and
+    /// volumes.
     pub(super) fn delete_organization(
         &mut self,
         organization_id: OrganizationId,

@@ -1,4 +1,5 @@
-//! The certificate by which browsers know the cluster, where a public authority gives it by ACME. Every node shows it; the leader renews it.
+//! The cluster's public TLS certificate, obtained through ACME. Every node serves it, and the leader renews
+//! it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,22 +8,22 @@ use serde::{Deserialize, Serialize};
 
 use super::{ApplyResult, ClusterState};
 
-/// The cluster as its authority knows it.
+/// The cluster's ACME account.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcmeAccountRecord {
-    /// The authority's address.
+    /// The ACME directory URL.
     pub directory: String,
-    /// Of the account's key. Any node proves with it that a name leads to the cluster.
+    /// Thumbprint of the account key, which lets any node respond to challenges.
     pub thumbprint: String,
     pub sealed_credentials: Vec<u8>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublicCertificateRecord {
-    /// Leaf first.
+    /// The certificate chain, leaf first.
     pub chain_pem: String,
     pub sealed_key: Vec<u8>,
-    /// What was asked for: another list is a reason for another certificate.
+    /// The requested names. A change triggers a new certificate.
     pub names: Vec<String>,
     pub directory: String,
 }
@@ -39,7 +40,8 @@ impl fmt::Debug for PublicCertificateRecord {
     }
 }
 
-/// Each replaces what there is. One that was sealed with a cluster secret of before opens for nobody, and the leader makes another.
+/// Each command replaces the current value. A value sealed with an outdated cluster secret cannot be
+/// unsealed, so the leader recreates it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AcmeCommand {
     PutAccount(AcmeAccountRecord),

@@ -1,4 +1,4 @@
-//! What may be asked of the cluster's state, and what always holds of it.
+//! Queries and invariants of the cluster's state.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,7 @@ impl ClusterState {
         self.api_keys.get(&key_hash).filter(is_valid)
     }
 
-    /// The region that an id or a token names.
+    /// Looks up a region by the ordinal embedded in an ID or token.
     pub fn region_by_ordinal(&self, ordinal: RegionOrdinal) -> Option<(&RegionName, &RegionRecord)> {
         self.regions.iter().find(|(_, region)| region.ordinal == ordinal)
     }
@@ -24,50 +24,51 @@ impl ClusterState {
         self.nodes.iter().filter(move |(_, node)| node.region == *region).map(|(node_id, _)| *node_id)
     }
 
-    /// The name that people gave the node; its id when it is no member (any more).
+    /// Returns the node's name, or its ID if it is not a member.
     pub fn node_name(&self, node_id: NodeId) -> String {
         self.nodes.get(&node_id).map_or_else(|| node_id.to_string(), |node| node.name.clone())
     }
 
-    /// The newest command kind that every node understands, unless an older one is held; only such may be proposed.
+    /// Returns the newest command version that may be proposed: the lowest version of any node, capped by the
+    /// upgrade hold.
     pub fn command_version(&self) -> u32 {
         let known_to_all = self.nodes.values().map(|node| node.command_version).min().unwrap_or(0);
         self.held_version.map_or(known_to_all, |held| held.min(known_to_all))
     }
 
-    /// Panics with the broken rule: for tests and for checking an imported snapshot.
+    /// Panics if an invariant is violated. Used in tests and to check imported snapshots.
     pub fn check_invariants(&self) {
         let mut names = BTreeSet::new();
         for (node_id, node) in &self.nodes {
-            assert!(self.regions.contains_key(&node.region), "{node_id} is in a region that exists");
-            assert!(!self.removed_nodes.contains_key(node_id), "{node_id} is a member, so not removed");
-            assert!(names.insert(&node.name), "{node_id} alone is named {:?}", node.name);
+            assert!(self.regions.contains_key(&node.region), "{node_id} is in an unknown region");
+            assert!(!self.removed_nodes.contains_key(node_id), "{node_id} is both a member and removed");
+            assert!(names.insert(&node.name), "{node_id} has the duplicate name {:?}", node.name);
         }
         let mut ordinals = BTreeSet::new();
         for (name, region) in &self.regions {
-            assert!(ordinals.insert(region.ordinal), "{name} alone has the ordinal {:?}", region.ordinal);
+            assert!(ordinals.insert(region.ordinal), "{name} has the duplicate ordinal {:?}", region.ordinal);
             let founder = region.founder;
             let is_known = self.nodes.contains_key(&founder) || self.removed_nodes.contains_key(&founder);
-            assert!(is_known, "{name} was founded by a node, {founder}");
+            assert!(is_known, "{name} was bootstrapped by unknown node {founder}");
         }
         self.check_warm_pools();
         for (key_hash, key) in &self.api_keys {
             let organization_id = key.organization_id;
-            assert!(self.organizations.contains_key(&organization_id), "{key_hash:?} is of an organization");
+            assert!(self.organizations.contains_key(&organization_id), "{key_hash:?} has no organization");
         }
         for (organization_id, own) in &self.own_snapshots {
-            assert!(self.organizations.contains_key(organization_id), "{organization_id} has snapshots");
-            assert!(!own.is_empty(), "{organization_id} has a list with something in it");
+            assert!(self.organizations.contains_key(organization_id), "unknown organization {organization_id} has snapshots");
+            assert!(!own.is_empty(), "{organization_id} has an empty snapshot list");
             for (name, snapshot) in own {
-                assert_eq!(snapshot.organization_id, Some(*organization_id), "{name} is whose it says");
+                assert_eq!(snapshot.organization_id, Some(*organization_id), "{name} is stored under the wrong organization");
             }
         }
         for (name, snapshot) in self.all_snapshots() {
-            assert!(!snapshot.state.is_in_work() || snapshot.worker.is_some(), "somebody works on {name}");
+            assert!(!snapshot.state.is_in_work() || snapshot.worker.is_some(), "{name} is in progress but has no worker");
         }
         for (registry_id, registry) in &self.registries {
             let organization_id = registry.organization_id;
-            assert!(self.organizations.contains_key(&organization_id), "{registry_id} is of an organization");
+            assert!(self.organizations.contains_key(&organization_id), "{registry_id} has no organization");
         }
         for organization_id in self.deleted_organizations.keys() {
             assert!(!self.organizations.contains_key(organization_id), "{organization_id} was deleted");
@@ -77,14 +78,14 @@ impl ClusterState {
         let mut names = BTreeSet::new();
         for (secret_id, secret) in &self.secrets {
             let organization_id = secret.organization_id;
-            assert!(self.organizations.contains_key(&organization_id), "{secret_id} is of an organization");
-            assert!(names.insert((organization_id, &secret.name)), "{secret_id} alone has its name");
+            assert!(self.organizations.contains_key(&organization_id), "{secret_id} has no organization");
+            assert!(names.insert((organization_id, &secret.name)), "{secret_id} has a duplicate name");
         }
         let mut names = BTreeSet::new();
         for (bucket_id, bucket) in &self.buckets {
             let organization_id = bucket.organization_id;
-            assert!(self.organizations.contains_key(&organization_id), "{bucket_id} is of an organization");
-            assert!(names.insert((organization_id, &bucket.name)), "{bucket_id} alone has its name");
+            assert!(self.organizations.contains_key(&organization_id), "{bucket_id} has no organization");
+            assert!(names.insert((organization_id, &bucket.name)), "{bucket_id} has a duplicate name");
         }
     }
 }

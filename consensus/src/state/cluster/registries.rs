@@ -1,5 +1,5 @@
-//! Foreign registries whose images an organization may pull, with credentials that no replica can read without the
-//! cluster's secret.
+//! External registries that an organization pulls images from. Their credentials are sealed with the cluster
+//! secret.
 
 use std::fmt;
 
@@ -13,14 +13,14 @@ pub const REGISTRIES_PER_ORGANIZATION_MAX: usize = 100;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegistryRecord {
     pub organization_id: OrganizationId,
-    /// As people call it.
+    /// The display name.
     pub name: String,
-    /// As it was given.
+    /// The URL as entered by the user.
     pub url: String,
-    /// As images name it: `docker.io`, `ghcr.io`, `registry.example:5000`.
+    /// The host as it appears in image references, such as `docker.io` or `registry.example:5000`.
     pub host: String,
     pub username: String,
-    /// For the purpose that names this registry's id.
+    /// Sealed with a label that includes the registry's ID.
     pub sealed_password: Vec<u8>,
     pub project: String,
     pub created_at_ms: u64,
@@ -37,7 +37,7 @@ impl fmt::Debug for RegistryRecord {
 }
 
 impl ClusterState {
-    /// Replaces the one with this id. It stays its organization's.
+    /// Creates or replaces a registry. Its organization cannot change.
     pub(super) fn put_registry(&mut self, registry_id: uuid::Uuid, registry: RegistryRecord) -> ApplyResult {
         if !self.organizations.contains_key(&registry.organization_id) {
             return Err(ClusterRejection::NotFound);
@@ -57,7 +57,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Applied also when there is none.
+    /// Deletes the registry, if it exists.
     pub(super) fn delete_registry(
         &mut self,
         registry_id: uuid::Uuid,

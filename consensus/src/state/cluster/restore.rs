@@ -5,7 +5,8 @@ use atoll_api::ids::NodeId;
 use super::{ClusterRejection, ClusterState, NodeRecord};
 
 impl ClusterState {
-    /// Everybody else is removed, and so are all regions but the node's own: ids of another region would otherwise name what nobody has.
+    /// Makes this node the only member and removes all other regions, whose IDs would otherwise resolve to
+    /// regions without nodes.
     pub fn restored_on(
         mut self,
         node_id: NodeId,

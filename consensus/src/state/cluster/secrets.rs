@@ -1,4 +1,4 @@
-//! Secrets that an organization's sandboxes use without seeing them. No replica can read one without the cluster's secret.
+//! Secrets that sandboxes can use without seeing their values. Decrypting them requires the cluster secret.
 
 use std::fmt;
 
@@ -13,17 +13,18 @@ pub const SECRETS_PER_ORGANIZATION_MAX: usize = 500;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretRecord {
     pub organization_id: OrganizationId,
-    /// No other secret of the organization has it.
+    /// Unique within the organization.
     pub name: String,
     pub description: Option<String>,
-    /// What stands for the value inside sandboxes. Never changes.
+    /// The immutable placeholder that sandboxes see instead of the value.
     pub placeholder: String,
-    /// Who may get the value, each in the form of [`atoll_api::secrets::SecretHost`]. Empty: any host.
+    /// Hosts allowed to receive the value, in [`atoll_api::secrets::SecretHost`] format. Empty allows any
+    /// host.
     pub hosts: Vec<String>,
-    /// Also put into the query and the body of requests.
+    /// Whether the value is also substituted in query strings and request bodies.
     pub everywhere: bool,
-    /// What the value is sealed with, itself sealed with the cluster's secret for the purpose that names this secret's id. So replacing the
-    /// cluster's secret takes no long values along.
+    /// The data key for `sealed_value`, sealed with the cluster secret and a label that includes the secret's
+    /// ID. Rotating the cluster secret therefore does not re-encrypt large values.
     pub sealed_key: Vec<u8>,
     pub sealed_value: Vec<u8>,
     pub created_at_ms: u64,
@@ -40,7 +41,7 @@ impl fmt::Debug for SecretRecord {
 }
 
 impl ClusterState {
-    /// It stays its organization's.
+    /// Creates or updates a secret. Its organization cannot change.
     pub(super) fn put_secret(
         &mut self,
         secret_id: Uuid,
@@ -74,7 +75,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Sandboxes' authorities are derived from it, and programs that run must go on to trust theirs.
+    /// Compare-and-swaps the seed. Sandbox CAs are derived from it, and running programs must keep trusting
+    /// them.
     pub(super) fn put_authority_seed(&mut self, before: Option<&[u8]>, after: Vec<u8>) -> ApplyResult {
         let now = self.authority_seed.as_deref();
         if now != before && now != Some(&after) {
@@ -84,7 +86,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Applied also when there is none.
+    /// Deletes the secret, if it exists.
     pub(super) fn delete_secret(&mut self, secret_id: Uuid, organization_id: OrganizationId) -> ApplyResult {
         if self.secrets.get(&secret_id).is_some_and(|there| there.organization_id == organization_id) {
             self.secrets.remove(&secret_id);

@@ -1,4 +1,4 @@
-//! The snapshot catalogue: what sandboxes can be made from, and who is making it ready.
+//! The snapshot catalogue, which tracks each snapshot and the node that prepares it.
 //!
 //! ```text
 //!          claim                 ready                 deactivate
@@ -8,8 +8,8 @@
 //!                   └───┘      Error · BuildFailed ──retry──▶ Pending
 //!              claim, attempt + 1
 //! ```
-//! A claim names the attempt that it begins, and only the newest attempt is listened to: a node that was thought dead and
-//! comes back with a result is refused.
+//! The attempt number is a fencing token. Only the latest attempt can report, so a late result from a node
+//! that was presumed dead is rejected.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,23 +21,23 @@ use serde::{Deserialize, Serialize};
 
 use super::{ApplyResult, ClusterRejection, ClusterState};
 
-/// Of one organization, those that were made for a single sandbox's Dockerfile not counted.
+/// Excludes unlisted snapshots, which are built from a sandbox's Dockerfile.
 pub const SNAPSHOTS_PER_ORGANIZATION_MAX: usize = 1_000;
-/// Of one organization. Above it the one that was not used for longest is forgotten.
+/// Beyond this limit, the least recently used unlisted snapshot is evicted.
 pub const UNLISTED_PER_ORGANIZATION_MAX: usize = 200;
-/// A use is noted this often at the most.
+/// Minimum interval between updates of a snapshot's last-use time.
 pub const USE_RESOLUTION_MS: u64 = 60 * 60 * 1_000;
 
-/// Those of one organization, by name.
+/// An organization's snapshots, by name.
 pub type OwnSnapshots = BTreeMap<String, SnapshotRecord>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecord {
     pub id: uuid::Uuid,
-    /// What a node's store or engine resolves, for ever the same image. Empty until it is known.
+    /// An immutable image reference for a node's store or engine. Empty until it is resolved.
     pub image: String,
     pub entrypoint: Vec<String>,
-    /// Empty until it is known: the image's own.
+    /// Empty until it is read from the image.
     pub default_user: String,
     pub default_resources: Resources,
     pub allow_sudo: bool,
@@ -48,41 +48,41 @@ pub struct SnapshotRecord {
     pub listing: Listing,
     #[serde(default)]
     pub state: SnapshotState,
-    /// Whose it is; `None` is everybody's.
+    /// The owning organization, or `None` for a global snapshot.
     #[serde(default)]
     pub organization_id: Option<OrganizationId>,
-    /// Where it may be used; empty: everywhere.
+    /// The regions in which the snapshot can be used. Empty means all.
     #[serde(default)]
     pub regions: Vec<RegionName>,
-    /// The region whose nodes make it ready.
+    /// The region that pulls or builds the snapshot.
     #[serde(default)]
     pub made_in: Option<RegionName>,
-    /// Of its layers as they are stored.
+    /// Total size of the stored layers.
     #[serde(default)]
     pub size_bytes: Option<u64>,
     #[serde(default)]
     pub updated_at_ms: u64,
-    /// Not more exact than [`USE_RESOLUTION_MS`].
+    /// Time of last use, with a resolution of [`USE_RESOLUTION_MS`].
     #[serde(default)]
     pub last_used_at_ms: Option<u64>,
-    /// How often somebody has begun to make it ready.
+    /// Number of attempts to prepare the snapshot.
     #[serde(default)]
     pub attempt: u64,
-    /// How many of these there were when somebody last asked for another try.
+    /// The value of `attempt` when a retry was last requested.
     #[serde(default)]
     pub attempts_before: u64,
-    /// Who did so last; it has the log.
+    /// The node that ran the latest attempt and has its log.
     #[serde(default)]
     pub worker: Option<NodeId>,
-    /// Of a sandbox that ran. Set only if every node supports it.
+    /// The memory of a running sandbox. Set only if every node supports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<SnapshotMemory>,
-    /// The least that its sandboxes get. Set only if every node supports it.
+    /// Minimum isolation for its sandboxes. Set only if every node supports it.
     #[serde(default, skip_serializing_if = "Isolation::is_default")]
     pub isolation: Isolation,
 }
 
-/// What the sandbox had in memory at the moment of its snapshot. Sandboxes can go on from there on gVisor.
+/// A sandbox's memory at the time of the snapshot. New sandboxes on gVisor can resume from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMemory {
     /// Pinned by digest.
@@ -90,13 +90,13 @@ pub struct SnapshotMemory {
     pub bytes: u64,
 }
 
-/// What it is made of.
+/// The source of a snapshot's image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotSource {
     /// An image that nodes have already.
     #[default]
     Given,
-    /// As the user wrote it.
+    /// An image reference as entered by the user.
     Image {
         name: String,
     },
@@ -110,12 +110,12 @@ pub enum SnapshotSource {
     },
 }
 
-/// Whether lists show it.
+/// Whether a snapshot appears in lists.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Listing {
     #[default]
     Listed,
-    /// Made for sandboxes with this very Dockerfile, and named by its content.
+    /// Built for sandboxes with the same Dockerfile, and named after its content.
     Unlisted,
 }
 
@@ -124,7 +124,7 @@ pub enum SnapshotState {
     Pending,
     Pulling,
     Building,
-    /// Its sandbox's layer is being taken.
+    /// The source sandbox's disk is being captured.
     Snapshotting,
     #[default]
     Active,
@@ -138,7 +138,7 @@ pub enum SnapshotState {
 }
 
 impl SnapshotState {
-    /// In the public API's words.
+    /// Returns the state's name in the public API.
     pub fn name(&self) -> &'static str {
         match self {
             SnapshotState::Pending => "pending",
@@ -170,7 +170,7 @@ impl fmt::Display for SnapshotState {
     }
 }
 
-/// Names one snapshot, and not another one that has got its name since.
+/// Identifies a snapshot. The ID distinguishes it from a later snapshot with the same name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SnapshotKey {
     pub organization_id: Option<OrganizationId>,
@@ -178,13 +178,13 @@ pub struct SnapshotKey {
     pub id: uuid::Uuid,
 }
 
-/// How an attempt ended.
+/// The result of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotReport {
     Ready {
         image: String,
         size_bytes: u64,
-        /// Of the image; what the user gave when the snapshot was made stays.
+        /// The image's default. A value set when the snapshot was created takes precedence.
         user: String,
         entrypoint: Vec<String>,
     },
@@ -200,7 +200,7 @@ pub enum Activation {
 }
 
 impl SnapshotRecord {
-    /// One of an image that nodes have: at once active.
+    /// Creates an active snapshot of an image that nodes already have.
     pub fn given(id: uuid::Uuid, image: String, default_resources: Resources, now_ms: u64) -> SnapshotRecord {
         SnapshotRecord {
             id,
@@ -227,7 +227,7 @@ impl SnapshotRecord {
         }
     }
 
-    /// One that somebody has yet to make ready.
+    /// Creates a snapshot that still has to be prepared.
     pub fn pending(
         id: uuid::Uuid,
         organization_id: OrganizationId,
@@ -251,7 +251,7 @@ impl SnapshotRecord {
         self.regions.is_empty() || self.regions.contains(region)
     }
 
-    /// Why no sandbox can be made of it there now.
+    /// Returns the reason, if any, why sandboxes cannot be created from this snapshot in `region`.
     pub fn why_unusable(&self, name: &str, region: &RegionName) -> Option<String> {
         match &self.state {
             SnapshotState::Active if self.is_usable_in(region) => None,
@@ -267,12 +267,12 @@ impl SnapshotRecord {
         }
     }
 
-    /// Whether a use at this time is noted.
+    /// Returns whether a use at this time would update the last-use time.
     pub fn is_news(&self, now_ms: u64) -> bool {
         self.last_used_at_ms.is_none_or(|used_ms| now_ms >= used_ms.saturating_add(USE_RESOLUTION_MS))
     }
 
-    /// `pulling`, `building` or `snapshotting`.
+    /// Returns the in-progress state for this snapshot's source.
     fn work(&self) -> SnapshotState {
         match self.source {
             SnapshotSource::Given | SnapshotSource::Image { .. } => SnapshotState::Pulling,
@@ -290,7 +290,7 @@ impl SnapshotRecord {
         }
     }
 
-    /// When it was last of use to anybody.
+    /// Returns the time of last use, or of creation if the snapshot was never used.
     fn last_used_ms(&self) -> u64 {
         self.last_used_at_ms.unwrap_or(self.created_at_ms)
     }
@@ -446,7 +446,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Applied also when there is none.
+    /// Deletes the snapshot, if it exists.
     pub(super) fn remove_snapshot(&mut self, key: &SnapshotKey) -> ApplyResult {
         if self.snapshot_mut(key).is_ok() {
             match key.organization_id {
@@ -477,13 +477,13 @@ impl ClusterState {
         found.filter(|snapshot| snapshot.id == key.id).ok_or(ClusterRejection::NotFound)
     }
 
-    /// As this organization sees it: its own, else everybody's.
+    /// Looks up a snapshot by name, preferring the organization's own over a global one.
     pub fn snapshot_named(&self, organization_id: OrganizationId, name: &str) -> Option<&SnapshotRecord> {
         let own = self.own_snapshots.get(&organization_id).and_then(|own| own.get(name));
         own.or_else(|| self.snapshots.get(name))
     }
 
-    /// By name or by id, as this organization sees it: its own first, then everybody's.
+    /// Looks up a snapshot by name or ID, preferring the organization's own over a global one.
     pub fn snapshot(
         &self,
         organization_id: OrganizationId,
@@ -498,7 +498,7 @@ impl ClusterState {
         all().find_map(|all| all.iter().find(|(_, snapshot)| snapshot.id == id))
     }
 
-    /// Its own and everybody's, also unlisted ones.
+    /// Returns the organization's snapshots and the global ones, including unlisted snapshots.
     pub fn snapshots_of(
         &self,
         organization_id: OrganizationId,
@@ -506,12 +506,10 @@ impl ClusterState {
         self.own_snapshots.get(&organization_id).into_iter().chain([&self.snapshots]).flatten()
     }
 
-    /// All there are.
     pub fn all_snapshots(&self) -> impl Iterator<Item = (&String, &SnapshotRecord)> {
         self.own_snapshots.values().chain([&self.snapshots]).flatten()
     }
 
-    /// The one that a key names.
     pub fn snapshot_by_key(&self, key: &SnapshotKey) -> Option<&SnapshotRecord> {
         let all = match key.organization_id {
             Some(organization_id) => self.own_snapshots.get(&organization_id)?,
@@ -521,7 +519,7 @@ impl ClusterState {
     }
 }
 
-/// What is in work is of use to whoever waits for it.
+/// Returns the eviction candidate. Unfinished snapshots are skipped, because sandboxes are waiting for them.
 fn least_used_unlisted(own: &OwnSnapshots) -> Option<String> {
     let forgettable = |(_, snapshot): &(&String, &SnapshotRecord)| {
         snapshot.listing == Listing::Unlisted

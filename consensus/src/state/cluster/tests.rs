@@ -1,4 +1,4 @@
-//! The cluster's rules: each test is named after one.
+//! Tests for the cluster state machine.
 
 use atoll_api::ids::{NodeId, OrganizationId, RegionName, RegionOrdinal, UserId, WarmPoolId};
 use atoll_api::sandbox::Resources;
@@ -114,7 +114,7 @@ struct World {
 }
 
 impl World {
-    /// A founded cluster with the node 1, `n1` in `eu`, and the join token `t` with that many uses.
+    /// Creates a cluster with node 1 (`n1` in `eu`) and a join token `t` with the given number of uses.
     fn founded(uses: u32) -> World {
         let mut world = World::default();
         world.accept(ClusterCommand::Found { identity: identity(1) });
@@ -127,7 +127,7 @@ impl World {
         let outcome = self.state.apply(command);
         self.state.check_invariants();
         let stored = wire::encode(&self.state).unwrap();
-        assert_eq!(wire::decode::<ClusterState>(&stored).unwrap(), self.state, "the state survives storage");
+        assert_eq!(wire::decode::<ClusterState>(&stored).unwrap(), self.state, "the state round-trips");
         outcome
     }
 
@@ -136,7 +136,7 @@ impl World {
         assert_eq!(self.apply(command), APPLIED, "{said}");
     }
 
-    /// The command is rejected so, and changes nothing.
+    /// Asserts that the command is rejected with `rejection` and leaves the state unchanged.
     fn refuse(&mut self, command: ClusterCommand, rejection: ClusterRejection) {
         let before = self.state.clone();
         let said = format!("{command:?}");
@@ -335,7 +335,7 @@ fn a_command_kind_is_usable_when_every_node_knows_it() {
 
     world.accept(ClusterCommand::HoldVersion { command_version: Some(2) });
     world.accept(ClusterCommand::RemoveNode { node_id: NodeId(1), now_ms: NOW_MS });
-    assert_eq!(world.state.command_version(), 2, "nodes may go back to what they were");
+    assert_eq!(world.state.command_version(), 2, "the hold allows a downgrade");
 
     world.accept(ClusterCommand::HoldVersion { command_version: None });
 
@@ -348,7 +348,7 @@ fn a_key_is_good_until_it_expires_or_is_deleted() {
     world.accept(put_organization(1));
     world.accept(ClusterCommand::PutApiKey { key_hash: hash("k"), key: api_key(1, Some(NOW_MS + 10)) });
     world.accept(ClusterCommand::PutApiKey { key_hash: hash("for ever"), key: api_key(1, None) });
-    // Made long after.
+    // Created later, but before any key expires.
     let later = ApiKeyRecord { created_at_ms: NOW_MS + 5, ..api_key(1, Some(NOW_MS + 20)) };
     world.accept(ClusterCommand::PutApiKey { key_hash: hash("later"), key: later.clone() });
     assert_eq!(world.state.api_keys.len(), 3, "none has expired yet");
@@ -362,7 +362,7 @@ fn a_key_is_good_until_it_expires_or_is_deleted() {
     world.accept(ClusterCommand::PutApiKey { key_hash: hash("last"), key: last });
     let known: Vec<bool> =
         ["k", "for ever", "later", "last"].map(|key| world.state.api_keys.contains_key(&hash(key))).into();
-    assert_eq!(known, [false, true, true, true], "what has expired is forgotten");
+    assert_eq!(known, [false, true, true, true], "expired keys are pruned");
 
     world.accept(ClusterCommand::DeleteApiKey { key_hash: hash("later") });
     world.accept(ClusterCommand::DeleteApiKey { key_hash: hash("later") });
@@ -469,7 +469,7 @@ fn warm_pools_have_a_budget_that_lets_them_shrink() {
     world.accept(create_pool(1, pool(1, "s1", WARM_PER_POOL_MAX)));
     world.accept(create_pool(2, pool(1, "s2", WARM_PER_ORGANIZATION_MAX - WARM_PER_POOL_MAX)));
     assert!(too_many(world.apply(create_pool(3, pool(1, "s3", 1)))));
-    // Another organization's are its own.
+    // Each organization has its own limit.
     world.accept(create_pool(4, pool(2, "s1", WARM_PER_POOL_MAX)));
     world.accept(resize(1, 0));
     world.accept(create_pool(3, pool(1, "s3", 1)));
@@ -550,7 +550,7 @@ fn any_command() -> impl Strategy<Value = ClusterCommand> {
     ]
 }
 
-/// Fewer than elsewhere, as each case is a long history. `PROPTEST_CASES` raises it.
+/// Runs fewer cases than the default, because each is a long history. `PROPTEST_CASES` raises the number.
 fn config() -> ProptestConfig {
     let default = ProptestConfig::default();
     ProptestConfig { cases: default.cases / 4, failure_persistence: None, ..default }

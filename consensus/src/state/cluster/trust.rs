@@ -1,9 +1,10 @@
-//! What members know each other by, and how it is replaced while they run: the cluster's secret, its CA and the SSH host key.
+//! Online rotation of the cluster secret, the CA and the SSH host key.
 //!
 //! ```text
-//! IntroduceCa ──every node trusts both──▶ the new CA signs ──every node has a certificate of it──▶ the old one is forgotten
+//! IntroduceCa ──all nodes trust both──▶ new CA signs ──all certificates reissued──▶ old CA removed
 //! ```
-//! A node that is down holds this up until it is back or removed: it would not know anybody otherwise.
+//! A node that is down blocks the rotation until it returns or is removed, because it could not authenticate
+//! its peers otherwise.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +15,14 @@ use super::{ApplyResult, ClusterRejection, ClusterState};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CaChange {
-    /// The new CA signs nothing before all nodes trust it.
+    /// The new CA does not sign until all nodes trust it.
     Introduced { certificate_pem: String, sealed_key: Vec<u8> },
-    /// The new CA signs. The one before counts until no node needs it any more.
+    /// The new CA signs. The previous CA stays trusted until no node needs it.
     Signing { previous_pem: String },
 }
 
 impl CaChange {
-    /// The CA that nodes trust besides the one that signs.
+    /// Returns the CA that nodes trust in addition to the signing CA.
     pub fn other_pem(&self) -> &str {
         match self {
             CaChange::Introduced { certificate_pem: pem, .. } | CaChange::Signing { previous_pem: pem } => {
@@ -31,12 +32,12 @@ impl CaChange {
     }
 }
 
-/// The CAs that a node works with. They are numbered, from 0.
+/// The CAs that a node uses, identified by sequence numbers starting at 0.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeCas {
-    /// It signed the node's certificate.
+    /// The CA that signed the node's certificate.
     pub certified_by: u32,
-    /// The newest that the node trusts.
+    /// The newest CA that the node trusts.
     pub newest_trusted: u32,
 }
 
@@ -44,23 +45,23 @@ pub struct NodeCas {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Sealed {
     CaKey,
-    /// Of a CA that signs nothing yet.
+    /// The key of a CA that was introduced but does not sign yet.
     NextCaKey,
     SshHostKey,
     RegistryPassword(uuid::Uuid),
-    /// The key of its value.
+    /// A secret's data key.
     Secret(uuid::Uuid),
     AuthoritySeed,
-    /// Which an endpoint's messages are signed with.
+    /// A webhook endpoint's signing secret.
     Webhook(uuid::Uuid),
-    /// The one before.
+    /// A webhook endpoint's previous signing secret.
     ReplacedWebhook(uuid::Uuid),
     AcmeAccount,
-    /// Of the certificate from a public authority.
+    /// The private key of the public TLS certificate.
     PublicKey,
-    /// That a bucket is mounted with.
+    /// A bucket's credentials.
     BucketKey(SandboxId),
-    /// The key of the headers that an organization's collector is sent.
+    /// The data key for the headers sent to an organization's collector.
     Collector(OrganizationId),
 }
 
@@ -72,7 +73,7 @@ pub struct Resealed {
 }
 
 impl ClusterState {
-    /// Everything that is sealed with the cluster's secret.
+    /// Returns all values that are sealed with the cluster secret.
     pub fn sealed(&self) -> BTreeMap<Sealed, Vec<u8>> {
         let mut all: BTreeMap<Sealed, Vec<u8>> = BTreeMap::new();
         if let Some(identity) = &self.identity {
@@ -164,7 +165,7 @@ impl ClusterState {
         let identity = self.identity.as_ref().ok_or(ClusterRejection::NotFound)?;
         match &self.ca_change {
             Some(change) if change.other_pem() == certificate_pem => Ok(()),
-            // Said again when it signs already.
+            // A duplicate command, applied after the new CA started signing.
             _ if identity.ca_certificate_pem == certificate_pem => Ok(()),
             Some(_) => Err(ClusterRejection::CaIsBeingReplaced),
             None if identity.sealed_ca_key != before => Err(ClusterRejection::SealedChanged),
@@ -175,13 +176,13 @@ impl ClusterState {
         }
     }
 
-    /// What a node reports when it has done its part.
+    /// Returns the CAs that each node must report to complete the current stage.
     pub fn cas_wanted(&self) -> NodeCas {
         let is_next_trusted = matches!(self.ca_change, Some(CaChange::Introduced { .. }));
         NodeCas { certified_by: self.ca_number, newest_trusted: self.ca_number + u32::from(is_next_trusted) }
     }
 
-    /// The nodes that a change of the CA waits for.
+    /// Returns the nodes that the CA rotation is waiting for.
     pub fn ca_awaits(&self) -> Vec<NodeId> {
         if self.ca_change.is_none() {
             return Vec::new();
@@ -191,7 +192,8 @@ impl ClusterState {
         late.map(|(node_id, _)| *node_id).collect()
     }
 
-    /// Called after each command, as a node may have been removed.
+    /// Advances the CA rotation if possible. Runs after every command, because removing a node can also
+    /// unblock it.
     pub(super) fn advance_ca(&mut self) {
         while self.ca_change.is_some() && self.ca_awaits().is_empty() {
             if let (Some(CaChange::Introduced { certificate_pem, sealed_key }), Some(identity)) =

@@ -1,4 +1,5 @@
-//! Which warm pools there are to be: for one organization, one snapshot, one region. Their members are the region's to know.
+//! Warm pool definitions, each for one organization, snapshot and region. The region's state tracks the
+//! members.
 
 use std::collections::BTreeSet;
 
@@ -8,23 +9,22 @@ use serde::{Deserialize, Serialize};
 use super::apply::ApplyResult;
 use super::{ClusterRejection, ClusterState};
 
-/// Sandboxes that one pool may keep, all pools of an organization, and all pools of a region: each is paid for while nobody
-/// uses it.
+/// Limits on warm sandboxes per pool, organization and region. Each uses resources while idle.
 pub const WARM_PER_POOL_MAX: u32 = 100;
 pub const WARM_PER_ORGANIZATION_MAX: u32 = 200;
 pub const WARM_PER_REGION_MAX: u32 = 1_000;
-/// Longer reasons are cut: they are for reading.
+/// Longer error reasons are truncated.
 const REASON_CHARS_MAX: usize = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WarmPoolRecord {
     pub organization_id: OrganizationId,
-    /// Its name. What members are like is read from the snapshot as it is now.
+    /// The snapshot's name. Members are created from its current definition.
     pub snapshot: String,
     pub region: RegionName,
-    /// How many members are to be ready.
+    /// The desired number of ready members.
     pub size: u32,
-    /// Why there are fewer, if the region's leader knows.
+    /// Why the pool is below its size, if the region's leader knows.
     #[serde(default)]
     pub error_reason: Option<String>,
     pub created_at_ms: u64,
@@ -32,7 +32,7 @@ pub struct WarmPoolRecord {
 }
 
 impl WarmPoolRecord {
-    /// There is one pool for each.
+    /// Returns the tuple that must be unique among pools.
     fn place(&self) -> (OrganizationId, &str, &RegionName) {
         (self.organization_id, &self.snapshot, &self.region)
     }
@@ -92,7 +92,7 @@ impl ClusterState {
         }
     }
 
-    /// A pool that shrinks is let shrink, however many there are.
+    /// Checks the size limits. Shrinking a pool is always allowed.
     fn check_warm_size(&self, pool_id: WarmPoolId, pool: &WarmPoolRecord, size: u32) -> ApplyResult {
         let before = self.warm_pools.get(&pool_id).map_or(0, |pool| pool.size);
         let others = |matches: &dyn Fn(&WarmPoolRecord) -> bool| {
@@ -118,10 +118,10 @@ impl ClusterState {
     pub(super) fn check_warm_pools(&self) {
         let mut places = BTreeSet::new();
         for (pool_id, pool) in &self.warm_pools {
-            assert!(places.insert(pool.place()), "{pool_id} is the only one for its place");
-            assert!(self.regions.contains_key(&pool.region), "{pool_id} is in a region that exists");
-            assert!(self.organizations.contains_key(&pool.organization_id), "{pool_id} is an organization's");
-            assert!(pool.size <= WARM_PER_POOL_MAX, "{pool_id} has a bound");
+            assert!(places.insert(pool.place()), "{pool_id} duplicates another pool");
+            assert!(self.regions.contains_key(&pool.region), "{pool_id} is in an unknown region");
+            assert!(self.organizations.contains_key(&pool.organization_id), "{pool_id} has no organization");
+            assert!(pool.size <= WARM_PER_POOL_MAX, "{pool_id} exceeds the size limit");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Where organizations want to hear of events, and the events of their snapshots.
+//! Webhook endpoints and snapshot events.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,15 +18,15 @@ pub struct WebhookRecord {
     pub organization_id: OrganizationId,
     pub url: String,
     pub description: String,
-    /// Empty: all.
+    /// The subscribed events. Empty means all.
     pub events: BTreeSet<WebhookEvent>,
     pub enabled: bool,
-    /// Why the cluster has disabled it by itself.
+    /// Why the endpoint was disabled automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disabled_because: Option<String>,
-    /// What messages are signed with, sealed with the cluster's secret.
+    /// The signing secret, sealed with the cluster secret.
     pub sealed_secret: Vec<u8>,
-    /// The one before, which also signs for a while.
+    /// The previous secret, which also signs during a grace period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced: Option<ReplacedSecret>,
     pub created_at_ms: u64,
@@ -39,7 +39,7 @@ pub struct ReplacedSecret {
     pub signs_until_ms: u64,
 }
 
-/// `None`: as before.
+/// A partial update. Fields that are `None` stay unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WebhookChange {
@@ -49,7 +49,7 @@ pub struct WebhookChange {
     pub enabled: Option<bool>,
 }
 
-/// Variants and fields are only ever added.
+/// Webhook commands. Variants and fields may be added but never removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WebhookCommand {
     Create {
@@ -62,7 +62,8 @@ pub enum WebhookCommand {
         change: WebhookChange,
         now_ms: u64,
     },
-    /// `before` is the sealed secret that it must replace. Without `signs_until_ms` that one was never of use, and the one before it stays.
+    /// Rotates the signing secret if its sealed value is `before`. Without `signs_until_ms`, the current
+    /// secret was never usable, so it is discarded and its predecessor is kept.
     ReplaceSecret {
         webhook_id: Uuid,
         before: Vec<u8>,
@@ -70,15 +71,15 @@ pub enum WebhookCommand {
         signs_until_ms: Option<u64>,
         now_ms: u64,
     },
-    /// Its receiver has said that it wants no more. Applied also when there is none.
+    /// Disables an endpoint at its receiver's request. Succeeds even if the endpoint does not exist.
     Disable {
         webhook_id: Uuid,
-        /// Where it led when its receiver said so.
+        /// The URL that made the request. The command has no effect if the URL has changed.
         url: String,
         because: String,
         now_ms: u64,
     },
-    /// Applied also when there is none.
+    /// Succeeds even if the endpoint does not exist.
     Delete {
         webhook_id: Uuid,
         organization_id: OrganizationId,
@@ -152,7 +153,7 @@ impl ClusterState {
                 }
                 Ok(())
             }
-            // That follows from the endpoints here.
+            // The cluster's mailboxes are derived from its endpoints.
             WebhookCommand::Outbox(OutboxCommand::Watch { .. } | OutboxCommand::Unwatch { .. }) => Ok(()),
             WebhookCommand::Outbox(command) => {
                 self.outbox.apply(command).map_err(|_unknown| ClusterRejection::NotFound)
@@ -190,11 +191,11 @@ impl ClusterState {
             self.webhooks.values().map(|webhook| &webhook.organization_id).collect();
         assert!(
             with_endpoints.iter().all(|id| self.organizations.contains_key(*id)),
-            "endpoints are of organizations"
+            "every endpoint must belong to an organization"
         );
         assert!(
             with_endpoints.into_iter().eq(self.outbox.mailboxes.keys()),
-            "whoever has endpoints has a mailbox"
+            "mailboxes must match the organizations with endpoints"
         );
         self.outbox.check();
     }
@@ -213,17 +214,17 @@ impl WebhookRecord {
     }
 }
 
-/// One of an organization's snapshots as it was before the command that is being applied.
+/// An organization's snapshot as it was before the current command.
 pub(super) struct SnapshotBefore {
     key: SnapshotKey,
     organization_id: OrganizationId,
-    /// When it was made, and its state.
+    /// The creation time and state.
     before: Option<(u64, &'static str)>,
     now_ms: u64,
 }
 
 impl ClusterState {
-    /// Of commands that change a snapshot whose organization has endpoints.
+    /// Records the current state of the snapshot that the command changes, if its organization has endpoints.
     pub(super) fn glimpse_snapshot(&self, command: &ClusterCommand) -> Option<SnapshotBefore> {
         use ClusterCommand::*;
         let (key, now_ms) = match command {
@@ -240,7 +241,8 @@ impl ClusterState {
         Some(SnapshotBefore { key, organization_id, before, now_ms })
     }
 
-    /// Those that were made for a single sandbox are not worth an event.
+    /// Returns the snapshot's creation time and state. Unlisted snapshots emit no events, so they yield
+    /// `None`.
     fn listed(&self, key: &SnapshotKey) -> Option<(u64, &'static str)> {
         let snapshot = self.snapshot_by_key(key).filter(|snapshot| snapshot.listing == Listing::Listed)?;
         Some((snapshot.created_at_ms, snapshot.state.name()))

@@ -1,4 +1,4 @@
-//! What becomes of messages, whatever is reported.
+//! Tests for the webhook outbox.
 
 use atoll_api::wire;
 use proptest::collection::vec;
@@ -24,7 +24,7 @@ fn attempt(at_ms: u64) -> Attempt {
     Attempt { at_ms, took_ms: 1, status: Some(500), error: None }
 }
 
-/// An outbox of the organization 1 with so many messages.
+/// Creates an outbox with `count` messages for organization 1.
 fn with_messages(count: u128) -> Outbox {
     let mut outbox = Outbox::default();
     outbox.watch(organization(1));
@@ -66,7 +66,7 @@ fn a_message_waits_until_every_endpoint_has_it_or_is_given_up() {
 
     outbox.apply(report(1, &[(1, tried(1, Next::Delivered)), (2, tried(1, later))])).unwrap();
     assert!(outbox.mailboxes[&organization(1)].waiting.contains_key(&1));
-    // Somebody who led before says what was true then.
+    // A stale report from a previous leader is ignored.
     outbox.apply(report(1, &[(1, tried(1, later))])).unwrap();
     outbox.apply(report(1, &[(2, tried(2, Next::GivenUp))])).unwrap();
 
@@ -87,11 +87,11 @@ fn what_was_given_up_is_sent_again_when_somebody_asks_and_forgotten_after_a_week
     outbox.apply(resend(1, None, NOW_MS + 1)).unwrap();
     let sent_again = outbox.clone();
     outbox.apply(resend(1, None, NOW_MS + 1)).unwrap();
-    assert_eq!(outbox, sent_again, "said twice, it counts once");
+    assert_eq!(outbox, sent_again, "resend is idempotent");
     let message = &outbox.mailboxes[&organization(1)].waiting[&1];
     assert_eq!(message.deliveries[&endpoint(1)].next, Next::At { at_ms: NOW_MS + 1 });
-    assert_eq!(message.deliveries[&endpoint(1)].tries, 0, "with all attempts before it");
-    assert_eq!(message.deliveries[&endpoint(2)].next, Next::Delivered, "who has it gets it only when named");
+    assert_eq!(message.deliveries[&endpoint(1)].tries, 0, "the retry count is reset");
+    assert_eq!(message.deliveries[&endpoint(2)].next, Next::Delivered, "a delivered message is only resent on explicit request");
     for unknown in [resend(9, None, NOW_MS), resend(2, Some(endpoint(9)), NOW_MS)] {
         assert_eq!(outbox.apply(unknown), Err(Unknown));
     }
@@ -100,7 +100,7 @@ fn what_was_given_up_is_sent_again_when_somebody_asks_and_forgotten_after_a_week
     assert!(!outbox.has_expired(week_later - 1) && outbox.has_expired(week_later));
     outbox.apply(OutboxCommand::Report { reports: Vec::new(), now_ms: week_later }).unwrap();
     assert_eq!(outbox.mailboxes[&organization(1)].message(2), None);
-    assert!(outbox.mailboxes[&organization(1)].message(1).is_some(), "it waits");
+    assert!(outbox.mailboxes[&organization(1)].message(1).is_some(), "a waiting message does not expire");
 }
 
 #[test]
@@ -181,8 +181,8 @@ proptest! {
             prop_assert_eq!(&wire::decode::<Outbox>(&stored).unwrap(), &outbox);
             let mut again = outbox.clone();
             let _ = again.apply(command.clone());
-            prop_assert_eq!(&again, &outbox, "said twice: {:?}", command);
-            // Only a report takes a message out of those that wait, or an organization without endpoints.
+            prop_assert_eq!(&again, &outbox, "not idempotent: {:?}", command);
+            // Only a report or an unwatch removes a waiting message.
             for (organization_id, mailbox) in &before.mailboxes {
                 let Some(after) = outbox.mailboxes.get(organization_id) else { continue };
                 let is_report = matches!(command, OutboxCommand::Report { .. });

@@ -153,7 +153,7 @@ impl RegionState {
         }
     }
 
-    /// For fields that are not part of the desired state.
+    /// Updates fields that are not part of the desired state.
     pub(super) fn set_setting(
         &mut self,
         sandbox_id: SandboxId,
@@ -175,7 +175,7 @@ impl RegionState {
         self.set_setting(sandbox_id, now_ms, |record| record.intervals = intervals)
     }
 
-    /// The record, unless it is missing or marked deleted.
+    /// Returns the record unless it is missing or marked deleted.
     pub(super) fn live_record(&self, sandbox_id: SandboxId) -> Result<&SandboxRecord, RegionRejection> {
         match self.sandboxes.get(&sandbox_id) {
             None => Err(RegionRejection::NotFound),
@@ -215,12 +215,12 @@ impl RegionState {
 }
 
 impl SandboxRecord {
-    /// Whether it is deleted as soon as it stops.
+    /// Returns whether the sandbox is deleted as soon as it stops.
     pub fn is_ephemeral(&self) -> bool {
         self.intervals.auto_delete_minutes == 0
     }
 
-    /// Whether this create request would have made it.
+    /// Returns whether the record matches this create request.
     pub(super) fn is_made_of(&self, sandbox: &NewSandbox) -> bool {
         self.organization_id == sandbox.organization_id
             && self.name == sandbox.name
@@ -228,7 +228,8 @@ impl SandboxRecord {
             && self.access.preview_token_hash == sandbox.preview_token_hash
     }
 
-    /// Whether it failed because its parent's disk was not copied or its image was not built.
+    /// Returns whether the sandbox failed because its parent's disk was not copied or its image was not
+    /// built.
     pub(super) fn will_have_no_disk(&self) -> bool {
         self.storage.disk == Disk::Awaited && matches!(self.phase, Phase::Failed { .. })
     }
@@ -240,20 +241,21 @@ impl SandboxRecord {
         }
     }
 
-    /// The time of the last change never goes back, although proposers' clocks differ.
+    /// Updates the modification time, keeping it monotonic despite clock skew between proposers.
     pub(super) fn touch(&mut self, now_ms: u64) {
         self.updated_at_ms = self.updated_at_ms.max(now_ms);
         self.untouched_since_ms = None;
     }
 
-    /// It is lost or moved, which is no use of it.
+    /// Updates the modification time after a node loss or move, without resetting the idle timers.
     pub(super) fn displace(&mut self, now_ms: u64) {
         let since_ms = self.changed_by_use_at_ms();
         self.touch(now_ms);
         self.untouched_since_ms = Some(since_ms);
     }
 
-    /// A step back to where it was. That is no use either, if it was displaced.
+    /// Updates the modification time. The idle timers are not reset if the sandbox is recovering from a node
+    /// loss or move.
     pub(super) fn recover(&mut self, now_ms: u64) {
         match self.untouched_since_ms {
             Some(_) => self.displace(now_ms),
@@ -261,7 +263,8 @@ impl SandboxRecord {
         }
     }
 
-    /// Its last change, but for those that come of the loss of a node or of a move. Idle intervals count from then at the earliest.
+    /// Returns the time of the last change that was not caused by a node loss or move. Idle timers start no
+    /// earlier than this.
     pub fn changed_by_use_at_ms(&self) -> u64 {
         self.untouched_since_ms.unwrap_or(self.updated_at_ms)
     }

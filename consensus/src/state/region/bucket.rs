@@ -1,4 +1,5 @@
-//! What a region's bucket has of its sandboxes' disks. Nodes come first: it counts where no other node has a copy.
+//! Tracks the disk copies in a region's bucket. The bucket is a fallback for when no other node has a
+//! replica.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +10,11 @@ use serde::{Deserialize, Serialize};
 use super::apply::ApplyResult;
 use super::{Checkpoint, Disk, RegionState, SandboxRecord};
 
-/// How much of its files a sandbox may lose when it starts from the bucket although a node with newer ones may return.
+/// Maximum data loss accepted when failing over from the bucket while a node with newer data may still
+/// return.
 pub const BUCKET_LAG_MS_MAX: u64 = 5 * 60_000;
 
-/// An image of a disk of which the bucket has every part.
+/// A disk image that is fully uploaded to the bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketCopy {
     /// Pinned by digest.
@@ -23,9 +25,9 @@ pub struct BucketCopy {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BucketUpdate {
-    /// All of it is there.
+    /// The upload is complete.
     Has(BucketCopy),
-    /// This image is no longer there.
+    /// The image is no longer in the bucket.
     Lost { image: String },
 }
 
@@ -34,14 +36,13 @@ impl Checkpoint {
         self.in_bucket.as_ref().is_some_and(|copy| copy.image == self.image)
     }
 
-    /// As the bucket's copy.
     pub fn to_bucket_copy(&self) -> BucketCopy {
         BucketCopy { image: self.image.clone(), bytes: self.bytes, taken_at_ms: self.taken_at_ms }
     }
 }
 
 impl SandboxRecord {
-    /// The image that another node would make the disk from: the archive's or the last checkpoint.
+    /// Returns the image from which another node would restore the disk: the archive or the last checkpoint.
     pub fn last_disk(&self) -> Option<&Checkpoint> {
         match &self.storage.disk {
             Disk::Checkpoint(archive) if self.is_archived() => Some(archive),
@@ -49,7 +50,7 @@ impl SandboxRecord {
         }
     }
 
-    /// What must stay in the bucket.
+    /// Returns the copies that the bucket must retain.
     pub fn bucket_copies(&self) -> impl Iterator<Item = &BucketCopy> {
         let made_from = match &self.storage.disk {
             Disk::Checkpoint(checkpoint) => Some(checkpoint),
@@ -60,8 +61,8 @@ impl SandboxRecord {
 }
 
 impl RegionState {
-    /// Sandboxes whose last disk this node has to bring into the bucket. An archived one has no owner: then it is the first node that has it
-    /// and is up.
+    /// Returns the sandboxes whose disks this node must upload. An archived sandbox has no owner, so the
+    /// first live holder uploads it.
     pub fn kept_by(&self, me: NodeId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
         let archived = self.sandboxes.iter().filter(move |(_, record)| {
             let holders = record.last_disk().map(|archive| &archive.holders);
@@ -86,7 +87,7 @@ impl RegionState {
             if let Some(checkpoint) = record.storage.checkpoint.as_mut().or(archive) {
                 let known = checkpoint.in_bucket.as_ref();
                 match news {
-                    // Uploads may overtake each other.
+                    // Uploads may complete out of order.
                     BucketUpdate::Has(copy)
                         if known.is_none_or(|known| known.taken_at_ms <= copy.taken_at_ms) =>
                     {
@@ -102,8 +103,8 @@ impl RegionState {
         Ok(())
     }
 
-    /// Whether a sandbox may start from the bucket, if no other node has its disk: what is there is recent, or nobody with anything newer will
-    /// ever return.
+    /// Returns whether a sandbox without other replicas may start from the bucket. The copy must be recent,
+    /// unless no node with newer data can return.
     pub(super) fn may_start_from_bucket(&self, checkpoint: &Checkpoint) -> bool {
         let may_return = |node_id: &NodeId| self.nodes.get(node_id).is_some_and(|node| !node.is_given_up);
         checkpoint.in_bucket.as_ref().is_some_and(|copy| {
@@ -113,9 +114,9 @@ impl RegionState {
         })
     }
 
-    /// What another node makes the disk from.
+    /// Returns the best checkpoint to restore from when the owner is unavailable.
     pub(super) fn best_without(&self, owner: NodeId, checkpoint: &Checkpoint) -> Checkpoint {
-        // The next owner makes its own mark.
+        // The mark is only meaningful to the previous owner.
         let checkpoint = Checkpoint { mark: 0, ..checkpoint.clone() };
         match checkpoint.in_bucket.clone() {
             Some(copy) if !checkpoint.is_in_bucket() && !self.is_held_beside(owner, &checkpoint) => {

@@ -1,9 +1,9 @@
-//! Sandboxes that wait for their image to be built from a Dockerfile. The catalogue has the build; the region's state
-//! has the sandboxes that wait for it.
+//! Sandboxes that wait for their image to be built from a Dockerfile. The catalogue tracks the build, and the
+//! region's state tracks the waiting sandboxes.
 //!
 //! ```text
-//!  CreateUnbuilt ─▶ Pending, no image ── ReportBuild ─┬ Built ──▶ Pending, with its image: the owner starts it
-//!                                                     └ Failed ─▶ Failed for good
+//!  CreateUnbuilt ─▶ Pending, no image ── ReportBuild ─┬ Built ──▶ Pending; the owner starts it
+//!                                                     └ Failed ─▶ Failed permanently
 //! ```
 
 use atoll_api::ids::SandboxId;
@@ -16,7 +16,7 @@ use super::{Disk, NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BuildOutcome {
-    /// `user` and `entrypoint` are the image's own. They apply where the create request has none.
+    /// `user` and `entrypoint` are the image's defaults, used if the create request omitted them.
     Built {
         image: String,
         user: String,
@@ -82,7 +82,7 @@ impl RegionState {
         Ok(())
     }
 
-    /// Sandboxes of one node that wait for a build and can still get its image.
+    /// Returns the node's sandboxes that are still waiting for a build.
     pub fn unbuilt(
         &self,
         node_id: atoll_api::ids::NodeId,
@@ -96,7 +96,7 @@ impl RegionState {
 }
 
 impl SandboxRecord {
-    /// Whether this create request would have made it, apart from what the build has filled in since.
+    /// Returns whether the record matches this create request, ignoring fields filled in by the build.
     fn is_built_from(&self, sandbox: NewSandbox) -> bool {
         let asked = sandbox.spec;
         let spec = SandboxSpec {

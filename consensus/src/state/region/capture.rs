@@ -1,10 +1,10 @@
-//! Captures of a sandbox's disk as an image, for snapshots, forks and archives. The owner captures the disk and
-//! reports. This module records the requests and applies the results.
+//! Captures of a sandbox's disk as an image, for snapshots, forks and archives. The owner captures the disk
+//! and reports. This module records the requests and applies the results.
 //!
 //! ```text
-//!  SnapshotSandbox  ┐                      ┌ Taken ──▶ the fork starts from it, or goes on from its memory; the archive consists of it
+//!  SnapshotSandbox  ┐                      ┌ Taken ──▶ the fork or archive gets the image
 //!  ForkSandbox      ┼─▶ captures[number] ──┤
-//!  desired Archived ┘      (owner)         └ Failed ─▶ the fork fails; the sandbox to archive is stopped again
+//!  desired Archived ┘      (owner)         └ Failed ─▶ the fork fails; an archive reverts to Stopped
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,10 +18,11 @@ use super::index::NodeUsage;
 use super::queue::Begins;
 use super::{BucketCopy, CheckpointFailure, NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
-/// Pending captures per sandbox. One reading of the disk serves them all, but each takes memory in every replica.
+/// Maximum pending captures per sandbox. One read of the disk serves them all, but each uses memory in every
+/// replica.
 pub const CAPTURES_MAX: usize = 64;
 
-/// What a sandbox's disk is created from, on any node.
+/// The source from which a node creates a sandbox's disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Disk {
     /// The image in the spec.
@@ -38,22 +39,22 @@ pub enum Disk {
 pub struct Checkpoint {
     /// Pinned by digest, so that it resolves on every node.
     pub image: String,
-    /// Size of what the sandbox itself has written.
+    /// Size of the data written by the sandbox.
     pub bytes: u64,
     pub taken_at_ms: u64,
     /// Nodes that had a complete copy when this was proposed, always including the owner.
     pub holders: BTreeSet<NodeId>,
-    /// By which the owner knows it, to write only what has changed since. 0: it does not.
+    /// The owner's local marker for incremental checkpoints, or 0 if it has none.
     #[serde(default)]
     pub mark: u64,
-    /// The newest image of this disk that the region's bucket has; the checkpoint itself, or an earlier one.
+    /// The newest image of this disk in the region's bucket, which may be an earlier checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_bucket: Option<BucketCopy>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CapturePurpose {
-    /// For the catalogue. The owner enters it there before it reports the capture.
+    /// A snapshot, which the owner adds to the catalogue before it reports the capture.
     Snapshot {
         id: uuid::Uuid,
         name: String,
@@ -68,21 +69,22 @@ pub enum CapturePurpose {
     Archive,
 }
 
-/// What a fork or a snapshot is to get of what the sandbox has in memory. Anything but the default is only used if every node supports it.
+/// Whether a fork or snapshot includes the sandbox's memory. Non-default values are used only if every node
+/// supports them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemoryPolicy {
     #[default]
     Nothing,
-    /// If that cannot be had, it has files only, from which sandboxes start anew.
+    /// Include memory if possible. Otherwise, sandboxes cold start from the files.
     WhatCanBeHad,
-    /// Only for forks: it fails if that cannot be had.
+    /// Fail if memory cannot be captured. Only for forks.
     Everything,
 }
 
-/// What became of the sandbox's memory, for forks that are to go on from it.
+/// The result of capturing memory for forks that resume from it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemoryOutcome {
-    /// An image, pinned like [`Checkpoint::image`], of the same moment as the disk.
+    /// A memory image that is consistent with the disk, pinned like [`Checkpoint::image`].
     Taken {
         image: String,
     },
@@ -91,7 +93,7 @@ pub enum MemoryOutcome {
     },
 }
 
-/// Of a sandbox that has no kernel of its own, no outcome is reported.
+/// The failure reason for shared-kernel sandboxes, which report no memory outcome.
 const SHARES_KERNEL: &str = "it shares the kernel of its node, which cannot copy memory";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -132,7 +134,7 @@ pub struct SnapshotTaken {
 }
 
 impl SandboxRecord {
-    /// The image that its disk is created from; `None` while that does not exist yet.
+    /// Returns the image that the disk is created from, or `None` if it does not exist yet.
     pub fn image(&self) -> Option<&str> {
         match &self.storage.disk {
             Disk::Image => Some(&self.spec.image),
@@ -146,17 +148,17 @@ impl SandboxRecord {
         self.phase == Phase::Archived
     }
 
-    /// The newest capture that the owner still has to make.
+    /// Returns the number of the newest pending capture.
     pub fn capture_wanted(&self) -> Option<u64> {
         self.storage.captures.last_key_value().map(|(number, _)| *number)
     }
 
-    /// Whether somebody waits for what it has in memory, too.
+    /// Returns whether any pending capture includes memory.
     pub fn is_memory_wanted(&self) -> bool {
         self.storage.captures.values().any(|purpose| !purpose.memory().is_nothing())
     }
 
-    /// Whether its disk still has to be captured for the archive.
+    /// Returns whether the disk still has to be captured for an archive.
     pub fn is_archive_awaited(&self) -> bool {
         self.storage.captures.values().any(|purpose| *purpose == CapturePurpose::Archive)
     }
@@ -165,7 +167,7 @@ impl SandboxRecord {
         self.storage.captures.values().any(|purpose| matches!(purpose, CapturePurpose::Snapshot { .. }))
     }
 
-    /// Whether it is a fork or waits for a build, and has no disk yet or will never have one.
+    /// Returns whether the sandbox has no disk because its fork or build is pending or has failed.
     pub fn is_disk_awaited(&self) -> bool {
         self.storage.disk == Disk::Awaited && self.desired != Desired::Deleted
     }
@@ -277,7 +279,8 @@ impl RegionState {
         Ok(())
     }
 
-    /// Fails pending snapshots and forks, because nobody can capture the disk now. An archive can wait for the owner.
+    /// Fails pending snapshots and forks because the disk is unavailable. A pending archive keeps waiting for
+    /// the owner.
     pub(super) fn fail_captures(&mut self, sandbox_id: SandboxId, reason: &str, now_ms: u64) {
         let outcome = CaptureOutcome::Failed { reason: reason.to_owned() };
         let report = CaptureReport { number: u64::MAX, outcome, refused: BTreeMap::new(), memory: None };
@@ -325,10 +328,10 @@ impl RegionState {
                 _ => {}
             }
         }
-        // Reports may overtake each other.
+        // Reports may arrive out of order.
         let is_newer = |known: &Checkpoint| {
             let is_same = checkpoint.taken_at_ms == known.taken_at_ms && checkpoint.image == known.image;
-            // Other nodes may have it by now.
+            // Accept the same checkpoint again, because it may have new holders.
             checkpoint.taken_at_ms > known.taken_at_ms || is_same
         };
         if let Some(record) = self.sandboxes.get_mut(&sandbox_id)
@@ -371,7 +374,7 @@ impl RegionState {
                 Some(MemoryOutcome::Taken { image }),
             ) => {
                 record.storage.disk = Disk::Checkpoint(checkpoint.clone());
-                // Whoever has stopped it meanwhile starts it anew.
+                // A fork that was stopped in the meantime cold starts instead.
                 record.storage.memory = Some(image.clone()).filter(|_| record.desired == Desired::Running);
             }
             (CaptureOutcome::Taken(_), MemoryPolicy::Everything, lost) => {
@@ -448,7 +451,7 @@ impl RegionState {
     }
 }
 
-/// Whether the disk can be captured now. In a transition its contents would be undefined.
+/// Checks that the disk can be captured now. During a transition its contents would be undefined.
 pub(super) fn check_capture(record: &SandboxRecord) -> ApplyResult {
     match (record.desired, &record.phase) {
         (Desired::Running, Phase::Running)

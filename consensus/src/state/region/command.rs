@@ -1,4 +1,4 @@
-//! What is in a region's log.
+//! The commands in a region's log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,18 +14,18 @@ use super::{
 };
 use crate::state::outbox::OutboxCommand;
 
-/// The commands of a region's log. Variants and fields are only ever added. Every command is idempotent: a proposer
-/// that lost the leader's answer may repeat it.
+/// A region command. Variants and fields may be added but never removed. Every command is idempotent, so a
+/// proposer may retry it if the response is lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RegionCommand {
-    /// Proposed by the region's founder.
+    /// Initializes the region. Proposed by its bootstrap node.
     FoundRegion {
         ordinal: RegionOrdinal,
-        /// What organizations use is counted from then on. Said again with it once every node can count. Nodes of earlier releases drop it, so that they
-        /// can still join.
+        /// Start time of usage metering per organization. The command is repeated with this field once every
+        /// node supports metering. Earlier releases ignore it, so their nodes can still join.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         metered_since_ms: Option<u64>,
-        /// The same for what each sandbox uses. The first time counts.
+        /// Start time of usage metering per sandbox. The first value wins.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         itemized_since_ms: Option<u64>,
     },
@@ -36,10 +36,10 @@ pub enum RegionCommand {
         total: Resources,
         sandboxes_max: u32,
         now_ms: u64,
-        /// `None`: as before, and the node is not away. Nodes of earlier releases drop it.
+        /// `None` keeps the fencing setting and clears `away_ms`. Earlier releases ignore it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         fence: Option<FencePromise>,
-        /// `None`: as before. Nodes of earlier releases drop it.
+        /// `None` keeps the current value. Earlier releases ignore it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         isolation: Option<Isolation>,
     },
@@ -50,48 +50,51 @@ pub enum RegionCommand {
         health: NodeHealth,
         now_ms: u64,
     },
-    /// An operator has removed the node from the cluster, so nothing waits for it any more: its sandboxes start elsewhere if another
-    /// node has their disks, whatever was agreed. Only of a node that is Down.
+    /// Marks a down node as permanently gone after an operator has removed it. Its sandboxes fail over if
+    /// another node has their disks, regardless of fencing and failover settings.
     GiveUpNode {
         node_id: NodeId,
     },
-    /// Removes a node for good. Rejected while sandboxes are placed there. If the node is Down, sandboxes that are
-    /// marked deleted do not count and are removed with it, as no owner is left to do that.
+    /// Removes a node permanently. Rejected while sandboxes are placed on it. If the node is down, sandboxes
+    /// that are marked deleted are removed with it, because no owner is left to remove them.
     WithdrawNode {
         node_id: NodeId,
     },
-    /// A repetition is accepted if the id exists with the same organization, name, preview token and spec, whatever has
-    /// become of the sandbox since. Egress and resources are not compared, as they may have been changed.
+    /// Creates a sandbox. A duplicate succeeds in any phase if the ID exists with the same organization,
+    /// name, preview token and spec. Egress and resources are not compared, because they may have changed.
     CreateSandbox {
         sandbox_id: SandboxId,
         sandbox: Box<NewSandbox>,
         now_ms: u64,
     },
-    /// Accepted only with the record's generation + 1, and only if the owner is Down or nobody has started the sandbox
-    /// (Pending). The phase becomes Pending. One that was started is made from its checkpoint, if it has one. Rejected for linked sandboxes, which must be on the node of the other one.
+    /// Assigns a sandbox to a node and sets its phase to Pending. Requires the next generation, and that the
+    /// owner is down or the sandbox is still Pending. A previously started sandbox is restored from its
+    /// checkpoint, if it has one. Rejected for linked sandboxes, which must stay with their link target.
     PlaceSandbox {
         sandbox_id: SandboxId,
         placement: Placement,
         now_ms: u64,
     },
-    /// Except for `Deleted`, the phase changes at once, for example to Starting or Stopping, unless nobody has started
-    /// the sandbox (Pending) or its state is unknown (Lost). Repeating the current desired state has an effect only if
-    /// it was not reached or no longer holds, such as `Running` for a sandbox that has failed or stopped by itself.
-    /// - `Deleted` is final. It frees the name and revokes the tokens at once. An archived sandbox has no owner, so its
-    ///   record is removed at once, too. A proposer that repeats a delete treats `NotFound` as success.
+    /// Sets the desired state. Except for `Deleted`, the phase changes immediately, for example to Starting
+    /// or Stopping, unless it is Pending or Lost. Repeating the current desired state has an effect only if
+    /// it was not reached or no longer holds, such as `Running` for a sandbox that has failed or exited.
+    /// - `Deleted` is final. It frees the name and revokes the tokens immediately. An archived sandbox has no
+    ///   owner, so its record is also removed immediately. A proposer that retries a delete treats `NotFound`
+    ///   as success.
     /// - `Stopped` means `Deleted` for an ephemeral sandbox (`auto_delete_minutes` 0).
-    /// - `Paused` requires a running sandbox, and `Archived` a stopped one that is not ephemeral. An archived sandbox
-    ///   comes back only by `RestoreSandbox`.
-    /// - Everything but `Running` deletes the sandboxes that are linked to this one.
+    /// - `Paused` requires a running sandbox, and `Archived` a stopped one that is not ephemeral. Only
+    ///   `RestoreSandbox` restores an archived sandbox.
+    /// - Any state other than `Running` deletes the sandboxes that are linked to this one.
     SetDesired {
         sandbox_id: SandboxId,
         desired: Desired,
         now_ms: u64,
-        /// Shown to the user if no user requested this. Nodes of earlier releases drop it.
+        /// The reason for an automatic change, shown to the user. Earlier releases ignore it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
     },
-    /// The checkpoint of a stopped sandbox whose node is lost becomes its archive. Only of one that could start elsewhere.
+    /// Archives a stopped sandbox from its checkpoint after its node is lost. The sandbox must be eligible
+    /// for failover.
     ArchiveLost {
         sandbox_id: SandboxId,
         now_ms: u64,
@@ -101,44 +104,47 @@ pub enum RegionCommand {
         sandbox_id: SandboxId,
         now_ms: u64,
     },
-    /// The owner's report. Rejected with `StaleGeneration` unless node and generation are the record's own, and with
-    /// `StaleReport` unless `desired_version` is the newest: the owner will see the newer desired state and report
-    /// again.
-    /// An owner reports `Starting` as soon as it begins, so Pending means that no start is known. An owner that was cut
-    /// off may have started the sandbox all the same. Once the sandbox is placed again, that owner's generation is
-    /// stale, and it removes its copy.
-    /// `Stopped` deletes an ephemeral sandbox. `Stopped` and `Failed` delete the sandboxes that are linked to this one.
+    /// Reports a phase from the owner. Rejected with `StaleGeneration` unless the placement matches, and with
+    /// `StaleReport` unless `desired_version` is current; the owner then sees the newer desired state and
+    /// reports again.
+    ///
+    /// An owner reports `Starting` as soon as it begins, so Pending means that no start is known. A
+    /// partitioned owner may have started the sandbox anyway. Once the sandbox is rescheduled, that owner's
+    /// generation is stale and it removes its instance.
+    ///
+    /// `Stopped` deletes an ephemeral sandbox. `Stopped` and `Failed` delete the sandboxes that are linked to
+    /// this one.
     ReportPhase {
         sandbox_id: SandboxId,
         placement: Placement,
         desired_version: u64,
         phase: Phase,
         now_ms: u64,
-        /// Why it came to this phase otherwise than was asked: see [`SandboxRecord::stop_reason`].
+        /// The reason for an unrequested transition. See [`SandboxRecord::stop_reason`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
         /// With `Stopped`: whether the recorded checkpoint has the final contents of the disk. Earlier releases ignore it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         is_saved: Option<bool>,
     },
-    /// Replaces the rules for what the sandbox may connect to.
+    /// Replaces the sandbox's egress rules.
     SetEgress {
         sandbox_id: SandboxId,
         egress: Egress,
         now_ms: u64,
     },
-    /// Replaces the secrets that the sandbox's variables stand for.
+    /// Replaces the mapping from environment variables to secrets.
     SetSecrets {
         sandbox_id: SandboxId,
         secrets: BTreeMap<String, uuid::Uuid>,
         now_ms: u64,
     },
-    /// The owner has removed everything of a sandbox that is marked deleted, so its record is removed. Accepted if the
-    /// record is gone already.
+    /// Removes the record of a deleted sandbox after its owner has cleaned up. Succeeds if the record is
+    /// already gone.
     ReportDeleted {
         sandbox_id: SandboxId,
         placement: Placement,
-        /// For webhooks. Nodes of earlier releases drop it.
+        /// Timestamp of the webhook event. Earlier releases ignore it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         now_ms: Option<u64>,
     },
@@ -152,7 +158,7 @@ pub enum RegionCommand {
         public: bool,
         now_ms: u64,
     },
-    /// Sets whether anybody may open the preview of one port. Proposed only if every node supports it.
+    /// Sets whether the preview of one port is public. Proposed only if every node supports it.
     SetPublicPort {
         sandbox_id: SandboxId,
         port: u16,
@@ -164,8 +170,8 @@ pub enum RegionCommand {
         intervals: Intervals,
         now_ms: u64,
     },
-    /// Invalidates all earlier links to the sandbox's files. `version` must be the record's + 1; the record's own
-    /// version counts as a repetition.
+    /// Invalidates all signed file URLs of the sandbox. `version` must be the current version plus one; the
+    /// current version is treated as a duplicate.
     RotateSigningKey {
         sandbox_id: SandboxId,
         version: u32,
@@ -195,13 +201,13 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         issuer: Option<Issuer>,
     },
-    /// Ends the SSH tokens and signed previews that these people have made, with what browsers keep of signed previews of the same sandboxes.
-    /// Proposed only if every node supports it.
+    /// Revokes the SSH tokens and signed previews from these issuers, and the browser sessions for signed
+    /// previews of the affected sandboxes. Proposed only if every node supports it.
     EndAccess {
         issuers: BTreeSet<Issuer>,
         now_ms: u64,
     },
-    /// All of the sandbox's. Proposed only if every node supports it.
+    /// Revokes all signed previews of the sandbox. Proposed only if every node supports it.
     RevokePreviewTokens {
         sandbox_id: SandboxId,
         now_ms: u64,
@@ -211,9 +217,8 @@ pub enum RegionCommand {
         port: u16,
         token_hash: TokenHash,
     },
-    /// Creates a sandbox with a copy of the parent's disk. Unless the parent is archived, the new sandbox stays
-    /// Pending, and no node starts it, until the parent's owner has captured the disk. Repetitions are treated as for
-    /// `CreateSandbox`.
+    /// Creates a sandbox with a copy of the parent's disk. Unless the parent is archived, the fork stays
+    /// Pending until the parent's owner has captured the disk. Duplicates are handled as for `CreateSandbox`.
     ForkSandbox {
         parent: SandboxId,
         sandbox_id: SandboxId,
@@ -222,16 +227,17 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
         memory: MemoryPolicy,
     },
-    /// Creates a sandbox whose image is still being built, as the snapshot `snapshot_id` of the catalogue. It stays
-    /// Pending, and no node starts it, until `ReportBuild`. Repetitions are treated as for `CreateSandbox`.
+    /// Creates a sandbox whose image is still being built as snapshot `snapshot_id`. It stays Pending until
+    /// `ReportBuild`. Duplicates are handled as for `CreateSandbox`.
     CreateUnbuilt {
         sandbox_id: SandboxId,
         snapshot_id: uuid::Uuid,
         sandbox: Box<NewSandbox>,
         now_ms: u64,
     },
-    /// Creates a sandbox that waits for a node with room, after all that wait already. `PlaceSandbox` ends that. With `snapshot_id` its image is
-    /// still being built, as for `CreateUnbuilt`. Repetitions are treated as for `CreateSandbox`. Proposed only if every node supports it.
+    /// Creates a sandbox at the end of the queue for capacity, where it stays until `PlaceSandbox`. With
+    /// `snapshot_id`, its image is still being built, as for `CreateUnbuilt`. Duplicates are handled as for
+    /// `CreateSandbox`. Proposed only if every node supports it.
     QueueSandbox {
         sandbox_id: SandboxId,
         snapshot_id: Option<uuid::Uuid>,
@@ -239,13 +245,14 @@ pub enum RegionCommand {
         sandbox: Box<NewSandbox>,
         now_ms: u64,
     },
-    /// Deletes a sandbox that has waited for room in vain. Its record can be read for a day. Proposed only if every node supports it.
+    /// Deletes a sandbox that timed out in the queue. Its record stays readable for a day. Proposed only if
+    /// every node supports it.
     TimeOutSandbox {
         sandbox_id: SandboxId,
         now_ms: u64,
     },
-    /// The result of the build that a sandbox waits for. Any node that sees it in the catalogue may report it; the
-    /// first report counts.
+    /// Reports the result of the build that a sandbox waits for. Any node that sees it in the catalogue may
+    /// report it, and the first report wins.
     ReportBuild {
         sandbox_id: SandboxId,
         snapshot_id: uuid::Uuid,
@@ -262,10 +269,11 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "MemoryPolicy::is_nothing")]
         memory: MemoryPolicy,
     },
-    /// The owner has captured the disk, or failed to. This completes all captures up to `number`: a fork gets its disk
-    /// or fails; an archive gets its checkpoint, or the desired state becomes Stopped again.
-    /// Number 0 completes none: it is a checkpoint that nobody has requested, from which the sandbox starts when its node is lost. It does
-    /// not count as a change of the sandbox. Nodes of earlier releases ignore it.
+    /// Reports a capture and completes all requests up to `number`. A fork gets its disk or fails. An archive
+    /// gets its checkpoint or reverts to Stopped.
+    ///
+    /// Number 0 is an automatic checkpoint for failover. It completes no requests and does not count as a
+    /// change to the sandbox. Earlier releases ignore it.
     ReportCapture {
         sandbox_id: SandboxId,
         placement: Placement,
@@ -275,12 +283,12 @@ pub enum RegionCommand {
         #[serde(default)]
         refused: BTreeMap<uuid::Uuid, String>,
         now_ms: u64,
-        /// Set only if a fork or a snapshot has asked for it.
+        /// Set only if a fork or snapshot requested memory.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         memory: Option<MemoryOutcome>,
     },
-    /// Creates an archived sandbox again from its checkpoint, on any node with room. Accepted only with the record's
-    /// generation + 1. The desired state becomes Running and the phase Pending.
+    /// Restores an archived sandbox from its checkpoint on any node with capacity. Requires the next
+    /// generation. The desired state becomes Running and the phase Pending.
     RestoreSandbox {
         sandbox_id: SandboxId,
         placement: Placement,
@@ -290,11 +298,12 @@ pub enum RegionCommand {
     ExpireTokens {
         now_ms: u64,
     },
-    /// The cluster has another secret, which sandboxes' own preview tokens are derived from.
+    /// Replaces the sandboxes' preview tokens after a rotation of the cluster secret, from which they are
+    /// derived.
     ReplacePreviewTokens {
         tokens: BTreeMap<SandboxId, TokenHash>,
     },
-    /// Creates a member of a warm pool. Its name is not reserved. Repetitions are treated as for `CreateSandbox`.
+    /// Creates a warm pool member without reserving its name. Duplicates are handled as for `CreateSandbox`.
     CreateWarm {
         sandbox_id: SandboxId,
         pool_id: WarmPoolId,
@@ -317,15 +326,15 @@ pub enum RegionCommand {
         sandbox_id: SandboxId,
         now_ms: u64,
     },
-    /// Changes a sandbox's resources, if its node has room; an increase is reserved at once. A disk can only grow, and
-    /// only while the sandbox is not running; CPU and memory can shrink only then. An archived sandbox has no owner, so
-    /// it gets the new resources when it is restored.
+    /// Changes a sandbox's resources if its node has capacity. An increase is reserved immediately. The disk
+    /// can never shrink, and growing it or reducing CPU or memory requires that the sandbox is not running.
+    /// An archived sandbox gets the new resources when it is restored.
     ResizeSandbox {
         sandbox_id: SandboxId,
         resources: Resources,
         now_ms: u64,
     },
-    /// The owner has applied the new resources, or could not: then the record returns to the previous ones.
+    /// Reports the result of a resize. On failure, the record reverts to the previous resources.
     ReportResized {
         sandbox_id: SandboxId,
         placement: Placement,
@@ -333,14 +342,14 @@ pub enum RegionCommand {
         failure: Option<String>,
         now_ms: u64,
     },
-    /// `None`: the sandbox is not deleted at a set time.
+    /// Schedules the sandbox's deletion. `None` cancels it.
     SetDestroyAt {
         sandbox_id: SandboxId,
         destroy_at_ms: Option<u64>,
         now_ms: u64,
     },
-    /// The owner hands a running sandbox to another node: it has frozen it, and this is what its disk has. Accepted only with the record's
-    /// generation + 1. The phase becomes Pending.
+    /// Moves a running sandbox to another node after the owner has frozen it and taken `checkpoint`. Requires
+    /// the next generation. The phase becomes Pending.
     MoveSandbox {
         sandbox_id: SandboxId,
         from: Placement,
@@ -351,25 +360,26 @@ pub enum RegionCommand {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         memory: Option<String>,
     },
-    /// What the region's bucket has of the sandbox's disk. Only a newer copy replaces another. Rejected with `StaleGeneration` unless the
-    /// placement is the record's own.
+    /// Updates the record of the disk's copy in the region's bucket. An older copy never replaces a newer
+    /// one. Rejected with `StaleGeneration` unless the placement matches.
     NoteBucketCopy {
         sandbox_id: SandboxId,
         placement: Placement,
         news: BucketUpdate,
     },
-    /// What runs already stays, whatever the new limits are. Proposed only if every node supports it.
+    /// Changes an organization's quota without affecting running sandboxes. Proposed only if every node
+    /// supports it.
     ChangeQuota {
         organization_id: OrganizationId,
         change: QuotaChange,
-        /// The quota is the organization's own from now on, even if it is like the default. Proposed only if every node supports it.
+        /// Keeps the quota as an override even if it equals the default. Set only if every node supports it.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         stays: bool,
     },
-    /// What the cluster has for organizations without a quota of their own here. An earlier one than the region's changes nothing. Proposed only if
-    /// every node supports it.
+    /// Copies the cluster's default quota into the region. Older versions are ignored. Proposed only if every
+    /// node supports it.
     SetDefaultQuota(DefaultQuota),
-    /// About the events for webhooks. Proposed only if every node supports it.
+    /// Updates the webhook outbox. Proposed only if every node supports it.
     Outbox(OutboxCommand),
     /// `MoveSandbox` for volumes and the running sandboxes that mount them. Proposed only if every node supports it.
     MoveGroup {
@@ -378,9 +388,9 @@ pub enum RegionCommand {
     },
 }
 
-/// Whether a node freezes its sandboxes before anybody may place them elsewhere: that is when it was out of touch with the region's leader for
-/// as long as a node may be, or for `away_ms` longer. It says the latter when it is about to restart. Nobody places the sandboxes of a node
-/// elsewhere that has not promised it.
+/// A node's guarantee that it freezes its sandboxes when its lease expires, before they can fail over. A node
+/// that is about to restart sets `away_ms` to extend that deadline. Sandboxes do not fail over from nodes
+/// without this guarantee.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FencePromise {
     pub fences: bool,

@@ -1,4 +1,4 @@
-//! What becomes of a sandbox whose node is lost.
+//! Failover rules for sandboxes whose node is lost.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ use super::{
 };
 
 impl SandboxRecord {
-    /// Its labels say so. Wrong ones were refused before they came here; one from an earlier release counts as absent.
+    /// Returns the durability settings from the labels. New labels are validated before they are proposed;
+    /// invalid ones from an earlier release yield the defaults.
     pub fn durability(&self) -> Durability {
         Durability::of_labels(&self.labels).unwrap_or_default()
     }
@@ -25,7 +26,8 @@ impl SandboxRecord {
         }
     }
 
-    /// As users see it: a stopped sandbox is as good as before when its node is lost, if its disk is elsewhere, too.
+    /// Returns the phase shown to users. A stopped sandbox on a lost node still appears stopped if its disk
+    /// is available elsewhere.
     pub fn phase_for_users(&self) -> &Phase {
         let owner = self.placement.node_id;
         let has_copy = |checkpoint: &Checkpoint| {
@@ -100,14 +102,14 @@ impl RegionState {
         });
     }
 
-    /// Sandboxes of this node whose checkpoint no other node has any more.
+    /// Returns the node's sandboxes whose checkpoint has no replica on another live node.
     pub fn lone_checkpoints(&self, owner: NodeId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
         let is_lone = move |checkpoint: &Checkpoint| !self.is_held_beside(owner, checkpoint);
         self.assignments(owner)
             .filter(move |(_, record)| record.storage.checkpoint.as_ref().is_some_and(is_lone))
     }
 
-    /// Whether another node has it. The bucket does not count.
+    /// Returns whether a live node other than the owner has the checkpoint. The bucket does not count.
     pub fn is_held_beside(&self, owner: NodeId, checkpoint: &Checkpoint) -> bool {
         checkpoint.holders.iter().any(|node_id| *node_id != owner && self.is_up(node_id))
     }
@@ -116,7 +118,7 @@ impl RegionState {
         self.nodes.get(node_id).is_some_and(|node| node.health != NodeHealth::Down)
     }
 
-    /// Sandboxes of users that nobody could start as they are if this node were given up now.
+    /// Returns the user sandboxes that would lose data if this node were removed now.
     pub fn lost_with(&self, owner: NodeId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
         let has_copy = move |checkpoint: &Checkpoint| {
             checkpoint.is_in_bucket() || self.is_held_beside(owner, checkpoint)
@@ -128,14 +130,15 @@ impl RegionState {
         })
     }
 
-    /// Whether another node may start this sandbox from its checkpoint now.
+    /// Returns whether another node may start this sandbox from its checkpoint now.
     pub fn may_restart(&self, record: &SandboxRecord) -> bool {
         // A failed sandbox keeps its phase when its node goes down, so a later start finds it there.
         let is_stranded = record.phase == Phase::Starting && !self.is_up(&record.placement.node_id);
         (record.phase == Phase::Lost || is_stranded) && self.is_mobile(record)
     }
 
-    /// Whether a sandbox that does not answer soon will, on another node: it was placed there just now, or will be if its own is lost.
+    /// Returns whether an unreachable sandbox may soon be available on another node, because it was just
+    /// rescheduled or is eligible for failover.
     pub fn may_return(&self, record: &SandboxRecord) -> bool {
         let is_new_here = matches!(record.phase, Phase::Pending | Phase::Starting)
             && record.storage.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.mark == 0);
@@ -143,8 +146,8 @@ impl RegionState {
         record.desired == Desired::Running && (is_new_here || is_at_stake)
     }
 
-    /// Whether the sandbox goes elsewhere when its node is lost: that one has promised to have frozen it, or is given up, and another one
-    /// or the bucket has a copy.
+    /// Returns whether the sandbox is eligible for failover. Its node must support fencing or be permanently
+    /// gone, and another node or the bucket must have its disk.
     fn is_mobile(&self, record: &SandboxRecord) -> bool {
         let owner = record.placement.node_id;
         let has_copy = |checkpoint: &Checkpoint| {
@@ -173,7 +176,8 @@ impl RegionState {
             && (is_given_up || is_let_go())
     }
 
-    /// When so many nodes are silent, the fault is more likely between them and us.
+    /// Returns whether at least half of the nodes are down, which suggests a network partition instead of
+    /// node failures.
     fn is_mostly_down(&self) -> bool {
         let awaited = || self.nodes.values().filter(|node| !node.is_given_up);
         let down = awaited().filter(|node| node.health == NodeHealth::Down).count();

@@ -42,7 +42,7 @@ impl NodeUsage {
         }
     }
 
-    /// What the sandbox's node reserves for it, if it has one.
+    /// Returns the resources reserved for the sandbox, which are zero if it has no node.
     pub fn by(record: &SandboxRecord) -> NodeUsage {
         match record.has_node() {
             true => NodeUsage::of(record.spec.resources, record.desired),
@@ -83,21 +83,21 @@ impl NodeUsage {
 pub(super) struct Index {
     /// Organizations without records have no entry.
     pub(super) footprints: BTreeMap<OrganizationId, Footprint>,
-    /// Nodes without sandboxes have no entry. Archived sandboxes are on no node, nor are those that wait for one.
+    /// Nodes without sandboxes have no entry. Excludes archived and queued sandboxes.
     pub(super) by_node: BTreeMap<NodeId, OnNode>,
-    /// What each organization uses, without members of warm pools. Those that use nothing have no entry.
+    /// Usage per organization, excluding warm pool members. Organizations without usage have no entry.
     pub(super) by_organization: BTreeMap<OrganizationId, NodeUsage>,
-    /// What its members of warm pools use.
+    /// Usage of each organization's warm pool members.
     pub(super) warm: BTreeMap<OrganizationId, NodeUsage>,
-    /// What its sandboxes would use that wait for room.
+    /// Resources requested by each organization's queued sandboxes.
     pub(super) waiting: BTreeMap<OrganizationId, NodeUsage>,
-    /// Sandboxes that wait for room, by their number.
+    /// Queued sandboxes, by sequence number.
     pub(super) queue: BTreeMap<u64, SandboxId>,
-    /// Until when they do.
+    /// Queued sandboxes, by deadline.
     pub(super) patience: BTreeSet<(u64, SandboxId)>,
     pub(super) forks: Offspring,
     pub(super) linked: Offspring,
-    /// By the volume that they mount.
+    /// Sandboxes, by the volume that they mount.
     pub(super) users: Offspring,
     pub(super) volumes: BTreeMap<OrganizationId, BTreeSet<SandboxId>>,
     /// Excludes volumes, and members of warm pools.
@@ -106,26 +106,27 @@ pub(super) struct Index {
     pub(super) members: BTreeMap<WarmPoolId, BTreeSet<SandboxId>>,
     pub(super) ssh_tokens: BTreeMap<SandboxId, TokenHash>,
     pub(super) preview_tokens: BTreeMap<SandboxId, BTreeSet<TokenHash>>,
-    /// How many tokens each has made that are still there.
+    /// Number of existing tokens per issuer.
     pub(super) issuers: BTreeMap<Issuer, u64>,
     pub(super) expiries: BTreeSet<(u64, Expiring)>,
-    /// When sandboxes are to be deleted, without those that are marked deleted already.
+    /// Scheduled deletions, excluding sandboxes that are already marked deleted.
     pub(super) ends: BTreeSet<(u64, SandboxId)>,
-    /// By the key of the request that created them, without those that are marked deleted.
+    /// Sandboxes by idempotency key, excluding those marked deleted.
     pub(super) requests: BTreeMap<(OrganizationId, TokenHash), SandboxId>,
     pub(super) deleted_items: DeletedItems,
-    /// Sandboxes that the command which is being applied has changed. Empty between commands.
+    /// Previous states of the sandboxes changed by the current command. Empty between commands.
     pub(super) glimpses: BTreeMap<SandboxId, SandboxBefore>,
     pub(super) recent: Recent,
 }
 
-/// Sandboxes by the one that they were forked from, are linked to, or mount. Those that have none have no entry.
+/// Maps a record to the sandboxes that were forked from it, are linked to it or mount it. Empty sets are
+/// removed.
 pub(super) type Offspring = BTreeMap<SandboxId, BTreeSet<SandboxId>>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct OnNode {
     pub(super) sandbox_ids: BTreeSet<SandboxId>,
-    /// Those of them that are made by a build.
+    /// The subset of `sandbox_ids` whose image comes from a build.
     pub(super) of_builds: BTreeSet<SandboxId>,
     pub(super) usage: NodeUsage,
 }
@@ -136,7 +137,7 @@ pub(super) enum Expiring {
     PreviewToken(TokenHash),
     Tombstone(SandboxId),
     TimedOut(OrganizationId, SandboxId),
-    /// What its sandboxes have used that were deleted on one day.
+    /// The usage records of an organization's sandboxes that were deleted on the same day.
     Items(OrganizationId),
 }
 
@@ -211,7 +212,7 @@ impl Index {
         }
     }
 
-    /// `record` must be as it was when it was added.
+    /// Removes a sandbox from the index. `record` must be unchanged since it was added.
     pub(super) fn drop_sandbox(&mut self, sandbox_id: SandboxId, record: &SandboxRecord) {
         if let Some(Footprint { records: records @ 2.., bytes }) =
             self.footprints.remove(&record.organization_id)
@@ -283,7 +284,7 @@ impl Index {
         }
     }
 
-    /// Where the usage of such a sandbox is counted.
+    /// Returns the usage map that accounts for this sandbox.
     fn usage_like(&mut self, record: &SandboxRecord) -> &mut BTreeMap<OrganizationId, NodeUsage> {
         if record.member_of().is_some() { &mut self.warm } else { &mut self.by_organization }
     }

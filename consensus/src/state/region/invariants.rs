@@ -1,4 +1,4 @@
-//! Rules that hold for a region's state after every command, whatever the commands were.
+//! Invariants that hold for a region's state after any sequence of commands.
 
 use atoll_api::ids::Generation;
 use atoll_api::ids::SandboxId;
@@ -9,14 +9,14 @@ use super::queue::expiry_of;
 use super::{CapturePurpose, Disk, RegionState, SandboxRecord, TIMED_OUT_MAX};
 
 impl RegionState {
-    /// Panics with the broken rule. Walks the whole state, so it is for tests only.
+    /// Panics if an invariant is violated. Scans the whole state, so it is for tests only.
     pub fn check_invariants(&self) {
         for (sandbox_id, record) in &self.sandboxes {
-            assert_eq!(Some(sandbox_id.region()), self.ordinal, "{sandbox_id} belongs to the region");
+            assert_eq!(Some(sandbox_id.region()), self.ordinal, "{sandbox_id} belongs to another region");
             let node_id = record.placement.node_id;
             assert!(
                 !record.has_node() || self.nodes.contains_key(&node_id),
-                "{sandbox_id} is placed on a known node, not {node_id}"
+                "{sandbox_id} is placed on unknown node {node_id}"
             );
             check_disk(self, *sandbox_id, record);
             check_link(self, *sandbox_id, record);
@@ -25,28 +25,28 @@ impl RegionState {
             assert_ne!(
                 has_had_owner,
                 record.waiting.is_some(),
-                "{sandbox_id} has had an owner or waits for one"
+                "{sandbox_id} must be either placed or queued"
             );
             assert!(
                 record.waiting.is_none() || record.spec.link.is_none(),
-                "{sandbox_id} waits for nobody else"
+                "{sandbox_id} is both queued and linked"
             );
-            assert!(record.desired_version >= 1, "{sandbox_id} was wished for");
-            assert!(record.created_at_ms <= record.updated_at_ms, "{sandbox_id} changed after it was made");
-            assert!(!self.tombstones.contains_key(sandbox_id), "{sandbox_id} is here, so not gone");
+            assert!(record.desired_version >= 1, "{sandbox_id} has desired_version 0");
+            assert!(record.created_at_ms <= record.updated_at_ms, "{sandbox_id} was updated before it was created");
+            assert!(!self.tombstones.contains_key(sandbox_id), "{sandbox_id} has both a record and a tombstone");
             let holder = self.names.get(&record.organization_id).and_then(|names| names.get(&record.name));
             match record.desired {
                 _ if record.member_of().is_some() => {
-                    assert_ne!(holder, Some(sandbox_id), "{sandbox_id} is in a warm pool and has no name");
+                    assert_ne!(holder, Some(sandbox_id), "warm pool member {sandbox_id} must not hold a name");
                 }
                 Desired::Running | Desired::Stopped | Desired::Paused | Desired::Archived => {
-                    assert_eq!(holder, Some(sandbox_id), "{sandbox_id} holds its name {:?}", record.name);
+                    assert_eq!(holder, Some(sandbox_id), "{sandbox_id} must hold its name {:?}", record.name);
                 }
                 Desired::Deleted => {
                     assert_ne!(
                         holder,
                         Some(sandbox_id),
-                        "{sandbox_id} is to be deleted and has freed its name"
+                        "deleted sandbox {sandbox_id} still holds its name"
                     );
                 }
             }
@@ -54,34 +54,34 @@ impl RegionState {
         for (organization_id, records) in &self.timed_out {
             assert!(
                 (1..=TIMED_OUT_MAX).contains(&records.len()),
-                "{organization_id} has few of them, or no entry"
+                "{organization_id} has an empty or oversized timed-out list"
             );
             for (sandbox_id, record) in records {
-                assert!(!self.sandboxes.contains_key(sandbox_id), "{sandbox_id} is gone");
-                assert!(expiry_of(*sandbox_id, record).is_some(), "{sandbox_id} will be forgotten");
+                assert!(!self.sandboxes.contains_key(sandbox_id), "timed-out sandbox {sandbox_id} still exists");
+                assert!(expiry_of(*sandbox_id, record).is_some(), "timed-out sandbox {sandbox_id} has no expiry");
             }
         }
         for (organization_id, names) in &self.names {
-            assert!(!names.is_empty(), "{organization_id} has names or no entry");
+            assert!(!names.is_empty(), "{organization_id} has an empty name map");
             for (name, sandbox_id) in names {
                 let record = self.sandboxes.get(sandbox_id);
                 let holds =
                     |r: &super::SandboxRecord| r.organization_id == *organization_id && r.name == *name;
-                assert!(record.is_some_and(holds), "the name {name:?} is that of {sandbox_id}");
+                assert!(record.is_some_and(holds), "the name {name:?} does not match {sandbox_id}");
             }
         }
         let alive = |sandbox_id| {
             self.sandboxes.get(sandbox_id).is_some_and(|record| record.desired != Desired::Deleted)
         };
         for (token_hash, token) in &self.ssh_tokens {
-            assert!(alive(&token.sandbox_id), "{token_hash:?} opens a sandbox that lives");
+            assert!(alive(&token.sandbox_id), "{token_hash:?} refers to a deleted sandbox");
             let of_sandbox = self.index.ssh_tokens.get(&token.sandbox_id);
-            assert_eq!(of_sandbox, Some(token_hash), "{} has one SSH token", token.sandbox_id);
+            assert_eq!(of_sandbox, Some(token_hash), "{} must have exactly one SSH token", token.sandbox_id);
         }
         for (token_hash, token) in &self.preview_tokens {
-            assert!(alive(&token.sandbox_id), "{token_hash:?} opens a sandbox that lives");
+            assert!(alive(&token.sandbox_id), "{token_hash:?} refers to a deleted sandbox");
         }
-        assert_eq!(self.index, Index::of(self), "the index follows from the records");
+        assert_eq!(self.index, Index::of(self), "the index does not match the records");
         self.outbox.check();
         self.check_items();
     }
@@ -89,21 +89,21 @@ impl RegionState {
 
 fn check_link(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord) {
     let Some(link) = record.spec.link.as_ref().filter(|_| record.desired != Desired::Deleted) else { return };
-    let other = state.sandboxes.get(&link.to).expect("a linked sandbox goes with the other one");
-    assert!(record.is_ephemeral(), "{sandbox_id} lives no longer than it runs");
-    assert_eq!(other.placement.node_id, record.placement.node_id, "{sandbox_id} is beside {}", link.to);
+    let other = state.sandboxes.get(&link.to).expect("a link target outlives its linked sandboxes");
+    assert!(record.is_ephemeral(), "linked sandbox {sandbox_id} must be ephemeral");
+    assert_eq!(other.placement.node_id, record.placement.node_id, "{sandbox_id} must be on the same node as {}", link.to);
     assert_eq!(
         (other.desired, &other.spec.link),
         (Desired::Running, &None),
-        "{sandbox_id} is linked to {}",
+        "{sandbox_id} has the invalid link target {}",
         link.to
     );
 }
 
 fn check_volumes(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord) {
     for mounted in record.spec.volumes.mounted().iter().filter(|_| record.desired != Desired::Deleted) {
-        let volume = state.sandboxes.get(&mounted.volume).expect("a volume outlives whoever mounts it");
-        assert_ne!(volume.desired, Desired::Deleted, "{sandbox_id} mounts {}", mounted.volume);
+        let volume = state.sandboxes.get(&mounted.volume).expect("a volume outlives the sandboxes that mount it");
+        assert_ne!(volume.desired, Desired::Deleted, "{sandbox_id} mounts the deleted volume {}", mounted.volume);
     }
 }
 
@@ -113,16 +113,16 @@ fn check_disk(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord
         assert_eq!(
             record.desired,
             Desired::Archived,
-            "{sandbox_id} was to be archived, or its record is gone"
+            "archived sandbox {sandbox_id} has another desired state"
         );
-        assert!(record.storage.captures.is_empty(), "{sandbox_id} has no owner who could take its disk");
+        assert!(record.storage.captures.is_empty(), "archived sandbox {sandbox_id} has pending captures");
     }
     if record.desired == Desired::Archived {
         let either = has_checkpoint || record.is_archive_awaited();
-        assert!(either, "{sandbox_id} is archived in a checkpoint, or will be");
+        assert!(either, "{sandbox_id} has neither an archive nor a pending capture");
     } else {
-        assert!(!record.is_archive_awaited(), "{sandbox_id} is not wished archived");
-        assert!(record.phase != Phase::Archiving || record.desired == Desired::Deleted, "{sandbox_id} stays");
+        assert!(!record.is_archive_awaited(), "{sandbox_id} has an unrequested archive capture");
+        assert!(record.phase != Phase::Archiving || record.desired == Desired::Deleted, "{sandbox_id} is archiving without a request");
     }
     if record.is_disk_awaited()
         && record.origin.build.is_none()
@@ -132,17 +132,17 @@ fn check_disk(state: &RegionState, sandbox_id: SandboxId, record: &SandboxRecord
         let mut asked = parent.into_iter().flat_map(|parent| parent.storage.captures.values());
         let is_asked = asked
             .any(|purpose| matches!(purpose, CapturePurpose::Fork { child, .. } if *child == sandbox_id));
-        assert!(is_asked, "somebody is to take the disk that {sandbox_id} waits for");
+        assert!(is_asked, "fork {sandbox_id} has no pending capture");
     }
-    assert!(record.origin.parent.is_none() || record.origin.build.is_none(), "{sandbox_id} has one origin");
+    assert!(record.origin.parent.is_none() || record.origin.build.is_none(), "{sandbox_id} is both a fork and a build");
     if record.origin.build.is_some() && record.is_disk_awaited() {
-        assert!(record.spec.image.is_empty(), "{sandbox_id} has no image before it is built");
+        assert!(record.spec.image.is_empty(), "{sandbox_id} has an image before its build finished");
     }
     if record.member_of().is_some() {
-        assert!(record.storage.captures.is_empty(), "{sandbox_id} is nobody's, so nobody copies its disk");
-        assert!(matches!(record.desired, Desired::Running | Desired::Deleted), "{sandbox_id} is nobody's");
+        assert!(record.storage.captures.is_empty(), "warm pool member {sandbox_id} has pending captures");
+        assert!(matches!(record.desired, Desired::Running | Desired::Deleted), "warm pool member {sandbox_id} has an invalid desired state");
     }
     let newest = record.storage.captures.last_key_value().map_or(0, |(number, _)| *number);
-    assert!(newest <= record.storage.captures_asked, "{sandbox_id} counts its captures");
-    assert!(record.storage.restored_version <= record.desired_version, "{sandbox_id} was restored by a wish");
+    assert!(newest <= record.storage.captures_asked, "{sandbox_id} has a capture number beyond its counter");
+    assert!(record.storage.restored_version <= record.desired_version, "{sandbox_id} has a restored_version beyond its desired_version");
 }

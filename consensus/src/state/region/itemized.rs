@@ -1,5 +1,6 @@
-//! What each sandbox and volume has used, from its creation until a while after it is deleted. Like what organizations use it is counted where it
-//! changes, so that it costs no entries of the log; a sandbox whose use has never changed has nothing stored, as its record says it all.
+//! Usage records for each sandbox and volume, retained for a while after deletion. Like organization usage,
+//! they are updated by the commands that change usage, so metering needs no log entries. Nothing is stored
+//! for a sandbox whose usage has never changed, because its record is sufficient.
 
 mod deleted;
 
@@ -14,19 +15,21 @@ use super::index::{Expiring, Index, NodeUsage};
 use super::meter::{MS_PER_DAY, Used};
 use super::{RegionState, SandboxRecord};
 
-/// Of one sandbox. Beyond that the shortest neighbours become one, so that its sum stays right.
+/// Maximum periods per sandbox. Beyond this, the shortest adjacent pair is merged, which preserves the total.
 pub const PERIODS_MAX: usize = 16;
-/// How long the use of a deleted sandbox is remembered, and then until midnight: longer than a month, so that the last one can be accounted for.
+/// Retention of a deleted sandbox's usage, rounded up to midnight. It exceeds a month so that the previous
+/// month can be billed.
 pub const DELETED_KEPT_DAYS: u64 = 35;
-/// Deleted sandboxes whose use a region remembers. Beyond that the oldest goes of the organization that has most.
+/// Maximum usage records of deleted sandboxes per region. Beyond this, the organization with the most loses
+/// its oldest.
 pub const DELETED_MAX: usize = 50_000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredItemized")]
 pub struct Itemized {
-    /// See [`super::RegionCommand::FoundRegion`].
+    /// See [`super::RegionCommand::BootstrapRegion`].
     pub since_ms: Option<u64>,
-    /// Only of sandboxes whose use has changed, and that are not deleted.
+    /// Records of live sandboxes whose usage has changed.
     items: BTreeMap<SandboxId, Item>,
     deleted: Deleted,
 }
@@ -34,7 +37,7 @@ pub struct Itemized {
 #[derive(Deserialize)]
 struct StoredItemized {
     since_ms: Option<u64>,
-    /// Has the deleted ones too where there is no `deleted`.
+    /// Also contains deleted sandboxes in the older format without `deleted`.
     items: BTreeMap<SandboxId, Item>,
     #[serde(default)]
     deleted: Deleted,
@@ -52,12 +55,13 @@ impl From<StoredItemized> for Itemized {
     }
 }
 
-/// One sandbox. Members of warm pools have none: what they use is their organization's.
+/// The usage history of one sandbox. Warm pool members have none; their usage only counts towards the
+/// organization.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
     pub organization_id: OrganizationId,
     pub(super) since_ms: u64,
-    /// Each begins where the one before it ends.
+    /// Contiguous periods, each starting where the previous one ends.
     pub(super) periods: Vec<Period>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deleted_at_ms: Option<u64>,
@@ -69,7 +73,7 @@ pub struct Period {
     pub(super) used: Used,
 }
 
-/// What was used in all from one time to another.
+/// The total usage in a time range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub from_ms: u64,
@@ -86,7 +90,7 @@ impl Span {
         }
     }
 
-    /// The part of it between these times.
+    /// Clips the span to the given range and prorates its usage.
     fn within(self, from_ms: u64, until_ms: u64) -> Option<Span> {
         let (begin, end) = (self.from_ms.max(from_ms), self.until_ms.min(until_ms));
         let used = self.used.share(end.checked_sub(begin)?, self.until_ms - self.from_ms);
@@ -108,7 +112,7 @@ impl Item {
         self.periods.last().map_or(self.since_ms, |last| last.until_ms)
     }
 
-    /// A clock that is behind takes nothing back.
+    /// Accrues usage up to `until_ms`. Earlier timestamps from a lagging clock are ignored.
     fn count(&mut self, usage: NodeUsage, until_ms: u64) {
         let from_ms = self.counted_until_ms();
         if until_ms <= from_ms {
@@ -120,7 +124,7 @@ impl Item {
             self.since_ms = until_ms;
             return;
         }
-        // Most sandboxes have few, and there may be many sandboxes.
+        // Avoid spare capacity, because there are many sandboxes and most have few periods.
         self.periods.reserve_exact(1);
         self.periods.push(Period { until_ms, used });
         if self.periods.len() > PERIODS_MAX {
@@ -140,7 +144,7 @@ impl Item {
         }
     }
 
-    /// When it used something between these times, and how much.
+    /// Returns the spans with non-zero usage, clipped to the given range.
     pub fn spans(&self, from_ms: u64, until_ms: u64) -> impl Iterator<Item = Span> {
         let mut begin_ms = self.since_ms;
         let all = self.periods.iter().map(move |Period { until_ms, used }| {
@@ -156,7 +160,7 @@ impl Item {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DeletedItems {
     ids: BTreeSet<SandboxId>,
-    /// Those that have none have no entry.
+    /// Record count per organization. Zero counts are removed.
     counts: BTreeMap<OrganizationId, usize>,
 }
 
@@ -192,14 +196,14 @@ impl RegionState {
         self.itemized.since_ms.get_or_insert(now_ms);
     }
 
-    /// To be called when a sandbox's use has changed, with the use of before and the record of now.
+    /// Accrues a sandbox's usage after it changes. Takes the updated record and the previous usage.
     pub(super) fn count_item(&mut self, sandbox_id: SandboxId, record: &SandboxRecord, usage: NodeUsage) {
         let Some(since_ms) = self.itemized.since_ms.filter(|_| record.member_of().is_none()) else { return };
         let item = self.itemized.items.entry(sandbox_id).or_insert_with(|| Item::new(record, since_ms));
         item.count(usage, record.updated_at_ms);
     }
 
-    /// To be called when a sandbox is marked deleted, so that it uses nothing any more.
+    /// Closes the usage record of a sandbox that was marked deleted.
     pub(super) fn end_item(&mut self, sandbox_id: SandboxId) {
         let Some(deleted_at_ms) = self.sandboxes.get(&sandbox_id).map(|record| record.updated_at_ms) else {
             return;
@@ -221,7 +225,7 @@ impl RegionState {
         }
     }
 
-    /// Of a deleted sandbox.
+    /// Removes the usage record of a deleted sandbox.
     pub(super) fn forget_item(&mut self, sandbox_id: SandboxId) {
         if let Some((shelf, _)) = self.deleted_item(sandbox_id) {
             self.forget_on(shelf, sandbox_id);
@@ -245,7 +249,7 @@ impl RegionState {
         self.index.deleted_items.ids.get(&sandbox_id).and_then(|_| self.itemized.deleted.find(sandbox_id))
     }
 
-    /// The state was saved at the first of these times, and nothing has run from then until the second.
+    /// Records zero usage between a backup at `saved_at_ms` and its restore at `now_ms`.
     pub(super) fn pause_items(&mut self, saved_at_ms: u64, now_ms: u64) {
         let Some(since_ms) = self.itemized.since_ms else { return };
         for (sandbox_id, record) in &self.sandboxes {
@@ -259,7 +263,7 @@ impl RegionState {
         }
     }
 
-    /// What a sandbox has used until now. `None`: there is none, or it was forgotten.
+    /// Returns a sandbox's usage up to now, or `None` if the sandbox is unknown or its record has expired.
     pub fn item(&self, sandbox_id: SandboxId, now_ms: u64) -> Option<Item> {
         let since_ms = self.itemized.since_ms?;
         let record = self.sandboxes.get(&sandbox_id);
@@ -273,12 +277,13 @@ impl RegionState {
         Some(item)
     }
 
-    /// Whether the sandbox is known to have been there, and is gone. One that is merely unknown may be newer than this replica.
+    /// Returns whether the sandbox is known to be deleted. A sandbox that is merely unknown may be newer than
+    /// this replica.
     pub fn is_gone(&self, sandbox_id: SandboxId) -> bool {
         !self.sandboxes.contains_key(&sandbox_id) && self.index.deleted_items.ids.contains(&sandbox_id)
     }
 
-    /// [`RegionState::item`] of all sandboxes and volumes of an organization.
+    /// Returns [`RegionState::item`] for all sandboxes and volumes of an organization.
     pub fn items(
         &self,
         organization_id: OrganizationId,
@@ -292,17 +297,17 @@ impl RegionState {
 
     pub(super) fn check_items(&self) {
         let DeletedItems { ids, counts } = &self.index.deleted_items;
-        assert!(ids.len() <= DELETED_MAX, "what deleted sandboxes have used is bounded");
-        assert_eq!(ids.len(), counts.values().sum::<usize>(), "each is there once");
+        assert!(ids.len() <= DELETED_MAX, "too many usage records of deleted sandboxes");
+        assert_eq!(ids.len(), counts.values().sum::<usize>(), "the counts must match the IDs");
         let deleted = counts.keys().flat_map(|organization_id| self.itemized.deleted.of(*organization_id));
         for (sandbox_id, item) in self.itemized.items.clone().into_iter().chain(deleted) {
-            assert!(item.periods.len() <= PERIODS_MAX, "{sandbox_id} has few periods");
+            assert!(item.periods.len() <= PERIODS_MAX, "{sandbox_id} has too many periods");
             let ends = item.periods.iter().map(|period| period.until_ms);
             let times: Vec<u64> = std::iter::once(item.since_ms).chain(ends).collect();
-            assert!(times.windows(2).all(|pair| pair[0] < pair[1]), "{sandbox_id}: one after the other");
+            assert!(times.windows(2).all(|pair| pair[0] < pair[1]), "{sandbox_id} has unordered periods");
             let lives =
                 self.sandboxes.get(&sandbox_id).is_some_and(|record| record.desired != Desired::Deleted);
-            assert_eq!(lives, item.deleted_at_ms.is_none(), "{sandbox_id} will be forgotten");
+            assert_eq!(lives, item.deleted_at_ms.is_none(), "{sandbox_id} has an inconsistent deletion time");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A sandbox's lifecycle: its creation, placement, desired state, the phases that its owner reports, and its end.
+//! A sandbox's lifecycle: creation, placement, desired state, reported phases and deletion.
 
 use atoll_api::ids::{Generation, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase, Placement};
@@ -11,11 +11,11 @@ use super::{
     Resize, SandboxRecord, Storage, Warm,
 };
 
-/// How long after its creation the id of a deleted sandbox is remembered. Longer than any proposer repeats a
-/// `CreateSandbox` whose answer was lost (the public API gives up after 40 s).
+/// How long after creation a deleted sandbox keeps a tombstone. Longer than any proposer retries
+/// `CreateSandbox` (the public API gives up after 40 s).
 pub const REPEAT_WINDOW_MS: u64 = 120_000;
 
-/// Of one sandbox. More than anybody listens on.
+/// Maximum public ports per sandbox.
 pub const PUBLIC_PORTS_MAX: usize = 64;
 
 /// The contents of an owner's [`super::RegionCommand::ReportPhase`].
@@ -47,7 +47,7 @@ impl RegionState {
         if self.tombstones.contains_key(&sandbox_id) {
             return Err(RegionRejection::Deleting);
         }
-        // Checked before the node's room, because another node would not free the name.
+        // Check this before capacity, because retrying on another node would not help.
         self.check_request(&sandbox)?;
         if pool_id.is_none() && self.by_name(sandbox.organization_id, &sandbox.name).is_some() {
             return Err(RegionRejection::NameTaken(sandbox.name));
@@ -110,7 +110,7 @@ impl RegionState {
             waiting,
         };
         self.count_use(organization_id, self.all_used_by(organization_id), now_ms);
-        // Of another one, long ago.
+        // Drop the usage record of any earlier sandbox with this ID.
         self.forget_item(sandbox_id);
         self.glimpse_new(sandbox_id, &record);
         self.index.add_sandbox(sandbox_id, &record);
@@ -173,7 +173,7 @@ impl RegionState {
             return Err(RegionRejection::OwnerAlive);
         }
         let share = NodeUsage::of(record.spec.resources, record.desired);
-        // If it stays on its node, its own share does not count against it.
+        // If the sandbox stays on its node, do not count its reservation twice.
         let is_there = record.placement.node_id == placement.node_id && record.has_node();
         let own = if is_there { share } else { NodeUsage::default() };
         self.check_capacity_beside(placement.node_id, share, own)?;
@@ -182,7 +182,8 @@ impl RegionState {
 
         self.revise(sandbox_id, |record| {
             record.placement = placement;
-            // Only the node that is left had it, unless there was none.
+            // Only the previous owner had the memory image. A queued sandbox had no owner, so it keeps its
+            // image.
             if record.waiting.take().is_none() {
                 record.storage.memory = None;
             }
@@ -195,7 +196,7 @@ impl RegionState {
             }
             record.storage.checkpoint_failure = None;
             record.storage.is_unsaved = false;
-            // It is created again with `spec.resources`, so no resize is pending.
+            // The sandbox is recreated with `spec.resources`, so no resize is pending.
             record.resize.previous = None;
             record.phase = Phase::Pending;
             record.recover(now_ms);
@@ -290,7 +291,7 @@ impl RegionState {
         let is_archive_due = record.desired == Desired::Archived && !record.is_archive_awaited();
         match phase {
             Phase::Pending | Phase::Lost => return Err(RegionRejection::NotReportable),
-            // It has no owner, or no disk yet.
+            // The sandbox has no owner, or no disk yet.
             _ if record.is_archived() || record.is_disk_awaited() => {
                 return Err(RegionRejection::NotReportable);
             }
@@ -362,8 +363,8 @@ impl RegionState {
         Ok(())
     }
 
-    /// Marks a sandbox deleted. All that is left is for its owner to remove it; without an owner the record goes at
-    /// once.
+    /// Marks a sandbox as deleted so that its owner removes it. Without an owner, the record is removed
+    /// immediately.
     pub(super) fn mark_deleted(&mut self, sandbox_id: SandboxId, now_ms: u64) {
         self.end_linked(sandbox_id, now_ms);
         self.fail_captures(sandbox_id, "the sandbox was deleted", now_ms);
@@ -398,7 +399,7 @@ impl RegionState {
         let Some(record) = self.sandboxes.remove(&sandbox_id) else { return };
         self.note_removal(sandbox_id, record.updated_at_ms);
         self.index.drop_sandbox(sandbox_id, &record);
-        // If it was deleted later than that, nobody repeats its creation any more.
+        // No tombstone is needed once the retry window for the create has passed.
         let remembered_until_ms = record.created_at_ms.saturating_add(REPEAT_WINDOW_MS);
         if record.updated_at_ms < remembered_until_ms {
             self.tombstones.insert(sandbox_id, remembered_until_ms);
@@ -407,8 +408,8 @@ impl RegionState {
     }
 }
 
-/// Whether the desired state was reached but no longer holds, or could not be reached. Requesting it again is then a
-/// new attempt.
+/// Returns whether the desired state failed or no longer holds. Requesting it again then starts a new
+/// attempt.
 fn came_to_nothing(desired: Desired, phase: &Phase) -> bool {
     match desired {
         Desired::Running => matches!(
@@ -429,7 +430,7 @@ fn came_to_nothing(desired: Desired, phase: &Phase) -> bool {
     }
 }
 
-/// The phase that shows at once that the request was accepted.
+/// Returns the intermediate phase that shows that the request was accepted.
 fn under_way(desired: Desired, phase: &Phase) -> Phase {
     match desired {
         Desired::Running if matches!(phase, Phase::Pausing | Phase::Paused) => Phase::Resuming,

@@ -18,7 +18,7 @@ impl RegionState {
         records.filter(|(_, record)| record.desired != Desired::Deleted)
     }
 
-    /// Whether the new sandbox can have the link that it requests, on the node that was chosen for it.
+    /// Checks that the new sandbox's link is valid on the chosen node.
     pub(super) fn check_link(&self, sandbox: &NewSandbox, pool_id: Option<WarmPoolId>) -> ApplyResult {
         let Some(link) = &sandbox.spec.link else { return Ok(()) };
         if pool_id.is_some() {
@@ -44,7 +44,7 @@ impl RegionState {
         }
     }
 
-    /// Deletes the sandboxes that are linked to this one, because it no longer runs, or not on that node.
+    /// Deletes the sandboxes linked to this one after it stops running or changes nodes.
     pub(super) fn end_linked(&mut self, sandbox_id: SandboxId, now_ms: u64) {
         let linked: Vec<SandboxId> = self.linked_to(sandbox_id).map(|(linked, _)| linked).collect();
         for linked in linked {

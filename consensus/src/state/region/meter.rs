@@ -1,5 +1,5 @@
-//! What organizations have used, day by day. It is counted where use changes, from the time that the command carries, so that it costs
-//! nothing while nothing changes, and no failure of a node loses any of it.
+//! Daily usage per organization. Usage is accrued from the timestamps of the commands that change it, so
+//! metering is free while nothing changes and survives node failures.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::index::NodeUsage;
 pub(super) const MS_PER_DAY: u64 = 24 * 3_600 * 1_000;
 pub const DAYS_KEPT: usize = 100;
 
-/// Amounts times milliseconds: of CPUs, and of GiB of memory and disk.
+/// Usage integrated over time: CPU milliseconds, memory GiB-milliseconds and disk GiB-milliseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Used(pub u64, pub u64, pub u64);
 
@@ -29,7 +29,7 @@ impl Used {
         Used(self.0.saturating_add(cpu), self.1.saturating_add(memory), self.2.saturating_add(disk))
     }
 
-    /// What falls to a part of the time.
+    /// Returns the fraction `part_ms / total_ms` of the usage.
     pub(super) fn share(self, part_ms: u64, all_ms: u64) -> Used {
         let share = |sum: u64| (u128::from(sum) * u128::from(part_ms) / u128::from(all_ms.max(1))) as u64;
         Used(share(self.0), share(self.1), share(self.2))
@@ -39,7 +39,7 @@ impl Used {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meter {
     pub(super) counted_until_ms: u64,
-    /// By the number of days since 1970, in UTC. Only those on which something was used.
+    /// Usage by UTC day since the Unix epoch. Days without usage are omitted.
     pub(super) days: BTreeMap<u64, Used>,
 }
 
@@ -54,7 +54,7 @@ impl Meter {
                     self.days.pop_first();
                 }
             } else {
-                // Nothing to count until then.
+                // Skip ahead, since there is no usage.
                 self.counted_until_ms = until_ms;
                 return;
             }
@@ -64,7 +64,8 @@ impl Meter {
 }
 
 impl RegionState {
-    /// From now on. Nodes of earlier releases cannot count, and all replicas must agree.
+    /// Starts metering. The start is explicit because earlier releases cannot meter, and all replicas must
+    /// agree.
     pub(super) fn begin_metering(&mut self, now_ms: u64) {
         if self.metered_since_ms.is_some() {
             return;
@@ -77,7 +78,7 @@ impl RegionState {
         }
     }
 
-    /// The state was saved at the first of these times, and nothing has run from then until the second.
+    /// Records zero usage between a backup at `saved_at_ms` and its restore at `now_ms`.
     pub(super) fn pause_meters(&mut self, saved_at_ms: u64, now_ms: u64) {
         for organization_id in self.meters.keys().copied().collect::<Vec<OrganizationId>>() {
             self.count_use(organization_id, self.all_used_by(organization_id), saved_at_ms);
@@ -88,7 +89,7 @@ impl RegionState {
         self.pause_items(saved_at_ms, now_ms);
     }
 
-    /// To be called before the organization's use changes, with the use of before.
+    /// Accrues the organization's previous usage. Call this whenever its usage changes.
     pub(super) fn count_use(&mut self, organization_id: OrganizationId, usage: NodeUsage, now_ms: u64) {
         if self.metered_since_ms.is_none() {
             return;
@@ -97,13 +98,13 @@ impl RegionState {
         self.meters.entry(organization_id).or_insert(begins).count(usage, now_ms);
     }
 
-    /// Warm pools included.
+    /// Returns the organization's current usage, including warm pools.
     pub(super) fn all_used_by(&self, organization_id: OrganizationId) -> NodeUsage {
         let warm = self.index.warm.get(&organization_id).copied().unwrap_or_default();
         self.in_use_by(organization_id).plus(warm)
     }
 
-    /// What the organization has used until now, by day.
+    /// Returns the organization's daily usage up to now.
     pub fn use_by_day(&self, organization_id: OrganizationId, now_ms: u64) -> BTreeMap<u64, Used> {
         let Some(mut meter) = self.meters.get(&organization_id).cloned() else { return BTreeMap::new() };
         meter.count(self.all_used_by(organization_id), now_ms);

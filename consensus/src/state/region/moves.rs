@@ -22,7 +22,7 @@ pub struct Move {
 }
 
 impl RegionState {
-    /// Whether the sandbox can move now without any other. A volume can if no sandbox mounts it.
+    /// Returns whether the sandbox can move on its own now. A volume can if no sandbox mounts it.
     pub fn is_movable(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
         self.is_ready_to_move(sandbox_id, record)
             && record.spec.volumes.mounted().is_empty()

@@ -1,4 +1,4 @@
-//! The region's nodes: their capacity, health and free room.
+//! The capacity and health of the region's nodes.
 
 use atoll_api::ids::{NodeId, RegionOrdinal, SandboxId};
 use atoll_api::isolation::Isolation;
@@ -127,7 +127,7 @@ impl RegionState {
         Ok(())
     }
 
-    /// Whether the node can take a new sandbox that needs `wanted`.
+    /// Checks that the node is ready and has the requested capacity.
     pub(super) fn check_capacity(&self, node_id: NodeId, wanted: NodeUsage) -> ApplyResult {
         self.check_capacity_beside(node_id, wanted, NodeUsage::default())
     }
@@ -150,8 +150,8 @@ impl RegionState {
         if fits { Ok(()) } else { Err(RegionRejection::NoRoom) }
     }
 
-    /// Whether a sandbox that is on the node already can run again. It has kept its disk and its slot, so only CPU and
-    /// memory are checked. A cordoned node accepts it, too.
+    /// Checks that a sandbox can resume on its current node, even if that node is cordoned. Its disk and slot
+    /// are still reserved, so only CPU and memory are checked.
     pub(super) fn check_return(&self, node_id: NodeId, resources: Resources, own: NodeUsage) -> ApplyResult {
         let node = self.nodes.get(&node_id).ok_or(RegionRejection::NodeUnknown)?;
         let wanted = NodeUsage::of(resources, Desired::Running);

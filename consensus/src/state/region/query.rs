@@ -38,7 +38,7 @@ impl fmt::Display for Cursor {
 impl FromStr for Cursor {
     type Err = ParseIdError;
 
-    /// Accepts only what [`Cursor`] prints.
+    /// Accepts only the canonical form that `Display` produces.
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         const ERROR: ParseIdError =
             ParseIdError { what: "cursor", expected: "the nextCursor of an earlier response" };
@@ -59,7 +59,7 @@ pub struct SandboxFilter {
     pub name_prefix: Option<String>,
     /// The sandbox must have all of these.
     pub labels: BTreeMap<String, String>,
-    /// The sandbox must be from one of these; empty: from any snapshot.
+    /// The allowed snapshots. Empty allows any.
     pub snapshots: Vec<String>,
     /// Include sandboxes that are marked deleted and that their owner has not removed yet.
     pub with_deleted: bool,
@@ -104,8 +104,8 @@ impl SandboxRecord {
 }
 
 impl RegionState {
-    /// What access control and routing need to know. `None` also for a sandbox that is marked deleted, for a volume and for a member
-    /// of a warm pool: nobody may connect to them.
+    /// Returns the data needed for access control and routing. Returns `None` for deleted sandboxes, volumes
+    /// and warm pool members, which accept no connections.
     pub fn facts(&self, sandbox_id: SandboxId) -> Option<SandboxFacts> {
         let is_somebodys = |record: &&SandboxRecord| {
             record.desired != Desired::Deleted && record.member_of().is_none() && !record.is_volume()
@@ -114,7 +114,7 @@ impl RegionState {
         Some(record.facts_of(sandbox_id))
     }
 
-    /// Every sandbox placed on the node, ordered by id: those to run, to keep stopped, and to remove.
+    /// Returns all sandboxes placed on the node in any desired state, ordered by ID.
     pub fn assignments(&self, node_id: NodeId) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
         let sandbox_ids = self.index.by_node.get(&node_id).map(|on_node| &on_node.sandbox_ids);
         sandbox_ids
@@ -123,7 +123,6 @@ impl RegionState {
             .filter_map(|sandbox_id| Some((*sandbox_id, self.sandboxes.get(sandbox_id)?)))
     }
 
-    /// The sandbox that has this name now.
     pub fn by_name(
         &self,
         organization_id: OrganizationId,
@@ -133,14 +132,14 @@ impl RegionState {
         Some((sandbox_id, self.sandboxes.get(&sandbox_id)?))
     }
 
-    /// The sandbox that was created by a request with this key, unless it is deleted.
+    /// Returns the live sandbox that was created with this idempotency key.
     pub fn created_by(&self, organization_id: OrganizationId, key: TokenHash) -> Option<SandboxId> {
         self.index.requests.get(&(organization_id, key)).copied()
     }
 
-    /// One page of an organization's sandboxes that `wanted` accepts (see [`SandboxFilter::matches`]), newest first.
-    /// `after` is the `next` of the previous page. Sandboxes created meanwhile are newer than any cursor, so no page
-    /// repeats one.
+    /// Returns one page of an organization's sandboxes that pass `filter` (see [`SandboxFilter::matches`]),
+    /// newest first. `after` is the previous page's `next`. Sandboxes created in the meantime are newer than
+    /// any cursor, so pages never overlap.
     pub fn list(
         &self,
         organization_id: OrganizationId,
@@ -234,22 +233,22 @@ impl RegionState {
 }
 
 impl SandboxRecord {
-    /// The warm pool that it is a member of; `None` once it is claimed.
+    /// Returns the sandbox's warm pool, or `None` once it is claimed.
     pub fn member_of(&self) -> Option<WarmPoolId> {
         self.origin.warm.filter(|warm| warm.claim_id.is_none()).map(|warm| warm.pool_id)
     }
 
-    /// Whether it is a member of a warm pool that can be claimed now.
+    /// Returns whether this is a warm pool member that can be claimed now.
     pub fn is_ready(&self) -> bool {
         self.member_of().is_some() && self.desired == Desired::Running && self.phase == Phase::Running
     }
 }
 
-/// Whether a running sandbox can become the requested one: everything that differs can be changed while it runs.
+/// Returns whether a pool member differs from the request only in settings that can change at run time.
 pub fn is_claimable_as(member: &SandboxSpec, asked: &SandboxSpec) -> bool {
     let SandboxSpec { user, env, secrets, .. } = member.clone();
     let same_start = SandboxSpec { user, env, secrets, ..asked.clone() };
-    // If there is an entrypoint, it runs already, as the member's user and with its environment.
+    // An entrypoint is already running with the member's user and environment.
     let command_is_right = member.entrypoint.is_empty()
         || (member.user == asked.user && member.env == asked.env && member.secrets == asked.secrets);
     command_is_right && *member == SandboxSpec { egress: member.egress.clone(), ..same_start }

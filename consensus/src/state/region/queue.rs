@@ -1,8 +1,8 @@
-//! Sandboxes that were asked for while no node had room, and that may wait for it. The leader places them as soon as there is some.
+//! Sandboxes that are queued because no node had capacity. The leader places them as capacity becomes free.
 //!
 //! ```text
-//!  QueueSandbox ─▶ waits: on no node, generation 0 ─┬ PlaceSandbox ───▶ Pending, as if it were created now
-//!                                                   └ TimeOutSandbox ─▶ deleted, but remembered for a day
+//!  QueueSandbox ─▶ queued: no node, generation 0 ─┬ PlaceSandbox ───▶ Pending, like a new sandbox
+//!                                                 └ TimeOutSandbox ─▶ deleted; readable for a day
 //! ```
 
 use atoll_api::ids::{OrganizationId, SandboxId};
@@ -13,28 +13,27 @@ use super::apply::ApplyResult;
 use super::index::Expiring;
 use super::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
-/// Sandboxes of one organization that wait at a time.
+/// Maximum queued sandboxes per organization.
 pub const WAITING_MAX: usize = 100;
-/// Of one organization. The oldest are forgotten first.
+/// Maximum timed-out records per organization. The oldest are evicted first.
 pub const TIMED_OUT_MAX: usize = 2 * WAITING_MAX;
-/// How long clients can see that a sandbox has waited in vain.
+/// How long clients can read the record of a timed-out sandbox.
 pub const TIMED_OUT_KEPT_MS: u64 = 24 * 3_600 * 1_000;
 
 const MS_PER_MINUTE: u64 = 60_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiting {
-    /// Whoever has the smallest number was first.
+    /// Sequence number in the queue. Lower numbers are served first.
     pub number: u64,
-    /// How long it may wait, as its user has said.
+    /// The queue timeout requested by the user.
     pub minutes: u32,
     pub until_ms: u64,
-    /// When it was given up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timed_out_at_ms: Option<u64>,
 }
 
-/// Where a new sandbox begins.
+/// Whether a new sandbox is placed immediately or queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Begins {
     OnNode,
@@ -42,26 +41,26 @@ pub(super) enum Begins {
 }
 
 impl SandboxRecord {
-    /// Archived sandboxes and those that wait for room have no node.
+    /// Returns `false` for archived and queued sandboxes.
     pub fn has_node(&self) -> bool {
         !self.is_archived() && self.waiting.is_none()
     }
 }
 
 impl RegionState {
-    /// Sandboxes that wait for room, those that came first at the beginning.
+    /// Returns the queued sandboxes in FIFO order.
     pub fn queue(&self) -> impl Iterator<Item = (SandboxId, &SandboxRecord)> {
         let sandbox_ids = self.index.queue.values();
         sandbox_ids.filter_map(|sandbox_id| Some((*sandbox_id, self.sandboxes.get(sandbox_id)?)))
     }
 
-    /// Those that have waited for as long as they may, the first of them at the beginning.
+    /// Returns the queued sandboxes whose deadline has passed, earliest first.
     pub fn waited_in_vain(&self, now_ms: u64) -> impl Iterator<Item = SandboxId> {
         let due = self.index.patience.iter().take_while(move |(until_ms, _)| *until_ms <= now_ms);
         due.map(|(_, sandbox_id)| *sandbox_id)
     }
 
-    /// A sandbox that got no room in time, as it was then.
+    /// Returns the final record of a sandbox that timed out in the queue.
     pub fn timed_out(
         &self,
         organization_id: OrganizationId,
@@ -85,7 +84,7 @@ impl RegionState {
         }
     }
 
-    /// The place in the queue of a new sandbox, if there may be one.
+    /// Checks that the sandbox can be queued and returns its queue entry.
     pub(super) fn check_wait(
         &self,
         sandbox: &NewSandbox,
@@ -113,14 +112,14 @@ impl RegionState {
             return Ok(());
         }
         let record = self.live_record(sandbox_id)?;
-        // It may have been placed a moment ago.
+        // The sandbox may have just been placed.
         let Some(waiting) = record.waiting else { return Err(RegionRejection::StaleReport) };
         let mut last = record.clone();
         last.desired = Desired::Deleted;
         last.phase = Phase::Stopped;
         last.waiting = Some(Waiting { timed_out_at_ms: Some(now_ms), ..waiting });
         last.touch(now_ms);
-        // Of no use any more, and maybe long.
+        // The environment is no longer needed and may be large.
         last.spec.env.clear();
         self.mark_deleted(sandbox_id, now_ms);
         self.remember_timed_out(sandbox_id, last);
@@ -150,7 +149,7 @@ impl RegionState {
     }
 }
 
-/// When a sandbox that was given up may be forgotten.
+/// Returns the expiry entry for a timed-out record.
 pub(super) fn expiry_of(sandbox_id: SandboxId, record: &SandboxRecord) -> Option<(u64, Expiring)> {
     let forgotten_at_ms = record.waiting?.timed_out_at_ms?.saturating_add(TIMED_OUT_KEPT_MS);
     Some((forgotten_at_ms, Expiring::TimedOut(record.organization_id, sandbox_id)))

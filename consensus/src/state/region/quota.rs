@@ -1,4 +1,4 @@
-//! What an organization may use in this region.
+//! Resource quotas per organization in this region.
 
 use atoll_api::ids::OrganizationId;
 use atoll_api::sandbox::Resources;
@@ -8,20 +8,20 @@ use super::apply::ApplyResult;
 use super::index::NodeUsage;
 use super::{RegionRejection, RegionState};
 
-/// 0 is no limit, everywhere.
+/// An organization's limits. A value of 0 means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
-    /// What all sandboxes may use together. A stopped one uses its disk only, an archived one nothing.
+    /// Limit across all sandboxes. Stopped sandboxes only use disk, and archived ones use nothing.
     pub total: Resources,
-    /// What one may have.
+    /// Limit for a single sandbox.
     pub per_sandbox: Resources,
 }
 
-/// Of organizations without one of their own.
+/// The quota for organizations without an override.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefaultQuota {
     pub quota: Quota,
-    /// Grows with each change, so that no region goes back to an earlier one.
+    /// Incremented on every change, so that regions never revert to an older value.
     pub version: u64,
 }
 
@@ -33,7 +33,7 @@ impl DefaultQuota {
     }
 }
 
-/// What is `None` stays as it is.
+/// A partial update. Fields that are `None` stay unchanged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaChange {
     pub total_cpu: Option<u32>,
@@ -85,7 +85,8 @@ impl RegionState {
         }
     }
 
-    /// What counts for its quota: also what waits for room, but not what waits in warm pools, which ordinary creates may take.
+    /// Returns the usage that counts towards the quota. It includes queued sandboxes, but not warm pool
+    /// members, which yield to regular creates.
     pub fn used_by(&self, organization_id: OrganizationId) -> NodeUsage {
         let waiting = self.index.waiting.get(&organization_id).copied().unwrap_or_default();
         self.in_use_by(organization_id).plus(waiting)
@@ -95,7 +96,7 @@ impl RegionState {
         self.index.by_organization.get(&organization_id).copied().unwrap_or_default()
     }
 
-    /// Whether the organization may have a sandbox of this size at all.
+    /// Checks the per-sandbox limits.
     pub(super) fn check_sandbox_size(
         &self,
         organization_id: OrganizationId,
@@ -115,12 +116,12 @@ impl RegionState {
         }
     }
 
-    /// Whether the organization may use this much more.
+    /// Checks that the quota allows the additional usage.
     pub(super) fn check_quota(&self, organization_id: OrganizationId, more: NodeUsage) -> ApplyResult {
         self.check_total(organization_id, self.used_by(organization_id), more)
     }
 
-    /// Warm pools are made of what is left.
+    /// Checks that a warm pool member fits in the unused quota.
     pub(super) fn check_warm_quota(&self, organization_id: OrganizationId, more: NodeUsage) -> ApplyResult {
         let warm = self.index.warm.get(&organization_id).copied().unwrap_or_default();
         self.check_total(organization_id, self.used_by(organization_id).plus(warm), more)

@@ -1,5 +1,5 @@
-//! Which sandboxes have changed last, so that whoever follows a region need not look at all of them after each command. Every replica has its own
-//! memory of that; it is never stored, and not part of what replicas agree on.
+//! A log of recently changed sandboxes, so that watchers need not scan all records after each command. It is
+//! local to each replica and is neither stored nor replicated.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use atoll_api::ids::SandboxId;
 
 use super::RegionState;
 
-/// Whoever is further behind looks at all sandboxes.
+/// A watcher that falls further behind must scan all sandboxes.
 const REMEMBERED_MAX: usize = 4_096;
 
 #[derive(Debug, Clone, Default)]
@@ -17,10 +17,11 @@ pub(super) struct Recent {
     last: VecDeque<SandboxId>,
 }
 
-/// How far somebody has followed the changes.
+/// A watcher's position in the change log.
 #[derive(Debug, Clone, Default)]
 pub struct Seen {
-    /// Another one when the replica has got its state as a whole, with changes that nobody has counted.
+    /// Identifies the log. It changes when a snapshot replaces the state, because those changes are not
+    /// logged.
     life: Arc<()>,
     count: u64,
 }
@@ -48,7 +49,8 @@ impl RegionState {
         self.index.recent.seen.clone()
     }
 
-    /// The sandboxes whose records are new, changed or gone, some of them more than once. `None`: it may be any.
+    /// Returns the sandboxes created, changed or removed since `cursor`, possibly with duplicates. Returns
+    /// `None` if a full scan is needed.
     pub fn changed_since(&self, seen: &Seen) -> Option<impl Iterator<Item = SandboxId>> {
         let Recent { seen: now, last } = &self.index.recent;
         let missed = usize::try_from(now.count.checked_sub(seen.count)?).ok()?;

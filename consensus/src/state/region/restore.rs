@@ -8,8 +8,8 @@ use atoll_api::sandbox::Desired;
 use super::{Checkpoint, Disk, NodeHealth, RegionCommand, RegionState, SandboxRecord};
 
 impl RegionState {
-    /// The node has the given images. Sandboxes whose disk is not among them are deleted; the others start there as soon as it leads, or
-    /// when somebody asks for them.
+    /// Restores the state on a node that has `images`. Sandboxes whose disks are missing are deleted. The
+    /// others start on that node once it leads, or on request.
     pub fn restored_on(
         mut self,
         node_id: NodeId,
@@ -22,7 +22,7 @@ impl RegionState {
         let is_kept = |record: &SandboxRecord| record.restore_point().is_some_and(has);
         let lost = self.sandboxes.iter().filter(|(_, record)| !is_kept(record));
         let mut lost: Vec<SandboxId> = lost.map(|(sandbox_id, _)| *sandbox_id).collect();
-        // A volume goes after whoever mounts it.
+        // Delete volumes after the sandboxes that mount them.
         lost.sort_by_key(|sandbox_id| self.sandboxes[sandbox_id].is_volume());
         for sandbox_id in &lost {
             let sandbox_id = *sandbox_id;
@@ -34,7 +34,7 @@ impl RegionState {
             });
         }
         for sandbox_id in lost {
-            // A volume that is still mounted begins empty.
+            // A missing volume that is still mounted is restored empty.
             if let Some(volume) = self.sandboxes.get_mut(&sandbox_id).filter(|record| record.is_volume()) {
                 (volume.storage.checkpoint, volume.storage.disk) = (None, Disk::Image);
             }
@@ -47,14 +47,14 @@ impl RegionState {
             };
             for checkpoint in record.storage.checkpoint.iter_mut().chain(in_disk) {
                 checkpoint.holders = BTreeSet::from([node_id]);
-                // It may have dropped since what the backup says.
+                // The bucket's copy may have been deleted since the backup.
                 checkpoint.in_bucket = None;
             }
         }
         for node_id in self.nodes.keys().copied().collect::<Vec<NodeId>>() {
             self.apply(RegionCommand::JudgeNode { node_id, health: NodeHealth::Down, now_ms });
             self.apply(RegionCommand::GiveUpNode { node_id });
-            // Refused while it has sandboxes that are kept.
+            // Rejected while the node still has restored sandboxes.
             self.apply(RegionCommand::WithdrawNode { node_id });
         }
         self

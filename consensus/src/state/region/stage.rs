@@ -1,4 +1,4 @@
-//! What an organization's webhooks hear of its sandboxes and volumes: each command notes how it has changed their stages.
+//! Webhook events for sandboxes and volumes. Each command emits an event for every stage that it changes.
 
 use atoll_api::ids::{Generation, OrganizationId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase};
@@ -7,32 +7,32 @@ use serde::{Deserialize, Serialize};
 use super::{Failover, RegionState, SandboxRecord};
 use crate::state::outbox::{Event, SandboxChange};
 
-/// Everything that the public state of a sandbox follows from. Events have it, and not the public state, so that nodes of different releases
-/// agree on the outbox although they may name a state differently.
+/// The inputs from which a sandbox's public state is derived. Events store these instead of the public state,
+/// so that releases agree on the outbox even if they name states differently.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stage {
     pub desired: Desired,
-    /// As users see it, without the reason of a failure.
+    /// The phase shown to users, without any failure reason.
     pub phase: Phase,
     pub beginning: Beginning,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub work: Option<Work>,
 }
 
-/// What its present life begins with.
+/// How the sandbox's current run started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Beginning {
     Create,
     Start,
-    /// Its disk is still that of another sandbox.
+    /// The parent's disk has not been captured yet.
     Fork,
-    /// Its image is still to be built.
+    /// The image has not been built yet.
     Build,
-    /// After it was archived.
+    /// The sandbox was restored from an archive.
     Restore,
 }
 
-/// What its owner does with it meanwhile.
+/// An operation that the owner is performing on the sandbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Work {
     Snapshot,
@@ -41,7 +41,7 @@ pub enum Work {
 
 impl SandboxRecord {
     pub fn stage(&self) -> Stage {
-        // Nobody has changed the desired state since the create, and the sandbox has not moved.
+        // The desired state is unchanged since the create, and the sandbox has not moved.
         let untouched = self.desired_version <= 1 && self.placement.generation <= Generation::FIRST;
         let beginning = if self.is_disk_awaited() && self.origin.build.is_some() {
             Beginning::Build
@@ -67,16 +67,16 @@ impl SandboxRecord {
     }
 }
 
-/// A sandbox as it was before the command that is being applied.
+/// A sandbox as it was before the current command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SandboxBefore {
     organization_id: OrganizationId,
     volume: Option<String>,
     created_at_ms: u64,
-    /// `None`: it was not there, or nobody's.
+    /// `None` if the sandbox did not exist or was a warm pool member.
     stage: Option<Stage>,
     failover: Option<Failover>,
-    /// When it went.
+    /// The event time to use if the record is removed.
     gone_at_ms: u64,
 }
 
@@ -94,7 +94,7 @@ impl SandboxBefore {
 }
 
 impl RegionState {
-    /// To be called before a record changes in what its stage follows from.
+    /// Saves a record's previous state. Call this before any change that can affect its stage.
     pub(super) fn note_before(&mut self, sandbox_id: SandboxId) {
         let Some(record) = self.sandboxes.get(&sandbox_id) else { return };
         self.index.recent.note(sandbox_id);
@@ -103,7 +103,7 @@ impl RegionState {
         }
     }
 
-    /// To be called when there is a new record.
+    /// Tracks a newly created record.
     pub(super) fn glimpse_new(&mut self, sandbox_id: SandboxId, record: &SandboxRecord) {
         self.index.recent.note(sandbox_id);
         if self.outbox.watches(record.organization_id) {
@@ -112,14 +112,14 @@ impl RegionState {
         }
     }
 
-    /// To be called when a record is gone, after [`RegionState::note_before`].
+    /// Sets the removal time of a record. Call this after [`RegionState::track_change`].
     pub(super) fn note_removal(&mut self, sandbox_id: SandboxId, at_ms: u64) {
         if let Some(glimpse) = self.index.glimpses.get_mut(&sandbox_id) {
             glimpse.gone_at_ms = glimpse.gone_at_ms.max(at_ms);
         }
     }
 
-    /// At the end of each command.
+    /// Emits events for the tracked changes at the end of a command.
     pub(super) fn note_events(&mut self) {
         for (sandbox_id, glimpse) in std::mem::take(&mut self.index.glimpses) {
             let SandboxBefore {
@@ -136,7 +136,7 @@ impl RegionState {
                 continue;
             }
             let at_ms = now.map_or(gone_at_ms, |record| record.updated_at_ms);
-            // One of a warm pool begins anew when it is claimed.
+            // Claiming a warm pool member resets its creation time.
             let created_at_ms = now.map_or(created_at_ms, |record| record.created_at_ms);
             let isolation = now.map(|record| record.spec.isolation).unwrap_or_default();
             let failover = now.and_then(|record| record.storage.failover.clone());

@@ -1,4 +1,4 @@
-//! The region's rules: each test is named after one. `World` is the only thing that knows how commands look.
+//! Tests for the region state machine. `world` provides the fixture and command builders.
 
 pub(crate) mod bucket;
 mod builds;

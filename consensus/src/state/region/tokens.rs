@@ -113,7 +113,7 @@ impl RegionState {
         Ok(())
     }
 
-    /// Everybody who has made a token that is still valid.
+    /// Returns the issuers of all stored tokens.
     pub fn issuers(&self) -> impl Iterator<Item = Issuer> {
         self.index.issuers.keys().copied()
     }

@@ -1,5 +1,6 @@
-//! Volumes: sandboxes that nobody connects to, whose files others mount. Whoever mounts one is on its node, so the volume goes first when that is
-//! lost, and the others follow it.
+//! Volumes are sandbox records that accept no connections and whose files other sandboxes mount. A sandbox
+//! must run on the same node as its volumes, so in a failover the volume moves first and its sandboxes
+//! follow.
 
 use atoll_api::ids::{NodeId, OrganizationId, SandboxId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Phase};
@@ -9,19 +10,19 @@ use super::{NewSandbox, RegionRejection, RegionState, SandboxRecord};
 
 /// Maximum volumes that one sandbox mounts.
 pub const VOLUMES_MAX: usize = 8;
-/// How many users of a volume a refusal names.
+/// Maximum sandboxes named in an "in use" error.
 const NAMED_MAX: usize = 5;
 
-/// Where a sandbox may be placed because of volumes.
+/// The placement constraint imposed by volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VolumeAffinity {
     Free,
     To(NodeId),
-    /// A volume of it has no live node yet, or two are apart.
+    /// A volume has no live node yet, or two volumes are on different nodes.
     Waits,
 }
 
-/// The first few of these names, for people. `None`: there is none.
+/// Formats the first few names for an error message. Returns `None` if there are none.
 pub fn some_of<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
     let names: Vec<&str> = names.take(NAMED_MAX + 1).collect();
     match names.len() {
@@ -75,7 +76,7 @@ impl RegionState {
         Ok(())
     }
 
-    /// A volume cannot be deleted while somebody mounts it.
+    /// Rejects deleting a volume that is still mounted.
     pub(super) fn check_unused(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> ApplyResult {
         if !record.is_volume() {
             return Ok(());
@@ -86,7 +87,8 @@ impl RegionState {
         }
     }
 
-    /// A sandbox goes where its volumes are, and a volume to those that one of its users mounts, too.
+    /// Returns where the record may be placed. A sandbox follows its volumes, and a volume follows the other
+    /// volumes of its sandboxes.
     pub fn tie(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> VolumeAffinity {
         if record.spec.volumes.is_none() {
             return VolumeAffinity::Free;
@@ -100,7 +102,7 @@ impl RegionState {
             match home.filter(|home| self.is_up(home)) {
                 Some(home) if node.is_none_or(|node| node == home) => node = Some(home),
                 Some(_) => return VolumeAffinity::Waits,
-                // A volume does not wait for others that are lost as well: one goes first.
+                // Lost volumes must not wait for each other, or none would move.
                 None if record.is_volume() => {}
                 None => return VolumeAffinity::Waits,
             }
@@ -108,7 +110,7 @@ impl RegionState {
         node.map_or(VolumeAffinity::Free, VolumeAffinity::To)
     }
 
-    /// Whether its volumes are on another node than its disk, which is on one that is up.
+    /// Returns whether the sandbox's disk is on a live node while its volumes are on another.
     pub fn is_left_behind(&self, sandbox_id: SandboxId, record: &SandboxRecord) -> bool {
         let owner = record.placement.node_id;
         self.is_up(&owner)

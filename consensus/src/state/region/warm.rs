@@ -1,4 +1,4 @@
-//! Members of warm pools: sandboxes that run before anybody has requested them.
+//! Claiming and retiring warm pool members, which are started ahead of demand.
 
 use atoll_api::ids::{ClaimId, SandboxId};
 use atoll_api::sandbox::Desired;

@@ -1,4 +1,4 @@
-//! The rules of buckets that sandboxes mount.
+//! Tests for mountable buckets.
 
 use atoll_api::ids::SandboxId;
 
@@ -43,7 +43,7 @@ fn a_bucket_is_its_organizations_and_alone_has_its_name() {
     world.refuse(put(3, 1, "a"), BucketNameTaken("a".into()));
     world.refuse(put(1, 2, "b"), NotFound);
     world.refuse(put(3, 3, "b"), NotFound);
-    assert!(!format!("{:?}", bucket(1, "a")).contains('3'), "nothing of its key is printed");
+    assert!(!format!("{:?}", bucket(1, "a")).contains('3'), "Debug must not print the key");
 
     world.accept(delete(1, 2));
     assert_eq!(world.state.buckets_of(organization(1)).count(), 1);

@@ -1,4 +1,4 @@
-//! The rules of snapshots and registries.
+//! Tests for snapshots, registries and secrets.
 
 use super::*;
 
@@ -80,7 +80,7 @@ pub(super) fn registry(n: u128) -> RegistryRecord {
 
 impl World {
     fn snapshot(&self, key: &SnapshotKey) -> &SnapshotRecord {
-        self.state.snapshot_by_key(key).expect("it is there")
+        self.state.snapshot_by_key(key).expect("the snapshot exists")
     }
 }
 
@@ -193,7 +193,7 @@ fn a_name_is_one_snapshots_within_an_organization() {
     assert_eq!(seen(organization(2), "a"), Some(2));
     assert_eq!(seen(organization(1), "base"), Some(0));
     assert_eq!(seen(organization(1), &uuid::Uuid::from_u128(1).to_string()), Some(1));
-    assert_eq!(seen(organization(1), &uuid::Uuid::from_u128(2).to_string()), None, "another organization's");
+    assert_eq!(seen(organization(1), &uuid::Uuid::from_u128(2).to_string()), None, "other organizations' snapshots are hidden");
     assert_eq!(world.state.snapshots_of(organization(2)).count(), 2);
 }
 
@@ -261,7 +261,7 @@ fn there_is_a_bound_and_of_the_unlisted_the_oldest_goes() {
     for n in 0..UNLISTED_PER_ORGANIZATION_MAX {
         let (key, create) = unlisted(n);
         assert_eq!(world.state.apply(create), APPLIED);
-        // The first one is still being built.
+        // Leave the first snapshot building.
         assert_eq!(world.state.apply(claim(&key, 1, ME)), APPLIED);
         if n > 0 {
             assert_eq!(world.state.apply(report(&key, 1, ready("x"))), APPLIED);
@@ -300,7 +300,7 @@ fn a_registry_is_its_organizations_for_ever() {
     world.accept(delete(2));
     assert_eq!(world.state.registries_of(organization(1)).count(), 1);
     assert_eq!(world.state.registries_of(organization(2)).count(), 0);
-    assert!(!format!("{:?}", registry(1)).contains('3'), "nothing of the password is printed");
+    assert!(!format!("{:?}", registry(1)).contains('3'), "Debug must not print the password");
     world.accept(delete(1));
     assert!(world.state.registries.is_empty());
     for n in 0..REGISTRIES_PER_ORGANIZATION_MAX {
@@ -369,7 +369,7 @@ fn a_secret_is_its_organizations_and_alone_has_its_name() {
     world.accept(delete(1, 1));
     world.refuse(change(8), NotFound);
     assert_eq!(world.state.secrets_of(organization(1)).count(), 0);
-    assert!(!format!("{:?}", secret(1, "a")).contains('7'), "nothing of the value is printed");
+    assert!(!format!("{:?}", secret(1, "a")).contains('7'), "Debug must not print the value");
     for n in 0..SECRETS_PER_ORGANIZATION_MAX {
         world.state.apply(put_secret(100 + n as u128, secret(1, &n.to_string())));
     }

@@ -24,7 +24,7 @@ fn user(name: &str, personal: Option<u128>) -> UserRecord {
     }
 }
 
-/// With the personal organization 10 + n.
+/// Logs in user `n`, whose personal organization is `10 + n`.
 fn log_in(n: u128) -> ClusterCommand {
     let record = OrganizationRecord {
         name: format!("u{n}"),
@@ -116,7 +116,7 @@ pub(super) fn any_command() -> impl Strategy<Value = ClusterCommand> {
     ]
 }
 
-/// The organization 1 with the key of an administrator, and the users 1 and 2, who have logged in.
+/// Creates organization 1 with an administrator key, and logs in users 1 and 2.
 fn world() -> World {
     let mut world = World::founded(1);
     world.accept(put_organization(1));
@@ -191,7 +191,7 @@ fn somebody_with_keys_only_can_be_given_a_role_and_removed() {
     world.accept(key_of(1, 9, "ci"));
     assert_eq!(world.state.member_permissions(organization(1), user_id(9)), Some(None));
     assert!(!world.state.has_left(organization(1), user_id(9)));
-    // As a former member whose place was needed.
+    // An unknown user is treated as a pruned former member.
     assert!(world.state.has_left(organization(1), user_id(8)));
 
     world.accept(access(1, 9, MemberRole::Member, &[2]));
@@ -214,7 +214,7 @@ fn somebody_stays_who_can_let_others_in() {
 
     world.accept(remove(11, 1));
     world.refuse(remove(11, 2), LastOwner);
-    // The key that founded the cluster is the only one that may administer it.
+    // The bootstrap key is the only administrator key.
     world.accept(invite(31, 1, "u2@example.org", MemberRole::Owner));
     world.accept(accept(31, 2, None));
     world.refuse(remove(1, 0), LastAdministrator);
@@ -235,11 +235,11 @@ fn an_invitation_is_for_one_person_and_once() {
     };
     assert_eq!((by_token(&world, NOW_MS), by_token(&world, NOW_MS + 100)), (Some(id(30)), None));
 
-    // Nobody becomes a new user under the id of somebody who is there.
+    // A new user cannot take an existing user's ID.
     world.refuse(accept(30, 0, Some("mallory")), NotFound);
     world.refuse(accept(30, 5, None), NotFound);
     world.accept(accept(30, 5, Some("new")));
-    // Somebody has changed it in the same moment.
+    // A concurrent update must not recreate the accepted invitation.
     let ClusterCommand::PutInvitation { invitation_id, invitation, .. } =
         invite(30, 1, "new@example.org", MemberRole::Owner)
     else {
@@ -280,7 +280,7 @@ fn a_deleted_organization_leaves_no_members_roles_or_invitations() {
     assert!(world.state.roles.is_empty() && world.state.invitations.is_empty());
     assert_eq!(world.state.memberships(user_id(1)).count(), 0);
     world.accept(log_in(1));
-    assert_eq!(world.state.memberships(user_id(1)).count(), 0, "it is not made again");
+    assert_eq!(world.state.memberships(user_id(1)).count(), 0, "the personal organization is not recreated");
 }
 
 #[test]

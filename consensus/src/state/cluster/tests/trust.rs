@@ -1,4 +1,4 @@
-//! Replacing what members know each other by.
+//! Tests for CA and secret rotation.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn introduce(state: &ClusterState, pem: &str) -> ClusterCommand {
 }
 
 impl World {
-    /// A node does its part, as far as it is known to it.
+    /// Reports that the node has completed the current rotation stage.
     fn follows(&mut self, node: u64) {
         let cas = self.state.cas_wanted();
         self.accept(ClusterCommand::NoteCas { node_id: NodeId(node), cas });
@@ -102,7 +102,7 @@ fn a_new_secret_comes_with_everything_that_is_sealed_or_not_at_all() {
     world.refuse(replace(early), SealedChanged);
     let (resealed, early_ca) = (reseal(&world.state), introduce(&world.state, "new"));
     world.accept(replace(resealed));
-    // Its key is sealed with the secret before.
+    // The new CA's key is sealed with the previous secret.
     world.refuse(early_ca, SealedChanged);
 
     assert_eq!(world.state.new_secrets, [[9]]);

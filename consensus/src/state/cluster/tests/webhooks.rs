@@ -1,4 +1,4 @@
-//! Endpoints, and what they hear of snapshots.
+//! Tests for webhook endpoints and cluster events.
 
 use super::*;
 use crate::state::outbox::{BucketChange, Event, OutboxCommand, SnapshotChange};
@@ -87,7 +87,7 @@ fn an_organization_has_a_mailbox_as_long_as_it_has_endpoints() {
     world.accept(delete(1, 1));
     assert!(world.state.outbox.watches(organization(1)));
     world.accept(delete(2, 9));
-    assert_eq!(world.state.webhooks.len(), 1, "it is not theirs");
+    assert_eq!(world.state.webhooks.len(), 1, "another organization cannot delete the endpoint");
     world.accept(delete(2, 1));
 
     assert!(world.state.webhooks.is_empty() && world.state.outbox.mailboxes.is_empty());
@@ -108,7 +108,7 @@ fn a_replaced_secret_also_signs_for_a_while_and_both_follow_the_clusters() {
     let mut world = with_endpoint();
     world.accept(replace(1, 2, Some(NOW_MS + 5)));
     world.refuse(replace(1, 3, Some(NOW_MS + 5)), SealedChanged);
-    // It was sealed with a secret that the cluster had replaced.
+    // Replace a signing secret that was unusable because it was sealed with an outdated cluster secret.
     world.accept(replace(2, 3, None));
 
     let replaced = world.state.webhooks[&id(1)].replaced.clone().unwrap();
@@ -130,7 +130,7 @@ fn an_endpoint_that_is_gone_is_disabled_until_somebody_enables_it() {
         ClusterCommand::Webhook(WebhookCommand::Disable { webhook_id: id(1), url, because, now_ms: NOW_MS })
     };
     world.accept(disable("https://before.example.org"));
-    assert!(world.state.webhooks[&id(1)].enabled, "it leads elsewhere now");
+    assert!(world.state.webhooks[&id(1)].enabled, "a report about an old URL is ignored");
     world.accept(disable("https://example.org"));
     let webhook = &world.state.webhooks[&id(1)];
     assert_eq!((webhook.enabled, webhook.disabled_because.as_deref()), (false, Some("gone")));
@@ -196,7 +196,7 @@ fn a_bucket_is_heard_of_when_it_is_made_and_when_it_is_deleted() {
         now_ms: Some(NOW_MS + 2),
     };
 
-    // Said again, neither is news.
+    // Repeated commands emit no events.
     for command in [put(), put(), delete(2), delete(1), delete(1)] {
         world.accept(command);
     }

@@ -1,5 +1,5 @@
-//! What deleted sandboxes have used. A busy region has a hundred times more of these than of sandboxes, and they never change, so they are packed:
-//! some 50 bytes each, in memory and in a snapshot.
+//! Usage records of deleted sandboxes. They are immutable, and a busy region has a hundred times more of them
+//! than live sandboxes, so each is packed into about 50 bytes in memory and in snapshots.
 
 use std::collections::BTreeMap;
 
@@ -10,20 +10,20 @@ use serde::{Deserialize, Serialize};
 use super::{DELETED_KEPT_DAYS, Item, MS_PER_DAY, Period, Used};
 use crate::sessions::Bytes;
 
-/// By when they are forgotten. All of a day go together, so that it costs one entry of the log.
+/// Records by organization and expiry time. A whole day expires at once, which takes one log entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Deleted(BTreeMap<OrganizationId, BTreeMap<u64, Day>>);
 
-/// Never empty. In the order of deletion, each as `id ‖ length (u16) ‖ Packed`.
+/// One day's records in order of deletion, each encoded as `id ‖ length (u16) ‖ Packed`. Never empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Day(Bytes);
 
-/// Since when it was counted, when it was deleted, and its periods. The later times are from the first, which makes them short.
+/// The start time, deletion time and periods. Later times are relative to the start, for a shorter encoding.
 type Packed = (u64, u64, Vec<(u64, Used)>);
 
 const HEAD_BYTES: usize = 16 + 2;
 
-/// Where an item is.
+/// Identifies the day that contains a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Shelf {
     pub(super) organization_id: OrganizationId,
@@ -42,7 +42,7 @@ impl Deleted {
         Some(Shelf { organization_id: item.organization_id, until_ms })
     }
 
-    /// Looks through all of them.
+    /// Finds a record with a linear scan.
     pub(super) fn find(&self, sandbox_id: SandboxId) -> Option<(Shelf, Item)> {
         self.days().find_map(|(shelf, day)| {
             let (_, packed) = day.records().find(|(found, _)| *found == sandbox_id)?;
@@ -65,7 +65,7 @@ impl Deleted {
         Some((Shelf { organization_id, until_ms: *until_ms }, day.records().next()?.0))
     }
 
-    /// Returns whether the shelf is empty now.
+    /// Removes a record and returns whether its day is now empty.
     pub(super) fn remove(&mut self, shelf: Shelf, sandbox_id: SandboxId) -> bool {
         let days = self.0.get_mut(&shelf.organization_id);
         let Some(day) = days.and_then(|days| days.get_mut(&shelf.until_ms)) else { return true };
@@ -77,7 +77,7 @@ impl Deleted {
         is_empty
     }
 
-    /// Returns those that were on it.
+    /// Removes a day and returns the IDs of its records.
     pub(super) fn clear(&mut self, shelf: Shelf) -> Vec<SandboxId> {
         let Some(days) = self.0.get_mut(&shelf.organization_id) else { return Vec::new() };
         let day = days.remove(&shelf.until_ms).unwrap_or_default();

@@ -15,7 +15,7 @@ fn sandbox(number: usize) -> SandboxId {
     SandboxId::new(RegionOrdinal::new(0).unwrap(), random)
 }
 
-/// One that has run for a minute.
+/// Returns the record of a sandbox that ran for one minute.
 fn item(of: u128, deleted_at_ms: u64) -> Item {
     let periods = vec![Period { until_ms: deleted_at_ms, used: Used(60_000, 60_000, 180_000) }];
     let since_ms = deleted_at_ms - 60_000;
@@ -65,7 +65,7 @@ fn a_state_that_has_them_among_the_living_is_read() {
         since_ms: Option<u64>,
         items: BTreeMap<SandboxId, Item>,
     }
-    // The clock of who deleted the first was behind.
+    // The first sandbox was deleted by a node with a lagging clock.
     let early = Item { deleted_at_ms: Some(NOW_MS - 90_000), ..item(1, NOW_MS) };
     let items = [(2, early), (1, item(1, NOW_MS))];
     let by_id = items.clone().map(|(number, item)| (sandbox(number), item)).into();

@@ -1,4 +1,4 @@
-//! What outlives every node that had it.
+//! Tests for disk copies in the region's bucket.
 
 use atoll_api::ids::NodeId;
 use atoll_api::sandbox::{Desired, Phase};
@@ -15,7 +15,7 @@ pub(crate) fn uploaded(n: u8, owner: (u64, u64), checkpoint: &Checkpoint) -> Reg
     RegionCommand::NoteBucketCopy { sandbox_id: sandbox_id(n), placement: at(owner.0, owner.1), news }
 }
 
-/// Taken so long after [`held_by`]'s.
+/// Returns a checkpoint taken `ms` after the one from [`held_by`].
 fn later(ms: u64, nodes: &[u64]) -> Checkpoint {
     Checkpoint { image: format!("{ms} ms later"), taken_at_ms: NOW_MS + ms, ..held_by(nodes) }
 }
@@ -39,7 +39,7 @@ fn the_newest_copy_in_the_bucket_is_remembered_beside_a_newer_checkpoint() {
 
     world.accept(uploaded(1, (1, 1), &second));
     world.accept(uploaded(1, (1, 1), &first));
-    assert_eq!(in_bucket(&world), Some(&second.to_bucket_copy()), "an upload that took longer");
+    assert_eq!(in_bucket(&world), Some(&second.to_bucket_copy()), "a late, older upload is ignored");
     let stale = RegionRejection::StaleGeneration { current: at(1, 1).generation };
     world.refuse(uploaded(1, (2, 2), &later(9, &[2])), stale);
 
@@ -49,7 +49,7 @@ fn the_newest_copy_in_the_bucket_is_remembered_beside_a_newer_checkpoint() {
         news: BucketUpdate::Lost { image: checkpoint.image.clone() },
     };
     world.accept(lost(&first));
-    assert_eq!(in_bucket(&world), Some(&second.to_bucket_copy()), "it is the first one that is gone");
+    assert_eq!(in_bucket(&world), Some(&second.to_bucket_copy()), "losing an older copy has no effect");
     world.accept(lost(&second));
     assert_eq!(in_bucket(&world), None);
 }
@@ -70,7 +70,7 @@ fn a_sandbox_whose_nodes_are_lost_starts_from_the_bucket() {
     let Disk::Checkpoint(disk) = &world.record(1).storage.disk else {
         panic!("{:?}", world.record(1).storage.disk)
     };
-    assert_eq!((&disk.image, disk.mark), (&first.image, 0), "nobody has the second one");
+    assert_eq!((&disk.image, disk.mark), (&first.image, 0), "no live node has the second checkpoint");
     assert_eq!(disk.holders, [].into());
     assert_eq!(Some(disk), world.record(1).storage.checkpoint.as_ref());
 }
@@ -117,7 +117,7 @@ fn old_files_are_taken_only_when_nobody_can_bring_newer_ones() {
     assert!(!may_restart(&world));
 
     world.accept(RegionCommand::GiveUpNode { node_id: NodeId(1) });
-    assert!(!may_restart(&world), "the other one may return");
+    assert!(!may_restart(&world), "the other holder may return");
     world.accept(RegionCommand::WithdrawNode { node_id: NodeId(2) });
     assert!(may_restart(&world));
 }
@@ -135,9 +135,9 @@ fn the_bucket_is_enough_where_there_is_no_second_node_to_hold_a_copy() {
         world.accept(uploaded(n, (1, 1), &last));
     }
     assert_eq!(lost(&world.state), 0);
-    assert_eq!(world.state.lone_checkpoints(NodeId(1)).count(), 2, "another node is still to have them");
+    assert_eq!(world.state.lone_checkpoints(NodeId(1)).count(), 2, "the checkpoints still need a node replica");
     world.accept(report_checkpoint(1, (1, 1), later(1, &[1])));
-    assert_eq!(lost(&world.state), 1, "its last changes would be");
+    assert_eq!(lost(&world.state), 1, "the latest changes would be lost");
 
     down(&mut world, &[1]);
     assert_eq!(world.record(2).phase_for_users(), &Phase::Stopped);

@@ -1,4 +1,4 @@
-//! Snapshots of sandboxes, forks, archives: what is asked of the owner, and what its answer does.
+//! Tests for snapshots, forks and archives.
 
 use atoll_api::ids::NodeId;
 use atoll_api::sandbox::{Desired, Phase};
@@ -38,7 +38,7 @@ fn nothing(reason: &str) -> CaptureOutcome {
 }
 
 impl World {
-    /// The owner's answer to all captures so far.
+    /// Returns the owner's report for all captures requested so far.
     fn answer(&self, n: u8, outcome: CaptureOutcome) -> RegionCommand {
         self.answer_with(n, outcome, None)
     }
@@ -81,7 +81,7 @@ fn a_fork_waits_for_its_parents_disk_and_then_begins_with_it() {
 
     assert_eq!(world.record(2).image(), Some(checkpoint(1).image.as_str()));
     assert_eq!(world.record(1).capture_wanted(), None);
-    assert_eq!(world.record(1).phase, Phase::Running, "the parent goes on");
+    assert_eq!(world.record(1).phase, Phase::Running, "the parent keeps running");
     assert_eq!(world.state.forks(sandbox_id(1)).map(|(id, _)| id).collect::<Vec<_>>(), [sandbox_id(2)]);
     world.accept(world.report(2, Phase::Running));
 }
@@ -121,7 +121,7 @@ fn a_fork_without_its_parents_memory_starts_anew_or_fails_as_was_asked() {
 
     let shares_kernel = fork_of(MemoryPolicy::WhatCanBeHad, None);
     let record = shares_kernel.record(2);
-    assert_eq!((&record.phase, &record.stop_reason), (&Phase::Pending, &None), "as ever");
+    assert_eq!((&record.phase, &record.stop_reason), (&Phase::Pending, &None), "a shared-kernel fork starts normally");
     let mut anew = fork_of(MemoryPolicy::WhatCanBeHad, lost());
     anew.accept(anew.report(2, Phase::Running));
     let reason = anew.record(2).stop_reason.clone().unwrap();
@@ -130,7 +130,7 @@ fn a_fork_without_its_parents_memory_starts_anew_or_fails_as_was_asked() {
     for (memory, said) in [(None, "kernel"), (lost(), "disk full")] {
         let mut world = fork_of(MemoryPolicy::Everything, memory);
         assert!(matches!(world.phase(2), Phase::Failed { reason } if reason.contains(said)));
-        assert_eq!(world.record(1).phase, Phase::Running, "the parent goes on");
+        assert_eq!(world.record(1).phase, Phase::Running, "the parent keeps running");
         world.refuse(world.wish(2, Desired::Running), NoDisk);
         world.accept(world.wish(2, Desired::Deleted));
     }
@@ -271,7 +271,7 @@ fn an_archive_is_of_what_has_stopped_and_is_over_when_the_owner_has_removed_its_
     world.refuse(world.report(1, Phase::Archived), NotReportable);
     world.refuse(world.wish(1, Desired::Running), InTransition);
     world.accept(world.answer(1, CaptureOutcome::Taken(checkpoint(7))));
-    assert_eq!(world.state.usage(NodeId(1)).disk_gib, 3, "the owner still has it");
+    assert_eq!(world.state.usage(NodeId(1)).disk_gib, 3, "the owner still has the disk");
     world.accept(world.report(1, Phase::Archived));
 
     assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(checkpoint(7)));

@@ -1,4 +1,4 @@
-//! What outlives a node.
+//! Tests for checkpoints, failover and restores.
 
 use atoll_api::durability::{ON_NODE_LOSS, ON_PARTITION};
 use atoll_api::sandbox::{Desired, Phase};
@@ -45,7 +45,7 @@ fn a_checkpoint_is_its_owners_and_only_a_newer_one_counts() {
     world.accept(report_checkpoint(1, (1, 1), Checkpoint { taken_at_ms: NOW_MS - 1, ..checkpoint(2) }));
 
     assert_eq!(world.record(1).storage.checkpoint, Some(held_by(&[1, 2])));
-    assert_eq!(world.record(1).updated_at_ms, updated_at_ms, "nobody has changed the sandbox");
+    assert_eq!(world.record(1).updated_at_ms, updated_at_ms, "a checkpoint is not a modification");
     let stale = RegionRejection::StaleGeneration { current: at(1, 1).generation };
     world.refuse(report_checkpoint(1, (2, 2), checkpoint(3)), stale);
 }
@@ -61,7 +61,7 @@ fn a_sandbox_that_is_placed_again_is_made_from_its_checkpoint() {
     assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(taken.clone()));
     assert_eq!(world.record(1).storage.checkpoint, Some(taken), "the new owner does not know the mark");
 
-    // It dies before it has started anything.
+    // The new owner dies before it starts the sandbox.
     world.accept(judge(1, NodeHealth::Ready));
     world.accept(judge(2, NodeHealth::Down));
     world.accept(place(1, at(1, 3)));
@@ -110,9 +110,9 @@ fn an_archive_takes_the_place_of_the_checkpoint() {
 fn who_asks_for_a_sandbox_waits_only_if_it_will_come_back() {
     let may_return = |world: &World| world.state.may_return(world.record(1));
     let mut world = World::with_nodes(3).running(1, 1);
-    assert!(!may_return(&world), "it has no checkpoint");
+    assert!(!may_return(&world), "the sandbox has no checkpoint");
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
-    assert!(!may_return(&world), "its node has promised nothing");
+    assert!(!may_return(&world), "the owner has not declared fencing");
     world.accept(promise(1));
     assert!(may_return(&world));
 
@@ -121,7 +121,7 @@ fn who_asks_for_a_sandbox_waits_only_if_it_will_come_back() {
     world.accept(place(1, at(2, 2)));
     assert!(may_return(&world));
     world.accept(world.report(1, Phase::Running));
-    assert!(!may_return(&world), "the new owner has promised nothing");
+    assert!(!may_return(&world), "the new owner has not declared fencing");
 
     world.accept(world.wish(1, Desired::Stopped));
     assert!(!may_return(&world));
@@ -131,7 +131,7 @@ fn who_asks_for_a_sandbox_waits_only_if_it_will_come_back() {
 fn what_a_node_had_that_is_given_up_starts_elsewhere_whatever_was_agreed() {
     let may_restart = |world: &World, n| world.state.may_restart(world.record(n));
     let given_up = RegionCommand::GiveUpNode { node_id: atoll_api::ids::NodeId(1) };
-    // Two nodes: nobody promises anything, and one of them is half of the region.
+    // Neither node has declared fencing, and one node is half of the region.
     let mut world = World::with_nodes(2).running(1, 1).running(2, 1);
     world.accept(report_checkpoint(1, (1, 1), held_by(&[1, 2])));
     world.refuse(given_up.clone(), RegionRejection::OwnerAlive);
@@ -141,7 +141,7 @@ fn what_a_node_had_that_is_given_up_starts_elsewhere_whatever_was_agreed() {
     world.accept(given_up);
 
     assert!(may_restart(&world, 1));
-    assert!(!may_restart(&world, 2), "nobody has its disk");
+    assert!(!may_restart(&world, 2), "the sandbox has no replica");
     world.accept(place(1, at(2, 2)));
 }
 
@@ -175,8 +175,8 @@ fn a_region_that_one_node_begins_anew_has_what_that_node_has() {
     world.state = world.state.clone().restored_on(me, &images, NOW_MS, NOW_MS);
     world.state.check_invariants();
 
-    assert_eq!(world.state.sandboxes.len(), 2, "nobody has the disk of the third");
-    assert_eq!(world.state.nodes.len(), 2, "the others' nodes are kept as long as something names them");
+    assert_eq!(world.state.sandboxes.len(), 2, "the third sandbox has no disk in the backup");
+    assert_eq!(world.state.nodes.len(), 2, "old nodes are kept while sandboxes reference them");
     world.accept(offer(9));
     assert!(world.state.may_restart(world.record(1)));
     assert_eq!(world.record(2).phase_for_users(), &Phase::Stopped);
@@ -235,7 +235,7 @@ fn an_owner_hands_over_only_what_runs_alone_and_is_still_its_own() {
     assert_eq!((world.record(1).placement, world.phase(1)), (at(2, 2), &Phase::Pending));
     assert_eq!(world.record(1).storage.disk, Disk::Checkpoint(taken));
 
-    // It is of no use once programs have gone on from it.
+    // The memory image is dropped once the sandbox has resumed.
     world.accept(world.report(1, Phase::Resuming));
     assert_eq!(world.record(1).storage.memory.as_deref(), Some("memory"));
     world.accept(world.report(1, Phase::Running));
@@ -313,7 +313,7 @@ fn neither_the_loss_of_its_node_nor_its_start_elsewhere_is_a_use_of_a_sandbox() 
         (used_ms, later_ms + 2)
     );
     world.accept(report(&world, Phase::Stopped, later_ms + 3));
-    assert_eq!(world.record(1).changed_by_use_at_ms(), later_ms + 3, "it is stopped from then on");
+    assert_eq!(world.record(1).changed_by_use_at_ms(), later_ms + 3, "the stop resets the idle time");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! What an organization's webhooks hear of its sandboxes.
+//! Tests for sandbox webhook events.
 
 use atoll_api::sandbox::{Desired, Phase, Volumes};
 
@@ -11,7 +11,7 @@ pub(super) fn watch(n: u128) -> RegionCommand {
     RegionCommand::Outbox(OutboxCommand::Watch { organization_id: organization(n) })
 }
 
-/// Each event of the organization, oldest first.
+/// Returns the organization's sandbox events, oldest first.
 pub(super) fn events(state: &RegionState, n: u128) -> Vec<(u64, SandboxChange)> {
     let mailbox = state.outbox.mailboxes.get(&organization(n)).into_iter();
     let of_sandbox = |message: &Message| match &message.event {
@@ -106,7 +106,7 @@ fn a_member_of_a_warm_pool_is_heard_of_when_it_is_claimed() {
     world.accept(watch(1));
     world.accept(create_warm(1, 1));
     world.accept(world.report(1, Phase::Running));
-    assert!(world.state.outbox.is_empty(), "it is nobody's");
+    assert!(world.state.outbox.is_empty(), "unclaimed members emit no events");
 
     world.accept(claim(1, 1, asked(1, "mine")));
 

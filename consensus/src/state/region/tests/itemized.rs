@@ -1,4 +1,4 @@
-//! What each sandbox has used.
+//! Tests for per-sandbox usage records.
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Resources};
@@ -10,12 +10,12 @@ use crate::state::region::*;
 
 const HOUR: u64 = 3_600_000;
 
-/// Hours after the sandboxes of [`World`] are made.
+/// Returns the time `hours` after [`World`] creates its sandboxes.
 fn after(hours: u64) -> u64 {
     NOW_MS + hours * HOUR
 }
 
-/// From when on use is counted.
+/// Enables per-sandbox metering at the given hour.
 fn itemized(mut world: World, hours: u64) -> World {
     for later in 0..2 {
         let itemized_since_ms = Some(after(hours + later));
@@ -29,7 +29,7 @@ fn wish(n: u8, desired: Desired, hours: u64) -> RegionCommand {
     RegionCommand::SetDesired { sandbox_id: sandbox_id(n), desired, now_ms: after(hours), reason: None }
 }
 
-/// When it was used and how much: in hours, and amounts times hours.
+/// Returns each span's start and end in hours, and its usage in resource-hours.
 fn spans(world: &World, n: u8, hours: u64) -> Vec<(u64, u64, [u64; 3])> {
     let Some(item) = world.state.item(sandbox_id(n), after(hours)) else { return Vec::new() };
     let spans = item.spans(0, u64::MAX).map(|Span { from_ms, until_ms, used: Used(cpu, memory, disk) }| {
@@ -104,7 +104,7 @@ fn a_sandbox_that_changes_all_the_time_has_few_periods_and_the_right_sum() {
     assert_eq!(spans.len(), PERIODS_MAX);
     assert_eq!(spans.iter().map(|(_, _, [cpu, _, _])| cpu).sum::<u64>(), 26);
     assert_eq!(spans.iter().map(|(_, _, [_, _, disk])| disk).sum::<u64>(), 3 * 51);
-    assert!(spans.iter().all(|(from, until, _)| until - from < 10), "none is much longer: {spans:?}");
+    assert!(spans.iter().all(|(from, until, _)| until - from < 10), "periods should have similar lengths: {spans:?}");
 }
 
 #[test]

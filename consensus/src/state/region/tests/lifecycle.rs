@@ -1,4 +1,4 @@
-//! Create, wish, report, delete.
+//! Tests for the sandbox lifecycle.
 
 use atoll_api::ids::{NodeId, SandboxId};
 use atoll_api::sandbox::{Desired, Phase, Resources};
@@ -27,7 +27,7 @@ fn a_create_said_again_is_applied_whatever_became_of_it() {
     world.accept(RegionCommand::SetPublic { sandbox_id: sandbox_id(1), public: true, now_ms: NOW_MS });
     let before = world.state.clone();
 
-    // The proposer that heard nothing looked again and chose another node.
+    // The proposer got no response and retried with another node.
     world.accept(create(1, new_sandbox("s1", 2)));
 
     assert_eq!(world.state, before);
@@ -249,7 +249,7 @@ fn a_wish_that_came_to_nothing_can_be_made_again() {
         assert_eq!(*world.phase(1), under_way);
 
         world.accept(world.wish(1, wish));
-        assert_eq!(world.record(1).desired_version, version + 1, "once");
+        assert_eq!(world.record(1).desired_version, version + 1, "the version is incremented only once");
     };
     let running = || World::with_nodes(1).running(1, 1);
     let stopped = || World::with_nodes(1).stopped(1, 1);
@@ -402,7 +402,7 @@ fn a_create_repeated_after_the_delete_does_not_bring_the_sandbox_back() {
     world.accept(RegionCommand::ExpireTokens { now_ms: NOW_MS + REPEAT_WINDOW_MS - 1 });
     world.refuse(repeated, Deleting);
     world.accept(RegionCommand::ExpireTokens { now_ms: NOW_MS + REPEAT_WINDOW_MS });
-    assert!(world.state.tombstones.is_empty(), "and is forgotten when nobody repeats it any more");
+    assert!(world.state.tombstones.is_empty(), "the tombstone expires after the retry window");
 }
 
 #[test]
@@ -485,8 +485,8 @@ fn settings_replace_each_other_wholly() {
         ),
         (1, 2, 3)
     );
-    assert_eq!(record.updated_at_ms, NOW_MS + 9, "an earlier clock does not turn time back");
-    assert_eq!(record.desired_version, 1, "a setting is no wish");
+    assert_eq!(record.updated_at_ms, NOW_MS + 9, "updated_at_ms is monotonic");
+    assert_eq!(record.desired_version, 1, "settings do not change the desired version");
 }
 
 #[test]
@@ -562,7 +562,7 @@ fn what_a_sandbox_may_reach_changes_without_a_new_wish() {
 
     assert_eq!(world.record(1).spec.egress, egress);
     assert_eq!((world.record(1).desired_version, world.phase(1)), (1, &Phase::Running));
-    // A create that is said again still counts as the same.
+    // A retried create is still recognized as a duplicate.
     world.accept(create(1, new_sandbox("s1", 1)));
     World::with_nodes(1).doomed(1, 1).refuse(set.clone(), Deleting);
     World::with_nodes(1).refuse(set, NotFound);

@@ -13,7 +13,7 @@ fn linked(n: u8, to: u8, node: u64) -> NewSandbox {
     sandbox
 }
 
-/// 1 and 2 run on node 1, and 2 is linked to 1.
+/// Runs sandboxes 1 and 2 on node 1, with 2 linked to 1.
 fn world() -> World {
     let mut world = World::with_nodes(2).running(1, 1);
     world.accept(create(2, linked(2, 1, 1)));
@@ -91,7 +91,7 @@ fn a_link_outlasts_its_node_and_leads_to_no_other_one() {
     }
     assert_eq!(world.state.linked_to(sandbox_id(1)).count(), 2);
 
-    // Made anew elsewhere, it is another one to them.
+    // Rescheduling the target deletes its linked sandboxes.
     world.accept(judge(1, NodeHealth::Down));
     world.accept(place(1, at(2, 2)));
     assert_eq!(world.state.linked_to(sandbox_id(1)).count(), 0);

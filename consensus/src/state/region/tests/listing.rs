@@ -6,7 +6,7 @@ use atoll_api::sandbox::Desired;
 use super::world::*;
 use crate::state::region::*;
 
-/// Sandboxes 1 to 5 of organization 1, the greater the younger but for 4 and 5, which are equally old.
+/// Creates sandboxes 1 to 5 in organization 1, oldest first. Sandboxes 4 and 5 have the same creation time.
 fn five() -> World {
     let mut world = World::with_nodes(1);
     for n in 1..=5u8 {

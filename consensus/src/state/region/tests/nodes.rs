@@ -1,4 +1,4 @@
-//! Nodes come, are judged, and go.
+//! Tests for node registration, health and removal.
 
 use atoll_api::ids::NodeId;
 use atoll_api::sandbox::{Desired, Phase, Resources};
@@ -106,7 +106,7 @@ fn a_cordon_outlives_death() {
     assert!(world.state.nodes[&NodeId(1)].cordoned);
 
     let world = world.health(1, NodeHealth::Ready);
-    assert!(!world.state.nodes[&NodeId(1)].cordoned, "only Ready, said by someone, lifts it");
+    assert!(!world.state.nodes[&NodeId(1)].cordoned, "only an explicit Ready lifts the cordon");
 }
 
 #[test]

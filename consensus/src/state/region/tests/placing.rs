@@ -1,4 +1,4 @@
-//! A sandbox gets another owner.
+//! Tests for reassigning a sandbox to another node.
 
 use atoll_api::ids::NodeId;
 use atoll_api::sandbox::{Phase, Resources};

@@ -1,4 +1,4 @@
-//! Whatever commands come, in whatever order, these hold.
+//! Property tests over arbitrary command sequences.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +13,8 @@ use super::volumes::mount;
 use super::world::*;
 use crate::state::region::*;
 
-/// A command, and whether what only an informed proposer knows (placement, generation, version) is put in from the state.
-/// Without that, random commands would hardly ever get past the first check.
+/// A random command. If `informed` is set, its placement, generation and version are filled in from the
+/// state, because fully random commands rarely pass validation.
 #[derive(Debug, Clone)]
 struct Step {
     informed: bool,
@@ -31,13 +31,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     vec(run, 1..40).prop_map(|runs| runs.concat())
 }
 
-/// Fewer than elsewhere, as each case is a long history. `PROPTEST_CASES` raises it.
+/// Runs fewer cases than the default, because each is a long history. `PROPTEST_CASES` raises the number.
 fn config() -> ProptestConfig {
     let default = ProptestConfig::default();
     ProptestConfig { cases: default.cases / 4, failure_persistence: None, ..default }
 }
 
-/// Few of everything, so that commands meet.
+/// Generates commands from small value ranges, so that they interact.
 fn any_command() -> impl Strategy<Value = RegionCommand> {
     use RegionCommand::*;
     let a_node = || (1..=3u64).prop_map(NodeId);
@@ -256,7 +256,7 @@ fn any_command() -> impl Strategy<Value = RegionCommand> {
     ]
 }
 
-/// What leads to an archived sandbox: by chance alone that hardly ever happens.
+/// Returns the steps that archive a sandbox, which random commands rarely achieve.
 fn archiving(sandbox_id: SandboxId) -> Vec<Step> {
     let (placement, now_ms) = (at(1, 1), NOW_MS);
     let report = |phase| RegionCommand::ReportPhase {
@@ -354,7 +354,8 @@ impl Step {
     }
 }
 
-/// Plays the steps on a region of three nodes; `each` sees the state before, the command, the outcome, the state after.
+/// Applies the steps to a three-node region, calling `check` with each previous state, command, outcome and
+/// new state.
 fn play(steps: &[Step], mut each: impl FnMut(&RegionState, &RegionCommand, &RegionOutcome, &RegionState)) {
     let mut state = World::with_nodes(3).state;
     for step in steps {
@@ -376,7 +377,7 @@ fn image(record: &SandboxRecord) -> Option<&str> {
     }
 }
 
-/// Living, and somebody's: members of warm pools have neither name nor place in a list.
+/// Returns the live sandboxes except warm pool members, which have no name and are not listed.
 fn named(state: &RegionState) -> impl Iterator<Item = (&SandboxId, &SandboxRecord)> {
     live(state).filter(|(_, record)| record.member_of().is_none())
 }
@@ -410,7 +411,7 @@ proptest! {
             let mut again = after.clone();
             let second = again.apply(command.clone());
             assert_eq!(&again, after, "{command:?}");
-            // The first report of the stop has doomed the ephemeral sandbox.
+            // The first stop report marked the ephemeral sandbox as deleted.
             let doomed_it = matches!(command, RegionCommand::ReportPhase { phase: Phase::Stopped, .. })
                 && second == rejected(RegionRejection::Deleting);
             // The first delete has removed the record of a sandbox without a node.
@@ -428,7 +429,7 @@ proptest! {
             log.push(wire::encode(command).unwrap());
             last = after.clone();
         });
-        // One that was restored from a snapshot half-way and one that was not.
+        // Compare with a replica that is restored from a snapshot halfway through.
         let mut replica = World::with_nodes(3).state;
         for (position, entry) in log.iter().enumerate() {
             if position == log.len() / 2 {
@@ -471,7 +472,7 @@ proptest! {
                 assert!(changed.contains(id) || is_same, "{command:?}: {id}");
             }
             let restored: RegionState = wire::decode(&wire::encode(after).unwrap()).unwrap();
-            assert!(restored.changed_since(&before.seen()).is_none(), "nobody knows what was changed since");
+            assert!(restored.changed_since(&before.seen()).is_none(), "a snapshot invalidates change cursors");
         });
     }
 
@@ -483,7 +484,7 @@ proptest! {
                 let Placement { node_id, generation } = record.placement;
                 match before.sandboxes.get(sandbox_id) {
                     Some(earlier) => assert!(generation >= earlier.placement.generation, "{command:?}"),
-                    // A new life: nobody remembers the earlier one (see tombstones).
+                    // The ID was reused after its tombstone expired, so forget the earlier owners.
                     None => owners.retain(|(owned, _), _| owned != sandbox_id),
                 }
                 let owner = *owners.entry((*sandbox_id, generation)).or_insert(node_id);
@@ -552,10 +553,10 @@ proptest! {
     fn a_record_goes_only_when_it_was_to_be_deleted(steps in steps()) {
         play(&steps, |before, command, _, after| {
             for (sandbox_id, record) in live(before) {
-                // An ephemeral one is deleted when it is to stop.
+                // Stopping an ephemeral sandbox deletes it.
                 let ends = |desired: &Desired| *desired == Desired::Deleted || *desired == Desired::Stopped && record.is_ephemeral();
                 let is_wished = matches!(command, RegionCommand::SetDesired { sandbox_id: wished, desired, .. } if wished == sandbox_id && ends(desired));
-                // Without an owner there is nobody who would have to remove anything first.
+                // A record without an owner is removed immediately.
                 let is_given_up = matches!(command, RegionCommand::TimeOutSandbox { sandbox_id: given_up, .. } if given_up == sandbox_id);
                 let deleted = !record.has_node() && (is_wished || is_given_up);
                 assert!(deleted || after.sandboxes.contains_key(sandbox_id), "{command:?} lost {sandbox_id}");
@@ -579,7 +580,7 @@ proptest! {
         play(&steps, |before, command, outcome, after| {
             for (sandbox_id, earlier) in &before.sandboxes {
                 let (Some(earlier), Some(later)) = (earlier.origin.warm, after.sandboxes.get(sandbox_id)) else { continue };
-                let later = later.origin.warm.expect("it stays a pool's sandbox");
+                let later = later.origin.warm.expect("the warm pool origin is never cleared");
                 assert_eq!(later.pool_id, earlier.pool_id);
                 let claimed_now = later.claim_id != earlier.claim_id;
                 let by_this = matches!(command, RegionCommand::ClaimWarm { sandbox_id: claimed, claim_id, .. }
@@ -602,7 +603,7 @@ proptest! {
                     || promised.memory_gib > before.usage(*node_id).memory_gib;
                 let fits = promised.cpu <= u64::from(node.total.cpu)
                     && promised.memory_gib <= u64::from(node.total.memory_gib);
-                // A node that shrank holds too much; nothing may be added to it in that resource.
+                // A node that shrank may be overcommitted, but its usage of that resource must not grow.
                 if grew && node == &before.nodes[node_id] {
                     let cpu_ok = promised.cpu <= u64::from(node.total.cpu).max(before.usage(*node_id).cpu);
                     let memory_ok =
@@ -648,7 +649,7 @@ proptest! {
     }
 }
 
-/// The plainest thing that could be right about ids, names and deletes, with nodes that always have room.
+/// A minimal reference model of IDs, names and deletion, with unlimited capacity.
 #[derive(Default)]
 struct Model {
     sandboxes: Vec<Modelled>,
@@ -771,7 +772,7 @@ fn tens_of_thousands_of_records_do_not_slow_the_next_create() {
         assert_eq!(state.apply(command), APPLIED);
         start.elapsed()
     };
-    // The fastest of many creates: what else the machine does can only add to it, and a scan of all records would too.
+    // Use the fastest of many creates, which filters out noise but not the cost of a full scan.
     const BATCH: u32 = 200;
     const RECORDS: u32 = 40_000;
     let early = (0..BATCH).map(&mut create).min().unwrap();
@@ -780,6 +781,6 @@ fn tens_of_thousands_of_records_do_not_slow_the_next_create() {
     }
     let late = (RECORDS - BATCH..RECORDS).map(&mut create).min().unwrap();
 
-    // A walk over all records takes a hundred times as long as a few steps down some trees.
+    // A full scan would be about a hundred times slower than a few tree lookups.
     assert!(late < early * 20, "early {early:?}, late {late:?}");
 }

@@ -1,4 +1,4 @@
-//! Sandboxes that wait for a node with room.
+//! Tests for sandboxes that wait for capacity.
 
 use atoll_api::sandbox::{Desired, Phase, Resources};
 
@@ -36,7 +36,7 @@ fn a_sandbox_waits_on_no_node_and_is_then_placed_like_a_new_one() {
     assert_eq!(world.state.assignments(NodeId(1)).count(), 0);
     assert_eq!(world.state.usage(NodeId(1)), NodeUsage::default());
     assert_eq!(world.record(1).stage().beginning, Beginning::Create);
-    // Nobody has it, so nobody reports about it.
+    // A queued sandbox has no owner, so reports are rejected.
     let current = world.record(1).placement.generation;
     world.refuse(world.report(1, Phase::Running), RegionRejection::StaleGeneration { current });
 
@@ -91,7 +91,7 @@ fn whoever_waits_counts_for_the_quota_and_not_for_what_was_used() {
     assert!(world.state.use_by_day(organization(1), NOW_MS + MINUTE_MS).is_empty());
 
     world.accept(place(1, at(1, 1)));
-    assert_eq!(world.state.used_by(organization(1)).cpu, 1, "it counts once");
+    assert_eq!(world.state.used_by(organization(1)).cpu, 1, "the sandbox is counted once");
     let days = world.state.use_by_day(organization(1), NOW_MS + MINUTE_MS);
     assert!(days.values().map(|Used(cpu, _, _)| *cpu).sum::<u64>() > 0);
 }
@@ -106,7 +106,7 @@ fn only_so_many_sandboxes_of_an_organization_wait() {
     let last = WAITING_MAX as u8;
     let too_many = RegionRejection::TooManyWaiting(WAITING_MAX as u64);
     world.refuse(queue(last, new_sandbox("last", 1), 5), too_many);
-    // Others are not asked, and one that was told already is told again.
+    // Other organizations are unaffected, and duplicates still succeed.
     let other = NewSandbox { organization_id: organization(2), ..new_sandbox("other", 1) };
     world.accept(queue(last + 1, other, 5));
     world.accept(queue(0, new_sandbox("s0", 1), 5));

@@ -1,4 +1,4 @@
-//! What an organization may use, and has used.
+//! Tests for quotas and usage metering.
 
 use atoll_api::sandbox::{Desired, Phase, Resources};
 
@@ -33,7 +33,7 @@ fn an_organization_uses_no_more_than_its_quota_and_others_are_not_asked() {
     let other = NewSandbox { organization_id: organization(2), ..new_sandbox("s3", 1) };
     world.accept(create(4, other));
 
-    // What is deleted counts no more, and without a quota there is none.
+    // Deleted sandboxes free their quota, and zero means unlimited.
     world.accept(world.wish(2, Desired::Deleted));
     world.accept(create(3, new_sandbox("s3", 1)));
     world.accept(limit(NONE, NONE));
@@ -47,7 +47,7 @@ fn organizations_without_a_quota_of_their_own_have_the_default_and_may_be_given_
     let change = QuotaChange { total_cpu: Some(1), ..QuotaChange::default() };
     let default = DefaultQuota::default().changed(change);
     world.accept(RegionCommand::SetDefaultQuota(default));
-    // One that an earlier leader has said late.
+    // A delayed command from a previous leader is ignored.
     world.accept(RegionCommand::SetDefaultQuota(DefaultQuota::default()));
     world.accept(create(1, new_sandbox("s1", 1)));
 
@@ -55,7 +55,7 @@ fn organizations_without_a_quota_of_their_own_have_the_default_and_may_be_given_
     world.accept(limit(NONE, Resources { memory_gib: 8, ..NONE }));
     world.accept(create(2, new_sandbox("s2", 1)));
 
-    // What an organization has of its own stays when the default changes.
+    // An override is unaffected by changes to the default.
     let stricter = QuotaChange { total_memory_gib: Some(1), ..QuotaChange::default() };
     world.accept(RegionCommand::SetDefaultQuota(default.changed(stricter)));
     world.accept(create(3, new_sandbox("s3", 1)));
@@ -69,7 +69,7 @@ fn a_quota_that_was_given_stays_even_if_it_was_like_the_default() {
         |n, change| RegionCommand::ChangeQuota { organization_id: organization(n), change, stays: true };
     let no_limit = QuotaChange { total_cpu: Some(0), ..QuotaChange::default() };
     world.accept(give(1, no_limit));
-    // This gives nothing.
+    // An empty change creates no override.
     world.accept(give(2, QuotaChange::default()));
 
     let change = QuotaChange { total_cpu: Some(1), ..QuotaChange::default() };
@@ -162,9 +162,9 @@ fn use_is_counted_by_day_until_it_ends_and_from_when_all_can_count() {
     world.accept(report);
     world.accept(wish(1, Desired::Deleted, at(30)));
 
-    // After midnight two hours of running, and four of being stopped, which takes the disk only.
+    // After midnight, the sandbox runs for two hours and then uses only disk for four.
     assert_eq!(used(&world, 99), [(10, [4, 4, 12]), (11, [2, 2, 18])]);
-    // A clock that is behind takes nothing back.
+    // A lagging clock does not change usage that is already accrued.
     let mut late = create(2, new_sandbox("s2", 1));
     if let RegionCommand::CreateSandbox { now_ms, .. } = &mut late {
         *now_ms = at(29);

@@ -1,4 +1,4 @@
-//! What a sandbox is promised, and for how long.
+//! Tests for resizing and scheduled deletion.
 
 use atoll_api::ids::NodeId;
 use atoll_api::sandbox::{Desired, Phase, Resources};
@@ -48,7 +48,7 @@ fn what_could_not_be_resized_has_its_room_of_before() {
 
     let report = resized(&world, 1, Some("no"));
     world.accept(report.clone());
-    // Its answer was lost, so the owner repeats it.
+    // The owner retries because the response was lost.
     world.accept(report);
 
     let record = world.record(1);
@@ -64,7 +64,7 @@ fn a_node_gives_no_more_than_it_has() {
     world.refuse(resize(1, Resources { cpu: ROOM.cpu, ..SMALL }), RegionRejection::NoRoom);
     world.accept(resize(1, all_but_one));
 
-    // CPU and memory of what is stopped are nobody's yet; its disk is.
+    // A stopped sandbox reserves disk, but no CPU or memory.
     let mut world = World::with_nodes(1).stopped(1, 1);
     world.accept(resize(1, Resources { cpu: 99, memory_gib: 99, disk_gib: ROOM.disk_gib }));
     world.accept(resized(&world, 1, None));
@@ -134,7 +134,8 @@ fn a_sandbox_is_overdue_from_its_moment_until_it_is_wished_deleted() {
 fn what_an_older_version_wrote_is_read_as_it_was_meant() {
     let world = World::with_nodes(1).running(1, 1);
     let mut bytes = wire::encode(world.record(1)).unwrap();
-    // A map, whose length is in its second and third byte, and whose last entries an older version does not write.
+    // Remove the trailing map entries that an older version does not write. The map's length is in the second
+    // and third bytes.
     let added = ["resized_from", "resize_failure", "destroy_at_ms"];
     for name in added.iter().rev() {
         let entry = [wire::encode(name).unwrap(), vec![0xc0]].concat();

@@ -28,7 +28,7 @@ fn a_token_opens_its_sandbox_until_it_expires() {
     assert_eq!(ssh_opens(&world, 1, NOW_MS + 10), None);
     assert_eq!(preview(NOW_MS + 9), Some((sandbox_id(1), 3000)));
     assert_eq!(preview(NOW_MS + 10), None);
-    assert_eq!(ssh_opens(&world, 2, NOW_MS), None, "one kind is not the other");
+    assert_eq!(ssh_opens(&world, 2, NOW_MS), None, "a preview token does not grant SSH access");
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn ssh_tokens_are_revoked_by_name_or_all_together() {
     world.accept(ssh_token(2, 2, NOW_MS + 10));
 
     world.accept(revoke(Some(2)));
-    assert_eq!(ssh_opens(&world, 2, NOW_MS), Some(sandbox_id(2)), "it is another sandbox's");
+    assert_eq!(ssh_opens(&world, 2, NOW_MS), Some(sandbox_id(2)), "another sandbox's token is not revoked");
     world.accept(revoke(Some(1)));
     assert_eq!(ssh_opens(&world, 1, NOW_MS), None);
 
@@ -135,7 +135,7 @@ fn what_somebody_has_made_ends_when_they_leave_and_nothing_of_others() {
     assert_eq!((ssh_opens(&world, 1, NOW_MS), ssh_opens(&world, 2, NOW_MS)), (None, Some(sandbox_id(2))));
     let opens = |n| world.state.preview_grant(token(n), NOW_MS).is_some();
     assert_eq!([3, 4, 5].map(opens), [false, true, true]);
-    // A browser that has opened one shows its link again.
+    // Browsers with a session must present their signed URL again.
     assert_eq!([1, 2].map(|n| world.record(n).access.previews_revoked_at_ms), [NOW_MS + 5, 0]);
     assert_eq!(world.state.issuers().collect::<Vec<_>>(), [issuer(2)]);
 }
@@ -158,7 +158,7 @@ fn a_sandbox_has_a_bounded_number_of_preview_links() {
     assert_eq!(issued, PREVIEW_TOKENS_PER_SANDBOX_MAX);
     let full = rejected(TooManyTokens(PREVIEW_TOKENS_PER_SANDBOX_MAX as u64));
     assert_eq!(issue(PREVIEW_TOKENS_PER_SANDBOX_MAX), full);
-    assert_eq!(issue(0), APPLIED, "one that is there already is no new one");
+    assert_eq!(issue(0), APPLIED, "a duplicate does not count against the limit");
 }
 
 #[test]
@@ -197,9 +197,9 @@ fn the_signing_key_is_replaced_one_version_at_a_time() {
     assert_eq!(version(&world), Some(1));
 
     world.accept(rotate(1));
-    assert_eq!(version(&world), Some(1), "said again");
+    assert_eq!(version(&world), Some(1), "rotation is idempotent");
 
-    for (wrong, why) in [(0, "an earlier one"), (3, "one that would leave one out")] {
+    for (wrong, why) in [(0, "an older version"), (3, "a skipped version")] {
         world.refuse(rotate(wrong), StaleSigningKey { current: 1 });
         assert_eq!(version(&world), Some(1), "{why}");
     }

@@ -24,7 +24,7 @@ pub(crate) fn user(n: u8, volumes: &[u8], node: u64) -> NewSandbox {
     sandbox
 }
 
-/// On node 1: 1 is a volume that 2 mounts. Both run.
+/// Runs volume 1 and sandbox 2, which mounts it, on node 1.
 pub(crate) fn world(nodes: u64) -> World {
     let mut world = World::with_nodes(nodes);
     for (n, sandbox) in [(1, volume(1, 1)), (2, user(2, &[1], 1))] {
@@ -79,7 +79,7 @@ fn a_volume_goes_only_when_nobody_mounts_it_any_more() {
     world.accept(world.wish(2, Desired::Deleted));
     world.accept(delete);
 
-    assert_eq!(world.state.volumes(organization(1)).count(), 1, "until its node has removed it");
+    assert_eq!(world.state.volumes(organization(1)).count(), 1, "the record stays until the owner removes the volume");
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn who_is_not_there_when_its_volume_goes_is_left_behind() {
     assert!(!is_left_behind(&world));
 
     world.accept(place(1, at(2, 2)));
-    assert!(!is_left_behind(&world), "its disk may be lost");
+    assert!(!is_left_behind(&world), "the sandbox's node is still down");
     world.accept(judge(1, NodeHealth::Ready));
     assert!(is_left_behind(&world));
 }

@@ -1,4 +1,4 @@
-//! Sandboxes that run before anybody has asked for them.
+//! Tests for warm pool members.
 
 use atoll_api::ids::{ClaimId, NodeId, WarmPoolId};
 use atoll_api::sandbox::{Desired, Egress, Phase, SandboxSpec};
@@ -34,7 +34,7 @@ fn retire(n: u8) -> RegionCommand {
     RegionCommand::RetireWarm { sandbox_id: sandbox_id(n), now_ms: NOW_MS + 5 }
 }
 
-/// The ask of somebody who wants the member `n`, which is on node 1, under a name and with an environment of their own.
+/// Returns a request to claim member `n` on node 1 with a custom name and environment.
 pub(super) fn asked(n: u8, name: &str) -> NewSandbox {
     let mut asked = NewSandbox { name: name.into(), ..member(n, 1) };
     asked.spec.user = "root".into();
@@ -106,7 +106,7 @@ fn one_of_two_claims_wins_and_may_say_it_again() {
     let before = world.state.clone();
 
     world.refuse(claim(1, 2, asked(1, "theirs")), Claimed);
-    // Also when it looks the same: it is another create.
+    // An identical request with another claim ID is also rejected.
     world.refuse(claim(1, 2, asked(1, "mine")), Claimed);
     world.accept(claim(1, 1, asked(1, "mine")));
 

@@ -1,4 +1,5 @@
-//! A small region to try rules on. After every command it checks the invariants and that the state survives storage.
+//! A region fixture. After every command, it checks the invariants and that the state round-trips through
+//! serialization.
 
 use atoll_api::ids::{Generation, NodeId, OrganizationId, RegionOrdinal, SandboxId, UserId};
 use atoll_api::sandbox::{Desired, Phase, Placement, Resources, SandboxSpec};
@@ -30,7 +31,7 @@ pub(crate) fn organization(n: u128) -> OrganizationId {
     OrganizationId(uuid::Uuid::from_u128(n))
 }
 
-/// Somebody in the first organization.
+/// Returns an issuer for user `n` in organization 1.
 pub(crate) fn issuer(n: u128) -> Issuer {
     Issuer { organization_id: organization(1), user_id: UserId(uuid::Uuid::from_u128(n)), key: None }
 }
@@ -129,7 +130,7 @@ impl World {
         world
     }
 
-    /// A sandbox named `s<n>` that has been made on the node and not been started.
+    /// Adds a pending sandbox named `s<n>` on the node.
     pub(crate) fn pending(mut self, n: u8, node: u64) -> World {
         self.accept(create(n, new_sandbox(&format!("s{n}"), node)));
         self
@@ -163,7 +164,7 @@ impl World {
         let outcome = self.state.apply(command);
         self.state.check_invariants();
         let stored = wire::encode(&self.state).unwrap();
-        assert_eq!(wire::decode::<RegionState>(&stored).unwrap(), self.state, "the state survives storage");
+        assert_eq!(wire::decode::<RegionState>(&stored).unwrap(), self.state, "the state round-trips");
         outcome
     }
 
@@ -172,7 +173,7 @@ impl World {
         assert_eq!(self.apply(command), APPLIED, "{said}");
     }
 
-    /// The command is rejected so, and changes nothing.
+    /// Asserts that the command is rejected with `rejection` and leaves the state unchanged.
     pub(crate) fn refuse(&mut self, command: RegionCommand, rejection: RegionRejection) {
         let before = self.state.clone();
         let said = format!("{command:?}");
@@ -188,7 +189,7 @@ impl World {
         &self.record(n).phase
     }
 
-    /// The owner's report about the newest wish.
+    /// Returns the owner's report for the current desired state.
     pub(crate) fn report(&self, n: u8, phase: Phase) -> RegionCommand {
         let record = self.record(n);
         report(n, record.placement, record.desired_version, phase)
