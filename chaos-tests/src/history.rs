@@ -1,5 +1,5 @@
-//! What clients asked of a cluster and what they were answered, on one monotonic clock. It only remembers; [`judge`] and
-//! [`containers`] say whether it was right.
+//! Records client requests and their outcomes on a single monotonic clock. [`checker`] and [`containers`]
+//! verify the results.
 
 pub mod containers;
 pub mod judge;
@@ -8,21 +8,21 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// One call of one client. A sandbox is known by its name, because a create without an answer has one, too; no name is
-/// used twice.
+/// A client request and its outcome. Sandboxes are identified by name, because a create that gets no response
+/// yields no ID. Names are never reused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
-    /// Index of the node that was asked.
+    /// Index of the node that received the request.
     pub node: usize,
     pub sandbox: String,
     pub asked: Asked,
-    /// Since the history began.
+    /// Start time, relative to the start of the history.
     pub began: Duration,
     pub ended: Duration,
     pub answered: Answered,
 }
 
-/// Every label that is written is a number of its own, so that a read says which write it saw.
+/// A client operation. Every write uses a unique label, so a read identifies the write that it observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Asked {
     Create { label: u64 },
@@ -33,19 +33,19 @@ pub enum Asked {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answered {
-    /// The write is acknowledged.
+    /// The write was acknowledged.
     Done,
-    /// What a read showed.
+    /// The result of a read.
     Saw { id: String, label: u64 },
-    /// There is no such sandbox, or it is being deleted.
+    /// The sandbox does not exist or is being deleted.
     Missing,
-    /// No answer, or one that promises nothing: a write may have been done, or may still be.
+    /// The response was missing or inconclusive. A write may have been applied, or may be applied later.
     Unknown,
-    /// A request without fault was called faulty; the answer.
+    /// A valid request was rejected. Contains the response.
     Refused(String),
 }
 
-/// Takes down calls of concurrent clients.
+/// Records calls from concurrent clients.
 #[derive(Debug)]
 pub struct Recorder {
     start: Instant,
@@ -59,12 +59,12 @@ impl Default for Recorder {
 }
 
 impl Recorder {
-    /// The time on the history's clock.
+    /// Returns the time since the start of the history.
     pub fn now(&self) -> Duration {
         self.start.elapsed()
     }
 
-    /// Takes down a call that ends now.
+    /// Records a call that has just completed.
     pub fn end(&self, node: usize, sandbox: &str, asked: Asked, began: Duration, answered: Answered) {
         let ended = self.now();
         let call = Call { node, sandbox: sandbox.to_owned(), asked, began, ended, answered };
@@ -75,7 +75,7 @@ impl Recorder {
         self.calls.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// When the first `count` of the acknowledged writes that began after `after` had ended.
+    /// Returns the time by which `count` writes that started after `after` had been acknowledged.
     pub fn acknowledged_after(&self, after: Duration, count: usize) -> Option<Duration> {
         let calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
         let acknowledged = calls.iter().filter(|call| call.answered == Answered::Done && call.began > after);

@@ -1,31 +1,31 @@
-//! Looks for an order of concurrent steps, in which none happens before it began or after it had ended, that explains what
-//! each has shown. The search is Wing and Gong's, with Lowe's memory of what was tried; a read that fits is taken at once,
-//! as that can never be wrong.
+//! A linearizability checker, using the Wing and Gong search with Lowe's memoization. Reads that match the
+//! current state are linearized greedily, which is always safe.
 
 use std::collections::{BTreeSet, HashSet};
 use std::hash::Hash;
 
-/// More would take minutes: the history must have fewer calls at a time.
+/// Limit on explored states. A larger search would take minutes; reduce the history's concurrency instead.
 const TRIED_MAX: usize = 2_000_000;
 
-/// Something that was done to one object, or seen of it, while other things were.
+/// A read or write of a single object, possibly concurrent with others.
 pub trait Step {
     type State: Clone;
-    /// Equal for equal states.
+    /// Memoization key. Equal states must have equal fingerprints.
     type Fingerprint: Hash + Eq;
     type Moment: Ord + Copy;
 
     fn began(&self) -> Self::Moment;
-    /// When it had happened at the latest; `None`: perhaps never.
+    /// Returns the time by which the step took effect, or `None` if it may never have.
     fn ended(&self) -> Option<Self::Moment>;
-    /// It changes nothing.
+    /// Returns whether the step leaves the state unchanged.
     fn is_read(&self) -> bool;
-    /// The state after it, if it can happen in this one.
+    /// Returns the next state, or `None` if the step is impossible in `state`.
     fn on(&self, state: &Self::State) -> Option<Self::State>;
     fn fingerprint(state: &Self::State) -> Self::Fingerprint;
 }
 
-/// `steps` in the order in which they began. `Err`: those that were left where most had been explained.
+/// Searches for a linearization of `steps`, which must be sorted by start time. On failure, returns the
+/// indices of the steps that remained at the deepest point of the search.
 pub fn linearize<S: Step>(steps: &[S], initial: S::State) -> Result<(), Vec<usize>> {
     let everything: BTreeSet<usize> = (0..steps.len()).collect();
     let mut deepest = everything.clone();
@@ -51,12 +51,13 @@ pub fn linearize<S: Step>(steps: &[S], initial: S::State) -> Result<(), Vec<usiz
                 open.push((left, next));
             }
         }
-        assert!(tried.len() < TRIED_MAX, "the history is too hard to judge");
+        assert!(tried.len() < TRIED_MAX, "the history has too much concurrency to check");
     }
     Err(deepest.into_iter().collect())
 }
 
-/// Whatever ended before a step began comes before it.
+/// Returns the steps that can be linearized next: those that started no later than the earliest end of a
+/// remaining step.
 fn candidates<'a, S: Step>(steps: &'a [S], left: &'a BTreeSet<usize>) -> impl Iterator<Item = usize> + 'a {
     let first_end = left.iter().filter_map(|step| steps[*step].ended()).min();
     left.iter().copied().take_while(move |step| first_end.is_none_or(|end| steps[*step].began() <= end))

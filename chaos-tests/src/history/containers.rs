@@ -1,4 +1,4 @@
-//! Judges the containers that exist against the sandboxes that should. Pure.
+//! Checks that the containers on the host match the expected sandboxes. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,8 @@ pub struct Started {
     pub owner: String,
 }
 
-/// One sentence for each thing that is wrong; none: every sandbox runs once, where it should.
+/// Returns a description of each violation. The result is empty if every sandbox runs exactly once, on its
+/// owner.
 pub fn judge(containers: &[Container], started: &[Started]) -> Vec<String> {
     let mut by_sandbox: BTreeMap<&str, Vec<&Container>> = BTreeMap::new();
     for container in containers {
@@ -24,7 +25,7 @@ pub fn judge(containers: &[Container], started: &[Started]) -> Vec<String> {
             wrong.push(format!("{sandbox_id} is started on {owner} but doesn't run there: {running:?}"));
         }
     }
-    wrong.extend(by_sandbox.into_iter().map(|(id, left)| format!("nobody wants {id}, but it has {left:?}")));
+    wrong.extend(by_sandbox.into_iter().map(|(id, left)| format!("{id} should not exist, but has containers {left:?}")));
     wrong
 }
 

@@ -1,7 +1,8 @@
-//! Judges a history: is there one order of all calls, in which none takes effect before it began or after it ended, that
-//! gives every answer? Sandboxes don't touch each other, so each is judged alone. Pure.
+//! Checks a history for linearizability. Sandboxes are independent, so each is checked separately. Performs
+//! no I/O.
 //!
-//! The mistakes that have a name are looked for first, because a name says more than "no order".
+//! Specific anomalies are checked first, because they are easier to diagnose than a failed search for a
+//! linearization.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,31 +14,31 @@ use crate::linearize::{self, linearize};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     pub rule: Rule,
-    /// The calls that contradict each other; for [`Rule::Unexplained`] those that were left when nothing fitted any more.
+    /// The conflicting calls. For [`Rule::NotLinearizable`], the calls that the search could not order.
     pub evidence: Vec<Call>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
-    /// A request without fault was called faulty.
+    /// A valid request was rejected.
     Refused,
-    /// One name, two sandboxes.
+    /// One name resolved to two different sandboxes.
     TwoIds,
-    /// A label that nobody had asked for by then.
+    /// A read returned a label that no client had written yet.
     Invented,
-    /// Missing, although its create was acknowledged and nobody had asked to delete it.
+    /// A sandbox was missing after its create was acknowledged and before any delete was requested.
     Lost,
-    /// There again after its delete was acknowledged.
+    /// A sandbox reappeared after its delete was acknowledged.
     Resurrected,
-    /// The state before a write that was acknowledged before the read began.
+    /// A read missed a write that was acknowledged before the read started.
     Stale,
-    /// No order of the calls gives every answer.
+    /// No order of the calls is consistent with every response.
     Unexplained,
 }
 
 const EVIDENCE_MAX: usize = 12;
 
-/// Empty: the history is right.
+/// Returns the violations in the history, if any.
 pub fn judge(calls: &[Call]) -> Vec<Violation> {
     let mut by_sandbox: BTreeMap<&str, Vec<&Call>> = BTreeMap::new();
     for call in calls {
@@ -63,7 +64,7 @@ fn judge_sandbox(mut calls: Vec<&Call>) -> Vec<Violation> {
     if named.is_empty() { story.unexplained().into_iter().collect() } else { named }
 }
 
-/// All calls about one sandbox, by their beginnings.
+/// All calls for one sandbox, sorted by start time.
 struct Story<'a> {
     calls: Vec<&'a Call>,
 }
@@ -149,13 +150,14 @@ impl<'a> Story<'a> {
         self.calls.iter().copied().find(writes)
     }
 
-    /// When the write has been done at the latest, as far as its answer or others show. `None`: perhaps never.
+    /// Returns the time by which the write must have taken effect, based on its response and on other calls.
+    /// Returns `None` if it may never have taken effect.
     fn in_effect_by(&self, write: &Call) -> Option<Duration> {
         let shown = match write.asked {
             Asked::Label(written) => {
                 self.seen().filter(|(.., label)| *label == written).map(|(read, ..)| read.ended).min()
             }
-            // Whatever is done to a sandbox or seen of it shows that it had been created.
+            // Any successful read or write of a sandbox proves that it was created.
             Asked::Create { .. } => {
                 let others = self.done().filter(|call| !matches!(call.asked, Asked::Create { .. }));
                 others.chain(self.seen().map(|(read, ..)| read)).map(|call| call.ended).min()
@@ -166,13 +168,13 @@ impl<'a> Story<'a> {
         [acknowledged, shown].into_iter().flatten().min()
     }
 
-    /// What must have happened at some moment, and what may have.
+    /// Converts the calls into required and optional steps for the search.
     fn steps(&self) -> Vec<Step<'a>> {
         let mut steps = Vec::new();
         for call in self.calls.iter().copied() {
             let mut step = |effect, by| steps.push(Step { call, effect, by });
             match call.asked {
-                // A write that left no trace may as well not have been done.
+                // A write that was neither acknowledged nor observed can be ignored.
                 Asked::Create { label } => {
                     if let Some(by) = self.in_effect_by(call) {
                         step(Effect::Create(label), Some(by));
@@ -183,7 +185,8 @@ impl<'a> Story<'a> {
                         step(Effect::Label(label), Some(by));
                     }
                 }
-                // Its trace is that something is missing, which has other reasons, too.
+                // A missing sandbox has other possible causes, so it does not prove that the delete took
+                // effect.
                 Asked::Delete => match call.answered {
                     Answered::Done => step(Effect::Delete, Some(call.ended)),
                     Answered::Unknown => step(Effect::Delete, None),
@@ -209,7 +212,7 @@ fn violation<'a>(rule: Rule, evidence: impl IntoIterator<Item = &'a Call>) -> Vi
 struct Step<'a> {
     call: &'a Call,
     effect: Effect,
-    /// The moment by which it has happened; `None`: perhaps never.
+    /// The time by which the step took effect, or `None` if it may never have.
     by: Option<Duration>,
 }
 
@@ -256,7 +259,7 @@ enum State {
 }
 
 impl Effect {
-    /// The state after it, if it can happen in this one.
+    /// Returns the next state, or `None` if the effect is impossible in `state`.
     fn on(self, state: State) -> Option<State> {
         match (self, state) {
             (Effect::Create(label), State::NotYet) | (Effect::Label(label), State::Is(_)) => {

@@ -1,4 +1,4 @@
-//! Disks of nodes that are full, slow, or lose their power.
+//! Disk faults: a full disk, slow fsync and power loss.
 
 use std::fs;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use crate::scenarios::{Scenario, WRITES_BETWEEN};
 use crate::world::{REGION, World, eventually};
 
 pub const ALL: &[(&str, Scenario)] = &[
-    ("a_node_with_a_full_disk_says_so_and_works_again_when_there_is_room", |world| Box::pin(full(world))),
-    ("writes_go_on_when_the_leaders_disk_is_slow", |world| Box::pin(slow(world))),
-    ("nothing_acknowledged_is_lost_when_all_machines_lose_their_power", |world| Box::pin(dark(world))),
+    ("node_exits_on_full_disk_and_recovers", |world| Box::pin(full(world))),
+    ("writes_continue_with_slow_leader_disk", |world| Box::pin(slow(world))),
+    ("acknowledged_writes_survive_power_loss", |world| Box::pin(dark(world))),
 ];
 
-/// A leader syncs each write by itself.
+/// Kept small because the leader syncs each write separately.
 const WRITES_WHILE_SLOW: usize = 10;
 const NOTICED_WITHIN: Duration = Duration::from_secs(20);
 
@@ -33,16 +33,16 @@ async fn full(world: Arc<World>) -> Result<()> {
     let filled_at = world.history.now();
 
     load.until_acknowledged(WRITES_BETWEEN, filled_at).await?;
-    eventually(NOTICED_WITHIN, "the node ends", ended).await?;
-    // As a service manager does.
+    eventually(NOTICED_WITHIN, "the node exits", ended).await?;
+    // Restart the node as a service manager would.
     world.cluster.restart(node)?;
-    eventually(NOTICED_WITHIN, "the node ends again", ended).await?;
+    eventually(NOTICED_WITHIN, "the node exits again", ended).await?;
     let log = fs::read_to_string(world.cluster.node(node).data_dir.join("node.log"))?;
     let reasons: Vec<&str> = log.lines().filter(|line| line.starts_with("atoll: ")).collect();
     world.say(&reasons.join("\n"));
     ensure!(
         reasons.len() == 2 && reasons.iter().all(|reason| reason.contains("No space left on device")),
-        "it does not say why it ends: {reasons:?}"
+        "the node did not log why it exited: {reasons:?}"
     );
     world.cluster.disk(node).make_room();
     world.restart(&[node]).await?;
@@ -53,7 +53,7 @@ async fn full(world: Arc<World>) -> Result<()> {
 
 async fn slow(world: Arc<World>) -> Result<()> {
     let load = Load::begin(&world).await?;
-    // It leads on with the first, and is replaced with the second.
+    // The leader survives the first latency range and is replaced under the second.
     for sync_ms in [100..300, 900..1_000] {
         let leader = world.leader(REGION).await?;
         let time = Duration::from_millis(world.random(|random| random.random_range(sync_ms)));
@@ -93,13 +93,13 @@ async fn dark(world: Arc<World>) -> Result<()> {
     Ok(())
 }
 
-/// Everything ends that runs on these machines, and what was not synced is forgotten.
+/// Kills all processes on these nodes and discards their unsynced writes.
 async fn lose_power(world: &Arc<World>, nodes: &[usize]) -> Result<()> {
     world.kill(nodes).await?;
     for node in nodes {
         world.cluster.kill_runner(*node)?;
         host_sandboxes::kill_all(&world.cluster, *node)?;
-        // In earnest it lies in /etc, and was written long ago.
+        // Preserve the config file, which in production is in /etc and was synced long ago.
         let config = world.cluster.node(*node).data_dir.join("node.toml");
         let written = fs::read(&config)?;
         world.cluster.disk(*node).lose_power();

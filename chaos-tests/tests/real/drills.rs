@@ -1,5 +1,5 @@
-//! What an operator does when nodes come or go for good: adds some, takes one out, goes on without a majority, begins anew from a backup. Afterwards it is another
-//! cluster than before, so only the sandboxes are judged.
+//! Operator procedures: adding and removing nodes, recovering from quorum loss, and restoring a backup. These
+//! change the cluster's membership, so only the sandboxes are checked afterwards.
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -16,10 +16,10 @@ use crate::scenarios::Scenario;
 use crate::world::{REGION, Sandbox, World, eventually};
 
 pub const ALL: &[(&str, Scenario)] = &[
-    ("a_node_that_leaves_loses_nothing", |world| Box::pin(leaves(world))),
-    ("one_node_of_three_goes_on_with_the_sandboxes_of_all", |world| Box::pin(recovered(world))),
-    ("a_backup_brings_a_lost_cluster_back_with_its_files", |world| Box::pin(restored(world))),
-    ("three_nodes_join_at_once_while_the_leader_dies", |world| Box::pin(grows(world))),
+    ("node_leave_preserves_sandboxes", |world| Box::pin(leaves(world))),
+    ("single_survivor_recovers_all_sandboxes", |world| Box::pin(recovered(world))),
+    ("backup_restores_cluster_and_disks", |world| Box::pin(restored(world))),
+    ("concurrent_joins_survive_leader_failure", |world| Box::pin(grows(world))),
 ];
 
 const STARTED_WITHIN: Duration = Duration::from_secs(30);
@@ -46,9 +46,9 @@ async fn recovered(world: Arc<World>) -> Result<()> {
     let (lost, left) = (running.owner, world.others(running.owner));
     world.kill(&[lost, left[0], left[1]]).await?;
     let recover = |me: usize, yes: &'static [&'static str]| {
-        let other = left.iter().find(|node| **node != me).expect("there are two");
+        let other = left.iter().find(|node| **node != me).expect("two nodes survive");
         let names = [lost, *other].map(|node| world.cluster.node(node).name.clone());
-        let config = world.cluster.node(me).restart_command.last().expect("its configuration").clone();
+        let config = world.cluster.node(me).restart_command.last().expect("the last argument is the config path").clone();
         let world = Arc::clone(&world);
         async move {
             let lost = ["--config", &config, "--lost", &names[0], "--lost", &names[1]];
@@ -56,7 +56,7 @@ async fn recovered(world: Arc<World>) -> Result<()> {
         }
     };
 
-    // One of the two has the copies.
+    // Recover on the survivor that has the disk replicas.
     let mut me = left[0];
     let said = recover(me, &[]).await?;
     ensure!(said.contains("Nothing is changed yet"), "{said}");
@@ -69,10 +69,10 @@ async fn recovered(world: Arc<World>) -> Result<()> {
 
     has_file(&world, me, &running).await?;
     world.create_started(me).await?;
-    // Who was lost is out for good.
+    // A node that was declared lost cannot rejoin.
     world.cluster.restart(lost)?;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    ensure!(!world.serves(lost).await, "a removed node serves");
+    ensure!(!world.serves(lost).await, "a removed node became ready");
     let (world_too, pid) = (Arc::clone(&world), world.cluster.pid(lost));
     tokio::task::spawn_blocking(move || world_too.cluster.kill(lost)).await??;
     ensure!(gone(pid));
@@ -105,7 +105,7 @@ async fn restored(world: Arc<World>) -> Result<()> {
 
     let serves =
         || async { (node.ask(Method::GET, "/api/health/ready", None).await?.0 == 200).then_some(()) };
-    eventually(STARTED_WITHIN, "the new node serves", serves).await?;
+    eventually(STARTED_WITHIN, "the new node is ready", serves).await?;
     node.has_file(&running).await?;
     let answer = node.ask(Method::POST, &format!("/api/sandbox/{}/start", stopped.id), None).await;
     ensure!(answer.as_ref().is_some_and(|(status, _)| *status == 200), "{answer:?}");
@@ -142,11 +142,11 @@ async fn grows(world: Arc<World>) -> Result<()> {
         (up.count() == 5).then_some(())
     };
     eventually(STARTED_WITHIN, "five nodes are up", all_are_up).await?;
-    ensure!(world.label(through, &running.name).await, "nothing is decided");
+    ensure!(world.label(through, &running.name).await, "the cluster rejects writes");
     Ok(())
 }
 
-/// A node that was made of a backup or has joined, with a runner that removes everything when it ends.
+/// A restored or newly joined node. Its runner removes all sandboxes on exit.
 struct Anew {
     shell: Child,
     http: reqwest::Client,
@@ -166,7 +166,7 @@ impl Anew {
             .stderr(log)
             .spawn()?;
         let mut runner = String::new();
-        let said = shell.stdout.take().context("its output")?;
+        let said = shell.stdout.take().context("capture stdout")?;
         std::io::BufRead::read_line(&mut std::io::BufReader::new(said), &mut runner)?;
         Ok(Anew {
             shell,
@@ -215,7 +215,7 @@ async fn stopped_with_file(world: &World, owner: usize) -> Result<Sandbox> {
         let shown = world.api(owner, Method::GET, &path, None).await.ok()?.body;
         (shown["state"] == "stopped" && shown["backupCopies"].as_u64() >= Some(2)).then_some(())
     };
-    eventually(STARTED_WITHIN, "the stopped sandbox has a copy", has_copy).await?;
+    eventually(STARTED_WITHIN, "the stopped sandbox has a replica", has_copy).await?;
     Ok(sandbox)
 }
 
@@ -227,11 +227,11 @@ async fn start(world: &World, node: usize, sandbox: &Sandbox) -> Result<()> {
 
 pub async fn has_file(world: &World, node: usize, sandbox: &Sandbox) -> Result<()> {
     let kept = world.exec_soon(node, &sandbox.id, "sh -c 'cat ~/file'").await?;
-    ensure!(kept == "kept\n", "the file of {} says {kept:?}", sandbox.name);
+    ensure!(kept == "kept\n", "unexpected file contents in {}: {kept:?}", sandbox.name);
     Ok(())
 }
 
-/// What a command of an operator says, who asks the given node.
+/// Runs an `atoll` command against the given node and returns its output.
 pub async fn atoll(world: &World, arguments: &[&str], node: usize) -> Result<String> {
     let ready = &world.cluster.ready;
     let mut command = tokio::process::Command::new(&ready.join_command[0]);
@@ -239,6 +239,6 @@ pub async fn atoll(world: &World, arguments: &[&str], node: usize) -> Result<Str
     command.env("DAYTONA_API_URL", world.cluster.api(node)).env("DAYTONA_API_KEY", &ready.api_key);
     let Output { status, stdout, stderr } = command.output().await.context("run atoll")?;
     let said = format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-    ensure!(status.success(), "{arguments:?} says {said}");
+    ensure!(status.success(), "{arguments:?} failed: {said}");
     Ok(said)
 }

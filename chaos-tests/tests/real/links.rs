@@ -1,4 +1,5 @@
-//! Links between nodes that are cut, one way or both. Clients still reach every node, so one that is left alone must not show anything old.
+//! One-way and two-way network partitions. Clients can still reach every node, so an isolated node must not
+//! serve stale reads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,18 +16,18 @@ use crate::witnesses::Witnesses;
 use crate::world::{REGION, Sandbox, World, eventually};
 
 pub const OF_THREE: &[(&str, Scenario)] = &[
-    ("a_sandbox_moves_once_when_its_node_hears_nobody_or_is_heard_by_nobody", |world| Box::pin(owner(world))),
-    ("writes_go_on_when_the_leader_hears_nobody_or_is_heard_by_nobody", |world| Box::pin(leader(world))),
-    ("a_node_that_was_cut_off_learns_what_was_used_meanwhile", |world| Box::pin(missed_use(world))),
+    ("sandbox_fails_over_once_in_one_way_partition", |world| Box::pin(owner(world))),
+    ("writes_continue_with_leader_in_one_way_partition", |world| Box::pin(leader(world))),
+    ("partitioned_node_catches_up_on_activity", |world| Box::pin(missed_use(world))),
 ];
 
 pub const OF_FIVE: &[(&str, Scenario)] =
-    &[("the_larger_of_two_halves_goes_on_and_nothing_runs_in_both", |world| Box::pin(halves(world)))];
+    &[("majority_partition_continues_without_duplicates", |world| Box::pin(halves(world)))];
 
-/// Clients go on asking the node that is cut off, which takes 2 s to refuse.
+/// Kept small because clients still send requests to the isolated node, which takes 2 s to reject each.
 const WRITES_BETWEEN: usize = 10;
 const DECIDED_WITHIN: Duration = Duration::from_secs(30);
-/// For a node that was cut off, to be one of them again.
+/// Time allowed for a node to rejoin after a partition heals.
 const BACK_WITHIN: Duration = Duration::from_secs(20);
 const NEWS_GIVEN_UP_AFTER: Duration = Duration::from_secs(4);
 
@@ -38,7 +39,7 @@ pub enum Cut {
 }
 
 impl Cut {
-    /// The links between a node and these others.
+    /// Returns the links to cut between `node` and `others`.
     pub fn links(self, node: usize, others: &[usize]) -> Vec<Link> {
         let (to, from) =
             (others.iter().map(|other| (*other, node)), others.iter().map(|other| (node, *other)));
@@ -62,11 +63,11 @@ async fn owner(world: Arc<World>) -> Result<()> {
 
         witnesses.agree(others[0]).await?;
         world.say(&format!(
-            "{cut:?}: it answers elsewhere after {} ms",
+            "{cut:?}: failover took {} ms",
             (world.history.now() - cut_at).as_millis()
         ));
         let now = witnesses.sandboxes(others[0]).await?[0].owner;
-        ensure!(now != owner, "it is still on n{}", owner + 1);
+        ensure!(now != owner, "the sandbox is still on n{}", owner + 1);
         world.links.mend(&world.cluster, &links)?;
         all_well(&world).await?;
         witnesses.agree(owner).await?;
@@ -92,7 +93,7 @@ async fn leader(world: Arc<World>) -> Result<()> {
 async fn missed_use(world: Arc<World>) -> Result<()> {
     let leader = world.leader(REGION).await?;
     let sandbox = world.create_started(leader).await?;
-    let away = world.others(leader).into_iter().find(|node| *node != sandbox.owner).expect("there are three");
+    let away = world.others(leader).into_iter().find(|node| *node != sandbox.owner).expect("the cluster has three nodes");
     let links = Cut::Both.links(away, &world.others(away));
     let path = format!("/sandbox/{}", sandbox.id);
     let used_at = async |node| {
@@ -106,8 +107,8 @@ async fn missed_use(world: Arc<World>) -> Result<()> {
 
     all_well(&world).await?;
     let known = used_at(leader).await;
-    ensure!(known.as_ref().is_some_and(|at| at.is_string()), "its last use is {known:?}");
-    eventually(BACK_WITHIN, "it knows of that use", || async { (used_at(away).await == known).then_some(()) })
+    ensure!(known.as_ref().is_some_and(|at| at.is_string()), "unexpected last activity: {known:?}");
+    eventually(BACK_WITHIN, "the rejoined node reports the activity", || async { (used_at(away).await == known).then_some(()) })
         .await
 }
 
@@ -124,7 +125,7 @@ async fn halves(world: Arc<World>) -> Result<()> {
     world.links.cut(&world.cluster, &links)?;
 
     load.until_acknowledged(WRITES_BETWEEN, cut_at).await?;
-    // Those with both copies in the smaller half have to wait.
+    // Sandboxes with both replicas in the minority cannot fail over.
     let decided = || async {
         let sandboxes = witnesses.sandboxes(larger[0]).await.ok()?;
         let moved = |sandbox: &&Sandbox| !smaller.contains(&sandbox.owner);
@@ -132,10 +133,10 @@ async fn halves(world: Arc<World>) -> Result<()> {
         let lost = sandboxes.iter().filter(|sandbox| !moved(sandbox) && sandbox.state == "error").count();
         (here + lost == sandboxes.len()).then_some(here)
     };
-    let here = eventually(DECIDED_WITHIN, "the larger half knows what is lost", decided).await?;
+    let here = eventually(DECIDED_WITHIN, "the majority has moved each sandbox or marked it lost", decided).await?;
     let after = world.history.now() - cut_at;
     world.say(&format!(
-        "{here} of {} are in the larger half after {} ms",
+        "{here} of {} sandboxes are in the majority after {} ms",
         world.nodes().len(),
         after.as_millis()
     ));
@@ -145,11 +146,11 @@ async fn halves(world: Arc<World>) -> Result<()> {
     load.end().await
 }
 
-/// Until each node is ready and takes a write again.
+/// Waits until every node is ready and accepts a write.
 pub async fn all_well(world: &World) -> Result<()> {
     let Some(name) = world.names().into_iter().next() else { return Ok(()) };
     for node in world.nodes() {
-        let what = format!("n{} takes writes again", node + 1);
+        let what = format!("n{} accepts writes again", node + 1);
         let well = || async { (world.serves(node).await && world.label(node, &name).await).then_some(()) };
         eventually(BACK_WITHIN, &what, well).await?;
     }

@@ -1,4 +1,5 @@
-//! Clients that write and read through whatever nodes are live, all the time, and never take a fault for an answer.
+//! Background clients that continuously read and write through the live nodes, and keep going when requests
+//! fail.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,23 +16,23 @@ use crate::world::{Sandbox, World, eventually};
 
 const WRITERS: usize = 3;
 const READERS: usize = 2;
-/// That every writer and reader knows from the beginning.
+/// Number of sandboxes created before the clients start.
 const FIRST_SANDBOXES: usize = 2;
-/// A maker has so many of its own at most; then it deletes the oldest.
+/// The churn client deletes its oldest sandbox once it has this many.
 const MADE_MAX: usize = 2;
 const THINK_MS_MAX: u64 = 30;
 const MAKER_THINK_MS_MAX: u64 = 1_500;
 
 pub struct Load {
     world: Arc<World>,
-    /// Started when the load began, and never deleted by it.
+    /// The initial sandboxes, which the clients never delete.
     pub first: Vec<Sandbox>,
     stop: CancellationToken,
     clients: JoinSet<Result<()>>,
 }
 
 impl Load {
-    /// Returns when there are sandboxes and the clients are at work.
+    /// Creates the initial sandboxes and returns once the clients are making progress.
     pub async fn begin(world: &Arc<World>) -> Result<Load> {
         let mut creates = JoinSet::new();
         for node in world.nodes().into_iter().cycle().take(FIRST_SANDBOXES) {
@@ -40,7 +41,7 @@ impl Load {
         }
         let mut first = Vec::new();
         while let Some(made) = creates.join_next().await {
-            first.push(made?.context("make the first sandboxes")?);
+            first.push(made?.context("create the initial sandboxes")?);
         }
         let (stop, mut clients) = (CancellationToken::new(), JoinSet::new());
         for client in 0..WRITERS + READERS + 1 {
@@ -56,7 +57,8 @@ impl Load {
         Ok(load)
     }
 
-    /// Waits for this many acknowledged writes that began after the given moment; when the last of them was acknowledged.
+    /// Waits until `count` writes that started after `after` are acknowledged. Returns the time of the last
+    /// acknowledgement.
     pub async fn until_acknowledged(&self, count: usize, after: Duration) -> Result<Duration> {
         let what = format!("{count} more writes are acknowledged");
         eventually(Duration::from_secs(20), &what, || async {
@@ -105,7 +107,7 @@ async fn make(world: Arc<World>, stop: CancellationToken, mut random: StdRng) ->
     Ok(())
 }
 
-/// Thinks for a moment, then says which node to ask. `None`: it is over.
+/// Sleeps for a random think time, then picks a node. Returns `None` once the load is stopped.
 async fn next(
     world: &World,
     stop: &CancellationToken,

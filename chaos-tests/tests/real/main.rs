@@ -1,8 +1,8 @@
-//! The real tier: three processes of `atoll dev` with real sandboxes, that are killed and frozen while clients write and
-//! read. Each scenario has a cluster of its own; at its end the history is judged, and so are the containers.
+//! Fault tests with real processes. The nodes of an `atoll dev` cluster are killed and frozen while clients
+//! read and write. Each scenario gets its own cluster, whose history and containers are checked at the end.
 //!
-//! `ATOLL_BINARY` is the program under test; without it, the one beside this test. `ATOLL_CHAOS_SEED=n` makes the same
-//! choices again: which nodes, which sandboxes, which moments. What the machine does meanwhile is its own affair.
+//! `ATOLL_BINARY` selects the binary under test, and defaults to the one in this test's target directory.
+//! `ATOLL_CHAOS_SEED=n` reproduces the choice of nodes, sandboxes and delays, but not the host's scheduling.
 
 mod disks;
 mod drills;
@@ -28,32 +28,32 @@ use libtest_mimic::{Arguments, Failed};
 use scenarios::Scenario;
 use world::World;
 
-/// The suite `faults`: these scenarios take long, or the simulation covers them as well.
+/// Scenarios in the `faults` suite. They are slow, or are also covered by the simulation.
 const LONG: &[&str] = &[
-    "a_killed_follower_disturbs_nobody_and_catches_up",
-    "tokens_are_made_when_the_leader_of_the_cluster_is_killed",
-    "a_node_that_wakes_while_others_decide_runs_only_what_is_its_own",
-    "a_damaged_copy_of_a_disk_is_fetched_anew",
-    "three_nodes_join_at_once_while_the_leader_dies",
-    "without_a_quorum_only_who_wants_to_runs_on",
-    "a_node_that_leaves_loses_nothing",
-    "one_node_of_three_goes_on_with_the_sandboxes_of_all",
-    "a_backup_brings_a_lost_cluster_back_with_its_files",
+    "killed_follower_catches_up_without_disruption",
+    "join_tokens_survive_cluster_leader_failure",
+    "node_resuming_during_failover_runs_no_duplicate",
+    "corrupt_disk_replica_is_refetched",
+    "concurrent_joins_survive_leader_failure",
+    "quorum_loss_fences_sandboxes_unless_opted_out",
+    "node_leave_preserves_sandboxes",
+    "single_survivor_recovers_all_sandboxes",
+    "backup_restores_cluster_and_disks",
     "all_keys_are_replaced_while_sandboxes_run_and_a_stolen_node_stays_out",
-    "a_sandbox_moves_once_when_its_node_hears_nobody_or_is_heard_by_nobody",
-    "a_disk_with_more_copies_outlives_its_node_and_another_one",
-    "the_larger_of_two_halves_goes_on_and_nothing_runs_in_both",
-    "a_node_with_a_full_disk_says_so_and_works_again_when_there_is_room",
-    "writes_go_on_when_the_leaders_disk_is_slow",
-    "writes_go_on_when_the_leader_hears_nobody_or_is_heard_by_nobody",
-    "timers_keep_their_time_when_the_owner_restarts",
-    "an_expired_certificate_is_renewed_through_another_fault",
-    "two_faults_at_a_time_lose_nothing_and_start_nothing_twice",
+    "sandbox_fails_over_once_in_one_way_partition",
+    "extra_replicas_survive_two_node_failures",
+    "majority_partition_continues_without_duplicates",
+    "node_exits_on_full_disk_and_recovers",
+    "writes_continue_with_slow_leader_disk",
+    "writes_continue_with_leader_in_one_way_partition",
+    "timers_fire_on_time_after_owner_restart",
+    "expired_certificate_is_renewed_during_another_fault",
+    "concurrent_faults_cause_no_loss_or_duplicates",
 ];
 
 fn main() -> ExitCode {
     let mut arguments = Arguments::from_args();
-    // Each scenario has three nodes and its sandboxes; two at once would measure the machine.
+    // Each scenario runs a whole cluster, so running them in parallel would overload the host.
     arguments.test_threads = Some(1);
     rustls::crypto::ring::default_provider()
         .install_default()
@@ -81,19 +81,19 @@ fn main() -> ExitCode {
     libtest_mimic::run(&arguments, trials).exit_code()
 }
 
-/// Where a scenario is played.
+/// The environment in which a scenario runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Plain,
-    /// The same, but what it leaves is another cluster, and not judged.
+    /// Like `Plain`, but skips the final checks because the scenario changes the cluster.
     Drill,
-    /// In a network of its own, on disks of its own, all of which can be broken.
+    /// Uses a private network and disks that support fault injection.
     Breakable {
         nodes: usize,
     },
 }
 
-/// The error says all that is known, as text: a stack adds nothing to it.
+/// Runs a scenario. The error is plain text because a backtrace would add nothing.
 fn run(name: &str, scenario: Scenario, stage: Stage) -> Result<(), String> {
     let played = match stage {
         Stage::Breakable { .. } => network::apart(|| attempt(name, scenario, stage)),
@@ -105,7 +105,7 @@ fn run(name: &str, scenario: Scenario, stage: Stage) -> Result<(), String> {
 fn attempt(name: &str, scenario: Scenario, stage: Stage) -> Result<()> {
     let atoll = binary()?;
     let seed = match std::env::var("ATOLL_CHAOS_SEED") {
-        Ok(seed) => seed.parse().context("ATOLL_CHAOS_SEED is a whole number")?,
+        Ok(seed) => seed.parse().context("ATOLL_CHAOS_SEED must be an integer")?,
         Err(_) => rand::random::<u32>().into(),
     };
     let began = Instant::now();
@@ -116,13 +116,13 @@ fn attempt(name: &str, scenario: Scenario, stage: Stage) -> Result<()> {
     let cluster = cluster.context("start the cluster")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let world = World::new(cluster, name, seed)?;
-    world.say(&format!("the cluster serves after {:.1} s; seed {seed}", began.elapsed().as_secs_f64()));
+    world.say(&format!("the cluster is ready after {:.1} s; seed {seed}", began.elapsed().as_secs_f64()));
     let outcome = runtime.block_on(async {
         scenario(world.clone()).await?;
         if stage == Stage::Drill {
             return Ok(());
         }
-        world.say("played; now it is judged");
+        world.say("scenario finished; checking invariants");
         world.is_whole().await
     });
     world.say(&format!("{} calls in {:.1} s", world.history.calls().len(), began.elapsed().as_secs_f64()));
@@ -145,7 +145,7 @@ fn binary() -> Result<PathBuf> {
     let atoll = given.map_or_else(beside, Ok)?;
     ensure!(
         atoll.is_file(),
-        "there is no {}: run `cargo build --workspace` first, or name the program by ATOLL_BINARY",
+        "{} does not exist: run `cargo build --workspace` first, or set ATOLL_BINARY",
         atoll.display()
     );
     Ok(atoll)

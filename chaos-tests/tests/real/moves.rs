@@ -1,5 +1,5 @@
-//! Nodes that are lost, or only seem to be, while their sandboxes work. A program in each sandbox writes down the time: that of the old
-//! instance must end before the new one is made.
+//! Failover when a node fails or appears to fail. Each sandbox continuously writes a timestamp, and the old
+//! instance's last timestamp must precede the creation of the new instance.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,29 +16,31 @@ use crate::scenarios::{Scenario, owned_by, still_runs};
 use crate::world::{REGION, Sandbox, World, eventually};
 
 pub const ALL: &[(&str, Scenario)] = &[
-    ("a_dead_nodes_sandbox_goes_on_elsewhere_with_its_files", |world| Box::pin(dead(world))),
-    ("a_damaged_copy_of_a_disk_is_fetched_anew", |world| Box::pin(damaged(world))),
-    ("a_stopped_nodes_sandbox_is_frozen_before_it_starts_elsewhere", |world| Box::pin(stopped(world))),
-    ("a_node_that_wakes_while_others_decide_runs_only_what_is_its_own", |world| Box::pin(wakes_late(world))),
-    ("a_sandbox_runs_on_while_its_node_is_restarted", |world| Box::pin(restarted(world))),
-    ("a_drained_node_hands_its_sandboxes_over_with_their_files", |world| Box::pin(drained(world))),
-    ("without_a_quorum_only_who_wants_to_runs_on", |world| Box::pin(no_quorum(world))),
+    ("sandbox_fails_over_with_its_files", |world| Box::pin(dead(world))),
+    ("corrupt_disk_replica_is_refetched", |world| Box::pin(damaged(world))),
+    ("frozen_node_is_fenced_before_failover", |world| Box::pin(stopped(world))),
+    ("node_resuming_during_failover_runs_no_duplicate", |world| Box::pin(wakes_late(world))),
+    ("sandbox_keeps_running_during_node_restart", |world| Box::pin(restarted(world))),
+    ("drain_moves_sandboxes_with_their_files", |world| Box::pin(drained(world))),
+    ("quorum_loss_fences_sandboxes_unless_opted_out", |world| Box::pin(no_quorum(world))),
 ];
 
 pub const OF_FIVE: &[(&str, Scenario)] =
-    &[("a_disk_with_more_copies_outlives_its_node_and_another_one", |world| Box::pin(copied(world)))];
+    &[("extra_replicas_survive_two_node_failures", |world| Box::pin(copied(world)))];
 
 const BEAT: &str =
     "sh -c '(while :; do date +%s%N > ~/beat.new; mv ~/beat.new ~/beat; sleep 0.02; done) >/dev/null 2>&1 &'";
-/// The second checkpoint comes after 15 s.
+/// The second checkpoint is taken after 15 s.
 const CHECKPOINT_WITHIN: Duration = Duration::from_secs(30);
-/// For a node's process that is not there. The region waits longer for one that has said that it will be back.
+/// How long the node process stays down during a restart. The region waits longer for a node that announced
+/// its restart.
 const AWAY: Duration = Duration::from_secs(8);
-/// Of a node without the others, which has then stopped its sandboxes.
+/// Time after which an isolated node has fenced its sandboxes.
 const FENCED_AFTER: Duration = Duration::from_secs(4);
 const FENCED_WITHIN: Duration = Duration::from_secs(8);
 
-/// The region's leader, so that another one must be elected first, and then listen for as long as the old one's promises may last.
+/// Kills an owner that is also the region's leader. A new leader must be elected and wait for the old leases
+/// to expire before failover.
 async fn dead(world: Arc<World>) -> Result<()> {
     let leader = world.leader(REGION).await?;
     let sandbox = working_on(&world, leader).await?;
@@ -74,10 +76,10 @@ async fn old_links_lead_to_it(world: &World, sandbox: &Sandbox, signed: &str, ss
         let page = http.get(format!("{}/file", node.http)).header("host", &host).send().await.ok()?;
         (page.text().await.ok()? == "kept\n").then_some(())
     };
-    eventually(CHECKPOINT_WITHIN, "the signed link shows its file", shown).await
+    eventually(CHECKPOINT_WITHIN, "the signed URL serves the file", shown).await
 }
 
-/// Every node has a copy, and only that of the node which the sandbox leaves is whole.
+/// Every node has a replica, but only the copy on the drained node is intact.
 async fn damaged(world: Arc<World>) -> Result<()> {
     const MARK: &str = "to be damaged";
     let sandbox = world.create_started_with(world.some_node(), &[("atoll/copies", "2")]).await?;
@@ -89,7 +91,7 @@ async fn damaged(world: Arc<World>) -> Result<()> {
         let answer = world.api(sandbox.owner, Method::GET, &path, None).await.ok()?;
         (answer.body["backupCopies"] == world.nodes().len()).then_some(())
     };
-    eventually(CHECKPOINT_WITHIN, "every node has its disk", on_all).await?;
+    eventually(CHECKPOINT_WITHIN, "every node has a replica", on_all).await?;
     let others = world.others(sandbox.owner);
     let copies = others.iter().flat_map(|node| blobs(&world, *node)).filter(|blob| !before.contains(blob));
     // Manifests and configurations are JSON.
@@ -104,9 +106,9 @@ async fn damaged(world: Arc<World>) -> Result<()> {
     atoll(&world, &["node", "drain", name], others[0]).await?;
 
     let kept = world.exec_soon(others[0], &sandbox.id, "sh -c 'cat ~/file'").await?;
-    ensure!(kept.trim() == MARK, "its file says {kept:?}");
-    let now = world.read(others[0], &sandbox.name).await?.context("it is there")?;
-    ensure!(now.owner != sandbox.owner, "it is still on {name}");
+    ensure!(kept.trim() == MARK, "unexpected file contents: {kept:?}");
+    let now = world.read(others[0], &sandbox.name).await?.context("the sandbox is missing")?;
+    ensure!(now.owner != sandbox.owner, "the sandbox is still on {name}");
     Ok(())
 }
 
@@ -123,14 +125,15 @@ async fn stopped(world: Arc<World>) -> Result<()> {
 
     let moved = goes_on_elsewhere(&world, &sandbox).await;
     world.cluster.thaw(sandbox.owner)?;
-    // It may take itself for the leader at first.
+    // The node may initially still consider itself the leader.
     let writes = || async { world.label(sandbox.owner, &sandbox.name).await.then_some(()) };
-    eventually(FENCED_WITHIN, "the node takes writes again", writes).await?;
+    eventually(FENCED_WITHIN, "the node accepts writes again", writes).await?;
     world.set_live(sandbox.owner, true);
     moved
 }
 
-/// It is judged down after 6 s, and its sandboxes have another node up to a second later.
+/// Resumes the owner around the time of failover. A node is marked down after 6 s, and its sandboxes are
+/// reassigned within another second.
 async fn wakes_late(world: Arc<World>) -> Result<()> {
     const EARLIEST: Duration = Duration::from_millis(5_500);
     const WITHIN: Duration = Duration::from_millis(2_000);
@@ -141,7 +144,7 @@ async fn wakes_late(world: Arc<World>) -> Result<()> {
     world.some_moment(WITHIN).await;
     world.cluster.thaw(sandbox.owner)?;
 
-    // What the old instance writes, for as long as it is there.
+    // Sample the old instance's timestamp until the instance is removed.
     let (mut ended, mut began) = (SystemTime::UNIX_EPOCH, None);
     let until = Instant::now() + FENCED_WITHIN;
     while Instant::now() < until {
@@ -153,10 +156,10 @@ async fn wakes_late(world: Arc<World>) -> Result<()> {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     world.set_live(sandbox.owner, true);
-    world.say(if began.is_some() { "it has another node" } else { "it stayed" });
+    world.say(if began.is_some() { "the sandbox failed over" } else { "the sandbox stayed on its node" });
     ensure!(began.is_none_or(|began| ended < began), "two live instances: until {ended:?}, from {began:?}");
     let kept = world.exec_soon(sandbox.owner, &sandbox.id, "sh -c 'cat ~/file'").await?;
-    ensure!(kept == "kept\n", "its file says {kept:?}");
+    ensure!(kept == "kept\n", "unexpected file contents: {kept:?}");
     Ok(())
 }
 
@@ -169,7 +172,7 @@ async fn restarted(world: Arc<World>) -> Result<()> {
     world.stop(owner).await?;
     tokio::time::sleep(AWAY).await;
     let last = beat(&world, sandbox, owner, 1)?;
-    ensure!(last.elapsed()? < FENCED_AFTER, "it has stood still since {last:?}");
+    ensure!(last.elapsed()? < FENCED_AFTER, "the sandbox has been frozen since {last:?}");
     world.restart(&[owner]).await?;
 
     still_runs(&world, &owned)
@@ -193,16 +196,16 @@ async fn drained(world: Arc<World>) -> Result<()> {
     ensure!(said.contains(&sandbox.id), "{said}");
     for through in world.nodes() {
         let kept = world.exec(through, &sandbox.id, "sh -c 'cat ~/file'").await?;
-        ensure!(kept == "last\n", "its file says {kept:?}");
+        ensure!(kept == "last\n", "unexpected file contents: {kept:?}");
     }
-    let now = world.read(sandbox.owner, &sandbox.name).await?.context("it is there")?;
-    ensure!(now.owner != sandbox.owner, "it is still on {}", node.name);
+    let now = world.read(sandbox.owner, &sandbox.name).await?.context("the sandbox is missing")?;
+    ensure!(now.owner != sandbox.owner, "the sandbox is still on {}", node.name);
     let made = world.create_started(sandbox.owner).await?;
-    ensure!(made.owner != sandbox.owner, "a drained node takes a new sandbox");
+    ensure!(made.owner != sandbox.owner, "a sandbox was placed on a drained node");
     Ok(())
 }
 
-/// With one copy it could be lost with these two.
+/// With a single replica, losing these two nodes could lose the disk.
 async fn copied(world: Arc<World>) -> Result<()> {
     let sandbox = world.create_started_with(world.some_node(), &[("atoll/copies", "4")]).await?;
     world.exec(sandbox.owner, &sandbox.id, "sh -c 'echo kept > ~/file'").await?;
@@ -214,16 +217,16 @@ async fn copied(world: Arc<World>) -> Result<()> {
         }
     };
     let on_all = || copies_are(sandbox.owner, world.nodes().len());
-    eventually(CHECKPOINT_WITHIN, "every node has its disk", on_all).await?;
+    eventually(CHECKPOINT_WITHIN, "every node has a replica", on_all).await?;
     let lost = [sandbox.owner, world.others(sandbox.owner)[0]];
 
     world.kill(&lost).await?;
 
     let through = world.live()[0];
     let kept = world.exec_soon(through, &sandbox.id, "sh -c 'cat ~/file; echo >> ~/more'").await?;
-    ensure!(kept == "kept\n", "its file says {kept:?}");
+    ensure!(kept == "kept\n", "unexpected file contents: {kept:?}");
     let on_the_rest = || copies_are(through, world.live().len());
-    eventually(CHECKPOINT_WITHIN, "every node that is left has its disk", on_the_rest).await?;
+    eventually(CHECKPOINT_WITHIN, "every surviving node has a replica", on_the_rest).await?;
     world.restart(&lost).await
 }
 
@@ -243,14 +246,14 @@ async fn no_quorum(world: Arc<World>) -> Result<()> {
         world.exec(survivor, &works.id, "true").await.context("without a quorum")?;
     }
     let last = beat(&world, &frozen, survivor, 1)?;
-    ensure!(last.elapsed()? > Duration::from_secs(2), "it still runs, and others might start it");
+    ensure!(last.elapsed()? > Duration::from_secs(2), "the sandbox was not fenced");
     world.restart(&others).await?;
 
     world.exec_soon(survivor, &frozen.id, "true").await?;
     still_runs(&world, &owned)
 }
 
-/// A sandbox with a file that its checkpoint has.
+/// Creates a sandbox and waits until a checkpoint includes its test file.
 pub async fn working(world: &World) -> Result<Sandbox> {
     working_on(world, world.some_node()).await
 }
@@ -263,25 +266,25 @@ async fn working_on(world: &World, owner: usize) -> Result<Sandbox> {
         let answer = world.api(owner, Method::GET, &format!("/sandbox/{}", sandbox.id), None).await.ok()?;
         Some(answer.body["backupCreatedAt"].clone())
     };
-    // The first to arrive may have been begun before the write.
+    // The first checkpoint may have started before the write.
     for _ in 0..2 {
-        let before = taken().await.context("the sandbox is there")?;
+        let before = taken().await.context("the sandbox is missing")?;
         let later = || async { taken().await.filter(|at| *at != Value::Null && *at != before) };
-        eventually(CHECKPOINT_WITHIN, "it has a checkpoint", later).await?;
+        eventually(CHECKPOINT_WITHIN, "the sandbox has a new checkpoint", later).await?;
     }
     Ok(sandbox)
 }
 
-/// One request, which waits for as long as it takes.
+/// Checks failover with a single request, which blocks until the sandbox runs again.
 async fn goes_on_elsewhere(world: &World, sandbox: &Sandbox) -> Result<()> {
     let (asked, through) = (Instant::now(), world.others(sandbox.owner)[0]);
 
     let kept = world.exec(through, &sandbox.id, "sh -c 'cat ~/file'").await?;
 
-    world.say(&format!("it answers elsewhere after {} ms", asked.elapsed().as_millis()));
-    ensure!(kept == "kept\n", "its file says {kept:?}");
-    let now = world.read(through, &sandbox.name).await?.context("it is there")?;
-    ensure!(now.owner != sandbox.owner, "it is still on n{}", sandbox.owner + 1);
+    world.say(&format!("failover took {} ms", asked.elapsed().as_millis()));
+    ensure!(kept == "kept\n", "unexpected file contents: {kept:?}");
+    let now = world.read(through, &sandbox.name).await?.context("the sandbox is missing")?;
+    ensure!(now.owner != sandbox.owner, "the sandbox is still on n{}", sandbox.owner + 1);
     let ended = beat(world, sandbox, sandbox.owner, 1)?;
     let began = host_sandboxes::began(&host_sandboxes::dir(&world.cluster, now.owner, &sandbox.id, 2))?;
     ensure!(
@@ -291,7 +294,7 @@ async fn goes_on_elsewhere(world: &World, sandbox: &Sandbox) -> Result<()> {
     Ok(())
 }
 
-/// When the program in this instance of a sandbox last wrote down the time.
+/// Returns the last timestamp that this instance of the sandbox wrote.
 fn beat(world: &World, sandbox: &Sandbox, node: usize, generation: u64) -> Result<SystemTime> {
     host_sandboxes::last_beat(&host_sandboxes::dir(&world.cluster, node, &sandbox.id, generation))
 }

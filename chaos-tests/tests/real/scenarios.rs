@@ -1,5 +1,5 @@
-//! What is done to the cluster. That nothing acknowledged is lost, nothing stale is read, nothing deleted comes back and
-//! every sandbox runs once is judged after each scenario, by [`World::is_whole`].
+//! Node failure scenarios. After each, [`World::check_invariants`] looks for lost writes, stale reads,
+//! resurrected sandboxes and duplicate instances.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,29 +19,29 @@ use crate::world::{CLUSTER, REGION, Sandbox, World, eventually};
 pub type Scenario = fn(Arc<World>) -> Pin<Box<dyn Future<Output = Result<()>>>>;
 
 pub const ALL: &[(&str, Scenario)] = &[
-    ("writes_go_on_when_the_leader_of_the_region_is_killed", |world| Box::pin(region_leader(world))),
-    ("tokens_are_made_when_the_leader_of_the_cluster_is_killed", |world| Box::pin(cluster_leader(world))),
-    ("a_killed_follower_disturbs_nobody_and_catches_up", |world| Box::pin(follower(world))),
-    ("sandboxes_outlive_the_process_of_their_node_and_are_adopted", |world| Box::pin(owner(world))),
-    ("nothing_acknowledged_is_lost_when_all_nodes_are_killed_at_once", |world| Box::pin(all(world))),
-    ("without_a_quorum_writes_are_refused_soon_and_sandboxes_work", |world| Box::pin(no_quorum(world))),
-    ("a_leader_that_was_frozen_shows_nothing_old", |world| Box::pin(frozen_leader(world))),
+    ("writes_continue_after_region_leader_failure", |world| Box::pin(region_leader(world))),
+    ("join_tokens_survive_cluster_leader_failure", |world| Box::pin(cluster_leader(world))),
+    ("killed_follower_catches_up_without_disruption", |world| Box::pin(follower(world))),
+    ("sandboxes_survive_node_crash_and_are_adopted", |world| Box::pin(owner(world))),
+    ("acknowledged_writes_survive_killing_all_nodes", |world| Box::pin(all(world))),
+    ("quorum_loss_rejects_writes_but_sandboxes_work", |world| Box::pin(no_quorum(world))),
+    ("resumed_leader_serves_no_stale_reads", |world| Box::pin(frozen_leader(world))),
 ];
 
-/// A fault comes within this time of a few creates' beginning: about as long as a create takes.
+/// The fault is injected within this time after starting the creates. It is roughly the duration of a create.
 const IN_THE_MIDDLE_OF_CREATES: Duration = Duration::from_millis(1_200);
-/// How long a node may take to refuse what it can't decide.
+/// Time allowed for a node without a quorum to reject a request.
 const REFUSED_WITHIN: Duration = Duration::from_secs(5);
-/// A node is Down after 6 s of silence, as the leader sees it on its next look.
+/// The leader marks a node down on its first tick after 6 s without a heartbeat.
 const DOWN_WITHIN: Duration = Duration::from_secs(45);
-/// By then a node without the others has noticed everything about it that it ever will.
+/// Long enough for all failure detection on an isolated node to trigger.
 const NOTICED_WITHIN: Duration = Duration::from_secs(8);
 const FROZEN_FOR: Duration = Duration::from_secs(3);
 pub const WRITES_BETWEEN: usize = 40;
 
 async fn region_leader(world: Arc<World>) -> Result<()> {
     let load = Load::begin(&world).await?;
-    world.say("the clients are at work");
+    world.say("the clients are running");
     let leader = world.leader(REGION).await?;
     let creates = creates_on_all(&world);
 
@@ -52,7 +52,7 @@ async fn region_leader(world: Arc<World>) -> Result<()> {
     world.say(&format!("{} ms from the kill to the next acknowledged write", (next - killed_at).as_millis()));
     load.until_acknowledged(WRITES_BETWEEN, killed_at).await?;
     world.restart(&[leader]).await?;
-    // It serves, so it has caught up: what it shows now is judged with the rest.
+    // A ready node must have caught up. These reads are checked with the rest of the history.
     for name in world.names() {
         world.read(leader, &name).await?;
     }
@@ -62,14 +62,14 @@ async fn region_leader(world: Arc<World>) -> Result<()> {
 
 async fn cluster_leader(world: Arc<World>) -> Result<()> {
     let load = Load::begin(&world).await?;
-    world.say("the clients are at work");
+    world.say("the clients are running");
     let leader = world.leader(CLUSTER).await?;
-    let before = token(&world, leader).await?.context("a token of the leader")?;
+    let before = token(&world, leader).await?.context("create a join token on the leader")?;
 
     let killed_at = world.kill(&[leader]).await?;
 
     let others = world.live();
-    let made = eventually(Duration::from_secs(20), "a token is made", || async {
+    let made = eventually(Duration::from_secs(20), "a join token is created", || async {
         let node = world.random(|random| others.choose(random).copied())?;
         token(&world, node).await.transpose()
     });
@@ -84,7 +84,7 @@ async fn cluster_leader(world: Arc<World>) -> Result<()> {
 
 async fn follower(world: Arc<World>) -> Result<()> {
     let load = Load::begin(&world).await?;
-    world.say("the clients are at work");
+    world.say("the clients are running");
     let leaders = [world.leader(REGION).await?, world.leader(CLUSTER).await?];
     let followers: Vec<usize> = world.nodes().into_iter().filter(|node| !leaders.contains(node)).collect();
     let follower =
@@ -97,7 +97,7 @@ async fn follower(world: Arc<World>) -> Result<()> {
     let next = load.until_acknowledged(1, killed_at).await?;
     world.say(&format!("{} ms from the kill to the next acknowledged write", (next - killed_at).as_millis()));
     load.until_acknowledged(WRITES_BETWEEN, killed_at).await?;
-    ensure!(world.leader(REGION).await? == leaders[0], "the region has another leader");
+    ensure!(world.leader(REGION).await? == leaders[0], "the region's leader changed");
     world.restart(&[follower]).await?;
     for name in world.names() {
         world.read(follower, &name).await?;
@@ -108,7 +108,7 @@ async fn follower(world: Arc<World>) -> Result<()> {
 
 async fn owner(world: Arc<World>) -> Result<()> {
     let owner = world.some_node();
-    // They would go on elsewhere.
+    // Disable failover for these sandboxes.
     let owned = owned_by(&world, owner, &[("atoll/on-node-loss", "keep")]).await?;
     for (sandbox, _) in &owned {
         world.exec(owner, &sandbox.id, "sh -c 'echo kept > ~/file'").await?;
@@ -130,8 +130,8 @@ async fn owner(world: Arc<World>) -> Result<()> {
     };
     eventually(DOWN_WITHIN, "the sandboxes of a dead node are shown as lost", lost).await?;
     let asked = Instant::now();
-    ensure!(world.exec(others[0], &owned[0].0.id, "true").await.is_err(), "a dead node answers");
-    ensure!(asked.elapsed() < REFUSED_WITHIN, "it took {:?} to say that a node is dead", asked.elapsed());
+    ensure!(world.exec(others[0], &owned[0].0.id, "true").await.is_err(), "exec succeeded on a dead node");
+    ensure!(asked.elapsed() < REFUSED_WITHIN, "exec on a dead node took {:?} to fail", asked.elapsed());
     let made = world.create_started(others[1]).await?;
     ensure!(made.owner != owner, "a sandbox was placed on a node that is down");
     still_runs(&world, &owned).context("while the node is down")?;
@@ -140,14 +140,14 @@ async fn owner(world: Arc<World>) -> Result<()> {
     for (sandbox, _) in &owned {
         let works = || async { world.exec(others[0], &sandbox.id, "cat /home/daytona/file").await.ok() };
         let kept = eventually(DOWN_WITHIN, "a sandbox works again through another node", works).await?;
-        ensure!(kept == "kept\n", "its file says {kept:?}");
+        ensure!(kept == "kept\n", "unexpected file contents: {kept:?}");
     }
     still_runs(&world, &owned).context("after the restart")
 }
 
 async fn all(world: Arc<World>) -> Result<()> {
     let load = Load::begin(&world).await?;
-    world.say("the clients are at work");
+    world.say("the clients are running");
     let before = runs(&world, &load.first)?;
     load.until_acknowledged(WRITES_BETWEEN, world.history.now()).await?;
     let creates = creates_on_all(&world);
@@ -179,7 +179,7 @@ async fn no_quorum(world: Arc<World>) -> Result<()> {
         let (labels, public) = (format!("{get}/labels"), format!("{get}/public/false"));
         tokio::try_join!(
             refused(&world, survivor, Method::PUT, &labels),
-            // Not a create: one that is refused so may still be done when the others are back.
+            // Avoid creates here, because a rejected create may still commit when the quorum returns.
             refused(&world, survivor, Method::POST, &public),
             refused(&world, survivor, Method::GET, &get),
         )?;
@@ -188,16 +188,16 @@ async fn no_quorum(world: Arc<World>) -> Result<()> {
     world.restart(&others).await?;
 
     for node in world.nodes() {
-        let what = format!("n{} takes writes again", node + 1);
+        let what = format!("n{} accepts writes again", node + 1);
         eventually(DOWN_WITHIN, &what, || async { world.label(node, &written.name).await.then_some(()) })
             .await?;
     }
-    still_runs(&world, &owned).context("through it all")
+    still_runs(&world, &owned).context("after the quorum returned")
 }
 
 async fn frozen_leader(world: Arc<World>) -> Result<()> {
     let load = Load::begin(&world).await?;
-    world.say("the clients are at work");
+    world.say("the clients are running");
     let leader = world.leader(REGION).await?;
     let names = world.names();
 
@@ -210,7 +210,7 @@ async fn frozen_leader(world: Arc<World>) -> Result<()> {
         (next - frozen_at).as_millis()
     ));
     load.until_acknowledged(WRITES_BETWEEN, frozen_at).await?;
-    // They wait at its door for the moment in which it wakes and still believes that it leads.
+    // Queue requests so that they arrive when the node resumes and still considers itself the leader.
     let mut waiting = JoinSet::new();
     for name in names {
         let world = Arc::clone(&world);
@@ -229,7 +229,7 @@ async fn frozen_leader(world: Arc<World>) -> Result<()> {
     load.end().await
 }
 
-/// Creates that are under way, one through each node.
+/// Starts a create through each node.
 fn creates_on_all(world: &Arc<World>) -> JoinSet<Result<()>> {
     let mut creates = JoinSet::new();
     for node in world.nodes() {
@@ -246,7 +246,7 @@ pub async fn ended(mut tasks: JoinSet<Result<()>>) -> Result<()> {
     Ok(())
 }
 
-/// Sandboxes of this node, with their containers as they are now.
+/// Creates sandboxes on `owner` and returns them with their current container runs.
 pub async fn owned_by(world: &World, owner: usize, labels: &[(&str, &str)]) -> Result<Vec<(Sandbox, Run)>> {
     const WANTED: usize = 2;
     const CREATES_MAX: usize = 9;
@@ -269,7 +269,7 @@ fn runs(world: &World, sandboxes: &[Sandbox]) -> Result<Vec<(Sandbox, Run)>> {
     Ok(runs)
 }
 
-/// The very same processes as before: not started again, not made anew.
+/// Checks that the sandboxes were neither restarted nor recreated.
 pub fn still_runs(world: &World, owned: &[(Sandbox, Run)]) -> Result<()> {
     for (sandbox, before) in owned {
         let now = host_sandboxes::run_of(&world.cluster, &sandbox.id)?;
@@ -284,12 +284,12 @@ async fn refused(world: &World, node: usize, method: Method, path: &str) -> Resu
     let answer = world.api(node, method.clone(), path, body).await?;
     let took = asked.elapsed();
     ensure!(answer.status == 503, "{method} {path} without a quorum: {} {}", answer.status, answer.body);
-    ensure!(answer.retry_after.is_some(), "{method} {path} says not when to try again");
+    ensure!(answer.retry_after.is_some(), "{method} {path} has no Retry-After header");
     ensure!(took < REFUSED_WITHIN, "{method} {path} without a quorum took {took:?}");
     Ok(())
 }
 
-/// A token that admits a node, if the cluster could decide it.
+/// Creates a join token. Returns `None` if the cluster is unavailable.
 pub async fn token(world: &World, node: usize) -> Result<Option<String>> {
     let asked = json!({ "ttlSeconds": 600, "uses": 1 });
     match world.api(node, Method::POST, "/cluster/tokens", Some(asked)).await {
@@ -301,7 +301,8 @@ pub async fn token(world: &World, node: usize) -> Result<Option<String>> {
     }
 }
 
-/// An acknowledged token is good, whoever made it. The node that it admits never runs and is removed again.
+/// Checks that an acknowledged join token works, regardless of which node issued it. The joining node is
+/// never started and is removed again.
 async fn admits(world: &World, node: usize, token: &str) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let joined = Command::new(&world.cluster.ready.join_command[0])

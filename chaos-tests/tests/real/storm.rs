@@ -1,5 +1,5 @@
-//! Faults of every kind, two at a time, on nodes and at moments that the seed chooses. After each pair all is mended, and then every witness
-//! must be there with its files.
+//! Injects random pairs of overlapping faults, with nodes and timing chosen by the seed. After each pair the
+//! cluster is healed, and every canary must still have its files.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,21 +18,21 @@ use crate::witnesses::Witnesses;
 use crate::world::{World, eventually};
 
 pub const ALL: &[(&str, Scenario)] = &[
-    ("two_faults_at_a_time_lose_nothing_and_start_nothing_twice", |world| Box::pin(storm(world, None))),
-    ("an_expired_certificate_is_renewed_through_another_fault", |world| {
+    ("concurrent_faults_cause_no_loss_or_duplicates", |world| Box::pin(storm(world, None))),
+    ("expired_certificate_is_renewed_during_another_fault", |world| {
         Box::pin(storm(world, Some(Fault::Expired)))
     }),
 ];
 
-/// Some may be started again one after the other.
+/// Allows for several nodes restarting in sequence.
 const ALL_SERVE_WITHIN: Duration = Duration::from_secs(45);
-/// How many pairs of faults there are, if `ATOLL_CHAOS_ROUNDS` does not say.
+/// Default for `ATOLL_CHAOS_ROUNDS`, the number of fault pairs.
 const ROUNDS: usize = 2;
-/// The second of two faults comes within this time, before the first is over.
+/// Maximum delay of the second fault, so that it overlaps the first.
 const APART_MS_MAX: u64 = 2_000;
-/// Some are over before anybody else decides anything, others long after.
+/// Covers faults that end before failover as well as faults that end long after it.
 const LASTS_MS: std::ops::Range<u64> = 2_000..10_000;
-/// As systemd restarts it.
+/// Mimics systemd's restart delay.
 const RUNNER_AWAY: Duration = Duration::from_secs(1);
 const SLOW_SYNC_MS: std::ops::Range<u64> = 100..1_000;
 
@@ -40,7 +40,7 @@ const SLOW_SYNC_MS: std::ops::Range<u64> = 100..1_000;
 enum Fault {
     Killed,
     Stopped,
-    /// Killed, and its certificate has expired when it is started again.
+    /// The node is killed and restarted with an expired certificate.
     Expired,
     Frozen,
     RunnerKilled,
@@ -49,7 +49,7 @@ enum Fault {
     FullDisk,
 }
 
-/// Two faults of the same part of a node would undo each other.
+/// The component that a fault affects. Two faults in the same component of a node would undo each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
     Process,
@@ -105,7 +105,7 @@ impl Strike {
         let first = Strike { fault: always.unwrap_or(first.fault), ..first };
         loop {
             let second = Strike::any(random, nodes, APART_MS_MAX);
-            // An old certificate cannot be put on a disk that is full.
+            // The expired certificate cannot be written to a full disk.
             let is_impossible = matches!(
                 (first.fault, second.fault),
                 (Fault::Expired, Fault::FullDisk) | (Fault::FullDisk, Fault::Expired)
@@ -117,10 +117,10 @@ impl Strike {
     }
 }
 
-/// `always`: the first of each pair.
+/// Runs the rounds. If `first_fault` is set, every pair starts with it.
 async fn storm(world: Arc<World>, always: Option<Fault>) -> Result<()> {
     let rounds = match std::env::var("ATOLL_CHAOS_ROUNDS") {
-        Ok(rounds) => rounds.parse().context("ATOLL_CHAOS_ROUNDS is a whole number")?,
+        Ok(rounds) => rounds.parse().context("ATOLL_CHAOS_ROUNDS must be an integer")?,
         Err(_) => ROUNDS,
     };
     let mut witnesses = Witnesses::begin(&world, &world.nodes()).await?;
@@ -148,9 +148,9 @@ impl Strike {
         let cluster = &world.cluster;
         sleep(after).await;
         match fault {
-            // A node whose disk is full may have ended already.
+            // A node with a full disk may have exited already.
             Fault::Killed | Fault::Stopped | Fault::Expired | Fault::Frozen if cluster.is_gone(node) => {}
-            // Who has ended is started again when both faults are over.
+            // Exited nodes are restarted after both faults end.
             Fault::Killed => {
                 world.kill(&[node]).await?;
                 sleep(lasts).await;
@@ -163,7 +163,7 @@ impl Strike {
                 world.kill(&[node]).await?;
                 let dir = cluster.node(node).data_dir.clone();
                 tokio::task::spawn_blocking(move || expire(&dir)).await??;
-                // While the other fault lasts, which may keep it from getting another one.
+                // Restart during the other fault, which may prevent certificate renewal.
                 cluster.restart(node)?;
                 sleep(lasts).await;
                 world.set_live(node, true);
@@ -203,7 +203,8 @@ impl Strike {
     }
 }
 
-/// Starts who has ended, as a service manager does. A node that could not write may take a while to end.
+/// Restarts exited nodes, as a service manager would, until all are ready. A node may take a while to exit
+/// after a write error.
 async fn all_serve(world: &World) -> Result<()> {
     let all = || async {
         let gone: Vec<usize> =
@@ -218,7 +219,7 @@ async fn all_serve(world: &World) -> Result<()> {
         }
         Some(())
     };
-    eventually(ALL_SERVE_WITHIN, "all nodes serve", all).await
+    eventually(ALL_SERVE_WITHIN, "all nodes are ready", all).await
 }
 
 impl std::fmt::Display for Strike {

@@ -1,4 +1,4 @@
-//! What is due at a set time happens then, whichever node has died meanwhile.
+//! Checks that sandbox timers fire on schedule despite node failures.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,28 +12,28 @@ use crate::scenarios::Scenario;
 use crate::world::{REGION, World, eventually};
 
 pub const ALL: &[(&str, Scenario)] = &[
-    ("timers_keep_their_time_when_the_owner_is_lost", |world| Box::pin(timed(world, false))),
-    ("timers_keep_their_time_when_the_owner_restarts", |world| Box::pin(timed(world, true))),
+    ("timers_fire_on_time_after_owner_loss", |world| Box::pin(timed(world, false))),
+    ("timers_fire_on_time_after_owner_restart", |world| Box::pin(timed(world, true))),
 ];
 
-/// The shortest that can be set.
+/// The shortest configurable interval.
 const INTERVAL: Duration = Duration::from_secs(60);
 const LATE_MAX: Duration = Duration::from_secs(10);
-/// So late that an interval which began anew then would be too late.
+/// Late enough that a timer reset by the failure would miss its deadline.
 const DIES_AFTER: Duration = Duration::from_secs(25);
 
-/// A sandbox whose timer began between two moments.
+/// A sandbox timer whose start time is known to lie between two instants.
 struct Timer {
     name: &'static str,
     id: String,
     began: (Instant, Instant),
-    /// The states that it is in until then.
+    /// The states allowed before the timer fires.
     before: &'static [&'static str],
-    /// The state that it ends in. `None`: it is gone.
+    /// The expected state after the timer fires, or `None` if the sandbox is deleted.
     after: Option<&'static str>,
 }
 
-/// The owner is the region's leader, too, who looks after what has no owner.
+/// Kills an owner that is also the region's leader, which handles the timers of sandboxes without an owner.
 async fn timed(world: Arc<World>, returns: bool) -> Result<()> {
     let owner = world.leader(REGION).await?;
     let through = world.others(owner)[0];
@@ -59,24 +59,24 @@ async fn timed(world: Arc<World>, returns: bool) -> Result<()> {
         let id = made["id"].as_str().with_context(|| made.to_string())?.to_owned();
         if before == RESTS {
             world.exec(owner, &id, "sh -c 'echo kept > ~/file'").await?;
-            // So the stop finds nothing new to save.
+            // Checkpoint first, so that the stop has nothing new to save.
             world.api(owner, Method::POST, &format!("/sandbox/{id}/backup"), None).await?;
             let is_saved = || async {
                 let shown = world.api(owner, Method::GET, &format!("/sandbox/{id}"), None).await.ok()?.body;
                 shown["backupCreatedAt"].is_string().then_some(())
             };
-            eventually(LATE_MAX, "it is saved", is_saved).await?;
+            eventually(LATE_MAX, "the sandbox has a checkpoint", is_saved).await?;
             asked = Instant::now();
             world.api(owner, Method::POST, &format!("/sandbox/{id}/stop"), None).await?;
             let is_stopped = || async { (state(&world, owner, &id).await? == "stopped").then_some(()) };
-            eventually(LATE_MAX, "it stops", is_stopped).await?;
+            eventually(LATE_MAX, "the sandbox stops", is_stopped).await?;
         }
         timers.push(Timer { name, id, began: (asked, Instant::now()), before, after });
     }
     for cordon in &cordons {
         world.api(owner, Method::DELETE, cordon, None).await?;
     }
-    // A use that only memory knows of.
+    // This activity is only recorded in memory.
     sleep(Duration::from_secs(3)).await;
     let asked = Instant::now();
     world.exec(through, &timers[0].id, "true").await?;
@@ -94,9 +94,9 @@ async fn timed(world: Arc<World>, returns: bool) -> Result<()> {
     let archived = &timers[2].id;
     world.api(through, Method::POST, &format!("/sandbox/{archived}/start"), None).await?;
     let kept = world.exec_soon(through, archived, "sh -c 'cat ~/file'").await?;
-    ensure!(kept == "kept\n", "the file in its archive says {kept:?}");
+    ensure!(kept == "kept\n", "unexpected file contents after restore: {kept:?}");
     let later = cpu_seconds(&world, through).await?;
-    ensure!(used > 0 && later > used, "its organization had used {used} s of CPU, and now {later}");
+    ensure!(used > 0 && later > used, "CPU usage should increase, but went from {used} s to {later} s");
     Ok(())
 }
 
@@ -106,7 +106,7 @@ impl Timer {
         sleep_until(earliest - Duration::from_secs(2)).await;
         let found = state(world, through, &self.id).await;
         let is_early = !found.as_deref().is_some_and(|state| self.before.contains(&state));
-        ensure!(!is_early || Instant::now() > earliest, "{} is {found:?} before its time", self.name);
+        ensure!(!is_early || Instant::now() > earliest, "the {} timer fired early; the state is {found:?}", self.name);
         let is_done =
             || async { (state(world, through, &self.id).await.as_deref() == self.after).then_some(()) };
         eventually(latest.saturating_duration_since(Instant::now()), self.name, is_done).await?;
@@ -115,7 +115,7 @@ impl Timer {
     }
 }
 
-/// `None`: it is gone.
+/// Returns the sandbox's state, or `None` if it does not exist.
 async fn state(world: &World, node: usize, id: &str) -> Option<String> {
     match world.api(node, Method::GET, &format!("/sandbox/{id}"), None).await {
         Ok(answer) if answer.status == 404 => None,

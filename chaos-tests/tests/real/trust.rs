@@ -1,4 +1,4 @@
-//! What nodes know each other by: replaced while they run, and expired while one was off.
+//! Key rotation in a running cluster, and certificate expiry while a node is offline.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,7 +26,7 @@ pub const ALL: &[(&str, Scenario)] = &[
     ("all_keys_are_replaced_while_sandboxes_run_and_a_stolen_node_stays_out", |world| {
         Box::pin(replaced(world))
     }),
-    ("a_node_whose_certificate_has_expired_comes_back", |world| Box::pin(expired(world))),
+    ("node_with_expired_certificate_rejoins", |world| Box::pin(expired(world))),
 ];
 
 const REPLACED_WITHIN: Duration = Duration::from_secs(30);
@@ -36,7 +36,7 @@ async fn replaced(world: Arc<World>) -> Result<()> {
     let (me, stolen) = (running.owner, world.others(running.owner)[0]);
     let left: Vec<usize> = world.live().into_iter().filter(|node| *node != stolen).collect();
     let before = Known::of(&world, me, &running.id).await?;
-    ensure!(before.opens(&world, me, &running.id).await?, "its token opens the preview");
+    ensure!(before.opens(&world, me, &running.id).await?, "the preview rejected the initial token");
     let name = world.cluster.node(stolen).name.clone();
     world.kill(&[stolen]).await?;
     world.set_live(stolen, false);
@@ -53,9 +53,9 @@ async fn replaced(world: Arc<World>) -> Result<()> {
             let now = Known::of(&world, *node, &running.id).await.ok()?;
             now.is_all_new(&before).then_some(now)
         };
-        after.push(eventually(REPLACED_WITHIN, "everything is new", changed).await?);
+        after.push(eventually(REPLACED_WITHIN, "all credentials are rotated", changed).await?);
     }
-    ensure!(after[0] == after[1], "the nodes agree");
+    ensure!(after[0] == after[1], "the nodes have different credentials");
     let is_moved = || async {
         let now = after[0].opens(&world, left[1], &running.id).await.ok()?;
         (now && !before.opens(&world, left[1], &running.id).await.ok()?).then_some(())
@@ -63,7 +63,7 @@ async fn replaced(world: Arc<World>) -> Result<()> {
     eventually(REPLACED_WITHIN, "the new token opens the preview and the old one does not", is_moved).await?;
     has_file(&world, left[1], &running).await?;
 
-    // What is on disk is as good as what is in memory.
+    // The new keys must survive a restart.
     world.kill(&left).await?;
     world.restart(&left).await?;
     for node in &left {
@@ -76,12 +76,13 @@ async fn replaced(world: Arc<World>) -> Result<()> {
 
     world.cluster.restart(stolen)?;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    ensure!(!world.serves(stolen).await, "the stolen node serves");
+    ensure!(!world.serves(stolen).await, "the stolen node became ready");
     let thief = Arc::clone(&world);
     tokio::task::spawn_blocking(move || thief.cluster.kill(stolen)).await?
 }
 
-/// A new node gets today's keys, and reads of the earlier ones in the log. It has no runner, so it leaves nothing behind.
+/// Joins a node, which receives the current keys and replays the earlier ones from the log. It has no runner,
+/// so it needs no cleanup.
 async fn joins(world: &World, node: usize) -> Result<()> {
     const NAME: &str = "late";
     let dir = tempfile::tempdir()?;
@@ -107,15 +108,15 @@ async fn joins(world: &World, node: usize) -> Result<()> {
             client.get("http://127.0.0.1:30540/api/sandbox").bearer_auth(&world.cluster.ready.api_key);
         answer.send().await.is_ok_and(|answer| answer.status().is_success()).then_some(())
     };
-    let served = eventually(REPLACED_WITHIN, "a new node serves", serves).await;
+    let served = eventually(REPLACED_WITHIN, "the new node is ready", serves).await;
     late.kill().await?;
     let said = fs::read_to_string(&log)?;
     fs::remove_file(log)?;
-    served.with_context(|| format!("the new node says {said}"))?;
+    served.with_context(|| format!("log of the new node: {said}"))?;
     atoll(world, &["cluster", "remove-node", "--force", NAME], node).await.map(drop)
 }
 
-/// What is to be another one after a rotation.
+/// The credentials that a rotation must change.
 #[derive(Debug, PartialEq)]
 struct Known {
     secret: String,
@@ -145,7 +146,7 @@ impl Known {
         texts(self).into_iter().collect::<BTreeSet<_>>().is_disjoint(&texts(before).into())
     }
 
-    /// Whether the preview of a port accepts the token. Nothing listens there.
+    /// Returns whether the preview of an unused port accepts the token.
     async fn opens(&self, world: &World, node: usize, sandbox_id: &str) -> Result<bool> {
         let base = &world.cluster.node(node).http;
         let port = base.rsplit(':').next().context("a port")?;
@@ -156,7 +157,7 @@ impl Known {
     }
 }
 
-/// As if it had been off for months.
+/// Simulates a node that was offline for months.
 async fn expired(world: Arc<World>) -> Result<()> {
     let old = world.leader(CLUSTER).await?;
     world.kill(&[old]).await?;
@@ -170,13 +171,13 @@ async fn expired(world: Arc<World>) -> Result<()> {
     let others = world.others(old);
     let made = world.create_started(old).await?;
     world.kill(&[others[0]]).await?;
-    // Together with one other node, it is a majority.
+    // The renewed node is now needed for a quorum.
     world.until_led(others[1], &made).await?;
     world.create_started(others[1]).await?;
     world.restart(&[others[0]]).await
 }
 
-/// Gives a node that is off the certificate that it would have had long ago.
+/// Replaces the certificate of a stopped node with an expired one.
 pub fn expire(dir: &Path) -> Result<SystemTime> {
     let (folder, now) = (dir.join("identity"), SystemTime::now());
     let owner = fs::metadata(&folder)?;
@@ -189,7 +190,7 @@ pub fn expire(dir: &Path) -> Result<SystemTime> {
     let long_ago = now - NODE_CERTIFICATE_VALIDITY * 2;
     let chain = ca.sign_node(&key.csr(), key.node_id(), long_ago)?;
     key.certify(&chain, long_ago)?.save(&folder)?;
-    // This test is root, and the node is not.
+    // Restore file ownership, because the test runs as root and the node does not.
     for place in [folder, dir.join("consensus")] {
         for entry in fs::read_dir(place)? {
             chown(entry?.path(), Some(owner.uid()), Some(owner.gid()))?;

@@ -1,5 +1,5 @@
-//! Sandboxes that tell on a cluster which runs them twice or forgets their files. A program in each writes down the time: what an
-//! instance wrote last must be older than the next instance.
+//! Canary sandboxes that detect duplicate instances and lost files. Each continuously writes a timestamp, and
+//! an instance's last timestamp must precede the start of the next instance.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::world::{Sandbox, World, eventually};
 
-/// Does nothing where it runs already: this folder is in the memory of one instance.
+/// Starts the timestamp loop at most once per instance, using a directory in tmpfs as a lock.
 const BEAT: &str = "(mkdir /dev/shm/beats && while :; do date +%s%N > ~/beat.new; mv ~/beat.new ~/beat; sleep 0.02; done) \
                     >/dev/null 2>&1 &";
 const LOOK_EVERY: Duration = Duration::from_millis(20);
@@ -22,28 +22,28 @@ const SAVED_WITHIN: Duration = Duration::from_secs(30);
 pub struct Witnesses {
     world: Arc<World>,
     sandboxes: Vec<Sandbox>,
-    /// What the file in each says since it was last saved.
+    /// Contents of each canary's file at the last checkpoint.
     saved: String,
     instances: Arc<Mutex<Instances>>,
     _watch: JoinSet<()>,
 }
 
-/// By sandbox and generation.
+/// Instances by sandbox ID and generation.
 type Instances = BTreeMap<(String, u64), Instance>;
 
 #[derive(Debug, Clone, Copy)]
 struct Instance {
     began: SystemTime,
-    /// By the clock inside.
+    /// The last timestamp written, on the sandbox's clock.
     last_beat: Option<SystemTime>,
 }
 
 impl Witnesses {
-    /// One is created through each of these nodes.
+    /// Creates a canary through each of the given nodes.
     pub async fn begin(world: &Arc<World>, through: &[usize]) -> Result<Witnesses> {
         let mut sandboxes = Vec::new();
         for node in through {
-            sandboxes.push(world.create_started(*node).await.context("make a witness")?);
+            sandboxes.push(world.create_started(*node).await.context("create a canary")?);
         }
         let instances = Arc::<Mutex<Instances>>::default();
         let mut watch = JoinSet::new();
@@ -54,7 +54,7 @@ impl Witnesses {
         Ok(witnesses)
     }
 
-    /// Writes something new into each, and has it saved: from now on it must be there, wherever the sandbox runs.
+    /// Writes a new value to each canary and checkpoints it. The value must survive any later failover.
     pub async fn save(&mut self) -> Result<()> {
         self.saved = format!("{}\n", self.world.fresh());
         let node = self.world.live()[0];
@@ -67,9 +67,9 @@ impl Witnesses {
                 (answer.status == 200 && answer.body["backupCopies"].as_u64() >= Some(2)).then_some(())
             };
             eventually(SAVED_WITHIN, &format!("{} is saved", sandbox.name), saved).await?;
-            // Otherwise it could not tell on anybody.
+            // A canary without timestamps could not detect duplicates.
             let beats = || async { self.newest(&sandbox.id)?.last_beat };
-            eventually(SAVED_WITHIN, &format!("{} writes down the time", sandbox.name), beats).await?;
+            eventually(SAVED_WITHIN, &format!("{} writes a timestamp", sandbox.name), beats).await?;
         }
         Ok(())
     }
@@ -80,7 +80,7 @@ impl Witnesses {
         newest.map(|(_, instance)| *instance)
     }
 
-    /// Where they are now, as the given node sees it.
+    /// Returns the canaries as currently reported by `node`.
     pub async fn sandboxes(&self, node: usize) -> Result<Vec<Sandbox>> {
         let mut found = Vec::new();
         for sandbox in &self.sandboxes {
@@ -90,15 +90,15 @@ impl Witnesses {
         Ok(found)
     }
 
-    /// Asked through this node, each answers with what was saved last, and none has ever run twice at a time.
+    /// Checks through `node` that each canary has the last saved value and never had two live instances.
     pub async fn agree(&self, node: usize) -> Result<()> {
         for sandbox in &self.sandboxes {
-            // A request may be given up while the sandbox is about to move.
+            // A request may fail just before the sandbox moves.
             let answers = || async { self.world.exec(node, &sandbox.id, "sh -c 'cat ~/file'").await.ok() };
-            let file = eventually(ANSWERS_WITHIN, &format!("{} answers", sandbox.name), answers).await?;
+            let file = eventually(ANSWERS_WITHIN, &format!("{} responds", sandbox.name), answers).await?;
             ensure!(
                 file == self.saved,
-                "the file of {} says {file:?} and not {:?}",
+                "the file in {} contains {file:?}, expected {:?}",
                 sandbox.name,
                 self.saved
             );

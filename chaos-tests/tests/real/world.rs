@@ -1,4 +1,4 @@
-//! The cluster under test, the ways to talk to it, and the history of all that was said.
+//! The cluster under test, an API client for it, and the recorded history.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,13 +18,13 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-/// No call may hang for longer, whatever happens to the nodes. Longer than a write over an election takes.
+/// No call may take longer than this under any fault. It allows for a write that spans an election.
 const CALL_DEADLINE: Duration = Duration::from_secs(12);
-/// It also waits for a sandbox whose node was lost.
+/// Longer than other calls, because an exec also waits for failover.
 const EXEC_DEADLINE: Duration = Duration::from_secs(17);
-/// A create answers after 30 s, whether the sandbox has started or not.
+/// A create responds within 30 s, even if the sandbox has not started.
 const CREATE_DEADLINE: Duration = Duration::from_secs(40);
-/// How long a cluster whose nodes are all up may take until nothing of a fault is left.
+/// Time allowed for the cluster to recover fully once all nodes are up.
 const HEALED_WITHIN: Duration = Duration::from_secs(45);
 const LOOK_EVERY: Duration = Duration::from_millis(30);
 pub const REGION: &str = "region/eu";
@@ -36,9 +36,9 @@ pub struct World {
     pub links: Links,
     http: reqwest::Client,
     scenario: String,
-    /// Nodes that clients try.
+    /// Nodes that clients send requests to.
     live: Mutex<BTreeSet<usize>>,
-    /// Every name that a create was asked for, and its id once it is known.
+    /// The name of every sandbox that a client tried to create, with its ID once known.
     names: Mutex<BTreeMap<String, Option<String>>>,
     next: AtomicU64,
     random: Mutex<StdRng>,
@@ -62,7 +62,7 @@ pub struct Sandbox {
 
 impl World {
     pub fn new(cluster: DevCluster, scenario: &str, seed: u64) -> Result<Arc<World>> {
-        // A connection to a killed node must not be what a later call waits for.
+        // Keep later calls from hanging on a connection to a killed node.
         let http = reqwest::Client::builder().no_proxy().connect_timeout(Duration::from_secs(2)).build()?;
         let live = (0..cluster.ready.nodes.len()).collect();
         Ok(Arc::new(World {
@@ -86,7 +86,7 @@ impl World {
         choose(&mut locked(&self.random))
     }
 
-    /// Randomness of its own for one client.
+    /// Derives a separate random number generator for a client.
     pub fn client_random(&self) -> StdRng {
         StdRng::seed_from_u64(self.random(|random| random.random()))
     }
@@ -120,12 +120,12 @@ impl World {
         locked(&self.names).keys().cloned().collect()
     }
 
-    /// A number that was not used before: for a label or a name.
+    /// Returns a unique number for use in a label or name.
     pub fn fresh(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Creates a sandbox. `None`: it may be there or not.
+    /// Creates a sandbox. Returns `None` if the outcome is unknown.
     pub async fn create(&self, node: usize) -> Result<Option<Sandbox>> {
         self.create_with(node, &[]).await
     }
@@ -143,13 +143,13 @@ impl World {
         answer.map(|answer| self.sandbox(&name, &answer.body)).transpose()
     }
 
-    /// Creates a sandbox that must be there and started when it is answered.
+    /// Creates a sandbox, and fails unless the response shows it as started.
     pub async fn create_started(&self, node: usize) -> Result<Sandbox> {
         self.create_started_with(node, &[]).await
     }
 
     pub async fn create_started_with(&self, node: usize, labels: &[(&str, &str)]) -> Result<Sandbox> {
-        let sandbox = self.create_with(node, labels).await?.context("the create is acknowledged")?;
+        let sandbox = self.create_with(node, labels).await?.context("the create was not acknowledged")?;
         ensure!(sandbox.state == "started", "{sandbox:?}");
         Ok(sandbox)
     }
@@ -161,14 +161,14 @@ impl World {
         self.recorded(node, name, Asked::Label(label), Method::PUT, path, Some(body)).await.is_some()
     }
 
-    /// `None`: it is not there, or there was no answer.
+    /// Reads a sandbox. Returns `None` if it does not exist or the request failed.
     pub async fn read(&self, node: usize, name: &str) -> Result<Option<Sandbox>> {
         let path = format!("/sandbox/{}", self.reference(name));
         let answer = self.recorded(node, name, Asked::Read, Method::GET, path, None).await;
         answer.map(|answer| self.sandbox(name, &answer.body)).transpose()
     }
 
-    /// After a leader's death: a second election may take longer than a node waits for one.
+    /// Waits for the region to elect a leader. A second election round can outlast a single request's wait.
     pub async fn until_led(&self, node: usize, any: &Sandbox) -> Result<()> {
         let is_read = || async { self.read(node, &any.name).await.ok().flatten().map(drop) };
         eventually(Duration::from_secs(20), "the region has a leader", is_read).await
@@ -179,7 +179,7 @@ impl World {
         self.recorded(node, name, Asked::Delete, Method::DELETE, path, None).await.is_some()
     }
 
-    /// A call about a sandbox, taken down with its answer. `Some`: it was answered well.
+    /// Sends a request and records it in the history. Returns the response if it was successful.
     async fn recorded(
         &self,
         node: usize,
@@ -192,7 +192,7 @@ impl World {
         let began = self.history.now();
         let answer = match self.api(node, method, &path, body).await {
             Ok(answer) => answer,
-            // Nobody was there to be asked.
+            // The request was never sent, so there is nothing to record.
             Err(error) if error.is_connect() => return None,
             Err(_) => {
                 self.history.end(node, name, asked, began, Answered::Unknown);
@@ -202,23 +202,24 @@ impl World {
         let shown = self.shown(name, &answer.body);
         let answered = match (answer.status, asked, &shown) {
             (200..300, Asked::Read, Some(shown)) => shown.clone(),
-            (200..300, Asked::Read, None) => Answered::Refused(format!("{} is no sandbox", answer.body)),
+            (200..300, Asked::Read, None) => Answered::Refused(format!("{} is not a sandbox", answer.body)),
             (200..300, ..) => {
-                // What a write is answered with was read after it, or just before a delete.
+                // The response to a write also counts as a read, made after the write or just before a
+                // delete.
                 if let Some(shown) = shown {
                     self.history.end(node, name, Asked::Read, began, shown);
                 }
                 Answered::Done
             }
             (404, ..) => Answered::Missing,
-            // It is being deleted.
+            // The sandbox is being deleted.
             (409, Asked::Label(_) | Asked::Delete, _) => Answered::Missing,
             (408 | 500.., ..) => Answered::Unknown,
             (status, ..) => Answered::Refused(format!("{status} {}", answer.body)),
         };
         if answer.status == 500 {
             self.say(&format!(
-                "n{} answers {} to {asked:?} of {name}: {}",
+                "n{} returned {} for {asked:?} of {name}: {}",
                 node + 1,
                 answer.status,
                 answer.body
@@ -228,7 +229,8 @@ impl World {
         (200..300).contains(&answer.status).then_some(answer)
     }
 
-    /// What an answer shows of a sandbox. A change of labels is answered with the labels only.
+    /// Extracts the observed ID and label from a response. The response to a label update contains only the
+    /// labels.
     fn shown(&self, name: &str, body: &Value) -> Option<Answered> {
         let known = || locked(&self.names).get(name).cloned().flatten();
         let id = body["id"].as_str().map(str::to_owned).or_else(known)?;
@@ -250,13 +252,13 @@ impl World {
         Ok(sandbox)
     }
 
-    /// By its id or by its name: they are found in different ways.
+    /// Returns the sandbox's ID or name at random, to exercise both lookup paths.
     fn reference(&self, name: &str) -> String {
         let id = locked(&self.names).get(name).cloned().flatten();
         id.filter(|_| self.random(|random| random.random())).unwrap_or_else(|| name.to_owned())
     }
 
-    /// A call that the history doesn't know.
+    /// Sends a request without recording it in the history.
     pub async fn api(
         &self,
         node: usize,
@@ -271,7 +273,7 @@ impl World {
         answer(body.iter().fold(request, |request, body| request.json(body))).await
     }
 
-    /// Runs a command in the sandbox, through the given node; its output when it ended with 0.
+    /// Runs a command in the sandbox through `node` and returns its output. Fails on a non-zero exit code.
     pub async fn exec(&self, node: usize, sandbox_id: &str, command: &str) -> Result<String> {
         match self.try_exec(node, sandbox_id, command).await? {
             Ok(output) => Ok(output),
@@ -279,7 +281,7 @@ impl World {
         }
     }
 
-    /// The same, but when the answer is to try again, it does.
+    /// Like `exec`, but retries on 503.
     pub async fn exec_soon(&self, node: usize, sandbox_id: &str, command: &str) -> Result<String> {
         let (began, refused) = (Instant::now(), AtomicU64::new(0));
         let what = format!("n{} runs a command in {sandbox_id}", node + 1);
@@ -301,7 +303,7 @@ impl World {
         ran
     }
 
-    /// The inner error: try again.
+    /// Runs a command once. The inner error means that the request can be retried.
     async fn try_exec(&self, node: usize, sandbox_id: &str, command: &str) -> Result<Result<String, String>> {
         let url = format!("{}/toolbox/{sandbox_id}/process/execute", self.cluster.node(node).http);
         let request = self.http.post(url).bearer_auth(&self.cluster.ready.api_key).timeout(EXEC_DEADLINE);
@@ -311,7 +313,7 @@ impl World {
             return Ok(Err(format!("exec through n{}: {status} {}", node + 1, body["message"])));
         }
         ensure!(status == 200 && body["exitCode"] == 0, "exec through n{}: {status} {body}", node + 1);
-        Ok(Ok(body["result"].as_str().context("its output")?.to_owned()))
+        Ok(Ok(body["result"].as_str().context("the response has no output")?.to_owned()))
     }
 
     pub async fn serves(&self, node: usize) -> bool {
@@ -320,11 +322,11 @@ impl World {
     }
 
     async fn serves_again(&self, node: usize) -> Result<()> {
-        let what = format!("n{} serves", node + 1);
+        let what = format!("n{} is ready", node + 1);
         eventually(HEALED_WITHIN, &what, || async { self.serves(node).await.then_some(()) }).await
     }
 
-    /// Who leads a group, as a live node sees it.
+    /// Returns the group's leader as reported by a live node.
     pub async fn leader(&self, group: &str) -> Result<usize> {
         let asked = self.live();
         let look = || async {
@@ -346,7 +348,7 @@ impl World {
         Ok(at)
     }
 
-    /// As an operator does before work on its machine.
+    /// Stops a node gracefully, as for maintenance.
     pub async fn stop(self: &Arc<Self>, node: usize) -> Result<()> {
         let world = Arc::clone(self);
         tokio::task::spawn_blocking(move || world.cluster.stop(node)).await??;
@@ -354,7 +356,7 @@ impl World {
         Ok(())
     }
 
-    /// Starts killed nodes again and waits until they serve.
+    /// Restarts killed nodes and waits until they are ready.
     pub async fn restart(&self, nodes: &[usize]) -> Result<()> {
         let began = Instant::now();
         for node in nodes {
@@ -368,16 +370,18 @@ impl World {
         Ok(())
     }
 
-    /// Waits for a moment that the seed chooses, so that a fault meets whatever is going on.
+    /// Sleeps for a seeded random time, so that faults interrupt operations at varying points.
     pub async fn some_moment(&self, at_most: Duration) {
         let part = self.random(|random| random.random_range(0.0..1.0));
         tokio::time::sleep(at_most.mul_f64(part)).await;
     }
 
-    /// What must hold in the end, when all nodes are up: all nodes show the same and it agrees with the history; what is
-    /// started runs once, where it should, and answers; of what was deleted nothing is left.
+    /// Checks the final state once all nodes are up:
+    /// - Reads on every node are consistent with the history.
+    /// - Every started sandbox runs exactly once, on its owner, and responds.
+    /// - Deleted sandboxes have no containers.
     pub async fn is_whole(self: &Arc<Self>) -> Result<()> {
-        // One that was frozen may take writes before it has heard who leads the other group.
+        // A resumed node may accept writes before it knows the other group's leader.
         for node in self.nodes() {
             self.serves_again(node).await?;
         }
@@ -405,7 +409,7 @@ impl World {
         }
         while let Some(ran) = execs.join_next().await {
             let said = ran??;
-            ensure!(said == "well\n", "an exec says {said:?}");
+            ensure!(said == "well\n", "unexpected exec output: {said:?}");
         }
 
         let wanted: Vec<Started> = started
@@ -422,11 +426,11 @@ impl World {
             *locked(&wrong) = found;
             well.then_some(())
         };
-        let within = eventually(HEALED_WITHIN, "every sandbox has its one container", look).await;
+        let within = eventually(HEALED_WITHIN, "every sandbox has exactly one container", look).await;
         within.map_err(|error| anyhow!("{error}:\n{}", locked(&wrong).join("\n")))
     }
 
-    /// Every sandbox there is, once all are started.
+    /// Waits until all existing sandboxes are started, and returns them.
     async fn all_started(&self) -> Result<Vec<Sandbox>> {
         let last = Mutex::new(Vec::new());
         let look = || async {
@@ -447,9 +451,9 @@ impl World {
         within.map_err(|error| anyhow!("{error}: {:?}", locked(&last)))
     }
 
-    /// Reads until there is an answer. `None`: it is not there.
+    /// Retries a read until it gets a definite response. Returns `None` if the sandbox does not exist.
     async fn read_surely(&self, node: usize, name: &str) -> Result<Option<Sandbox>> {
-        let what = format!("n{} answers a read", node + 1);
+        let what = format!("n{} serves a read", node + 1);
         let look = || async {
             let path = format!("/sandbox/{}", self.reference(name));
             let began = self.history.now();
@@ -478,7 +482,7 @@ async fn answer(request: reqwest::RequestBuilder) -> reqwest::Result<Answer> {
     Ok(Answer { status, retry_after, body })
 }
 
-/// Looks again until there is something.
+/// Polls until `poll` returns a value or the timeout expires.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(
     within: Duration,
     what: &str,
@@ -490,7 +494,7 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(
             return Ok(found);
         }
         if Instant::now() > deadline {
-            bail!("not within {within:?}: {what}");
+            bail!("timed out after {within:?} waiting until {what}");
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }

@@ -18,7 +18,7 @@ use crate::history::{Answered, Asked, Recorder};
 pub const SANDBOXES: u64 = 24;
 const THINK_MS: u64 = 60;
 
-/// The region as each node that is up has it.
+/// The region group handle of each running node.
 #[derive(Clone, Default)]
 pub struct Doors(Arc<Mutex<BTreeMap<NodeId, RegionGroup>>>);
 
@@ -70,7 +70,7 @@ impl Client {
     fn choose(&mut self, region: &RegionGroup, sandbox: u64) -> Asked {
         let seen = region.read(|state| state.sandboxes.get(&sandbox_id(sandbox)).cloned().map(Box::new));
         let (unique, node) = (self.next(), 1 + self.below(self.nodes));
-        // A sandbox's name carries its creator's number, so that two creates of one id differ.
+        // The name includes a unique number, so that two creates with the same ID are distinguishable.
         let Some(seen) = seen else {
             return if self.below(3) == 0 {
                 Asked::Read
@@ -100,7 +100,7 @@ impl Client {
     }
 }
 
-/// What the simulated nodes offer the region.
+/// Returns the commands that register the simulated nodes with ample capacity.
 pub fn everything_of(nodes: u64) -> Vec<RegionCommand> {
     let plenty = 1_000_000;
     let total = Resources { cpu: plenty, memory_gib: plenty, disk_gib: plenty };

@@ -1,4 +1,4 @@
-//! What clients asked and what they were answered, in the order in which it happened.
+//! Records client requests and their outcomes in order.
 
 use std::fmt::Write;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,7 +8,7 @@ use atoll_consensus::state::region::{RegionCommand, RegionOutcome, SandboxRecord
 use tokio::time::Instant;
 
 #[derive(Debug, Clone)]
-#[expect(clippy::large_enum_variant, reason = "a history is short, and half of it are writes")]
+#[expect(clippy::large_enum_variant, reason = "histories are short, and half of their operations are writes")]
 pub enum Asked {
     Write(RegionCommand),
     Read,
@@ -18,18 +18,18 @@ pub enum Asked {
 pub enum Answered {
     Wrote(RegionOutcome),
     Read(Option<Box<SandboxRecord>>),
-    /// No answer came: a write may have been done, or may still be.
+    /// No response arrived. A write may have been applied, or may be applied later.
     Nothing,
 }
 
-/// One call of one client.
+/// A client request and its outcome.
 #[derive(Debug, Clone)]
 pub struct Call {
     pub client: u64,
     pub node: NodeId,
     pub sandbox: SandboxId,
     pub asked: Asked,
-    /// Places in the order of all beginnings and ends.
+    /// Logical timestamp, which orders the starts and ends of all calls.
     pub began: u64,
     pub ended: u64,
     pub answered: Answered,
@@ -38,11 +38,11 @@ pub struct Call {
 #[derive(Default)]
 pub struct History {
     pub calls: Vec<Call>,
-    /// The same as text, with the virtual times and what went wrong between.
+    /// A text log of the calls and injected faults, with virtual timestamps.
     pub lines: String,
 }
 
-/// Clones write the same history.
+/// Records calls. Clones share the same history.
 #[derive(Clone)]
 pub struct Recorder {
     start: Instant,
@@ -61,12 +61,12 @@ impl Recorder {
     }
 
     pub fn begin(&self, client: u64, node: NodeId, sandbox: SandboxId, asked: Asked) -> Call {
-        let began = self.note(&format!("{client}@{node} asks {sandbox} {asked:?}"));
+        let began = self.note(&format!("{client}@{node} requests {sandbox} {asked:?}"));
         Call { client, node, sandbox, asked, began, ended: u64::MAX, answered: Answered::Nothing }
     }
 
     pub fn end(&self, mut call: Call, answered: Answered) {
-        let now = self.note(&format!("{}@{} hears {answered:?}", call.client, call.node));
+        let now = self.note(&format!("{}@{} receives {answered:?}", call.client, call.node));
         call.ended = if answered == Answered::Nothing { u64::MAX } else { now };
         call.answered = answered;
         self.record.lock().unwrap_or_else(PoisonError::into_inner).history.calls.push(call);

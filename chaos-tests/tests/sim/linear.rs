@@ -1,5 +1,5 @@
-//! Judges a history: is there one order of all calls, in which none takes effect before it began or after it ended, that
-//! gives every answer? The model is the state machine itself. Sandboxes do not touch each other, so each is judged alone.
+//! Checks a history for linearizability, using the real state machine as the model. Sandboxes are
+//! independent, so each is checked separately.
 
 use std::collections::BTreeMap;
 use std::collections::hash_map::DefaultHasher;
@@ -23,12 +23,12 @@ pub fn judge(history: &History, ordinal: RegionOrdinal) {
         let calls = that_matter(calls);
         if linearize(&calls, initial(ordinal)).is_err() {
             let calls: Vec<String> = calls.iter().map(|call| format!("{call:?}")).collect();
-            panic!("no order explains what {sandbox} answered:\n{}", calls.join("\n"));
+            panic!("the history of {sandbox} is not linearizable:\n{}", calls.join("\n"));
         }
     }
 }
 
-/// A read without an answer says nothing.
+/// Sorts the calls by start time and drops reads that got no response.
 fn that_matter(mut calls: Vec<&Call>) -> Vec<&Call> {
     calls.retain(|call| !matches!((&call.asked, &call.answered), (Asked::Read, Answered::Nothing)));
     calls.sort_by_key(|call| call.began);
@@ -44,7 +44,8 @@ fn initial(ordinal: RegionOrdinal) -> RegionState {
     state
 }
 
-/// Implied by the search; said apart because it is the promise that matters most.
+/// Linearizability implies this property. It is checked separately because it is the most important
+/// guarantee.
 fn one_owner_per_generation(sandbox: SandboxId, calls: &[&Call]) {
     let mut owners: BTreeMap<Generation, NodeId> = BTreeMap::new();
     let placed = calls.iter().filter_map(|call| match (&call.asked, &call.answered) {

@@ -1,7 +1,8 @@
-//! The simulated tier: several nodes' consensus in one process, on a simulated network and simulated disks, with virtual
-//! time and one seed. Clients write and read while nodes crash and paths break; then their history is judged.
+//! Deterministic simulation tests. Several nodes run consensus in one process, with a simulated network,
+//! simulated disks and virtual time. Clients read and write while nodes crash and links fail, and their
+//! history is then checked.
 //!
-//! `ATOLL_SIM_SEED=n` runs that seed only, `ATOLL_SIM_SEEDS=n` runs seeds 0 to n − 1 of every scenario.
+//! `ATOLL_SIM_SEED=n` runs a single seed. `ATOLL_SIM_SEEDS=n` runs seeds 0 to n − 1 of every scenario.
 
 mod clients;
 mod history;
@@ -16,16 +17,16 @@ use atoll_consensus::simulation::Simulation;
 use history::History;
 use scenarios::Scenario;
 
-/// Few, for every build; the nightly run asks for more.
+/// Default number of seeds. The nightly run uses more.
 const SEEDS: u64 = 1;
 
-/// Runs one scenario with one seed, and returns what its clients saw, if it was right.
+/// Runs a scenario with one seed, checks the history and returns it.
 fn run(scenario: Scenario, seed: u64) -> History {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)
         .build()
-        .expect("a runtime of this thread");
+        .expect("build a current-thread runtime");
     let history = runtime.block_on(scenarios::play(scenario, seed));
     linear::judge(&history, Simulation::ordinal());
     history
@@ -40,7 +41,7 @@ fn check(scenario: Scenario, test: &str) {
     for seed in seeds {
         let run = catch_unwind(AssertUnwindSafe(|| run(scenario, seed)));
         match run {
-            Ok(history) => assert!(history.answered() > 100, "seed {seed}: too little was done to tell"),
+            Ok(history) => assert!(history.answered() > 100, "seed {seed}: too few calls completed"),
             Err(cause) => {
                 eprintln!(
                     "seed {seed} fails; repeat it with\n  ATOLL_SIM_SEED={seed} cargo test -p atoll-chaos-tests --test sim -- --exact {test} --nocapture"
@@ -53,42 +54,42 @@ fn check(scenario: Scenario, test: &str) {
 
 #[test]
 fn a_leader_that_crashes_loses_nothing_it_answered() {
-    check(Scenario::LeaderCrash, "a_leader_that_crashes_loses_nothing_it_answered");
+    check(Scenario::LeaderCrash, "leader_crash_preserves_acknowledged_writes");
 }
 
 #[test]
 fn a_follower_that_crashes_disturbs_nobody() {
-    check(Scenario::FollowerCrash, "a_follower_that_crashes_disturbs_nobody");
+    check(Scenario::FollowerCrash, "follower_crash_causes_no_disruption");
 }
 
 #[test]
 fn a_minority_that_is_cut_off_decides_nothing() {
-    check(Scenario::MinorityPartition, "a_minority_that_is_cut_off_decides_nothing");
+    check(Scenario::MinorityPartition, "minority_partition_cannot_commit");
 }
 
 #[test]
 fn a_leader_that_reaches_only_a_bridge_makes_way() {
-    check(Scenario::BridgePartition, "a_leader_that_reaches_only_a_bridge_makes_way");
+    check(Scenario::BridgePartition, "leader_is_replaced_in_bridge_partition");
 }
 
 #[test]
 fn paths_that_work_one_way_only_lose_nothing() {
-    check(Scenario::OneWayPaths, "paths_that_work_one_way_only_lose_nothing");
+    check(Scenario::OneWayPaths, "one_way_partitions_preserve_writes");
 }
 
 #[test]
 fn lossy_links_lose_nothing() {
-    check(Scenario::LossyLinks, "lossy_links_lose_nothing");
+    check(Scenario::LossyLinks, "lossy_links_preserve_writes");
 }
 
 #[test]
 fn a_power_failure_of_all_nodes_loses_nothing_they_answered() {
-    check(Scenario::PowerFailureOfAll, "a_power_failure_of_all_nodes_loses_nothing_they_answered");
+    check(Scenario::PowerFailureOfAll, "power_loss_preserves_acknowledged_writes");
 }
 
 #[test]
 fn a_seed_gives_one_history_and_another_seed_another() {
-    // It has the most chances: each packet may be lost or late there.
+    // This scenario uses the most randomness, because any packet may be dropped or delayed.
     let of = |seed| run(Scenario::LossyLinks, seed);
     let (first, again, other) = (of(11), of(11), of(12));
 

@@ -1,7 +1,8 @@
-//! Who runs what: leases, fencing, planning and checkpoints of a whole region, while its machines die, stand still and lose each other. Never are
-//! there two live instances of a sandbox, nothing of a checkpoint is lost, and when all is well again each runs once.
+//! Simulates leases, fencing, failover and checkpoints in a region whose nodes crash, freeze and are
+//! partitioned. A sandbox must never have two live instances or lose checkpointed data, and must run exactly
+//! once after recovery.
 //!
-//! The flaws are mistakes that one could make; each must be found.
+//! Each `InjectedBug` is a plausible implementation mistake that the simulation must detect.
 
 mod machine;
 mod witness;
@@ -25,50 +26,50 @@ use witness::Witness;
 
 const SANDBOXES: u64 = 6;
 const FAULTS: u64 = 6;
-/// Clocks run up to 1 % apart.
+/// Clock rates differ by up to 1%.
 const SKEW_PPM: u64 = 5_000;
 const REPEATED_PER_MILLE: u64 = 20;
 const SETTLED_WITHIN: Duration = Duration::from_secs(60);
-/// For every build; `ATOLL_SIM_SEEDS` asks for more.
+/// Default for `ATOLL_SIM_SEEDS`.
 const SEEDS: u64 = 10;
-/// A region as large as one gets.
+/// The largest expected region size.
 const MANY: u64 = 50;
-/// The fewest nodes of which the leader and one more are no quorum.
+/// The smallest region in which the leader and one other node do not form a quorum.
 const AIMED_AT: u64 = 5;
-/// Long enough for an election, a node's judgement, and the start of its sandboxes elsewhere.
+/// Long enough to elect a leader, mark a node down and fail over its sandboxes.
 const AIMED_LASTS: Duration = Duration::from_secs(14);
-/// How many seeds a flaw may hide from.
+/// Number of seeds within which each injected bug must be detected.
 const FOUND_WITHIN: u64 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flaw {
-    /// A node keeps its sandboxes for longer than the region waits.
+    /// The lease lasts longer than the region's failover timeout.
     FencesAfterTheMove,
-    /// The lease counts from the leader's answer and not from the question, however late that comes.
+    /// The lease starts when the response arrives instead of when the heartbeat was sent.
     CountsFromTheAnswer,
-    /// A leader that no quorum answers goes on granting.
+    /// A leader keeps granting leases after it loses its quorum.
     LeaderForgetsItsQuorum,
-    /// The runner does nothing by itself when its node's process stands still.
+    /// The runner does not enforce lease expiry when the node process is frozen.
     RunnerTrustsItsNode,
-    /// Who comes back resumes what its own replica says, without asking the region.
+    /// A returning node resumes sandboxes from its local replica without catching up first.
     TrustsAStaleReplica,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
-    /// Its process dies; its runner and sandboxes stay.
+    /// The node process crashes. Its runner and sandboxes keep running.
     Dies,
-    /// Its process is stopped, and wakes as if nothing had been.
+    /// The node process is frozen and later resumed.
     StandsStill,
     CutOff,
     CutOffWithItsLeader,
-    /// With others, up to half of the region.
+    /// The node is partitioned together with others, up to half of the region.
     CutOffWithOthers,
-    /// It hears nobody.
+    /// One-way partition: the node receives no packets.
     Deaf,
-    /// Nobody hears it.
+    /// One-way partition: the node's packets do not arrive.
     Mute,
-    /// It is cut off, and then hears what was said to it before, while nobody hears it.
+    /// The node is isolated, then receives delayed packets while its outbound traffic stays blocked.
     HearsLate,
     LosesPackets,
 }
@@ -98,13 +99,14 @@ fn few(seed: u64) -> u64 {
     3 + 2 * (seed % 2)
 }
 
-/// Random faults, or only those of one kind, which are aimed where they hurt. Returns what was wrong.
+/// Runs a simulation and returns the violations. Faults are random unless `fault` is set, in which case they
+/// target sandbox owners.
 fn play(seed: u64, size: u64, faults: u64, flaw: Option<Flaw>, fault: Option<Fault>) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)
         .build()
-        .expect("a runtime of this thread");
+        .expect("build a current-thread runtime");
     runtime.block_on(async {
         let mut region = Region::start(seed, size, flaw).await;
         for _ in 0..faults {
@@ -143,11 +145,11 @@ impl Region {
         sleep(Duration::from_secs(2)).await;
         for sandbox in 0..SANDBOXES {
             let group =
-                region.simulation.node(NodeId(1)).region(&Simulation::region()).expect("it is hosted");
+                region.simulation.node(NodeId(1)).region(&Simulation::region()).expect("every node hosts the region");
             let made = group.propose(create(sandbox, 1 + sandbox % size, sandbox)).await;
-            made.expect("all is well at first");
+            made.expect("no fault has been injected yet");
         }
-        region.until_each_runs_once().await.expect("all is well at first");
+        region.until_each_runs_once().await.expect("no fault has been injected yet");
         region
     }
 
@@ -156,7 +158,7 @@ impl Region {
         self.processes.insert(node, tasks);
     }
 
-    /// Something happens to one node, for some seconds.
+    /// Injects a fault on one node for several seconds.
     async fn fault(&mut self, aimed: Option<Fault>) {
         let below = |bound| self.simulation.network.random_below(bound);
         let nodes = self.simulation.nodes();
@@ -179,7 +181,7 @@ impl Region {
             }
             Fault::StandsStill => {
                 self.machines[&victim].is_stopped.store(true, Ordering::Relaxed);
-                // What others say to it waits.
+                // The partition delays messages to the frozen process.
                 network.partition(&[victim], &others);
                 sleep(lasts).await;
                 network.heal();
@@ -214,7 +216,7 @@ impl Region {
                 sleep(lasts).await;
             }
             Fault::HearsLate => {
-                // The answer to one heartbeat is under way, and arrives just before the last lease ends.
+                // Delay a heartbeat response until just before the last lease expires.
                 others.iter().for_each(|other| network.cut_one_way(*other, victim));
                 sleep(EVERY).await;
                 network.partition(&[victim], &others);
@@ -233,7 +235,7 @@ impl Region {
         sleep(pause).await;
     }
 
-    /// The nodes that run sandboxes and don't lead; all, if there is no such node.
+    /// Returns the followers that run sandboxes, or all nodes if there are none.
     async fn owners_that_follow(&self) -> Vec<NodeId> {
         self.settle().await;
         let leader = self.simulation.region_leader().await;
@@ -265,7 +267,7 @@ impl Region {
 
     fn wrong_with(&self, sandbox_id: SandboxId) -> Option<String> {
         let live = self.witness.live(sandbox_id);
-        let region = self.simulation.node(NodeId(1)).region(&Simulation::region()).expect("it is hosted");
+        let region = self.simulation.node(NodeId(1)).region(&Simulation::region()).expect("every node hosts the region");
         let record = region.read(|state| state.sandboxes.get(&sandbox_id).cloned());
         let is_right = record.as_ref().is_some_and(|record| {
             let life = (record.placement.generation, record.placement.node_id);
@@ -325,8 +327,8 @@ fn every_planted_flaw_is_found() {
             }
             None => hidden.push(flaw),
         }
-        // It is the flaw that does the harm, and not the fault.
+        // Without the bug, the same fault must be harmless.
         assert_eq!(play(0, AIMED_AT, 1, None, Some(fault)), Vec::<String>::new(), "{fault:?}");
     }
-    assert!(hidden.is_empty(), "{hidden:?} hide from {FOUND_WITHIN} seeds");
+    assert!(hidden.is_empty(), "{hidden:?} not detected within {FOUND_WITHIN} seeds");
 }

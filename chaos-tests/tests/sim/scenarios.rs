@@ -1,4 +1,4 @@
-//! What goes wrong while the clients work.
+//! The faults injected while the clients run.
 
 use std::time::Duration;
 
@@ -25,10 +25,10 @@ pub enum Scenario {
 }
 
 const WORK_FOR: Duration = Duration::from_secs(15);
-/// Followers trust a silent leader for 0.6 s, and the first of them stands a heartbeat later.
+/// Followers wait 0.6 s for a silent leader, and the first starts an election one heartbeat later.
 const ELECTED_WITHIN: Duration = Duration::from_millis(1_100);
 const CLIENTS_PER_NODE: u64 = 2;
-/// Who reads everything once all is well again.
+/// ID of the client that reads every sandbox after recovery.
 const AUDITOR: u64 = 999;
 
 struct Stage {
@@ -151,7 +151,7 @@ impl Stage {
     }
 
     async fn make_well(&mut self) {
-        self.note("all is made well");
+        self.note("healing all faults");
         self.simulation.network.heal();
         self.simulation.network.set_weather(Weather::fair());
         for node in self.simulation.nodes() {
@@ -161,7 +161,7 @@ impl Stage {
         }
     }
 
-    /// Every node reads everything, and all come to the same state.
+    /// Reads every sandbox on every node, and checks that the replicas converge.
     async fn audit(&self) {
         let region = Simulation::region();
         let groups: Vec<_> =
@@ -171,18 +171,18 @@ impl Stage {
             self.must_decide(*node).await;
             for sandbox in (0..SANDBOXES).map(sandbox_id) {
                 let call = self.recorder.begin(AUDITOR, *node, sandbox, Asked::Read);
-                group.linearize().await.expect("all is well again");
+                group.linearize().await.expect("the cluster has recovered");
                 let seen = group.read(|state| state.sandboxes.get(&sandbox).cloned());
                 self.recorder.end(call, Answered::Read(seen.map(Box::new)));
             }
         }
         let states = || -> Vec<Vec<u8>> {
             let group =
-                |consensus: &atoll_consensus::Consensus| consensus.region(&region).expect("it is hosted");
+                |consensus: &atoll_consensus::Consensus| consensus.region(&region).expect("every node hosts the region");
             groups
                 .iter()
                 .map(|(_, consensus)| {
-                    group(consensus).read(|state| wire::encode(state).expect("it can be encoded"))
+                    group(consensus).read(|state| wire::encode(state).expect("the state can be encoded"))
                 })
                 .collect()
         };
@@ -195,12 +195,12 @@ impl Stage {
     async fn must_decide(&self, node: NodeId) {
         let began = Instant::now();
         while self.probe(node).await.is_err() {
-            assert!(began.elapsed() < Duration::from_secs(20), "{node} cannot have anything decided");
+            assert!(began.elapsed() < Duration::from_secs(20), "{node} cannot commit");
         }
     }
 
     async fn must_not_decide(&self, node: NodeId) {
-        assert!(self.probe(node).await.is_err(), "{node} had something decided without a quorum");
+        assert!(self.probe(node).await.is_err(), "{node} committed without a quorum");
     }
 
     async fn probe(&self, node: NodeId) -> Result<(), atoll_consensus::GroupError> {

@@ -1,4 +1,4 @@
-//! Good histories that must pass and bad ones that must not.
+//! Tests the checker with valid and invalid histories.
 
 use super::*;
 

@@ -1,7 +1,8 @@
-//! One machine: its runner, which keeps the time of the lease, and its node's process, which may die, stand still or be cut off.
+//! A simulated machine, with a runner that enforces the lease and a node process that can crash, freeze or be
+//! partitioned.
 //!
-//! Grants, leases, planning and the region's state are the product's own. The loops around them, and the runner, are modelled here as the
-//! product has them; the tier with real processes tests those.
+//! Grants, leases, planning and the region's state use production code. The runner and the surrounding loops
+//! are models; the tests with real processes cover their implementations.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,7 +32,7 @@ use super::witness::Witness;
 
 pub const FENCE_AFTER: Duration = Duration::from_secs(4);
 const NODE_DOWN_AFTER_MS: u64 = 6_000;
-/// Heartbeats, renewals and plans.
+/// Interval between heartbeats, lease renewals and plans.
 pub const EVERY: Duration = Duration::from_millis(500);
 const RUNNER_LOOKS_EVERY: Duration = Duration::from_millis(250);
 const OWNER_LOOKS_EVERY: Duration = Duration::from_millis(50);
@@ -40,15 +41,15 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 pub struct Machine {
     pub id: NodeId,
-    /// How many parts of a million its clock runs too fast.
+    /// Clock drift in parts per million. Positive values run fast.
     skew_ppm: i64,
     booted: Instant,
     flaw: Option<Flaw>,
     witness: Witness,
     runner: Mutex<Runner>,
-    /// Its node's process does nothing, as after SIGSTOP.
+    /// Whether the node process is frozen, as by SIGSTOP.
     pub is_stopped: AtomicBool,
-    /// When it last heard from each node, on its own clock.
+    /// Time of the last heartbeat from each node, on this machine's clock.
     heard: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
@@ -124,7 +125,7 @@ impl Machine {
         had_ended
     }
 
-    /// What the node's list has, runs; the rest is removed. Returns those that have just been made.
+    /// Runs the assigned sandboxes and removes all others.
     fn follow(&self, list: &[(SandboxId, SandboxRecord)]) {
         let (now, mut runner) = (self.uptime(), self.runner());
         if runner.is_over || now >= runner.until {
@@ -157,7 +158,7 @@ impl Machine {
         }
     }
 
-    /// Every running sandbox does some work; how much each has now.
+    /// Increments the work counter of every running sandbox and returns the new values.
     fn work(&self) -> Vec<(SandboxId, Generation, u64)> {
         let mut runner = self.runner();
         let running = runner.instances.iter_mut().filter(|(_, instance)| instance.runs);
@@ -184,7 +185,7 @@ impl Machine {
     }
 }
 
-/// What a node's process serves to others.
+/// Handles streams from other nodes.
 pub struct Door {
     pub machine: Arc<Machine>,
     pub consensus: Consensus,
@@ -213,7 +214,7 @@ impl StreamHandler for Door {
     }
 }
 
-/// One run of a node's process.
+/// A node process, from its start until it exits.
 pub struct Process {
     machine: Arc<Machine>,
     region: RegionGroup,
@@ -224,7 +225,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Ends when the set is dropped.
+    /// Starts the process. Dropping the returned set terminates it.
     pub fn start(machine: &Arc<Machine>, simulation: &Simulation) -> JoinSet<()> {
         let consensus = simulation.node(machine.id);
         machine.heard().clear();
@@ -352,7 +353,7 @@ impl Process {
         }
     }
 
-    /// Checkpoints, each with a copy on the next node.
+    /// Takes periodic checkpoints, each with a replica on the next node.
     async fn save(self: Arc<Process>) {
         loop {
             sleep(SAVES_EVERY).await;
@@ -385,7 +386,7 @@ impl Process {
         }
     }
 
-    /// While this node leads the region.
+    /// Runs the planner while this node leads the region.
     async fn lead(self: Arc<Process>) {
         loop {
             sleep(EVERY).await;

@@ -1,4 +1,4 @@
-//! Sees everything that runs, on all machines at once, as nobody in a cluster can.
+//! A global observer of all sandbox instances, which records invariant violations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use atoll_api::ids::{Generation, NodeId, SandboxId};
 use tokio::time::Instant;
 
-/// One life of a sandbox.
+/// Identifies one instance of a sandbox.
 pub type Life = (Generation, NodeId);
 
 #[derive(Clone)]
@@ -18,7 +18,7 @@ pub struct Witness {
 #[derive(Default)]
 struct Seen {
     live: BTreeMap<SandboxId, BTreeSet<Life>>,
-    /// The newest work that a checkpoint was acknowledged for.
+    /// The highest work counter in an acknowledged checkpoint of each sandbox.
     saved: BTreeMap<SandboxId, u64>,
     violations: Vec<String>,
 }
@@ -50,12 +50,12 @@ impl Witness {
         *newest = work.max(*newest);
     }
 
-    /// A new instance has this much of the work.
+    /// Checks that a new instance starts with all checkpointed work.
     pub fn made_with(&self, sandbox_id: SandboxId, life: Life, work: u64) {
         let mut seen = self.seen();
         let saved = seen.saved.get(&sandbox_id).copied().unwrap_or_default();
         if work < saved {
-            let what = format!("{sandbox_id} begins {life:?} with {work}, and {saved} was saved");
+            let what = format!("{sandbox_id} started {life:?} at work counter {work}, but {saved} was checkpointed");
             seen.violations.push(self.at(&what));
         }
     }
