@@ -1,4 +1,4 @@
-//! What is on the disk: as programs see it, and as it would be after a loss of power. Pure.
+//! An in-memory file system model that tracks both the visible and the synced state. Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -13,11 +13,11 @@ pub(crate) const PAGES: u64 = 1 << 20;
 
 #[derive(Clone)]
 pub(crate) struct Files {
-    /// Those without a name stay: somebody may have them open, or their name comes back with a loss of power.
+    /// Unlinked inodes are kept, because they may be open or be relinked by a power loss.
     nodes: BTreeMap<u64, Node>,
-    /// No number is used twice, as the kernel may remember the old one.
+    /// The next inode number. Numbers are never reused, because the kernel may have cached them.
     next: u64,
-    /// Pages that somebody else has filled.
+    /// Pages reserved to simulate a full disk.
     taken: u64,
 }
 
@@ -44,7 +44,7 @@ pub(crate) struct Owner {
     pub mode: u32,
 }
 
-/// What a program changes of a file besides its bytes.
+/// The attribute changes of a `setattr` call.
 #[derive(Default)]
 pub(crate) struct Changes {
     pub uid: Option<u32>,
@@ -66,7 +66,7 @@ type Page = Box<[u8; PAGE_BYTES]>;
 pub(crate) struct Bytes {
     pages: BTreeMap<u64, Page>,
     length: u64,
-    /// The pages that have changed since the last sync, as they were then.
+    /// The synced contents of each dirty page.
     before: BTreeMap<u64, Option<Page>>,
     synced_length: u64,
 }
@@ -103,7 +103,7 @@ impl Files {
         self.taken = 0;
     }
 
-    /// In pages.
+    /// Returns the number of free pages.
     pub(crate) fn free(&self) -> u64 {
         let used = |node: &Node| match &node.kind {
             Kind::File(bytes) if node.links > 0 => bytes.pages.len() as u64,
@@ -162,7 +162,7 @@ impl Files {
         Ok(())
     }
 
-    /// Names with their nodes, in an order that stays while others are removed.
+    /// Lists a directory in inode order, which is stable when entries are removed.
     pub(crate) fn list(&self, dir: INodeNo) -> Result<Vec<(FileAttr, OsString)>, Errno> {
         let mut entries = Vec::new();
         for (name, number) in &self.names(dir)?.seen {
@@ -323,7 +323,7 @@ impl Bytes {
         self.length = length;
     }
 
-    /// To be changed.
+    /// Returns a page for writing, saving its synced contents first.
     fn page(&mut self, number: u64) -> &mut Page {
         let page = self.pages.get(&number);
         self.before.entry(number).or_insert_with(|| page.cloned());
@@ -346,7 +346,7 @@ impl Bytes {
     }
 }
 
-/// The pages from one offset up to another, each with the part of it that is meant.
+/// Splits a byte range into page numbers and ranges within each page.
 fn pieces(from: u64, to: u64) -> impl Iterator<Item = (u64, std::ops::Range<usize>)> {
     let size = PAGE_BYTES as u64;
     let last = if from < to { to.div_ceil(size) } else { from / size };

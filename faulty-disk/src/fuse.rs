@@ -1,4 +1,4 @@
-//! Serves the files to the kernel, which may remember nothing of them.
+//! Serves the file system through FUSE, with kernel metadata caching disabled.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -238,7 +238,7 @@ impl Filesystem for Served {
         done(self.sync(dir), reply);
     }
 
-    /// The offset is the number of the last node that was listed.
+    /// The offset is the inode number of the last entry listed.
     fn readdir(&self, _: &Request, dir: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let entries = match self.files().list(dir) {
             Ok(entries) => entries,

@@ -1,5 +1,5 @@
-//! A disk for tests, in memory, that does what disks do at their worst: it loses its power and with it what was not synced, bytes and
-//! names alike; it syncs slowly; it is full. A FUSE file system: needs /dev/fuse and the right to mount.
+//! An in-memory FUSE file system for fault injection. It simulates slow fsync, a full disk, and a power loss
+//! that discards unsynced data and directory entries. Requires `/dev/fuse` and permission to mount.
 
 mod files;
 mod fuse;
@@ -14,10 +14,10 @@ use rustix::mount::{UnmountFlags, unmount};
 use files::Files;
 use fuse::Served;
 
-/// While as many callers wait for a slow sync, everybody else waits as well.
+/// Number of FUSE threads. Once this many slow syncs are in progress, all other requests block.
 const QUEUE_DEPTH: usize = 4;
 
-/// Mounted until it is dropped.
+/// A file system that stays mounted until dropped.
 pub struct FaultyDisk {
     served: Served,
     path: PathBuf,
@@ -25,7 +25,7 @@ pub struct FaultyDisk {
 }
 
 impl FaultyDisk {
-    /// An empty disk at this folder.
+    /// Mounts an empty disk at `path`.
     pub fn mount(path: &Path) -> io::Result<FaultyDisk> {
         FaultyDisk::with(Files::default(), path)
     }
@@ -45,29 +45,29 @@ impl FaultyDisk {
         &self.path
     }
 
-    /// Forgets what was not synced. Whoever had files open must have ended.
+    /// Discards all unsynced changes. Processes with open files must have exited.
     pub fn lose_power(&self) {
         self.served.files().lose_power();
     }
 
-    /// Another disk, which has what this one would have if its power were lost now.
+    /// Mounts a copy of this disk at `path`, as it would be after a power loss.
     pub fn after_power_loss(&self, path: &Path) -> io::Result<FaultyDisk> {
         let mut files = self.served.files().clone();
         files.lose_power();
         FaultyDisk::with(files, path)
     }
 
-    /// From now on each sync takes at least this long.
+    /// Sets the minimum duration of each sync.
     pub fn sync_in(&self, time: Duration) {
         self.served.sync_in(time);
     }
 
-    /// Takes all the space that is left, as a file of somebody else would: what is there can be overwritten, but nothing can grow.
+    /// Reserves all free space. Existing pages can be overwritten, but no new ones can be allocated.
     pub fn fill(&self) {
         self.served.files().fill();
     }
 
-    /// Gives it back.
+    /// Releases the space reserved by [`FaultyDisk::fill`].
     pub fn make_room(&self) {
         self.served.files().make_room();
     }
@@ -75,7 +75,7 @@ impl FaultyDisk {
 
 impl Drop for FaultyDisk {
     fn drop(&mut self) {
-        // Also while somebody still has a file open; the session would refuse.
+        // Unmount lazily, because the session's own unmount fails while files are open.
         let _ = unmount(&self.path, UnmountFlags::DETACH);
     }
 }

@@ -40,7 +40,7 @@ fn on_a_full_disk_nothing_grows_until_there_is_room() {
     let file = File::options().write(true).open(&path).unwrap();
     file.write_all_at(&[2; 100], 0).unwrap();
     assert_eq!(file.write_all_at(&[2; 5_000], 5_000).unwrap_err().kind(), ErrorKind::StorageFull);
-    // What its last page has room for is written first.
+    // The write fills the last allocated page before it fails.
     assert_eq!(fs::metadata(&path).unwrap().len(), 8_192);
     disk.make_room();
     file.write_all_at(&[2; 5_000], 5_000).unwrap();
