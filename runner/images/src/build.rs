@@ -1,16 +1,16 @@
-//! Builds an image from a Dockerfile without Docker: text → program → plan of a stage → layers.
+//! Builds an image from a Dockerfile without Docker: text → program → stage plan → layers.
 //!
 //! ```text
-//! lines     continuation lines joined, here-documents lifted out        ┐
-//! words     $X, ${X:-d}, quotes, escapes                                │ pure
-//! program   the whole Dockerfile, checked before anything runs          │
-//! plan      the steps of one stage, from its base's configuration       ┘
-//! tree      the merged files of a stack of tars, without unpacking; copy makes a COPY's layer from them
-//! mounts    what RUN --mount shows, and which changes to it are kept
-//! executor  runs the steps on a `BuildHost`, skipping those in the cache
-//! host      what the steps need from a node; the real one runs each RUN in a sandbox (`atoll_reconciler::build_host`)
-//! log       a build's output, for any number of readers
-//! builds    the builds of a node: bounded, cancellable, with a deadline
+//! lines     joins continuation lines and extracts here-documents        ┐
+//! words     expands $X, ${X:-d}, quotes and escapes                     │ pure
+//! program   parses and validates the whole Dockerfile up front          │
+//! plan      derives a stage's steps from its base's configuration       ┘
+//! tree      merged view of a stack of tars, without unpacking; `copy` builds COPY layers from it
+//! mounts    provides the contents of RUN --mount and decides which writes persist
+//! executor  runs the steps on a `BuildHost`, skipping cached steps
+//! host      interface to the node; `atoll_reconciler::build_host` runs each RUN in a sandbox
+//! log       build output, with any number of readers
+//! builds    the node's bounded build queue, with cancellation and deadlines
 //! ```
 
 mod cut;
@@ -43,7 +43,8 @@ pub fn check(dockerfile: &str) -> Result<(), BuildError> {
     program::read(dockerfile, &Default::default()).map(drop)
 }
 
-/// Whether some instruction of its own takes files of the build context. Images that it builds upon may have more, for their ONBUILD.
+/// Returns whether any instruction in the Dockerfile reads the build context. ONBUILD instructions of base
+/// images are not considered.
 pub fn uses_context(dockerfile: &str) -> Result<bool, BuildError> {
     Ok(program::read(dockerfile, &Default::default())?.uses_context())
 }

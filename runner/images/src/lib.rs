@@ -1,4 +1,4 @@
-//! Handles images without privileges: the node's store, the client of registries, and builds of Dockerfiles.
+//! Unprivileged image handling: the node's image store, the registry client and the Dockerfile builder.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 

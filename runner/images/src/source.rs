@@ -1,4 +1,4 @@
-//! Where a runtime gets its images, with or without an engine that has images of its own.
+//! Image sources for runtimes, with or without a container engine that manages its own images.
 
 use std::fs::File;
 
@@ -14,16 +14,17 @@ pub trait ImageSource: Send + Sync + 'static {
     async fn resolve(&self, reference: &str) -> Result<Image, RuntimeError>;
     /// Opens a blob at its beginning. Its content was checked against the digest.
     async fn open(&self, blob: &Digest) -> Result<File, RuntimeError>;
-    /// Checks a blob again. If that returns `true`, the next [`ImageSource::open`] fetches it anew.
+    /// Re-verifies a blob and deletes it if it is corrupt. If this returns `true`, the next
+    /// [`ImageSource::open`] fetches it again.
     async fn drop_if_damaged(&self, _blob: &Digest) -> bool {
         false
     }
-    /// Reads a layer to its end. Nothing is kept before [`ImageSource::keep`].
+    /// Reads a layer into a pending blob. Nothing is persisted until [`ImageSource::commit_layer`].
     async fn read_layer(&self, layer: LayerTar) -> Result<BlobWriter, RuntimeError>;
-    /// Stores the layer, and an image that adds it to `base`, under `name` pinned by the image's digest.
+    /// Stores the layer and an image of `base` plus that layer, under `name` pinned to the image's digest.
     async fn keep(&self, base: &Image, layer: BlobWriter, name: &str) -> Result<Kept, RuntimeError>;
-    /// Like [`ImageSource::keep`], with stored layers between the base and this one. The name is not kept: the image stays for as long as
-    /// the cluster's records refer to it.
+    /// Like [`ImageSource::commit_layer`], with stored layers between the base and the new layer. The name is
+    /// not stored: the image is retained while the cluster state references it.
     async fn stack(
         &self,
         base: &Image,
@@ -31,11 +32,12 @@ pub trait ImageSource: Send + Sync + 'static {
         layer: BlobWriter,
         name: &str,
     ) -> Result<Kept, RuntimeError>;
-    /// Nobody needs the image any more whose records do not refer to it: it may go however lately it was used.
+    /// Makes the image eligible for garbage collection regardless of its last use, unless it is still
+    /// referenced.
     async fn let_go(&self, _image: &Image) {}
 }
 
-/// For a runtime whose engine has images of its own, besides those of the node's store if there is one.
+/// Image source for a container engine that has its own images, in addition to the node's optional store.
 #[derive(Clone, Default)]
 pub struct EngineImages {
     pub store: Option<Store>,

@@ -1,14 +1,14 @@
-//! The node's store of OCI images: blobs by their digest, names of manifests, and the sources of what is missing. Needs
-//! no privileges, and never unpacks a layer.
+//! The node's OCI image store: content-addressed blobs, names for manifests, and fetching of missing content.
+//! It needs no privileges and never unpacks a layer.
 //!
 //! ```text
-//! <dir>/blobs/sha256/<hex>     complete, and checked against its name
-//! <dir>/names/<hex>            one name, as JSON: what it stands for and where that came from
-//! <dir>/ingest/                being written; <hex>.partial is a download that can go on
+//! <dir>/blobs/sha256/<hex>     complete blob, verified against its digest
+//! <dir>/names/<hex>            one name as JSON, with its target and origin
+//! <dir>/ingest/                writes in progress; <hex>.partial is a resumable download
 //! ```
 //!
-//! Lookup order: own blobs, seeds (OCI layouts on this machine, read only), other nodes, mirrors, the registry. What no registry has is looked for
-//! where the nodes keep further copies.
+//! Lookup order: local blobs, seeds (read-only OCI layouts on this machine), other nodes, mirrors, then the
+//! registry. Content that no registry has is looked up in the nodes' backup storage.
 
 mod access;
 mod archive;
@@ -47,11 +47,11 @@ pub use reach::Reach;
 pub(crate) use reach::Resolver;
 pub use reference::{LOCAL_HOST, Reference, Version};
 
-/// Per manifest. Registries have the same limit.
+/// Maximum manifest size. Registries have the same limit.
 pub const MANIFEST_BYTES_MAX: u64 = 4 << 20;
-/// Per image configuration.
+/// Maximum size of an image configuration.
 pub const CONFIG_BYTES_MAX: u64 = 4 << 20;
-/// Per layer, as stored.
+/// Maximum stored size of a layer.
 pub const BLOB_BYTES_MAX: u64 = 64 << 30;
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ pub struct Owner {
     pub gid: u32,
 }
 
-/// `text` is `user[:group]`. The group defaults to the primary group of a named user, and to the same number for a
-/// numeric one, even if `/etc/passwd` has another.
+/// Resolves `user[:group]`. The group defaults to the primary group of a named user. For a numeric user it
+/// defaults to the UID, regardless of `/etc/passwd`.
 pub fn owner_of(text: &str, image: &Tree) -> Result<Owner, String> {
     owner_among(text, image.kept("etc/passwd"), image.kept("etc/group"))
 }
@@ -36,7 +36,7 @@ fn owner_among(text: &str, passwd: &[u8], group: &[u8]) -> Result<Owner, String>
     Ok(Owner { uid, gid })
 }
 
-/// The fields of the line whose first field is `name`.
+/// Returns the fields of the line whose first field is `name`.
 fn entry(file: &[u8], name: &str) -> Option<Vec<String>> {
     let text = String::from_utf8_lossy(file);
     let mut lines = text.lines().map(|line| line.split(':').collect::<Vec<_>>());

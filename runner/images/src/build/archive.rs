@@ -9,7 +9,7 @@ use super::tree::{Content, Dialect, Hashing, Tree};
 
 const HEAD_BYTES: usize = 512;
 
-/// The archive's tree, or `None` if the file is not an archive.
+/// Returns the archive's tree, or `None` if the file is not an archive.
 pub fn unpacked(tree: &Tree, content: &Content, line: usize) -> Result<Option<Tree>, BuildError> {
     let failed = |error: io::Error| BuildError::Host(format!("read an archive: {error}"));
     if content.sparse.is_some() {

@@ -1,4 +1,5 @@
-//! The builds of this node: a few at a time, each with a log that outlives its viewers, a deadline and a way to cancel.
+//! This node's build queue. Concurrency is limited, and each build has a deadline, a cancellation token and a
+//! log that outlives its readers.
 
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
@@ -15,18 +16,18 @@ use super::executor::{BuildRequest, build};
 use super::host::BuildHost;
 use super::log::BuildLog;
 
-/// How many lines of the log are quoted in the reason of a failure.
+/// Number of log lines included in a failure reason.
 const REASON_LINES: usize = 12;
-/// How many builds that have ended are remembered, with their logs.
+/// Maximum number of finished builds retained with their logs.
 const ENDED_MAX: usize = 256;
 
 #[derive(Debug, Clone)]
 pub struct BuildLimits {
-    /// How many builds run at once. Others wait.
+    /// Maximum number of concurrent builds. Further builds are queued.
     pub parallel_max: usize,
-    /// How many builds may wait or run. Others are refused.
+    /// Maximum number of queued and running builds. Further builds are rejected.
     pub open_max: usize,
-    /// Per build. The time that it waits for its turn does not count.
+    /// Timeout per build, excluding the time spent in the queue.
     pub deadline: Duration,
 }
 
@@ -38,7 +39,7 @@ impl Default for BuildLimits {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BuildState {
-    /// Waits for other builds to end.
+    /// Queued behind other builds.
     Waiting,
     Running,
     Built(Arc<Image>),
@@ -65,7 +66,7 @@ pub enum StartError {
     NoLog,
 }
 
-/// Cheap to clone.
+/// Handle to the build queue. Cheap to clone.
 #[derive(Clone)]
 pub struct Builds(Arc<Inner>);
 
@@ -83,7 +84,7 @@ struct Inner {
 #[derive(Default)]
 struct Known {
     builds: HashMap<String, Entry>,
-    /// In the order they ended.
+    /// IDs of finished builds, oldest first.
     ended: VecDeque<String>,
 }
 
@@ -115,8 +116,8 @@ impl Builds {
         })))
     }
 
-    /// Starts a build, which runs whether or not somebody watches it. If the id is known, that build is returned as it
-    /// is, unless it failed.
+    /// Starts a build in the background. If a build with this ID exists and has not failed, returns that
+    /// build instead.
     pub fn start(&self, id: &str, request: BuildRequest) -> Result<watch::Receiver<BuildState>, StartError> {
         let is_id =
             !id.is_empty() && id.len() <= 128 && id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
@@ -157,14 +158,14 @@ impl Builds {
         self.known().builds.get(id).map(|entry| entry.log.clone())
     }
 
-    /// Cancels a build and whatever it runs. Does nothing if there is no such build.
+    /// Cancels a build and its running command. Does nothing if the build does not exist.
     pub fn cancel(&self, id: &str) {
         if let Some(entry) = self.known().builds.get(id) {
             entry.cancel.cancel();
         }
     }
 
-    /// Cancels every build and waits until they are gone.
+    /// Cancels all builds and waits for them to finish.
     pub async fn shutdown(&self) {
         self.0.stopping.cancel();
         self.0.tasks.close();
@@ -192,7 +193,7 @@ impl Builds {
             }
             Err(error) => {
                 let reason = match &error {
-                    // Only the output tells why a command failed. Other errors are complete.
+                    // A command failure needs its output for context. Other errors are self-explanatory.
                     BuildError::Command { .. } => format!("{error}\n{}", entry.log.tail(REASON_LINES)),
                     error => error.to_string(),
                 };
@@ -201,7 +202,7 @@ impl Builds {
                 BuildState::Failed(reason)
             }
         };
-        // In this order, so that the log is complete once the final state is visible.
+        // Close the log first, so that it is complete once the final state is visible.
         entry.log.end();
         state.send_replace(ended);
         self.forget_the_oldest(id);

@@ -1,4 +1,4 @@
-//! Locks for the caches of `RUN --mount=type=cache`. Each exists only for as long as somebody uses it.
+//! Locks for `RUN --mount=type=cache` directories. A lock exists only while it is in use.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -13,7 +13,7 @@ type Lock = tokio::sync::Mutex<()>;
 pub struct Folders(Mutex<HashMap<Digest, Weak<Lock>>>);
 
 impl Folders {
-    /// Waits until the lock is free. To take several, take them in the order of their keys, which avoids deadlocks.
+    /// Acquires the lock for `key`. Acquire multiple locks in key order to avoid deadlocks.
     pub async fn take(&self, key: &Digest) -> OwnedMutexGuard<()> {
         self.lock(key).lock_owned().await
     }

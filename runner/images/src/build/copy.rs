@@ -1,8 +1,9 @@
-//! COPY and ADD: writes the layer directly from trees. No sandbox runs, so no program of the image has to be trusted.
+//! COPY and ADD. The layer is written directly from trees without running a sandbox, so no program in the
+//! image has to be trusted.
 //!
-//! Behaves like BuildKit: the content of a folder is copied and not the folder itself, links on the way to the
-//! destination are followed within the image, and a destination that exists keeps its owner and mode, while new folders
-//! get the new owner.
+//! The semantics match BuildKit: a directory's contents are copied rather than the directory itself, and
+//! symlinks in the destination path are resolved within the image. An existing destination keeps its owner
+//! and mode, while new directories get the new owner.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,16 +23,16 @@ use super::tree::{Kind, Node, Tree, join, sha256_of, show};
 #[derive(Debug)]
 pub struct Selection<'a> {
     pub tree: Cow<'a, Tree>,
-    /// With full paths in the tree, in which symbolic links are resolved.
+    /// Matched sources, with full paths in the tree and symlinks resolved.
     pub found: Vec<Found>,
 }
 
 #[derive(Debug)]
 pub struct Found {
     pub path: Vec<u8>,
-    /// For a file: its name below the destination.
+    /// For a file, its name relative to the destination.
     pub name: Vec<u8>,
-    /// For a folder: where its content goes below the destination.
+    /// For a directory, the path of its contents relative to the destination.
     pub place: Vec<u8>,
 }
 
@@ -49,7 +50,7 @@ pub fn select<'a>(step: &CopyStep, tree: &'a Tree, line: usize) -> Result<Select
     let mut found = Vec::new();
     for written in &step.sources {
         let before = found.len();
-        // With --parents, the folders before `/./` are not repeated at the destination.
+        // With --parents, the directories before `/./` are not recreated at the destination.
         let (above, rest) = written.split_once("/./").unwrap_or(("", written));
         let source = &if above.is_empty() { rest.to_owned() } else { format!("{above}/{rest}") };
         let pattern = if step.parents { Pattern::of_tree(source) } else { Pattern::of_source(source) };
@@ -97,7 +98,7 @@ pub fn select<'a>(step: &CopyStep, tree: &'a Tree, line: usize) -> Result<Select
 }
 
 impl<'a> Selection<'a> {
-    /// What lies at a path, and below it.
+    /// Selects a single path and its descendants.
     pub fn of_one(tree: &'a Tree, path: Vec<u8>) -> Selection<'a> {
         let found = Found { path, name: Vec::new(), place: Vec::new() };
         Selection { tree: Cow::Borrowed(tree), found: vec![found] }
@@ -105,7 +106,7 @@ impl<'a> Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// Passes everything that is copied to a hash: names, kinds, owners, modes and contents, but no times.
+    /// Hashes the names, types, owners, modes and contents of the selected files, but not their timestamps.
     pub fn digest(&self, mut update: impl FnMut(&[u8])) -> Result<(), BuildError> {
         for found in &self.found {
             update(b"source");
@@ -192,7 +193,7 @@ pub fn write_copy(
     copying.write(out)
 }
 
-/// Writes a layer with one folder, owned by root, and its parents. Returns `false` if the folder exists.
+/// Writes a layer with a root-owned directory and its parents. Returns `false` if the directory exists.
 pub fn write_dir(path: &str, line: usize, image: &Tree, out: &mut File) -> Result<bool, BuildError> {
     let mut copying = Copying::plain(image, line);
     let dir = image.resolve(path.trim_start_matches('/').as_bytes())?;
@@ -210,30 +211,30 @@ pub(super) struct Copying<'a> {
     owner: Option<Owner>,
     chmod: Option<u32>,
     line: usize,
-    /// By path in the image. Parents sort before their content.
+    /// Entries by path in the image. Parents sort before their children.
     planned: BTreeMap<Vec<u8>, Planned<'a>>,
 }
 
 struct Planned<'a> {
     node: Node,
-    /// Where a file's content is.
+    /// The tree that holds the file's content.
     tree: Option<&'a Tree>,
 }
 
 impl<'a> Copying<'a> {
-    /// Owners and modes stay as they are.
+    /// Creates a builder that preserves owners and modes.
     pub(super) fn plain(image: &'a Tree, line: usize) -> Copying<'a> {
         Copying { image, owner: None, chmod: None, line, planned: BTreeMap::new() }
     }
 
-    /// Forgets what was planned at `target` and below.
+    /// Removes the planned entries at and below `target`.
     pub(super) fn hide(&mut self, target: &[u8]) {
         let is_below =
             |path: &[u8]| path.strip_prefix(target).is_some_and(|rest| rest.is_empty() || rest[0] == b'/');
         self.planned.retain(|path, _| !is_below(path));
     }
 
-    /// Plans exactly this folder, even if the image has one with another owner or mode.
+    /// Adds this directory as given, overriding its owner and mode in the image.
     pub(super) fn place_dir(&mut self, target: &[u8], node: &Node) -> Result<(), BuildError> {
         self.parents(target)?;
         self.must_be_dir_if_there(target)?;
@@ -246,7 +247,7 @@ impl<'a> Copying<'a> {
         self.planned.insert(join(dir, OPAQUE_NAME), Planned { node: Node::mark(), tree: None });
     }
 
-    /// Copies the content of folder `source` into `dest`, which is created if it does not exist.
+    /// Copies the contents of directory `source` into `dest`, creating `dest` if needed.
     pub(super) fn dir(&mut self, tree: &'a Tree, source: &[u8], dest: &[u8]) -> Result<(), BuildError> {
         self.parents(&join(dest, b"x"))?;
         if self.image.get(dest).is_none() {
@@ -274,7 +275,7 @@ impl<'a> Copying<'a> {
     }
 
     pub(super) fn file(&mut self, tree: &'a Tree, node: &Node, target: &[u8]) -> Result<(), BuildError> {
-        // A symbolic link at the target itself is replaced. Those in the folders above it are followed.
+        // A symlink at the target itself is replaced. Symlinks in its parent path are followed.
         let (dir, name) = split(target);
         let target = join(&self.image.resolve(dir)?, name);
         let here = self.planned.get(&target).map(|planned| &planned.node).or(self.image.get(&target));
@@ -290,8 +291,8 @@ impl<'a> Copying<'a> {
         Ok(())
     }
 
-    /// Plans the folders above `path`, as they are in the image or new. Existing ones must be in the layer, too,
-    /// because the topmost layer decides a folder's owner and mode.
+    /// Adds the ancestors of `path`, copied from the image or newly created. Existing directories must also
+    /// be in the layer, because the topmost layer determines a directory's owner and mode.
     fn parents(&mut self, path: &[u8]) -> Result<(), BuildError> {
         for end in (0..path.len()).filter(|at| path[*at] == b'/') {
             let dir = &path[..end];
@@ -363,7 +364,8 @@ impl<'a> Copying<'a> {
     }
 }
 
-/// Unpacks the sources of an ADD that are archives, whatever their names. By index in the selection.
+/// Unpacks the ADD sources that are archives, regardless of file name. The result is keyed by index in the
+/// selection.
 fn unpack_archives(
     step: &CopyStep,
     selection: &Selection<'_>,
@@ -398,7 +400,7 @@ pub(super) fn head(path: &[u8], node: &Node) -> Head {
     head
 }
 
-/// A tree with the here-documents and the downloaded files.
+/// Builds a tree of the here-documents and downloaded files.
 fn inline_tree(step: &CopyStep, fetched: &[Fetched], image: &Tree) -> Result<Tree, BuildError> {
     let failed = |error: std::io::Error| BuildError::Host(format!("write a here-document: {error}"));
     let mut tree = Tree::new(image.scratch().to_owned());

@@ -1,4 +1,5 @@
-//! Cutting and replacing in a variable's value: `${name#pattern}`, `${name%pattern}` and `${name/text/other}`.
+//! Prefix removal, suffix removal and substitution in variable expansion: `${name#pattern}`,
+//! `${name%pattern}` and `${name/text/other}`.
 
 use super::words::WORD_BYTES_MAX;
 
@@ -18,7 +19,7 @@ pub enum Extent {
     Longest,
 }
 
-/// Removes what `pattern` matches at one end of `value`. `*` and `?` are wildcards.
+/// Removes the prefix or suffix of `value` that matches `pattern`. `*` and `?` are wildcards.
 pub fn cut(value: &str, pattern: &str, end: End, extent: Extent) -> Result<String, String> {
     let (mut value, mut pattern): (Vec<char>, Vec<char>) =
         (value.chars().collect(), pattern.chars().collect());
@@ -38,7 +39,8 @@ pub fn cut(value: &str, pattern: &str, end: End, extent: Extent) -> Result<Strin
     Ok(left.into_iter().collect())
 }
 
-/// Replaces the first `text`, or every one with [`Extent::Longest`]. Wildcards are refused.
+/// Replaces the first occurrence of `text`, or all occurrences with [`Extent::Longest`]. Wildcards are
+/// rejected.
 pub fn replace(value: &str, text: &str, other: &str, extent: Extent) -> Result<String, String> {
     if text.contains(['*', '?']) {
         return Err(format!("${{…/{text}/…}} with wildcards is not supported"));
@@ -53,9 +55,9 @@ pub fn replace(value: &str, text: &str, other: &str, extent: Extent) -> Result<S
     }
 }
 
-/// How many characters `pattern` matches at the start of `value`.
+/// Returns the length in characters of the prefix of `value` that matches `pattern`.
 fn matched(value: &[char], pattern: &[char], extent: Extent) -> Option<usize> {
-    // `matching[n]` says whether the first `n` characters of the pattern match all that has been read.
+    // `matching[n]` is true if the first `n` characters of the pattern match the input read so far.
     let mut matching = vec![false; pattern.len() + 1];
     matching[0] = true;
     let mut found = None;

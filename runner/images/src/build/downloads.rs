@@ -1,4 +1,4 @@
-//! Downloads for ADD. The node sends the request, not a sandbox, so only hosts that may serve images are allowed.
+//! Downloads for ADD. Requests come from the node rather than a sandbox, so the registry host policy applies.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -11,7 +11,6 @@ use reqwest::{Client, Url};
 use crate::store::{Reach, Resolver};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a server may send nothing.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const REDIRECTS_MAX: usize = 10;
 pub const DOWNLOAD_BYTES_MAX: u64 = 8 << 30;
@@ -82,7 +81,7 @@ impl Downloads {
     }
 }
 
-/// Without user, password and query, which may be secret.
+/// Formats `url` without its user, password and query, which may be secret.
 fn shown(url: &Url) -> String {
     let mut shown = url.clone();
     let _ = shown.set_password(None);
@@ -108,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers `/to?URL` with a redirection, `/none` with 404 and everything else with its path.
+    /// Starts a server that redirects `/to?URL`, returns 404 for `/none` and echoes any other path.
     async fn server() -> (u16, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (port, asked) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
@@ -157,7 +156,7 @@ mod tests {
         assert_eq!(asked.load(Ordering::SeqCst), 0);
         assert_eq!(fetch(&["127.0.0.1"], format!("{address}/x")).await, Ok(("/x".into(), 1_369_353_600)));
 
-        // Nor through a redirect from a host that is allowed.
+        // A redirect from an allowed host does not bypass the policy.
         let refused = fetch(&["localhost"], format!("{name}/to?{address}/x")).await.unwrap_err();
         assert!(refused.contains("runtime.private_registries"), "{refused}");
         assert_eq!(asked.load(Ordering::SeqCst), 2);

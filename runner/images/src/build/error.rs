@@ -1,10 +1,10 @@
-//! Why a build failed, by who must act.
+//! Build errors, grouped by who can fix them.
 
 use atoll_runtime::RuntimeError;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
-    /// The Dockerfile asks for something impossible. That line had no effect. Lines count from 1.
+    /// An instruction is invalid and had no effect. Line numbers start at 1.
     #[error("Dockerfile line {line}: {reason}")]
     Dockerfile { line: usize, reason: String },
     /// A command of the Dockerfile exited with a code other than 0.
@@ -13,7 +13,7 @@ pub enum BuildError {
     /// The uploaded context, or another tar that the build reads, is malformed.
     #[error("build context: {0}")]
     Context(String),
-    /// The operator must act.
+    /// A problem on the node that the operator must fix.
     #[error("{0}")]
     Host(String),
     #[error("the build took longer than {0} s")]

@@ -1,5 +1,5 @@
-//! Runs the last stage of a Dockerfile, and the stages that it depends on, on a [`BuildHost`]. Cached steps are
-//! skipped, and a build in which all are cached opens no layer.
+//! Runs the last stage of a Dockerfile and its dependencies on a [`BuildHost`]. Cached steps are skipped, and
+//! a fully cached build opens no layers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
@@ -32,14 +32,14 @@ pub struct BuildRequest {
     pub build_args: BTreeMap<String, String>,
     /// Uncompressed tars. Files in later ones replace those in earlier ones.
     pub contexts: Vec<File>,
-    /// Whose build it is. Neither its steps nor the caches of its RUNs are shared with other owners.
+    /// The build's owner. Cached steps and cache mounts are not shared between owners.
     pub owner: String,
-    /// Of the sandboxes that run its commands.
+    /// Isolation level of the sandboxes that run the build's commands.
     pub isolation: Isolation,
     pub access: Arc<dyn BaseAccess>,
 }
 
-/// Builds the last stage. `scratch` is a folder for unnamed temporary files.
+/// Builds the last stage. `scratch` is a directory for unnamed temporary files.
 pub async fn build(
     host: &dyn BuildHost,
     request: BuildRequest,
@@ -72,7 +72,7 @@ pub async fn build(
     host.add_image(config_json(&stage.config, &stage.layers), &stage.layers).await
 }
 
-/// The last stage and those that it depends on, in the order of the Dockerfile.
+/// Returns the last stage and its dependencies, in Dockerfile order.
 fn needed_stages(program: &Program) -> BTreeSet<usize> {
     let mut needed = BTreeSet::new();
     let mut todo = vec![program.stages.len() - 1];
@@ -101,7 +101,7 @@ struct Built {
     layers: Vec<Layer>,
     /// A hash of the layers and everything that they depend on.
     chain: Digest,
-    /// The merged files of the first layers, and how many layers that covers. Read when first needed.
+    /// The merged tree of the first layers, and the number of layers it covers. Loaded lazily.
     tree: Option<(Arc<Tree>, usize)>,
 }
 
@@ -115,7 +115,7 @@ struct Executor<'a> {
     access: Arc<dyn BaseAccess>,
     owner: String,
     isolation: Isolation,
-    /// Read when a step first needs it.
+    /// The build context, loaded lazily.
     context: Option<Arc<Tree>>,
     stages: HashMap<usize, Built>,
     /// Pulled images, by reference.
@@ -198,7 +198,7 @@ impl Executor<'_> {
                 for mount in &run.mounts {
                     let (digest, source) = self.mount_source(line, mount).await?;
                     seen.push(match mount.kind {
-                        // What it holds may get into the layer, and is its owner's.
+                        // The cache's contents are private to the owner and may end up in the layer.
                         MountKind::Cache { .. } => Key::seen_in(&digest, &self.owner),
                         MountKind::Bind | MountKind::Tmpfs => digest,
                     });
@@ -245,7 +245,7 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// `id` must be unique for these layers.
+    /// Runs a command on `layers`. `id` must uniquely identify these layers.
     async fn run(
         &self,
         step: &Step,
@@ -258,7 +258,7 @@ impl Executor<'_> {
         }
         let image = Image {
             reference: format!("step of line {}", step.line),
-            // As unique as the configuration's digest, which is only known when the image is complete.
+            // Stands in for the config digest, which is not known until the image is complete.
             id: Some(*id),
             layers: layers.to_vec(),
             config: ImageConfig::default(),
@@ -270,8 +270,8 @@ impl Executor<'_> {
         }
     }
 
-    /// Shows the mounts to the command as an extra layer. What it writes to a cache is kept for later RUNs, and what it
-    /// writes to other mounts is discarded.
+    /// Runs a command with its mounts provided as an extra layer. Writes to cache mounts persist for later
+    /// RUNs, and writes to other mounts are discarded.
     async fn run_with_mounts(
         &mut self,
         step: &Step,
@@ -295,7 +295,7 @@ impl Executor<'_> {
                 (None, None) => Shown { mount: mount.clone(), tree: None, source: Vec::new() },
             });
         }
-        // A mount may lie in another one, which must come first.
+        // Mounts may be nested, and the outer mount must come first.
         shown.sort_by(|one, other| one.mount.target.cmp(&other.mount.target));
         let keys: Vec<Option<Digest>> =
             shown.iter().map(|shown| caches.get(&shown.mount.target).copied()).collect();
@@ -334,7 +334,8 @@ impl Executor<'_> {
         }
     }
 
-    /// Locks the caches of a RUN. Returns the locks, and the keys of the caches to keep afterwards, by target.
+    /// Locks the caches of a RUN. Returns the guards, and the keys of the caches to save afterwards, by
+    /// target.
     async fn take_caches(&self, run: &RunStep) -> (Vec<OwnedMutexGuard<()>>, BTreeMap<String, Digest>) {
         let named = run.mounts.iter().filter_map(|mount| match &mount.kind {
             MountKind::Cache { id, sharing, .. } => {
@@ -347,7 +348,7 @@ impl Executor<'_> {
         for (key, used) in named {
             by_key.entry(key).or_default().push(used);
         }
-        // In the order of their keys, to avoid deadlocks.
+        // Lock in key order to avoid deadlocks.
         for (key, used) in by_key {
             let is = |wanted| used.iter().any(|(sharing, _)| *sharing == wanted);
             if is(Sharing::Locked) {
@@ -374,7 +375,7 @@ impl Executor<'_> {
         laid.await.map(Some)
     }
 
-    /// Merges what a command wrote to a cache into what the cache holds by now.
+    /// Merges a command's writes into the current contents of a cache.
     async fn keep_cache(&self, key: &Digest, part: File) -> Result<(), BuildError> {
         let _writing = self.host.folders().take(&Key::after(key, &None)).await;
         let (kept, scratch) = (self.kept_tree(key).await?, self.scratch.clone());
@@ -394,7 +395,8 @@ impl Executor<'_> {
         }
     }
 
-    /// What a mount shows, and a digest of it for the step's key. What earlier RUNs left in a cache does not count.
+    /// Returns a digest of a mount's source for the step's cache key, and the source. The contents of a cache
+    /// mount do not affect the digest.
     async fn mount_source(
         &mut self,
         line: usize,
@@ -446,8 +448,8 @@ impl Executor<'_> {
         Ok(all)
     }
 
-    /// The cache key of a COPY, and its source. Files of the context count by their content. A stage or an image counts
-    /// by its own key, so that its layers need not be opened.
+    /// Returns the cache key and source of a COPY. Context files are keyed by content. A stage or image is
+    /// keyed by its chain digest, so that its layers need not be opened.
     async fn copy_key(
         &mut self,
         line: usize,
@@ -528,7 +530,8 @@ impl Executor<'_> {
     }
 }
 
-/// What an action needs besides the image. It is part of the cache key, so it is found before the cache is asked.
+/// An action's inputs other than the image. They are part of the cache key, so they are resolved before the
+/// cache lookup.
 enum Given {
     Nothing,
     Copy(Source, Arc<Vec<Fetched>>),
@@ -549,7 +552,7 @@ fn without_ignored(mut context: Tree) -> Result<Tree, BuildError> {
     read.map_err(|error| BuildError::Context(format!("read {IGNORE_FILE}: {error}")))?;
     let ignore =
         Ignore::parse(&text).map_err(|reason| BuildError::Context(format!("{IGNORE_FILE}: {reason}")))?;
-    // Hidden folders stay for now, because a later rule may show something in them.
+    // Keep ignored directories for now, because a later rule may re-include one of their entries.
     context.retain(|path, node| node.is_dir() || !ignore.hides(path));
     let shown: BTreeSet<Vec<u8>> = context
         .paths()
@@ -560,7 +563,7 @@ fn without_ignored(mut context: Tree) -> Result<Tree, BuildError> {
     Ok(context)
 }
 
-/// The last name in a URL's path.
+/// Returns the last segment of a URL's path.
 fn file_name(url: &str) -> Option<String> {
     let url: reqwest::Url = url.parse().ok()?;
     let name = url.path_segments()?.next_back()?.to_owned();

@@ -13,19 +13,19 @@ use super::log::BuildLog;
 use super::plan::{RunStep, StageConfig};
 use crate::store::Credentials;
 
-/// Decides which images a build may use. The node does so for the organization that requested the build.
+/// Authorizes a build's use of images on behalf of the organization that requested the build.
 #[async_trait]
 pub trait BaseAccess: fmt::Debug + Send + Sync + 'static {
-    /// Whether the build may start from, or copy from, an image that the Dockerfile names. An error is the reason, and
-    /// appears in the build's log.
+    /// Checks that the build may use an image named in FROM or `COPY --from`. The error message appears in
+    /// the build log.
     async fn admit(&self, reference: &str) -> Result<Admitted, String>;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admitted {
-    /// The reference to pull: the name itself, or what it stands for in this organization.
+    /// The reference to pull, after resolving the name within the organization.
     pub reference: String,
-    /// Tried in turn for as long as the registry denies access. If empty, the pull is anonymous.
+    /// Credentials to try in order until the registry grants access. If empty, the pull is anonymous.
     pub identities: Vec<Credentials>,
 }
 
@@ -48,11 +48,11 @@ pub struct BaseImage {
     pub config: StageConfig,
 }
 
-/// How a command ended, and what it left behind.
+/// The result of a RUN command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ran {
     pub exit_code: i64,
-    /// What differs from the image it ran on; absent when the command failed.
+    /// The command's file system changes. Absent if the command failed.
     pub layer: Option<Layer>,
 }
 
@@ -74,9 +74,9 @@ pub trait BuildHost: Send + Sync + 'static {
     async fn add_layer(&self, tar: File) -> Result<Layer, BuildError>;
     /// Downloads a URL. Returns when its content was last modified, in Unix seconds, or 0 if that is unknown.
     async fn fetch(&self, url: &str, into: File) -> Result<i64, BuildError>;
-    /// The locks of the caches that RUNs on this host share.
+    /// Returns the locks for this host's cache mounts.
     fn folders(&self) -> &Folders;
-    /// Runs a command on `image` until it exits, and writes its output to `log`. Nothing that it started outlives the
+    /// Runs a command on `image` until it exits, and writes its output to `log`. No process outlives the
     /// step, even if the future is dropped.
     async fn run(
         &self,
@@ -85,7 +85,7 @@ pub trait BuildHost: Send + Sync + 'static {
         isolation: Isolation,
         log: &BuildLog,
     ) -> Result<Ran, BuildError>;
-    /// The remembered result of the step with this key, if its layer still exists.
+    /// Returns the cached output of the step with this key, if its layer still exists.
     async fn cached(&self, key: &Digest) -> Option<Made>;
     async fn remember(&self, key: &Digest, made: &Made);
     /// Adds an image to the store, from its OCI configuration and layers that the store already has.

@@ -22,7 +22,8 @@ impl Key {
         key
     }
 
-    /// The key of the layers that a stage starts from, and so of all its steps. Owners share none: they would learn what others have built.
+    /// Returns the key of a stage's base layers, from which all its step keys derive. It includes the owner,
+    /// because shared cache hits would reveal what other owners have built.
     pub fn base(owner: &str, layers: &[Layer]) -> Digest {
         let mut key = Key::new("base");
         key.field(owner.as_bytes());
@@ -39,7 +40,8 @@ impl Key {
         key.digest()
     }
 
-    /// `seen` has a digest per mount of what it shows. What earlier RUNs left in a cache does not count.
+    /// Returns the key of a RUN. `mount_digests` has one digest per mount source, which excludes the contents
+    /// of cache mounts.
     pub fn run(parent: &Digest, run: &RunStep, seen: &[Digest]) -> Digest {
         let mut key = Key::new("run");
         key.field(parent.to_string().as_bytes());
@@ -57,28 +59,28 @@ impl Key {
         key.digest()
     }
 
-    /// What a bind mount shows of the build context.
+    /// Returns the digest of a bind mount of the build context.
     pub fn seen(selection: &Selection<'_>) -> Result<Digest, BuildError> {
         let mut key = Key::new("seen");
         selection.digest(|part| key.field(part))?;
         Ok(key.digest())
     }
 
-    /// What a mount shows of a stage or an image.
+    /// Returns the digest of a mount of a stage or image.
     pub fn seen_in(from: &Digest, source: &str) -> Digest {
         let mut key = Key::new("seen in");
         key.list([from.to_string().as_str(), source]);
         key.digest()
     }
 
-    /// The key of a `RUN --mount=type=cache` folder, not of a step. Owners never share a folder.
+    /// Returns the key of a `RUN --mount=type=cache` directory. Cache mounts are never shared between owners.
     pub fn folder(owner: &str, id: &str) -> Digest {
         let mut key = Key::new("folder");
         key.list([owner, id]);
         key.digest()
     }
 
-    /// A COPY from the build context.
+    /// Returns the key of a COPY from the build context.
     pub fn copy(
         parent: &Digest,
         copy: &CopyStep,
@@ -94,7 +96,7 @@ impl Key {
         Ok(key.digest())
     }
 
-    /// A COPY from a stage or an image, whose own key is `from`.
+    /// Returns the key of a COPY from the stage or image whose key is `from`.
     pub fn copy_from(parent: &Digest, copy: &CopyStep, from: &Digest) -> Digest {
         let mut key = Key::any_copy("copy from", parent, copy);
         key.field(from.to_string().as_bytes());
@@ -102,8 +104,8 @@ impl Key {
         key.digest()
     }
 
-    /// The parent key for the next step. It includes the result, because a step that runs again may produce another
-    /// layer, and the cached steps on top of the old one must then not be found.
+    /// Returns the parent key for the next step. It includes the step's output: a rerun may produce a
+    /// different layer, which must invalidate the steps cached on top of the old layer.
     pub fn after(step: &Digest, made: &Made) -> Digest {
         let mut key = Key::new("after");
         key.field(step.to_string().as_bytes());
@@ -129,7 +131,7 @@ impl Key {
         items.into_iter().for_each(|item| self.field(item.as_bytes()));
     }
 
-    /// Prefixed with its length, so that no two sequences of fields hash the same bytes.
+    /// Hashes a length-prefixed field, so that field boundaries are unambiguous.
     fn field(&mut self, bytes: &[u8]) {
         self.0.update(&(bytes.len() as u64).to_le_bytes());
         self.0.update(bytes);

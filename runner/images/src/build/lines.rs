@@ -1,22 +1,22 @@
-//! Joins continued lines of a Dockerfile and lifts here-documents out, so that the parser sees one line per
-//! instruction. The parser crate understands a here-document only as the first word of a RUN.
+//! Joins continuation lines and extracts here-documents, so that the parser sees one line per instruction.
+//! The parser crate only recognizes a here-document as the first word of a RUN.
 //!
-//! Line numbers stay the same, because joined and lifted lines leave empty ones behind.
+//! Removed lines are replaced with blank lines to preserve line numbers.
 
 use super::BuildError;
 use super::words::{Quotes, split};
 
-/// Stands for the `<<` of a here-document that was lifted out.
+/// Placeholder for the `<<` of an extracted here-document.
 pub const LIFTED: &str = "\u{1}\u{1}";
 
-/// Far more than a person writes.
+/// Size limit, well above any handwritten Dockerfile.
 pub const DOCKERFILE_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HereDoc {
     /// The delimiter without its quotes. For COPY, it is also the file's name.
     pub name: String,
-    /// As written, without the leading tabs that `<<-` strips.
+    /// The unexpanded body, without the leading tabs that `<<-` strips.
     pub body: String,
     /// Whether variables in the body are expanded, which they are unless the delimiter is quoted.
     pub expand: bool,
@@ -24,15 +24,15 @@ pub struct HereDoc {
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Joined {
-    /// Has the line numbers of the original.
+    /// The joined text, with the original line numbers.
     pub text: String,
-    /// With the line of their instruction, counted from 1.
+    /// Here-documents with the 1-based line number of their instruction.
     pub here_docs: Vec<(usize, HereDoc)>,
     pub escape: char,
 }
 
 impl Joined {
-    /// The line that byte `at` of the text is on, counted from 1.
+    /// Returns the 1-based line number of byte offset `at`.
     pub fn line_of(&self, at: usize) -> usize {
         1 + self.text.as_bytes()[..at.min(self.text.len())].iter().filter(|byte| **byte == b'\n').count()
     }
@@ -85,7 +85,7 @@ fn is_comment(line: &str) -> bool {
     line.trim_start().starts_with('#')
 }
 
-/// The line without its escape character, if it ends with one that is not itself escaped.
+/// Strips a trailing, unescaped escape character. Returns `None` if the line has none.
 fn continued(line: &str, escape: char) -> Option<&str> {
     let kept = line.trim_end_matches([' ', '\t']).strip_suffix(escape)?;
     (!kept.ends_with(escape)).then_some(kept)
@@ -106,7 +106,7 @@ fn escape_of(text: &str) -> char {
     '\\'
 }
 
-/// Reads the here-documents that `logical` announces from the lines after it. Returns the index of the next line.
+/// Reads the here-documents opened by `logical` from the following lines. Returns the index of the next line.
 fn lift(
     joined: &mut Joined,
     logical: &mut String,

@@ -1,5 +1,5 @@
-//! The log of one build: an append-only file of bounded size, followed by any number of readers. A reader that leaves
-//! does not affect the build, and one that comes late can read from the beginning.
+//! A build's log: an append-only file of bounded size with any number of readers. Readers can disconnect
+//! without affecting the build, and late readers can start from the beginning.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 pub const LOG_BYTES_MAX: u64 = 16 << 20;
 const CHUNK_BYTES: usize = 64 * 1024;
-/// What is kept in memory for [`BuildLog::tail`].
+/// Number of lines kept in memory for [`BuildLog::tail`].
 const TAIL_LINES_MAX: usize = 20;
 const TAIL_LINE_BYTES_MAX: usize = 400;
 const CUT: &[u8] = b"\n(the log is full: what follows is not kept)\n";
@@ -30,7 +30,7 @@ pub struct BuildLog {
 struct Writing {
     file: File,
     tail: VecDeque<String>,
-    /// The line that has not ended yet.
+    /// The current, unterminated line.
     open_line: Vec<u8>,
 }
 
@@ -49,7 +49,7 @@ impl BuildLog {
         Ok(BuildLog::with(file, File::open(path)?, Progress { bytes: 0, ended: false }))
     }
 
-    /// Opens the log of a build that has ended.
+    /// Opens the log of a finished build.
     pub fn open(path: &Path) -> io::Result<BuildLog> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
@@ -61,7 +61,7 @@ impl BuildLog {
         BuildLog { writing: Mutex::new(writing), progress: watch::Sender::new(progress), reading }
     }
 
-    /// If the log or the disk is full, the output is lost but the build goes on.
+    /// Appends output. If the log or the disk is full, the output is dropped and the build continues.
     pub fn append(&self, output: &[u8]) {
         let mut writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         writing.remember(output);
@@ -95,7 +95,7 @@ impl BuildLog {
         self.progress.send_modify(|progress| progress.ended = true);
     }
 
-    /// The last lines that are not blank, for the reason of a failure.
+    /// Returns the last non-blank lines, for use in a failure reason.
     pub fn tail(&self, lines: usize) -> String {
         let writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let open = String::from_utf8_lossy(&writing.open_line).into_owned();
@@ -104,7 +104,7 @@ impl BuildLog {
         known[known.len().saturating_sub(lines)..].join("\n")
     }
 
-    /// How many readers follow the log until the build ends.
+    /// Returns the number of readers following the log.
     pub fn followers(&self) -> usize {
         self.progress.receiver_count()
     }
@@ -193,7 +193,7 @@ mod tests {
         log.end();
 
         assert_eq!(following.await.unwrap(), "early\nlate\n");
-        assert_eq!(text(log.clone().follow(6)).await, "late\n", "from where another reader broke off");
+        assert_eq!(text(log.clone().follow(6)).await, "late\n", "resumes at the given offset");
         assert_eq!(text(log.clone().read(600)).await, "");
         assert_eq!(
             text(Arc::new(BuildLog::open(&dir.path().join("log")).unwrap()).follow(0)).await,

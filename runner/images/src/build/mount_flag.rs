@@ -2,11 +2,11 @@
 
 use super::program::Base;
 
-/// Files that a RUN sees without them becoming part of the image.
+/// Files that are visible to a RUN but do not become part of the image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
     pub kind: MountKind,
-    /// As written; in a plan, absolute and clean.
+    /// The mount point. Planning makes it absolute and normalized.
     pub target: String,
     /// Where the files come from. `None` means the build context for a bind, and no files for the others.
     pub from: Option<Base>,
@@ -16,7 +16,7 @@ pub struct Mount {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MountKind {
     Bind,
-    /// Kept for later RUNs with the same id.
+    /// Persists for later RUNs with the same ID.
     Cache {
         /// Never empty in a plan, where it defaults to the target.
         id: String,
@@ -30,11 +30,11 @@ pub enum MountKind {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sharing {
-    /// Several RUNs may use it at once, and the changes of each are merged into it.
+    /// Concurrent RUNs share the cache, and their changes are merged.
     Shared,
-    /// A RUN that finds it in use gets a new one, which is not kept.
+    /// If the cache is in use, the RUN gets a temporary new cache.
     Private,
-    /// A RUN that finds it in use waits.
+    /// If the cache is in use, the RUN waits.
     Locked,
 }
 
@@ -42,12 +42,13 @@ pub enum Sharing {
 #[derive(Debug, PartialEq, Eq)]
 pub enum ParsedMount {
     Mount(Mount),
-    /// A secret or an SSH agent, which no build is given. It is left out, as in BuildKit. The text is for the log.
+    /// A secret or SSH agent mount. Builds have neither, so it is skipped, as in BuildKit. Holds a note for
+    /// the log.
     NotGiven(String),
 }
 
 impl Mount {
-    /// `base_of` resolves the name in `from`.
+    /// Parses one flag. `base_of` resolves the name in `from`.
     pub fn parse<E>(
         flag: &str,
         base_of: impl Fn(&str) -> Result<Base, E>,

@@ -1,8 +1,8 @@
-//! `RUN --mount`: a command sees its mounts as an extra layer on top of the image. Afterwards the layer that the
-//! command leaves is split, because what lies in a mount does not belong to the image.
+//! `RUN --mount`. Mounts are provided as an extra layer on top of the image. The command's output layer is
+//! then split, because writes inside a mount do not belong to the image.
 //!
 //! ```text
-//!  image ── layer of the mounts ── what the command writes ──▶ the image's part · the part of each cache
+//!  image ── mount layer ── command's writes ──▶ image diff + one diff per cache
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -17,28 +17,28 @@ use super::copy::{Copying, head};
 use super::mount_flag::{Mount, MountKind};
 use super::tree::{Kind, Node, Tree, join, show};
 
-/// The folder of a cache's files in the layer that stores them.
+/// The directory that holds a cache's files within its layer.
 const CACHE_ROOT: &[u8] = b"cache";
 /// A cache that grows beyond this is dropped, and the next build starts with an empty one.
 pub const CACHE_FOLDER_BYTES_MAX: u64 = 5 << 30;
 
-/// A mount and the files that it shows.
+/// A mount and its contents.
 #[derive(Debug, Clone)]
 pub struct Shown {
     pub mount: Mount,
-    /// `None`: an empty folder.
+    /// `None` for an empty directory.
     pub tree: Option<Arc<Tree>>,
     /// Path in the tree, with symbolic links resolved.
     pub source: Vec<u8>,
 }
 
 impl Shown {
-    /// A cache with the files that earlier RUNs left in it.
+    /// Creates a cache mount with the files saved by earlier RUNs.
     pub fn kept(mount: Mount, tree: Arc<Tree>) -> Shown {
         Shown { mount, tree: Some(tree), source: CACHE_ROOT.to_vec() }
     }
 
-    /// Fails if the mount's source does not exist in `tree`.
+    /// Resolves the mount's source in `tree`. Fails if the source does not exist.
     pub fn of(mount: Mount, tree: Arc<Tree>, line: usize) -> Result<Shown, BuildError> {
         let source = tree.resolve(mount.source.as_bytes())?;
         if tree.get(&source).is_none() {
@@ -57,7 +57,7 @@ impl Shown {
     }
 }
 
-/// Writes the layer that shows `mounts` on top of `image`. Returns their targets with symbolic links resolved.
+/// Writes the layer that overlays `mounts` on `image`. Returns their targets with symlinks resolved.
 pub fn write_mounts(
     mounts: &[Shown],
     line: usize,
@@ -101,16 +101,17 @@ pub fn write_mounts(
     Ok(targets)
 }
 
-/// The layer that a command left, split into the image's part and those of the mounts.
+/// A command's output layer, split into changes to the image and changes to each mount.
 #[derive(Debug)]
 pub struct Parts {
     /// `None` if nothing outside the mounts changed.
     pub image: Option<File>,
-    /// By the index of the mount. Mounts without changes are missing.
+    /// Changes by mount index. Unchanged mounts are omitted.
     pub mounts: BTreeMap<usize, File>,
 }
 
-/// `left` is the command's layer, read with `Dialect::Archive` so that its whiteouts appear as ordinary files.
+/// Splits the command's layer `diff`, which must be read with `TarKind::Archive` so that whiteouts appear as
+/// regular files.
 pub fn split(left: &Tree, image: &Tree, targets: &[Vec<u8>]) -> Result<Parts, BuildError> {
     let failed = |error: io::Error| BuildError::Host(format!("write a layer: {error}"));
     let mut of_image = Vec::new();
@@ -141,7 +142,7 @@ pub fn split(left: &Tree, image: &Tree, targets: &[Vec<u8>]) -> Result<Parts, Bu
     })
 }
 
-/// Writes a whole cache as one layer. Returns `None` if it is larger than [`CACHE_FOLDER_BYTES_MAX`].
+/// Writes a whole cache as one layer. Returns `None` if it exceeds [`MAX_CACHE_MOUNT_BYTES`].
 pub fn write_cache(cache: &Tree) -> Result<Option<File>, BuildError> {
     let failed = |error: io::Error| BuildError::Host(format!("write a cache: {error}"));
     let bytes = |node: &Node| if let Kind::File(content) = &node.kind { content.stored } else { 0 };
@@ -155,7 +156,8 @@ pub fn write_cache(cache: &Tree) -> Result<Option<File>, BuildError> {
     Ok(Some(out))
 }
 
-/// The innermost mount that a path lies in, and the path relative to it, or `None` for the mount point's own whiteout.
+/// Returns the innermost mount that contains `path`, and the path relative to it. The relative path is `None`
+/// for a whiteout of the mount point itself.
 fn mount_of<'a>(path: &'a [u8], targets: &[Vec<u8>]) -> Option<(usize, Option<&'a [u8]>)> {
     let within = |(index, target): (usize, &Vec<u8>)| {
         let found = match path.strip_prefix(target.as_slice()) {
@@ -179,7 +181,7 @@ fn deletion(target: &[u8]) -> Vec<u8> {
     join(dir, &[WHITEOUT_PREFIX, name].concat())
 }
 
-/// Drops folders that are only in the layer because a mount lies below them.
+/// Drops directories that are in the layer only as ancestors of a mount point.
 fn without_ways(entries: &mut Vec<(Vec<u8>, &Node)>, image: &Tree, targets: &[Vec<u8>]) {
     let is_way = |path: &[u8]| {
         targets.iter().any(|target| target.strip_prefix(path).is_some_and(|rest| rest.starts_with(b"/")))
@@ -199,7 +201,7 @@ fn without_ways(entries: &mut Vec<(Vec<u8>, &Node)>, image: &Tree, targets: &[Ve
     entries.retain(|(path, _)| needed.contains(path));
 }
 
-/// Hard links between the entries are preserved.
+/// Writes `entries` as a tar, preserving hard links between them.
 fn write_entries(tree: &Tree, entries: &[(Vec<u8>, &Node)], out: &mut File) -> io::Result<()> {
     let mut tar = TarWriter::new(&mut *out);
     let mut first_names: HashMap<_, &[u8]> = HashMap::new();
@@ -231,7 +233,8 @@ mod tests {
     use super::*;
     use crate::build::tree::{Dialect, Hashing};
 
-    /// Takes (path, content). A path with a trailing slash is a folder, and `=` before a path makes a hard link to it.
+    /// Builds a tree from `(path, content)` pairs. A trailing slash marks a directory, and content `=path` a
+    /// hard link.
     fn tree(entries: &[(&str, &str)]) -> Tree {
         let mut out = tempfile::tempfile().unwrap();
         let mut tar = TarWriter::new(&mut out);
@@ -300,7 +303,7 @@ mod tests {
         let outer = ["cache/", "cache/.wh.old:", "cache/a:1"].map(str::to_owned).to_vec();
         let inner = ["cache/", "cache/b:2"].map(str::to_owned).to_vec();
         assert_eq!(mounts, [(0, outer), (1, inner)]);
-        assert_eq!(parts(&left[..3], &["root/c"]).0, [""; 0], "the way to a mount is no change");
+        assert_eq!(parts(&left[..3], &["root/c"]).0, [""; 0], "ancestors of a mount point are not a change");
     }
 
     /// uv and pnpm hard-link packages from their cache like this.

@@ -1,4 +1,4 @@
-//! Writes the OCI configuration of a stage's image as JSON, and reads that of a base image.
+//! Serializes and parses OCI image configurations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,7 @@ struct Config {
     on_build: Option<Vec<String>>,
 }
 
-/// Leaves out `created`, so that the same build always gives the same image.
+/// Serializes the configuration. Omits `created` to keep builds reproducible.
 pub fn config_json(config: &StageConfig, layers: &[Layer]) -> Vec<u8> {
     let list = |words: &[String]| (!words.is_empty()).then(|| words.to_vec());
     let set = |names: &BTreeSet<String>| {

@@ -9,14 +9,14 @@ use super::plan::clean;
 pub struct Pattern(GlobMatcher);
 
 impl Pattern {
-    /// `None` when `source` has no wildcard.
+    /// Parses a COPY source. Returns `None` if it has no wildcard.
     pub fn of_source(source: &str) -> Option<Result<Pattern, String>> {
         let has_wildcard = source.contains(['*', '?', '[']);
         // Here `**` means the same as `*`.
         has_wildcard.then(|| Pattern::new(&source.replace("**", "*")))
     }
 
-    /// Like [`Pattern::of_source`], but `**` matches any number of folders, as in `COPY --parents`.
+    /// Like [`Pattern::from_source`], but `**` matches any number of directories, as in `COPY --parents`.
     pub fn of_tree(source: &str) -> Option<Result<Pattern, String>> {
         source.contains(['*', '?', '[']).then(|| Pattern::new(source))
     }
@@ -71,12 +71,12 @@ impl Ignore {
         Ok(Ignore(rules))
     }
 
-    /// Whether something may be shown in a folder that is hidden.
+    /// Returns whether any `!` rule could re-include a file in an ignored directory.
     pub fn has_exceptions(&self) -> bool {
         self.0.iter().any(|(_, sign)| *sign == Sign::Show)
     }
 
-    /// A rule that matches a folder also applies to everything in it.
+    /// Returns whether `path` is ignored. A rule that matches a directory also applies to its contents.
     pub fn hides(&self, path: &[u8]) -> bool {
         let ends = (0..path.len()).filter(|at| path[*at] == b'/').chain([path.len()]);
         let with_parents: Vec<&[u8]> = ends.map(|end| &path[..end]).collect();

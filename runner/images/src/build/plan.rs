@@ -1,5 +1,6 @@
-//! Plans one stage from the configuration of its base: expands variables, makes paths absolute, settles users and
-//! environments. Nothing here depends on what a command does, so the whole stage is planned before its first step runs.
+//! Plans a stage from its base's configuration: expands variables, makes paths absolute, and resolves users
+//! and environments. Planning does not depend on command results, so the whole stage is planned before its
+//! first step runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use super::program::{Base, Command, Copy, Network, Program, Run, Verb, Written, 
 use super::words::{Quotes, Words};
 
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// For all variables and labels together, because a program can only be started with a limited environment.
+/// Limit on the total size of variables and labels, because `exec` limits the size of the environment.
 pub const ENV_BYTES_MAX: usize = 512 * 1024;
 /// Available without an ARG, as in Docker.
 const PREDEFINED_ARGS: [&str; 10] = [
@@ -28,7 +29,7 @@ const PREDEFINED_ARGS: [&str; 10] = [
     "all_proxy",
 ];
 
-/// How an image is to be run. Sandboxes use `image`; the rest is for builds and other tools.
+/// An image's full configuration. Sandboxes use `image`; the other fields are for builds and other tools.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StageConfig {
     pub image: ImageConfig,
@@ -61,7 +62,7 @@ pub struct Step {
 pub enum Action {
     Run(RunStep),
     Copy(CopyStep),
-    /// Creates a folder, owned by root, unless it exists. The path is absolute.
+    /// Creates a root-owned directory at an absolute path, unless it exists.
     MakeDir(String),
     /// Only changes the configuration, which the plan already includes.
     Configure,
@@ -102,9 +103,9 @@ pub struct CopyStep {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dest {
-    /// Absolute and clean.
+    /// Absolute and normalized.
     pub path: String,
-    /// Written with a trailing `/` or `/.`, so it is a folder whatever the sources are.
+    /// Set by a trailing `/` or `/.`, which makes the destination a directory regardless of the sources.
     pub is_dir: bool,
 }
 
@@ -372,7 +373,8 @@ impl Scope<'_> {
     }
 }
 
-/// The ONBUILD instructions of the base. Their lines are in another Dockerfile, so they get the line of FROM.
+/// Parses the base's ONBUILD instructions. They come from another Dockerfile, so they are attributed to the
+/// FROM line.
 fn triggers(on_build: &[String], line: usize) -> Result<Vec<Written>, BuildError> {
     if on_build.is_empty() {
         return Ok(Vec::new());
@@ -410,7 +412,7 @@ fn port_of(text: &str) -> Result<String, String> {
     }
 }
 
-/// Removes leading, trailing and double slashes, `.` and `..`. The result never leads above the root.
+/// Removes leading, trailing and double slashes, `.` and `..`. The result never escapes the root.
 pub fn clean(path: &str) -> String {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.split('/') {

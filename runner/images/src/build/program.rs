@@ -43,7 +43,7 @@ impl Program {
     }
 }
 
-/// What a stage starts from, or what a COPY or a mount reads from.
+/// The base of a stage, or the source of a COPY or mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Base {
     Scratch,
@@ -52,14 +52,14 @@ pub enum Base {
     Image(String),
 }
 
-/// An instruction as it stands in the Dockerfile.
+/// A parsed instruction, before variable expansion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
     pub line: usize,
     /// The instruction on one line, for the log.
     pub text: String,
     pub verb: Verb,
-    /// Notes for the log about what has no effect.
+    /// Log notes about parts of the instruction that have no effect.
     pub remarks: Vec<String>,
 }
 
@@ -80,7 +80,7 @@ pub enum Verb {
     StopSignal(String),
     /// The text of an instruction for builds that start from this image.
     OnBuild(String),
-    /// Has no effect here, as its remark explains.
+    /// Has no effect. The instruction's note explains why.
     Ignored,
 }
 
@@ -95,7 +95,7 @@ pub enum Command {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
     pub command: Command,
-    /// Whether the command is a here-document that begins with `#!` and runs as a script of its own.
+    /// Whether the command is a here-document that starts with `#!` and runs as a standalone script.
     pub script: bool,
     pub network: Network,
     pub mounts: Vec<Mount>,
@@ -119,7 +119,7 @@ pub struct Copy {
     pub checksum: Option<String>,
     /// Patterns of files to leave out.
     pub exclude: Vec<String>,
-    /// Whether sources keep their parent folders at the destination.
+    /// Whether sources keep their parent directories at the destination.
     pub parents: bool,
     pub dest: String,
     pub chown: Option<String>,
@@ -128,7 +128,7 @@ pub struct Copy {
     pub unpack: bool,
 }
 
-/// `build_args` override the defaults of ARGs with the same name.
+/// Parses a Dockerfile. `build_args` override the defaults of ARGs with the same name.
 pub(crate) fn read(text: &str, build_args: &BTreeMap<String, String>) -> Result<Program, BuildError> {
     let joined = join(text)?;
     let dockerfile = parse::parse(&joined.text).map_err(|error| {
@@ -343,7 +343,7 @@ impl Reader<'_> {
     fn pairs(&self, line: usize, verb: &str, text: &str) -> Result<Vec<(String, String)>, BuildError> {
         let refused = |reason: String| BuildError::at(line, reason);
         let pairs = pairs(text, self.joined.escape).map_err(refused)?;
-        // The old form: everything after the first word is the value.
+        // Legacy syntax: everything after the first word is the value.
         if pairs.first().is_some_and(|(_, value)| value.is_none()) {
             let text = text.trim();
             let (name, value) = text
@@ -542,7 +542,7 @@ fn command(command: &parse::Command<'_>) -> Command {
             Command::Exec(words.value.iter().map(|word| word.value.to_string()).collect())
         }
         parse::Command::Shell(text) => Command::Shell(text.value.trim().to_owned()),
-        // The crate may add a third form. A RUN with an empty command is refused when it is planned.
+        // The crate may add a third form. Planning rejects a RUN with an empty command.
         _ => Command::Exec(Vec::new()),
     }
 }

@@ -1,5 +1,5 @@
-//! The merged files of a stack of tars, without unpacking them: those of an image, an uploaded context or an archive.
-//! Records where each file's content lies in its tar. Functions block on disk I/O.
+//! A merged view of a stack of tars (an image, an uploaded context or an archive) that does not unpack them.
+//! It indexes the offset of each file's content in its tar. All functions may block on disk I/O.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -18,11 +18,11 @@ use ring::digest::{Context, SHA256};
 
 use super::BuildError;
 
-/// Per tree. Keeps its index below a gigabyte of memory.
+/// Maximum entries per tree, which keeps the index below a gigabyte of memory.
 pub const ENTRIES_MAX: usize = 2_000_000;
-/// Per tar, decompressed.
+/// Maximum decompressed size of a tar.
 pub const TAR_BYTES_MAX: u64 = 256 << 30;
-/// Per file in [`KEPT`]. The content of larger ones is not kept.
+/// Files in [`CACHED_FILES`] above this size are not cached.
 const KEPT_BYTES_MAX: u64 = 1 << 20;
 /// Files whose content is kept in memory, to resolve the names in `--chown`.
 const KEPT: [&[u8]; 2] = [b"etc/passwd", b"etc/group"];
@@ -37,7 +37,7 @@ pub struct Node {
     pub mtime_s: i64,
     pub mtime_ns: u32,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// The index of the tar that it comes from.
+    /// Index of the tar that contains this entry.
     origin: usize,
 }
 
@@ -54,7 +54,7 @@ pub enum Kind {
 pub struct Content {
     origin: usize,
     offset: u64,
-    /// Bytes in the tar. For a sparse file, these are its regions, one after the other.
+    /// Number of bytes in the tar. For a sparse file, the total length of its data regions.
     pub stored: u64,
     pub size: u64,
     pub sparse: Option<SparseMap>,
@@ -69,7 +69,7 @@ pub enum Hashing {
 }
 
 impl Content {
-    /// Identifies the file: the same for all its hard links, and for no other file.
+    /// Returns an ID that is shared only by hard links to the same file.
     pub fn place(&self) -> (usize, u64) {
         (self.origin, self.offset)
     }
@@ -99,7 +99,7 @@ pub struct Tree {
 struct Origin {
     blob: File,
     compression: Compression,
-    /// The decompressed copy, made when the first content is read.
+    /// A decompressed copy, created on the first read.
     plain: OnceLock<File>,
 }
 
@@ -115,7 +115,7 @@ impl Tree {
         }
     }
 
-    /// Adds a tar on top of the files that the tree has.
+    /// Applies a tar on top of the tree's current files.
     pub fn lay(
         &mut self,
         blob: File,
@@ -148,7 +148,7 @@ impl Tree {
         self.nodes.get(path)
     }
 
-    /// Everything below a folder at any depth, parents first, with full paths.
+    /// Returns all descendants of a directory with their full paths, parents first.
     pub fn below<'a>(&'a self, dir: &[u8]) -> impl Iterator<Item = (&'a [u8], &'a Node)> + use<'a> {
         let (from, to) = range_below(dir);
         self.nodes.range::<[u8], _>((as_ref(&from), as_ref(&to))).map(|(path, node)| (path.as_slice(), node))
@@ -158,7 +158,8 @@ impl Tree {
         self.nodes.keys().map(Vec::as_slice)
     }
 
-    /// Resolves symbolic links in `path`, none of which lead out of the tree. Parts that do not exist stay as written.
+    /// Resolves symlinks in `path` without escaping the tree. Components that do not exist are left
+    /// unchanged.
     pub fn resolve(&self, path: &[u8]) -> Result<Vec<u8>, BuildError> {
         let mut todo: Vec<Vec<u8>> = names(path).rev().map(<[u8]>::to_vec).collect();
         let mut at: Vec<u8> = Vec::new();
@@ -185,7 +186,7 @@ impl Tree {
         Ok(at)
     }
 
-    /// The content of `/etc/passwd` or `/etc/group`.
+    /// Returns the cached content of `/etc/passwd` or `/etc/group`.
     pub fn kept(&self, path: &str) -> &[u8] {
         self.kept.get(path.as_bytes()).map(Vec::as_slice).unwrap_or_default()
     }
@@ -246,7 +247,7 @@ impl Node {
     }
 }
 
-/// A tar that is being added to the tree.
+/// Applies one tar to the tree.
 struct Laying<'a> {
     tree: &'a mut Tree,
     origin: usize,

@@ -1,4 +1,4 @@
-//! How registries are accessed: with which credentials, which of them without TLS, and through which mirrors.
+//! Registry access configuration: credentials, insecure registries and mirrors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -8,22 +8,22 @@ use super::StoreError;
 use super::reach::Reach;
 use super::reference::{Reference, Version};
 
-/// Whose credentials are sent to a registry.
+/// Selects the credentials sent to a registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Identity {
-    /// These credentials. `None` means the operator's for this host, if there are any.
+    /// Specific credentials. `None` means the operator's credentials for this host, if any.
     Of(Option<Credentials>),
-    /// Those of anybody with access. Only for content whose digest came from somebody with access to it.
+    /// Any known credentials. Use only for content whose digest came from a caller with access to it.
     Anybody,
 }
 
 /// Credentials that are not in the configuration.
 pub trait KnownCredentials: Send + Sync + 'static {
-    /// Returns the credentials that anybody has given for this host. Must not block.
+    /// Returns all credentials that users have registered for this host. Must not block.
     fn of_host(&self, host: &str) -> Vec<Credentials>;
 }
 
-/// Never printed.
+/// Registry credentials. The `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Credentials {
     pub username: String,
@@ -38,27 +38,27 @@ impl fmt::Debug for Credentials {
 
 #[derive(Debug, Clone, Default)]
 pub struct Registries {
-    /// By host as in an image's name (`ghcr.io`, `docker.io`, `registry.example:5000`).
+    /// Credentials by host, as written in image names (`ghcr.io`, `docker.io`, `registry.example:5000`).
     pub credentials: BTreeMap<String, Credentials>,
     /// Hosts that are contacted over plain HTTP, as loopback addresses always are.
     pub insecure: BTreeSet<String>,
     pub reach: Reach,
-    /// By host, like `credentials`.
+    /// Mirrors by registry host.
     pub mirrors: BTreeMap<String, Mirrors>,
 }
 
-/// The mirrors of a registry, in the order in which they are asked.
+/// A registry's mirrors, in the order they are tried.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mirrors {
     pub places: Vec<Mirror>,
-    /// Whether the registry itself is never asked.
+    /// Disables the fallback to the registry itself.
     pub only: bool,
 }
 
-/// For example `https://mirror.example:5000/hub`, where `library/alpine` is `hub/library/alpine`.
+/// A registry mirror. With `https://mirror.example:5000/hub`, `library/alpine` maps to `hub/library/alpine`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mirror {
-    /// With its port if the URL has one.
+    /// The host, including the port if the URL has one.
     pub host: String,
     pub is_insecure: bool,
     prefix: String,

@@ -21,10 +21,10 @@ use super::{CONFIG_BYTES_MAX, MANIFEST_BYTES_MAX, StoreError};
 
 const FILES_MAX: usize = 10_000;
 
-/// One image that an archive or a layout held.
+/// An image imported from an archive or layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Imported {
-    /// As written there. The import does not set them in the store; see [`Store::name_imported`].
+    /// The names in the archive. Importing does not add them to the store; see [`Store::name_imported`].
     pub names: Vec<Reference>,
     pub digest: Digest,
 }
@@ -163,7 +163,8 @@ impl Store {
         written.await.map_err(std::io::Error::other)?
     }
 
-    /// Stores every file of the tar as a blob. The next collection removes those that belong to no image.
+    /// Stores every file of the tar as a blob. Garbage collection later removes blobs that belong to no
+    /// image.
     fn take_files(&self, reader: impl Read, handle: &Handle) -> Result<Contents, StoreError> {
         let mut tar = TarReader::new(reader);
         let mut contents = Contents::default();

@@ -1,7 +1,7 @@
-//! Files in the store that are not images. Each is an OCI artifact with one layer, and its name has a host of its own.
+//! Non-image files in the store. Each is a single-layer OCI artifact, named under a dedicated host.
 //!
-//! The name refers to a manifest with the file's digest and length, so a node that has neither can report both as soon
-//! as another node knows the name.
+//! The name points to a manifest with the file's digest and length, so a node can report both without having
+//! the file, as long as another node knows the name.
 
 use std::fs::File;
 use std::time::{Duration, SystemTime};
@@ -18,7 +18,7 @@ use super::{MANIFEST_BYTES_MAX, Reference, StoreError};
 /// OCI's placeholder for a missing configuration.
 const EMPTY_JSON: &[u8] = b"{}";
 const EMPTY_TYPE: &str = "application/vnd.oci.empty.v1+json";
-/// How long to wait for later records of other nodes when this node knows the name.
+/// How long to wait for a newer record from other nodes when the name is known locally.
 const LATER_WORD_MAX: Duration = Duration::from_secs(1);
 
 /// A named file.
@@ -28,12 +28,12 @@ pub struct Artifact {
     /// The digest of the file itself, not of its manifest.
     pub digest: Digest,
     pub bytes: u64,
-    /// Since 1970.
+    /// When the name was set, in Unix milliseconds.
     pub set_ms: u64,
 }
 
 impl Store {
-    /// Makes `name` refer to the blob `digest`, which must be here.
+    /// Points `name` at the blob `digest`, which must be stored locally.
     pub async fn put_artifact(
         &self,
         name: &Reference,
@@ -53,13 +53,14 @@ impl Store {
         self.set_name(name, manifest, Origin::Given).map(drop)
     }
 
-    /// Makes `name` refer to nothing. This is a new record, so that it also supersedes the earlier ones of other nodes.
+    /// Deletes `name` by writing a tombstone, which also supersedes older records on other nodes.
     pub async fn retract_artifact(&self, name: &Reference) -> Result<(), StoreError> {
         let nothing = self.put_bytes(&[]).await?;
         self.set_name(name, nothing, Origin::Given).map(drop)
     }
 
-    /// Finds the file of the latest record here or on another node. Registries are not asked. Counts as use.
+    /// Finds the artifact with the newest record on any node, and updates its last use. Registries are not
+    /// queried.
     pub async fn find_artifact(&self, name: &Reference) -> Result<Option<Artifact>, StoreError> {
         let here = self.name_here(name);
         let elsewhere = match (&here, self.peers()) {
@@ -98,7 +99,7 @@ impl Store {
         }
     }
 
-    /// Lists this node's artifacts whose names begin with `prefix`, by name. Blocks on the disk.
+    /// Lists this node's artifacts whose names start with `prefix`, sorted by name. Blocks on disk I/O.
     pub fn artifacts_here(&self, prefix: &str) -> Result<Vec<Artifact>, StoreError> {
         let mut found = Vec::new();
         for named in self.names_here()? {
@@ -113,14 +114,15 @@ impl Store {
         Ok(found)
     }
 
-    /// Removes names that begin with `prefix` and were neither set nor used for `unused_for`. The next collection
-    /// removes their blobs. Blocks on the disk.
+    /// Removes names that start with `prefix` and were neither set nor used for `unused_for`. Garbage
+    /// collection later removes their blobs. Blocks on disk I/O.
     pub fn expire_artifacts(&self, prefix: &str, unused_for: Duration) -> Result<u64, StoreError> {
         let now = SystemTime::now();
         let mut expired = 0;
         for named in self.names_here()?.into_iter().filter(|named| named.name.starts_with(prefix)) {
             let set = SystemTime::UNIX_EPOCH + Duration::from_millis(named.set_ms);
-            // A retraction must outlive what it retracts, even on nodes where the file was in use until then.
+            // A tombstone must outlive the record it deletes, even on nodes that used the file until the
+            // deletion.
             let (used, kept) = match is_retracted(&named) {
                 true => (set, unused_for * 2),
                 false => (self.artifact_used(&named).max(set), unused_for),

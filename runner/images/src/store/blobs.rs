@@ -22,7 +22,7 @@ pub struct Blobs {
 }
 
 impl Blobs {
-    /// Opens the folder, and removes what earlier processes left incomplete, except downloads that can be resumed.
+    /// Opens the directory and removes incomplete writes of earlier processes, except resumable downloads.
     pub fn open(store_dir: &Path) -> io::Result<Blobs> {
         let blobs = Blobs { dir: store_dir.join("blobs/sha256"), ingest: store_dir.join("ingest") };
         fs::create_dir_all(&blobs.dir)?;
@@ -54,12 +54,12 @@ impl Blobs {
             .is_ok_and(|used| now.duration_since(used).is_ok_and(|ago| ago > USE_RESOLUTION))
             && let Err(error) = file.set_modified(now)
         {
-            tracing::debug!(%digest, %error, "cannot note the use of a blob");
+            tracing::debug!(%digest, %error, "cannot update the blob's last use");
         }
         Some((file, metadata.len()))
     }
 
-    /// Every blob with its length and last use, as they are when its turn comes.
+    /// Lists each blob with its length and last use. The metadata is read lazily during iteration.
     pub fn list(&self) -> io::Result<impl Iterator<Item = io::Result<(Digest, u64, SystemTime)>>> {
         let read = |entry: io::Result<fs::DirEntry>| {
             let entry = entry?;
@@ -181,7 +181,7 @@ impl BlobWriter {
         }
     }
 
-    /// Waits until everything that was written is in the file.
+    /// Flushes pending writes to the file.
     pub async fn flush(&mut self) -> io::Result<()> {
         match &mut self.file {
             Some(file) => file.flush().await,
@@ -189,7 +189,7 @@ impl BlobWriter {
         }
     }
 
-    /// Discards what was written and begins again.
+    /// Discards the written data and starts over.
     pub async fn restart(&mut self) -> io::Result<()> {
         use tokio::io::AsyncSeekExt;
         if let Some(file) = &mut self.file {

@@ -1,4 +1,5 @@
-//! Garbage collection. Marks what names and the caller's needed manifests refer to, and sweeps the rest.
+//! Mark-and-sweep garbage collection. The roots are the store's names and the manifests that the caller
+//! needs.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -13,10 +14,11 @@ use super::names::{Named, Origin, millis, now_ms};
 use super::reference::Reference;
 use super::{MANIFEST_BYTES_MAX, StoreError};
 
-/// Blobs that were used more recently stay, because a blob may arrive before the manifest that refers to it.
+/// Blobs used within this period are retained, because a blob may arrive before the manifest that references
+/// it.
 const GRACE: Duration = Duration::from_secs(3600);
 const PARTIAL_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// How long removals are remembered. A node that was away for longer may bring a removed name back.
+/// TTL of tombstones. A node that was offline for longer may resurrect a removed name.
 const REMOVED_AGE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,16 +37,17 @@ impl Collected {
     }
 }
 
-/// Whether a name stays even when disk space is short. A name with a digest may go: whoever made or pulled the image
-/// set it only to keep the blobs until the cluster's records refer to them.
+/// Returns whether a name is retained even under disk pressure. Digest-pinned names are evictable: they only
+/// protect a new image's blobs until the cluster state references them.
 fn stays(named: &Named) -> bool {
     named.origin == Origin::Given && !named.name.contains('@')
 }
 
 impl Store {
-    /// Removes blobs to which no name and no manifest in `needed` leads, except those in `wished`. While the rest takes
-    /// more than `budget_bytes`, also removes superseded images, then wished blobs, and then names that may go and are not
-    /// needed, each least recently used first. Blocks on the disk.
+    /// Removes blobs that are unreachable from any name or manifest in `needed`, except those in `preferred`.
+    ///
+    /// While usage exceeds `budget_bytes`, also evicts superseded images, then preferred blobs, then
+    /// evictable names that are not needed, each in LRU order. Blocks on disk I/O.
     pub fn collect(
         &self,
         needed: &BTreeSet<Digest>,
@@ -61,7 +64,7 @@ impl Store {
         budget_bytes: u64,
         grace: Duration,
     ) -> Result<Collected, StoreError> {
-        // Before the sweep: later ones may be newer than `needed`.
+        // Read this before the sweep, because later entries may be newer than `needed`.
         let superseded = self.unnamed().superseded();
         let mut collected = self.sweep(needed, wished, grace)?;
         if collected.left_bytes > budget_bytes && !superseded.is_empty() {
@@ -70,7 +73,7 @@ impl Store {
         }
         let mut wished: Vec<Digest> = wished.iter().copied().collect();
         wished.sort_by_key(|digest| self.last_use(digest));
-        // Half of them at a time, because each sweep reads everything.
+        // Evict half at a time, because each sweep scans the whole store.
         while collected.left_bytes > budget_bytes && !wished.is_empty() {
             wished.drain(..wished.len().div_ceil(2));
             collected.add(self.sweep(needed, &wished.iter().copied().collect(), grace)?);
@@ -106,36 +109,40 @@ impl Store {
         self.uses().begin(manifest)
     }
 
-    /// A newer image without a name takes the place of this pinned one. Its hour, in which a backup may still ask for it, ends when room is short.
+    /// Marks a pinned image as replaced by a newer unnamed image. Its one-hour grace period, during which a
+    /// backup may still request it, ends early under disk pressure.
     pub fn supersede(&self, old: &Reference) {
         if let Some(manifest) = old.digest() {
             self.unnamed().supersede(&old.repository, manifest);
         }
     }
 
-    /// Lets the next collection remove what a manifest refers to, however lately it was used. What anything else refers to stays.
+    /// Ends the grace period of a manifest and its blobs, so the next collection removes them unless
+    /// something else references them.
     pub fn retire(&self, manifest: Digest) {
         for digest in &self.led_to([manifest]) {
             let long_ago = std::fs::FileTimes::new().set_modified(SystemTime::UNIX_EPOCH);
             let file = std::fs::File::open(self.blobs().path(digest));
             if let Err(error) = file.and_then(|file| file.set_times(long_ago)) {
-                tracing::debug!(%digest, %error, "is not here");
+                tracing::debug!(%digest, %error, "cannot retire blob");
             }
         }
     }
 
-    /// The repositories of which images were lately stored without a name.
+    /// Returns the repositories with recently stored unnamed images.
     pub fn unnamed_repositories(&self) -> Vec<String> {
         self.unnamed().repositories()
     }
 
-    /// The repositories of which [`Store::retire_all_of`] would find something. Blocks on the disk.
+    /// Returns the repositories in which [`Store::retire_repositories`] would find images. Blocks on disk
+    /// I/O.
     pub fn retirable_repositories(&self) -> Result<BTreeSet<String>, StoreError> {
         let named = self.settled_pins()?.into_iter().map(|(name, _)| name.repository);
         Ok(named.chain(self.unnamed_repositories()).collect())
     }
 
-    /// Our own names with a digest that are an hour old. Until then, whoever set one may yet have a record refer to it.
+    /// Returns the local digest-pinned names that are past the grace period. Newer pins may still be about to
+    /// be referenced by a record.
     fn settled_pins(&self) -> Result<Vec<(Reference, Digest)>, StoreError> {
         let set_before = now_ms().saturating_sub(millis(GRACE));
         let settled = self.names_here()?.into_iter().filter(|named| named.set_ms < set_before);
@@ -143,7 +150,7 @@ impl Store {
         Ok(names.filter(Reference::is_local).filter_map(|name| name.digest().map(|it| (name, it))).collect())
     }
 
-    /// Retires the images without a tag of these repositories of ours, except those in `needed`. Blocks on the disk.
+    /// Retires the untagged images of these local repositories, except those in `needed`. Blocks on disk I/O.
     pub fn retire_all_of(
         &self,
         repositories: &BTreeSet<String>,
@@ -168,10 +175,10 @@ impl Store {
         wished: &BTreeSet<Digest>,
         grace: Duration,
     ) -> Result<Collected, StoreError> {
-        // Before the names: a pull ends its use when it has set one.
+        // Read this before the names, because a pull releases its guard once it has set a name.
         let in_use = self.uses().manifests();
         let stands = self.names().list()?.into_iter().filter(|named| named.origin != Origin::Removed);
-        // No record refers to them yet, and they may share a blob with one that was retired.
+        // No record references these images yet, and they may share a blob with a retired image.
         let newest = self.unnamed().prune(|manifest| self.is_idle(manifest, grace));
         let roots = stands.map(|named| named.digest).chain(newest).chain(in_use);
         let marked = self.led_to(roots.chain(needed.iter().copied()));
@@ -190,7 +197,8 @@ impl Store {
         Ok(collected)
     }
 
-    /// Returns these manifests and all to which they refer, as far as they are here. Does not count as use.
+    /// Returns `roots` and all digests reachable through locally stored manifests. Does not update the last
+    /// use.
     pub(super) fn led_to(&self, roots: impl IntoIterator<Item = Digest>) -> BTreeSet<Digest> {
         let (mut manifests, mut parts) = (BTreeSet::new(), BTreeSet::new());
         let mut todo: Vec<Digest> = roots.into_iter().collect();
@@ -209,7 +217,8 @@ impl Store {
         parts
     }
 
-    /// `None` if it is no manifest, or one of a seed, which keeps none of our blobs.
+    /// Parses a stored manifest. Returns `None` for other blobs and for seed manifests, which retain no local
+    /// blobs.
     pub(super) fn parsed(&self, digest: &Digest) -> Option<Parsed> {
         let file = std::fs::File::open(self.blobs().path(digest)).ok()?;
         file.metadata().ok().filter(|metadata| metadata.len() <= MANIFEST_BYTES_MAX)?;

@@ -1,4 +1,4 @@
-//! Makes new images from existing ones, with more layers or another configuration.
+//! Creates images from existing images by adding layers or replacing the configuration.
 
 use atoll_runtime::{Compression, Digest, Image, ImageConfig, Layer};
 use serde_json::{Value, json};
@@ -17,8 +17,8 @@ pub enum ConfigChange {
 }
 
 impl Store {
-    /// Makes an image of `base` (`None`: nothing) and `layers` above it, whose blobs must be in this store. Returns the
-    /// image and the digest of its manifest, which can be given a name or used as `sha256:…`.
+    /// Creates an image from an optional `base` and additional `layers`, whose blobs must be in this store.
+    /// Returns the image and its manifest digest, which can be given a name or used as `sha256:…`.
     pub async fn commit_image(
         &self,
         base: Option<&Image>,
@@ -46,8 +46,8 @@ impl Store {
         self.put_image(&config_json, &layers).await
     }
 
-    /// Makes an image of `layers`. Their blobs must be in this store, and the configuration must list them. Also
-    /// returns the digest of its manifest.
+    /// Creates an image from `layers`, which must be in this store and listed in the configuration. Returns
+    /// the manifest digest and the image.
     pub async fn put_image(
         &self,
         config_json: &[u8],
@@ -69,7 +69,7 @@ impl Store {
         Ok((digest, image))
     }
 
-    /// The whole configuration of an image, by [`Image::id`].
+    /// Returns the full configuration of the image with this [`Image::id`].
     pub async fn config_json(&self, id: &Digest) -> Result<Vec<u8>, StoreError> {
         let (file, _) = self.fetch(*id, None, None, &Progress::default()).await?;
         read_small(file, id, CONFIG_BYTES_MAX)
@@ -82,7 +82,7 @@ impl Store {
     }
 }
 
-/// Keeps the settings that [`ImageConfig`] does not have (ports, volumes, health checks).
+/// Applies `new`, preserving the settings that [`ImageConfig`] lacks (ports, volumes, health checks).
 fn replace(config: &mut Value, new: &ImageConfig) {
     let list = |list: &[String]| if list.is_empty() { Value::Null } else { json!(list) };
     let text = |text: &Option<String>| json!(text.clone().unwrap_or_default());

@@ -1,4 +1,4 @@
-//! Notices blobs that were damaged after they were stored, and drops them, so that they are fetched again.
+//! Detects blobs that were corrupted on disk and deletes them, so that they are fetched again.
 
 use std::io::{self, Read};
 
@@ -9,7 +9,7 @@ use super::{Store, StoreError};
 
 const CHUNK_BYTES: usize = 128 * 1024;
 
-/// Follows somebody who reads a blob of the store from its beginning.
+/// Verifies a blob's digest while the blob is read sequentially.
 pub struct BlobCheck {
     store: Store,
     digest: Digest,
@@ -18,7 +18,8 @@ pub struct BlobCheck {
 }
 
 impl BlobCheck {
-    /// Fails at the last bytes of a damaged blob, which is gone from the store by then.
+    /// Hashes the next chunk. If the digest does not match at the end of the blob, deletes the blob and
+    /// fails.
     pub fn follow(&mut self, read: &[u8]) -> Result<(), StoreError> {
         self.sha256.update(read);
         self.unread = self.unread.saturating_sub(read.len() as u64);
@@ -37,12 +38,12 @@ impl Store {
         BlobCheck { store: self.clone(), digest, unread: bytes, sha256: Context::new(&SHA256) }
     }
 
-    /// The digests of all blobs in the store. Blocks on the disk.
+    /// Returns the digests of all blobs in the store. Blocks on disk I/O.
     pub fn digests(&self) -> io::Result<Vec<Digest>> {
         self.blobs().list()?.map(|blob| Ok(blob?.0)).collect()
     }
 
-    /// Reads the whole blob. Returns whether it was dropped.
+    /// Verifies the whole blob and deletes it if it is corrupt. Returns whether it was deleted.
     pub async fn drop_if_damaged(&self, digest: Digest) -> bool {
         // `open_blob` would record a use, which delays garbage collection.
         let Ok(mut file) = std::fs::File::open(self.blobs().path(&digest)) else { return false };
@@ -53,7 +54,7 @@ impl Store {
             loop {
                 let count = match file.read(&mut chunk) {
                     Ok(count) => count,
-                    // A bad sector: the blob ends here.
+                    // Treat a bad sector as EOF, so that verification fails.
                     Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => 0,
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                     Err(_) => return false,

@@ -1,4 +1,4 @@
-//! Errors of the image store, sorted by who must act.
+//! Image store errors, grouped by who can fix them.
 
 use std::io;
 
@@ -6,13 +6,13 @@ use atoll_runtime::RuntimeError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Neither this store nor any node or registry that was asked has it.
+    /// Not found locally or on any node or registry that was queried.
     #[error("{0}")]
     NotFound(String),
-    /// The image, its name or an uploaded blob is at fault.
+    /// The image, its name or an uploaded blob is invalid.
     #[error("{0}")]
     Bad(String),
-    /// The registry wants other credentials.
+    /// The registry denied access.
     #[error("{0}")]
     Denied(String),
     /// A registry or another node could not be reached. A later retry may succeed.

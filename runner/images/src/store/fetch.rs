@@ -1,4 +1,4 @@
-//! The store's handle. Finds an image's parts wherever they are, and fetches each once for all concurrent callers.
+//! The store handle. Locates an image's blobs and deduplicates concurrent fetches.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -26,17 +26,17 @@ use super::unnamed::Unnamed;
 use super::{BLOB_BYTES_MAX, CONFIG_BYTES_MAX, MANIFEST_BYTES_MAX, StoreError};
 use crate::source::ImageSource;
 
-/// Concurrent downloads of all images together.
+/// Maximum concurrent downloads across all images.
 const DOWNLOADS_MAX: usize = 6;
 /// Concurrent downloads per image.
 pub(super) const LAYERS_AT_ONCE: usize = 3;
-/// Blobs for which we remember where they can be fetched.
+/// Maximum number of entries in each table of blob sources.
 const PLACES_MAX: usize = 20_000;
-/// Longer than the implementation of [`Peers`] waits before it tries the next node.
+/// Must exceed the timeout after which the [`Peers`] implementation tries the next node.
 const PEER_SILENCE_MAX: Duration = Duration::from_secs(60);
-/// A node that has sent a damaged blob has dropped it, so the next try reaches another holder.
+/// A node deletes a corrupt blob after sending it, so each retry reaches a different replica.
 const DAMAGED_COPIES_MAX: u32 = 3;
-/// How long a fetch waits for [`Peers::kept_blob`] to answer. Shorter than what the fetch of a sandbox's image may take.
+/// How long a fetch retries [`Peers::backup_blob`]. Shorter than the timeout for fetching a sandbox's image.
 const KEEPER_PATIENCE: Duration = Duration::from_secs(600);
 const KEEPER_PAUSE: Duration = Duration::from_secs(3);
 
@@ -54,23 +54,23 @@ pub struct StoreConfig {
 pub trait Peers: Send + Sync + 'static {
     /// Fetches a blob or manifest from any node that has it, from byte `from` on. Its content is not verified yet.
     async fn blob(&self, digest: &Digest, from: u64) -> Option<PeerBlob>;
-    /// The same from where copies are kept beside the nodes. Asked for parts of images that no node has sent to their end and that are of no
-    /// registry. `Unreachable` if a later try may find it there.
+    /// Like [`Peers::blob`], but reads from backup storage. Used for blobs that have no registry and that no
+    /// node delivered completely. Returns `Unreachable` if a retry may succeed.
     async fn kept_blob(&self, _digest: &Digest, _from: u64) -> Result<Option<PeerBlob>, StoreError> {
         Ok(None)
     }
-    /// Returns the latest record of a name, which may be a removal.
+    /// Returns the latest record of a name, which may be a tombstone.
     async fn name(&self, name: &str) -> Option<Named>;
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Whom {
     Nodes,
-    /// See [`Peers::kept_blob`].
+    /// See [`Peers::backup_blob`].
     Keeper,
 }
 
-/// What another node sends.
+/// A blob streamed from another node.
 pub struct PeerBlob {
     /// Length of the whole blob.
     pub bytes: u64,
@@ -79,7 +79,7 @@ pub struct PeerBlob {
     pub content: Box<dyn AsyncRead + Send + Unpin>,
 }
 
-/// Called often while something is fetched, with a blob's digest, how much of it is there, and its length.
+/// Download progress callback. Receives a blob's digest, the bytes written so far and the total length.
 #[derive(Clone, Default)]
 pub struct Progress(Option<Arc<Tell>>);
 
@@ -103,10 +103,10 @@ impl fmt::Debug for Progress {
     }
 }
 
-/// An image that is completely in this store.
+/// An image whose blobs are all in this store.
 #[derive(Debug, Clone)]
 pub struct Pulled {
-    /// Always refers to this image, even if its tag moves on. Snapshots should store this name.
+    /// A digest reference, which stays valid if the tag moves. Snapshots should store this name.
     pub pinned: String,
     /// Digest of the manifest for this platform.
     pub digest: Digest,
@@ -129,9 +129,9 @@ struct Inner {
     peers: OnceLock<Arc<dyn Peers>>,
     flights: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
     places: Mutex<HashMap<Digest, (Place, u64)>>,
-    /// Which hosts have lately sent which blobs.
+    /// Blobs that each registry host has recently served.
     sent: Mutex<HashSet<(String, Digest)>>,
-    /// Downloads that have not ended, and from where all of their bytes came.
+    /// Unfinished downloads whose bytes all came from one repository, with that repository.
     begun: Mutex<HashMap<Digest, Place>>,
     downloads: Semaphore,
 }
@@ -143,12 +143,12 @@ impl fmt::Debug for Inner {
 }
 
 impl Store {
-    /// Limits the addresses to which the name of an image, or of anything else to fetch, may lead this node.
+    /// Returns the policy that restricts which hosts this node may contact for images and other downloads.
     pub fn reach(&self) -> &super::Reach {
         self.0.registry.reach()
     }
 
-    /// Blocks on the disk for a moment.
+    /// Opens the store. Blocks briefly on disk I/O.
     pub fn open(config: StoreConfig) -> Result<Store, StoreError> {
         Ok(Store(Arc::new(Inner {
             blobs: Blobs::open(&config.dir)?,
@@ -166,7 +166,7 @@ impl Store {
         })))
     }
 
-    /// Makes the store ask other nodes, too. Only the first call has an effect.
+    /// Enables lookups on other nodes. Only the first call has an effect.
     pub fn set_peers(&self, peers: Arc<dyn Peers>) {
         let _ = self.0.peers.set(peers);
     }
@@ -175,7 +175,8 @@ impl Store {
         self.0.peers.get()
     }
 
-    /// Opens a blob or manifest, and fetches it from another node if it is not here. Nobody else is asked.
+    /// Opens a blob or manifest, fetching it from another node if needed. Registries and backup storage are
+    /// not queried.
     pub async fn fetch_by_digest(&self, digest: Digest) -> Result<(File, u64), StoreError> {
         self.fetch_through(&[Whom::Nodes], digest, None, None, &Progress::default()).await
     }
@@ -232,7 +233,7 @@ impl Store {
         Ok(writer.finish(None).await?.0)
     }
 
-    /// Stores a manifest or an index. All its parts must be here.
+    /// Stores a manifest or index. Everything it references must be stored locally.
     pub async fn put_manifest(&self, json: &[u8]) -> Result<(Digest, Parsed), StoreError> {
         let parsed = Parsed::read(json)?;
         if let Some(missing) = parsed.references().iter().find(|digest| self.open_here(digest).is_none()) {
@@ -243,10 +244,10 @@ impl Store {
         Ok((self.put_bytes(json).await?, parsed))
     }
 
-    /// Resolves `reference`, which is a name or the `sha256:…` of a manifest. The layers may still be elsewhere;
-    /// opening one fetches it. The registry is not asked about a tag that is known here.
+    /// Resolves `reference`, which is a name or the `sha256:…` of a manifest. Layers are fetched lazily when
+    /// opened. A locally known tag is not checked against the registry.
     pub async fn resolve(&self, reference: &str) -> Result<Image, StoreError> {
-        // A digest is known only through somebody with access to the image, but anybody can guess a tag.
+        // Knowing a digest implies access to the image, whereas a tag can be guessed.
         let identity = match reference.parse::<Reference>() {
             Ok(Reference { version: Version::Digest(_), .. }) => Identity::Anybody,
             Ok(_) | Err(_) => Identity::Of(None),
@@ -259,7 +260,7 @@ impl Store {
         Ok(self.read_image(reference, top, place.as_ref()).await?.2)
     }
 
-    /// Calls [`Store::pull`] with each of these in turn while the registry denies access. If there are none, pulls with
+    /// Tries [`Store::pull`] with each identity until the registry grants access. With no identities, uses
     /// the operator's credentials, if any.
     pub async fn pull_as_any(
         &self,
@@ -280,9 +281,9 @@ impl Store {
         Err(refused)
     }
 
-    /// Fetches a complete image. The registry is asked every time what its tag refers to and whether these credentials
-    /// give access, so nobody gets a private image because somebody else had it fetched. Names that were imported on
-    /// this node are an exception: they are not checked with the registry.
+    /// Fetches a complete image. Every pull resolves the tag and checks the credentials with the registry, so
+    /// a cached private image is never served to an unauthorized caller. Names imported on this node skip
+    /// this check.
     pub async fn pull(
         &self,
         reference: &str,
@@ -320,7 +321,7 @@ impl Store {
         })
     }
 
-    /// Fetches a complete image of the nodes' own, and keeps no name for it: it stays for as long as it is needed.
+    /// Fetches a complete cluster-local image without naming it, so it is retained only while it is needed.
     pub async fn pull_unnamed(&self, name: &Reference, digest: Digest) -> Result<(), StoreError> {
         let _in_use = self.keep_while_used(digest);
         let (_, manifest, _) = self.read_image(&name.to_string(), digest, None).await?;
@@ -344,7 +345,7 @@ impl Store {
         Ok(())
     }
 
-    /// Fetches a part of an image from wherever it is. Without `bytes` or `place`, no registry is asked.
+    /// Fetches a blob from any source. The registry is queried only if both `bytes` and `remote` are given.
     pub(super) async fn fetch(
         &self,
         digest: Digest,
@@ -376,7 +377,8 @@ impl Store {
                     break Ok(here);
                 }
                 match self.fetch_alone(whom, digest, bytes, place.clone(), progress).await {
-                    // Nothing else can help a sandbox whose nodes are lost, unless one of them returns first.
+                    // Keep retrying: unless a lost node comes back, the backup is the only way to recover the
+                    // sandbox.
                     Err(StoreError::Unreachable(why))
                         if whom.contains(&Whom::Keeper) && began.elapsed() < KEEPER_PATIENCE =>
                     {
@@ -413,7 +415,7 @@ impl Store {
                     return Err(StoreError::Bad(format!("the only copy that is left is damaged: {text}")));
                 }
                 Err(error) if *whom == Whom::Keeper => return Err(error),
-                Err(error) => tracing::info!(%digest, %error, "no other node gave the blob"),
+                Err(error) => tracing::info!(%digest, %error, "cannot fetch blob from peers"),
                 Ok(()) => {}
             }
             if let Some(here) = self.open_here(&digest) {
@@ -427,7 +429,8 @@ impl Store {
         self.open_here(&digest).ok_or_else(|| StoreError::NotFound(format!("{digest} was removed at once")))
     }
 
-    /// Downloads a blob even if it is here, unless the host has sent it, `earlier` or just now, and says that this repository has it.
+    /// Downloads a blob even if it is stored locally. Skips the download if the host has already served the
+    /// blob and confirms that this repository contains it.
     pub(super) async fn download_once(
         &self,
         place: &Place,
@@ -462,7 +465,8 @@ impl Store {
             return Err(StoreError::Bad(format!("a layer is larger than {BLOB_BYTES_MAX} bytes")));
         }
         let mut writer = self.0.blobs.continue_writing(&digest, bytes).await?;
-        // What came from elsewhere proves nothing of this place, and may be wrong.
+        // Partial data from another source may be wrong, and does not prove that this repository has the
+        // blob.
         if self.0.take_begun(digest).as_ref() != Some(place) {
             writer.restart().await?;
         }
@@ -474,7 +478,7 @@ impl Store {
         Ok(())
     }
 
-    /// Continues where an earlier fetch from any source was interrupted.
+    /// Fetches a blob from peers or backup storage, resuming any partial download.
     async fn fetch_from_peers(
         &self,
         digest: Digest,
@@ -510,7 +514,7 @@ impl Store {
             progress.tell(&digest, writer.written(), bytes);
         }
         if writer.written() < bytes {
-            // Buffered bytes would otherwise reach the file while somebody else continues the download.
+            // Otherwise buffered bytes could reach the file after another task has resumed the download.
             writer.flush().await?;
             return Err(StoreError::Unreachable("another node was interrupted".to_owned()));
         }
@@ -613,7 +617,7 @@ impl Inner {
         self.flights.lock().unwrap_or_else(PoisonError::into_inner).entry(digest).or_default().clone()
     }
 
-    /// Forgets a fetch for which nobody waits any more.
+    /// Removes the in-flight entry once it has no more waiters.
     fn land(&self, digest: Digest) {
         let mut flights = self.flights.lock().unwrap_or_else(PoisonError::into_inner);
         if flights.get(&digest).is_some_and(|flight| Arc::strong_count(flight) == 1) {

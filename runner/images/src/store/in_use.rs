@@ -1,10 +1,11 @@
-//! Images that somebody is reading or fetching. A collection leaves all their parts alone, even those that were retired with another image.
+//! Tracks images that are being read or fetched. Garbage collection retains all their blobs, including blobs
+//! shared with a retired image.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use atoll_runtime::Digest;
 
-/// Keeps an image until it is dropped.
+/// Protects an image from garbage collection until dropped.
 #[must_use]
 pub struct InUse {
     _manifest: Arc<Digest>,

@@ -21,7 +21,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Reads nothing yet, so the layout may also appear later.
+    /// Creates a handle without reading the directory, which need not exist yet.
     pub fn at(dir: &Path) -> Layout {
         Layout { dir: dir.to_owned() }
     }
@@ -37,7 +37,7 @@ impl Layout {
         entries.into_iter().find(|entry| names_of(entry).contains(name)).map(|entry| entry.digest)
     }
 
-    /// What `index.json` lists.
+    /// Returns the entries of `index.json`.
     pub fn entries(&self) -> Result<Vec<Descriptor>, StoreError> {
         let mut json = Vec::new();
         File::open(self.dir.join("index.json"))?.take(MANIFEST_BYTES_MAX).read_to_end(&mut json)?;
@@ -50,13 +50,13 @@ impl Layout {
     }
 }
 
-/// The names that an entry of `index.json` has.
+/// Returns the names of an `index.json` entry.
 pub fn names_of(entry: &Descriptor) -> Vec<Reference> {
     let written = |key| entry.annotations.get(key).filter(|name| !is_a_tag(name))?.parse().ok();
     written(IMAGE_NAME).or_else(|| written(REF_NAME)).into_iter().collect()
 }
 
-/// Whether this is only a tag (`latest`, `3.12`), which tools write when they know no name.
+/// Returns whether `name` is a bare tag (`latest`, `3.12`), which tools write when they have no image name.
 fn is_a_tag(name: &str) -> bool {
     !name.contains(['/', ':']) && (name == "latest" || name.starts_with(|first: char| first.is_ascii_digit()))
 }

@@ -1,4 +1,4 @@
-//! The JSON of OCI and Docker images: manifests, indexes and configurations, as far as we need them.
+//! The subset of OCI and Docker manifests, indexes and configurations that Atoll uses.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ pub const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 pub const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 pub const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
-/// Per image. Overlayfs can stack 500.
+/// Maximum layers per image. The overlayfs limit is 500.
 const LAYERS_MAX: usize = 400;
 const INDEX_ENTRIES_MAX: usize = 1000;
 
@@ -96,7 +96,7 @@ impl Parsed {
         }
     }
 
-    /// The media type for HTTP headers. OCI's if the JSON has none.
+    /// Returns the media type for HTTP headers, defaulting to the OCI type.
     pub fn media_type(&self) -> &str {
         match self {
             Parsed::Manifest(manifest) if manifest.media_type.is_empty() => OCI_MANIFEST,
@@ -106,7 +106,7 @@ impl Parsed {
         }
     }
 
-    /// The digests of everything to which it refers.
+    /// Returns the digests that this manifest or index references.
     pub fn references(&self) -> Vec<Digest> {
         match self {
             Parsed::Manifest(manifest) => {
@@ -118,7 +118,7 @@ impl Parsed {
 }
 
 impl Index {
-    /// The image for this machine.
+    /// Selects the manifest for this machine's platform.
     pub fn here(&self) -> Result<&Descriptor, StoreError> {
         let (os, architecture) = ("linux", architecture());
         let fits = |descriptor: &&Descriptor| {
@@ -132,7 +132,7 @@ impl Index {
     }
 }
 
-/// This machine's architecture, as images name it.
+/// Returns this machine's OCI architecture name.
 pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -1,4 +1,4 @@
-//! This node's records of names. One small file each, so that many can change at once.
+//! This node's image name records. Each is a separate small file, so that many can change concurrently.
 
 use std::fs;
 use std::io::{self, Write};
@@ -18,27 +18,28 @@ pub struct Named {
     /// Digest of a manifest or an index.
     pub digest: Digest,
     pub origin: Origin,
-    /// Since 1970. If two nodes have different records, the later one wins.
+    /// When the name was set, in Unix milliseconds. Conflicts between nodes are resolved by last write wins.
     pub set_ms: u64,
 }
 
-/// How the name came here, which decides whether it may be removed.
+/// How a name was created, which determines whether it can be evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// Can be fetched again, so it is removed when disk space is short.
+    /// Can be fetched again, so it is evicted under disk pressure.
     Fetched,
-    /// Stays until somebody removes it. A name with a digest stays only while it is needed or there is space.
+    /// Retained until explicitly removed. A digest-pinned name is retained only while it is needed or there
+    /// is space.
     Given,
-    /// Was pushed, and is requested by its digest. Removed when disk space is short, unless a tag keeps its blobs.
+    /// Pushed and addressed by digest. Evicted under disk pressure unless a tag references its blobs.
     Untagged,
-    /// Was removed. Kept as a record for nodes that still have the name.
+    /// A tombstone, retained for nodes that still have the name.
     Removed,
 }
 
 #[derive(Debug, Clone)]
 pub struct Names {
     dir: PathBuf,
-    /// Held while a record is compared with its predecessor and replaced.
+    /// Serializes read-modify-write updates.
     deciding: Arc<Mutex<()>>,
 }
 
@@ -53,7 +54,7 @@ impl Names {
         serde_json::from_slice(&fs::read(self.path(&name.to_string())).ok()?).ok()
     }
 
-    /// Replaces the current record by what `decide` returns for it. `None` keeps the current one.
+    /// Replaces the current record with the result of `f`, or keeps it if `f` returns `None`.
     pub fn decide(
         &self,
         name: &Reference,
@@ -76,7 +77,7 @@ impl Names {
         fs::File::open(&self.dir)?.sync_all()
     }
 
-    /// Returns whether it was there.
+    /// Removes a record. Returns whether it existed.
     pub fn remove(&self, name: &str) -> io::Result<bool> {
         match fs::remove_file(self.path(name)) {
             Ok(()) => Ok(true),

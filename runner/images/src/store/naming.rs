@@ -1,5 +1,5 @@
-//! Resolves names, here and on other nodes. A foreign registry decides what its tags refer to. For our own names the
-//! latest record of any node wins, and a removal is a record, too.
+//! Resolves names locally and on other nodes. An external registry is authoritative for its own tags. For
+//! cluster-local names, the latest record on any node wins, and removals are recorded as tombstones.
 
 use std::collections::BTreeSet;
 
@@ -15,19 +15,20 @@ impl Named {
         self.origin == Origin::Removed
     }
 
-    /// Returns the later of two records of a name. Nodes that receive them in different orders agree.
+    /// Returns the newer of two records. Ties are broken by digest, so nodes agree regardless of arrival
+    /// order.
     pub fn later(one: Option<Named>, other: Option<Named>) -> Option<Named> {
         one.into_iter().chain(other).max_by_key(|named| (named.set_ms, named.digest))
     }
 }
 
 impl Store {
-    /// What a complete name refers to on this machine.
+    /// Looks up a fully qualified name on this node.
     pub fn name_here(&self, name: &Reference) -> Option<Named> {
         self.word_here(name).filter(|named| !named.is_removed())
     }
 
-    /// Like [`Store::name_here`], but also returns the record of a removal.
+    /// Like [`Store::local_name`], but also returns tombstones.
     pub fn word_here(&self, name: &Reference) -> Option<Named> {
         let seeded = || {
             let digest = self.seeds().iter().find_map(|seed| seed.find(name))?;
@@ -42,20 +43,21 @@ impl Store {
         Ok(names)
     }
 
-    /// Records of the names that begin with `prefix`, removals included. Blocks on the disk.
+    /// Returns the records whose names start with `prefix`, including tombstones. Blocks on disk I/O.
     pub fn words_below(&self, prefix: &str) -> Result<Vec<Named>, StoreError> {
         let mut names = self.names().list()?;
         names.retain(|named| named.name.starts_with(prefix));
         Ok(names)
     }
 
-    /// Every manifest to which such a name refers here, and all to which these refer. Blocks on the disk.
+    /// Returns all digests reachable from this node's names that start with `prefix`. Blocks on disk I/O.
     pub fn digests_below(&self, prefix: &str) -> Result<BTreeSet<Digest>, StoreError> {
         let stands = self.words_below(prefix)?.into_iter().filter(|named| !named.is_removed());
         Ok(self.led_to(stands.map(|named| named.digest)))
     }
 
-    /// The latest record of a name here and on other nodes. Those are not asked if a foreign name is known here.
+    /// Returns the latest record of a name across nodes. Peers are not queried for an external name that is
+    /// known locally.
     pub async fn latest_name(&self, name: &Reference) -> Option<Named> {
         let here = self.word_here(name);
         let latest = match (self.peers(), &here) {
@@ -68,12 +70,12 @@ impl Store {
         latest.filter(|named| !named.is_removed())
     }
 
-    /// Makes `name` refer to `digest`, whatever this node's earlier records say.
+    /// Points `name` at `digest`, superseding this node's earlier record.
     pub fn set_name(&self, name: &Reference, digest: Digest, origin: Origin) -> Result<Named, StoreError> {
         self.set_name_after(name, digest, origin, 0)
     }
 
-    /// The same, but also supersedes a record that another node made at `after_ms` by its own clock.
+    /// Like [`Store::set_name`], but also supersedes another node's record with timestamp `after_ms`.
     pub fn set_name_after(
         &self,
         name: &Reference,
@@ -86,11 +88,11 @@ impl Store {
             let set_ms = now_ms().max(before_ms.saturating_add(1));
             Some(Named { name: name.to_string(), digest, origin, set_ms })
         })?;
-        Ok(decided.expect("a word was decided on"))
+        Ok(decided.expect("the closure always returns a record"))
     }
 
-    /// Replaces this node's record of a name by another node's if that is later. Returns whether it was. Names without
-    /// a record here are not added.
+    /// Replaces the local record with a peer's record if that is newer, and returns whether it did. Names
+    /// without a local record are not added.
     pub fn adopt_name(&self, named: &Named) -> Result<bool, StoreError> {
         let name: Reference = named.name.parse()?;
         if !name.is_local() {
@@ -109,14 +111,14 @@ impl Store {
         Ok(())
     }
 
-    /// The records of tags that were pushed to the cluster, including removals. Blocks on the disk.
+    /// Returns the records of tags pushed to the cluster, including tombstones. Blocks on disk I/O.
     pub fn pushed_tags(&self) -> Result<Vec<Named>, StoreError> {
         let mut names = self.words_below(&format!("{}/", super::LOCAL_HOST))?;
         names.retain(|named| !named.name.contains('@'));
         Ok(names)
     }
 
-    /// Removes the name from this node only. Returns whether it was there.
+    /// Removes the name from this node only. Returns whether it existed.
     pub fn remove_name(&self, name: &Reference) -> Result<bool, StoreError> {
         Ok(self.names().remove(&name.to_string())?)
     }

@@ -1,5 +1,8 @@
-//! Makes a registry send what its manifests name. The store has each blob once, whoever brought it, so anybody with a registry of their own could else name
-//! the digest of another's layer and get that. What a host has sent once it need not send again, but it must say that this repository has it, too.
+//! Proof of possession: a registry must serve the blobs that its manifests reference.
+//!
+//! Blobs are deduplicated across tenants, so otherwise an attacker's registry could reference another
+//! tenant's layer by digest to gain access to it. A host need not serve a blob twice, but must confirm that
+//! the repository contains it.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +16,7 @@ use super::registry::Place;
 use super::{CONFIG_BYTES_MAX, StoreError};
 
 impl Store {
-    /// `json` is the manifest or index that the registry has sent for `name`.
+    /// Verifies that the registry has the blobs of `json`, the manifest or index that it returned for `name`.
     pub(super) async fn prove(
         &self,
         name: &Reference,
@@ -26,7 +29,7 @@ impl Store {
             Parsed::Manifest(_) => Digest::of(json),
             Parsed::Index(index) => index.here()?.digest,
         };
-        // Some node has pulled just this from there.
+        // A node has already pulled this manifest from this repository.
         if self.latest_name(&name.pinned(digest)).await.is_some() {
             return Ok(());
         }
@@ -40,7 +43,7 @@ impl Store {
             }
             manifest => manifest,
         };
-        // Whoever reads the image next says what is wrong with it.
+        // The subsequent `read_image` reports the error.
         let Parsed::Manifest(manifest) = parsed else { return Ok(()) };
         if manifest.config.size > CONFIG_BYTES_MAX {
             return Ok(());
@@ -59,7 +62,8 @@ impl Store {
         downloads.buffer_unordered(LAYERS_AT_ONCE).try_collect().await
     }
 
-    /// The parts of the images that were pulled from a host. Not those for other platforms, which an index only names. Blocks on the disk.
+    /// Returns the blobs of the images pulled from `host`, excluding other platforms listed in an index.
+    /// Blocks on disk I/O.
     fn sent_by(&self, host: &str) -> Result<BTreeSet<Digest>, StoreError> {
         let names = self.words_below(&format!("{host}/"))?;
         let pinned = names.iter().filter(|named| named.name.contains('@') && !named.is_removed());

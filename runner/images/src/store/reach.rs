@@ -1,5 +1,5 @@
-//! Limits the addresses to which an image's name may lead this node. Otherwise anybody who may name an image could make
-//! the node send requests to its own loopback, the cloud's metadata service and machines in its network.
+//! SSRF protection for image pulls. Without it, any user who can name an image could make the node send
+//! requests to its loopback interface, the cloud metadata service or its private network.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,12 +8,13 @@ use std::sync::Arc;
 use atoll_api::public_address::{is_public, literal_address};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
-/// Where registries, and whatever they redirect to, may be.
+/// The hosts allowed as registries and redirect targets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Reach {
     #[default]
     Anywhere,
-    /// At public addresses, except for these host names and addresses (without ports), which may be anywhere.
+    /// Allows public addresses, plus an allowlist of host names and addresses (without ports) that may be
+    /// private.
     PublicBut(BTreeSet<String>),
 }
 
@@ -26,7 +27,7 @@ impl Reach {
         self.permits_name(name) || format!("https://{host}/").parse().is_ok_and(is_permitted)
     }
 
-    /// The same, with these hosts as further exceptions.
+    /// Returns a copy with `hosts` added to the allowlist.
     pub(super) fn and<'a>(&self, hosts: impl Iterator<Item = &'a str>) -> Reach {
         match self {
             Reach::Anywhere => Reach::Anywhere,
@@ -56,7 +57,7 @@ fn without_port(host: &str) -> &str {
     }
 }
 
-/// Resolves names like the system does, and leaves out addresses that may not be reached.
+/// The system DNS resolver, filtered to the addresses that the policy allows.
 pub(crate) struct Resolver(pub(crate) Arc<Reach>);
 
 impl Resolve for Resolver {

@@ -1,4 +1,4 @@
-//! Names of images as people write them, and their complete form: `alpine` is `docker.io/library/alpine:latest`.
+//! Parses and normalizes image references: `alpine` becomes `docker.io/library/alpine:latest`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use atoll_runtime::Digest;
 
 use super::StoreError;
 
-/// Host in the names of images that were pushed to the nodes themselves. No such host can exist outside.
+/// The host in the names of images pushed to the cluster. It cannot collide with a public host.
 pub const LOCAL_HOST: &str = "atoll.internal";
 const HUB: &str = "docker.io";
 const REFERENCE_BYTES_MAX: usize = 512;
@@ -16,7 +16,7 @@ const TAG_BYTES_MAX: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Reference {
-    /// With its port if the name has one.
+    /// The host, including the port if the name has one.
     pub host: String,
     /// For example `library/alpine`.
     pub repository: String,
@@ -30,7 +30,7 @@ pub enum Version {
 }
 
 impl Reference {
-    /// Names what an organization pushed as `repository` to any node.
+    /// Returns the reference for an image that an organization pushed to the cluster as `repository`.
     pub fn local(organization: &str, repository: &str, version: Version) -> Result<Reference, StoreError> {
         let repository = format!("{}/{repository}", organization.to_lowercase());
         check_repository(&repository)?;
@@ -41,7 +41,7 @@ impl Reference {
         self.host == LOCAL_HOST
     }
 
-    /// Refers to the same image, whatever its tag refers to later.
+    /// Returns this reference pinned to `digest`, so that it no longer follows the tag.
     pub fn pinned(&self, digest: Digest) -> Reference {
         Reference { version: Version::Digest(digest), ..self.clone() }
     }

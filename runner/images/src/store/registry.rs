@@ -1,8 +1,8 @@
-//! A client of foreign registries (OCI Distribution v2), for pulling.
+//! A pull client for external registries (OCI Distribution v2).
 //!
-//! Written on top of reqwest, because existing client libraries read manifests and tokens of any length into memory and
-//! send credentials wherever a registry points. Here every response is bounded, and a password only goes to the
-//! registry itself or to the token service that it names, which must use TLS unless its host is listed as insecure.
+//! It uses reqwest directly, because existing client libraries buffer unbounded manifests and tokens, and
+//! send credentials wherever a registry points. Here every response is bounded, and a password is sent only
+//! to the registry or its token service, which must use TLS unless its host is listed as insecure.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,21 +28,20 @@ mod challenge;
 use challenge::Challenge;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Shorter, because mirrors are near and there are alternatives.
+/// Shorter than [`CONNECT_TIMEOUT`], because mirrors are nearby and have fallbacks.
 const MIRROR_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest time without receiving a byte.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// For a manifest or a token.
+/// Timeout for fetching a manifest or token.
 const SMALL_DEADLINE: Duration = Duration::from_secs(60);
 const TOKEN_BYTES_MAX: u64 = 64 * 1024;
 /// Tokens are cached until this long before they expire. If they are valid for less, they are used only once.
 const TOKEN_MARGIN: Duration = Duration::from_secs(10);
 const TOKENS_MAX: usize = 1000;
 const REDIRECTS_MAX: usize = 5;
-/// Per blob. Each attempt continues where the last one ended, and progress resets the count.
+/// Maximum attempts per blob. Each attempt resumes the download, and progress resets the count.
 const ATTEMPTS_MAX: u32 = 5;
 const FIRST_PAUSE: Duration = Duration::from_millis(300);
-/// Known credentials that are tried per host.
+/// Maximum number of known credentials tried per host.
 const KNOWN_TRIED_MAX: usize = 8;
 
 pub struct RegistryClient {
@@ -84,7 +83,7 @@ impl GuardedClient {
         connect_timeout: Duration,
     ) -> Result<GuardedClient, StoreError> {
         let (insecure, permitted) = (registries.clone(), reach.clone());
-        // Registries often redirect to another host for blobs. A request that began with TLS must not continue without.
+        // Registries often redirect blob requests to another host. A redirect must not downgrade from TLS.
         let redirects = reqwest::redirect::Policy::custom(move |attempt| {
             let host = host_of(attempt.url());
             let was_tls = attempt.previous().iter().any(|url| url.scheme() == "https");
@@ -112,7 +111,7 @@ impl GuardedClient {
 
 impl RegistryClient {
     pub fn new(registries: Arc<Registries>) -> Result<RegistryClient, StoreError> {
-        // Sets the process's default. An error means that there is one already.
+        // Installs the process-wide default. An error means that one is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let to_mirrors = registries.reach.and(registries.mirrors().map(|mirror| mirror.host.as_str()));
         Ok(RegistryClient {
@@ -132,14 +131,14 @@ impl RegistryClient {
         let _ = self.known.set(known);
     }
 
-    /// Returns where `reference` is, mirrors aside.
+    /// Returns the upstream repository of `reference`, ignoring mirrors.
     pub fn place(&self, reference: &Reference, identity: Identity) -> Place {
         let Reference { host, repository, .. } = reference.clone();
         Place { host, repository, identity, is_mirror: false }
     }
 
-    /// Returns whom to ask, in this order: the mirrors of `place`, then `place` itself unless only mirrors may be
-    /// asked. Credentials for one host are not sent to another.
+    /// Returns the repositories to try in order: the mirrors of `remote`, then `remote` itself unless only
+    /// mirrors are allowed. Credentials for one host are never sent to another.
     fn sources(&self, place: &Place) -> Vec<Place> {
         let Some(mirrors) = self.registries.mirrors.get(&place.host) else { return vec![place.clone()] };
         let identity = match &place.identity {
@@ -210,7 +209,7 @@ impl RegistryClient {
         }
     }
 
-    /// Whether the repository says that it has a blob.
+    /// Checks with a HEAD request whether the repository has a blob.
     pub async fn has_blob(&self, place: &Place, digest: &Digest) -> bool {
         for source in self.sources(place) {
             let url = self.url(&source, &format!("blobs/{digest}"));
@@ -222,7 +221,7 @@ impl RegistryClient {
         false
     }
 
-    /// Downloads into `writer`, continuing where it ends, until it has `bytes`.
+    /// Downloads a blob of length `bytes` into `writer`, resuming at the writer's current offset.
     pub async fn blob(
         &self,
         place: &Place,
@@ -541,7 +540,7 @@ fn host_of(url: &reqwest::Url) -> String {
     }
 }
 
-/// The innermost cause says what an operator can act on.
+/// Returns the innermost cause, which is the most actionable for an operator.
 fn reason(error: &reqwest::Error) -> String {
     let mut cause: &dyn std::error::Error = error;
     while let Some(source) = cause.source() {

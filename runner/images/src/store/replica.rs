@@ -8,7 +8,7 @@ use super::layout::read_small;
 use super::{MANIFEST_BYTES_MAX, Parsed, Store, StoreError};
 
 impl Store {
-    /// Whether this machine has the manifest and every blob that it refers to. Blocks on the disk.
+    /// Returns whether this node has the manifest and every blob that it references. Blocks on disk I/O.
     pub fn has_replica(&self, manifest: Digest) -> bool {
         self.has_blob(&manifest) && self.led_to([manifest]).iter().all(|digest| self.has_blob(digest))
     }

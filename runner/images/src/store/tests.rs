@@ -27,7 +27,7 @@ fn store_with(dir: &Path, registries: Registries, seeds: Vec<PathBuf>) -> Store 
     Store::open(StoreConfig { dir: dir.to_owned(), seeds, registries }).unwrap()
 }
 
-/// A tar with one file of `bytes`, which is as good as a layer.
+/// Stores a layer with a single file containing `bytes`.
 async fn layer(store: &Store, name: &str, bytes: &[u8]) -> Layer {
     let mut tar = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_ustar();
@@ -179,7 +179,7 @@ async fn a_private_image_is_pulled_with_credentials_only_and_never_from_anothers
         let bytes = content(ImageSource::open(&store, &layer.blob).await.unwrap());
         assert_eq!(Digest::of(&bytes), layer.blob);
     }
-    // It is here now; who may not have it is still refused.
+    // The image is now cached, but unauthorized pulls are still denied.
     let denied = store.pull(&pulled.pinned, None, Progress::default()).await;
     assert!(matches!(denied, Err(StoreError::Denied(_))), "{denied:?}");
     let missing =
@@ -207,7 +207,7 @@ async fn a_registry_gets_nobody_a_layer_by_naming_its_digest() {
 
     fs::write(&blob, &real).unwrap();
     assert_eq!(store.pull(&reference, credentials(), Progress::default()).await.unwrap().digest, digest);
-    // Once is enough, also for the next process and another repository.
+    // The host only has to serve the blob once, even across restarts and repositories.
     let other = format!("{}/other:1", registry.host());
     registry.push(&dir.path().join("image.tar"), &other);
     let claiming = format!("{}/claiming:1", registry.host());
@@ -215,14 +215,14 @@ async fn a_registry_gets_nobody_a_layer_by_naming_its_digest() {
     fs::write(&blob, vec![0; real.len()]).unwrap();
     store_at(&dir.path().join("store")).pull(&other, credentials(), Progress::default()).await.unwrap();
 
-    // Not for one that only names the layer.
+    // A repository that references the layer without containing it is still rejected.
     let link = format!("data/docker/registry/v2/repositories/claiming/_layers/sha256/{hex}");
     fs::remove_dir_all(registry.dir.path().join(link)).unwrap();
     let pulled = store.pull(&claiming, credentials(), Progress::default()).await;
     assert!(matches!(pulled, Err(StoreError::NotFound(_))), "{pulled:?}");
 }
 
-/// What organizations have given.
+/// Credentials registered by organizations.
 struct Given(Vec<Credentials>);
 
 impl KnownCredentials for Given {
@@ -270,7 +270,7 @@ async fn of_several_platforms_this_machines_is_taken() {
     let index = json!({"schemaVersion": 2, "mediaType": OCI_INDEX,
         "manifests": [entry(other, "s390x"), entry(here, manifest::architecture())]});
     let (index_digest, _) = maker.put_manifest(index.to_string().as_bytes()).await.unwrap();
-    // As a layout, whose index.json speaks of the index.
+    // Build an OCI layout whose index.json references the index.
     let layout = dir.path().join("layout");
     fs::create_dir_all(layout.join("blobs")).unwrap();
     let top = json!({"schemaVersion": 2, "manifests": [
@@ -295,7 +295,7 @@ async fn of_several_platforms_this_machines_is_taken() {
     assert_eq!(importing.resolve("multi:latest").await.unwrap().config.env, ["A=here"]);
 }
 
-/// Stands between a store and a registry, counts requests, and breaks the first answers off.
+/// Starts a registry proxy that counts blob requests and truncates the first `breaks` responses.
 async fn breaking_proxy(
     to: u16,
     breaks: usize,
@@ -372,14 +372,14 @@ async fn a_broken_download_goes_on_and_many_who_ask_make_one() {
         assert!(open.await.unwrap() > 3_000_000);
     }
 
-    // One, and one for each break.
+    // The initial request, plus one per interruption.
     assert_eq!(requests.load(Ordering::SeqCst), 3);
-    // What was there already was not sent again: else the third would have been broken by the proxy's count, too.
+    // No partial download is left behind.
     assert_eq!(fs::read_dir(dir.path().join("store/ingest")).unwrap().count(), 0);
     proxy.abort();
 }
 
-/// Neither by its address nor by a name, nor where a public registry would send us.
+/// Covers literal addresses, host names and redirects.
 #[tokio::test]
 async fn a_registry_at_a_private_address_is_not_asked() {
     let dir = tempfile::tempdir().unwrap();
@@ -413,7 +413,7 @@ async fn a_registry_at_a_private_address_is_not_asked() {
         assert!(refused.contains("runtime.private_registries"), "{refused}");
     }
     assert_eq!(asked.load(Ordering::SeqCst), 0);
-    // Permitted itself, and still no way to somewhere else.
+    // An allowed registry cannot redirect to a host that is not allowed.
     let refused = refusal("127.0.0.1", &["127.0.0.1"]).await;
     assert!(refused.contains("localhost is not at a public address"), "{refused}");
     assert_eq!(asked.load(Ordering::SeqCst), 1);
@@ -477,13 +477,13 @@ async fn what_no_name_leads_to_is_collected_and_fetched_images_go_first_when_dis
     store.set_name(&name("x.y/needed:1"), needed, Origin::Fetched).unwrap();
     let (all_needed, none) = (BTreeSet::from([needed]), BTreeSet::new());
 
-    assert_eq!(store.collect(&all_needed, &none, 0).unwrap().blobs, 0, "all of it is new");
+    assert_eq!(store.collect(&all_needed, &none, 0).unwrap().blobs, 0, "all blobs are within the grace period");
     let lavish = store.collect_with(&all_needed, &none, u64::MAX, Duration::ZERO).unwrap();
-    assert_eq!(lavish.blobs, 3, "manifest, configuration and layer of the nameless one");
+    assert_eq!(lavish.blobs, 3, "manifest, configuration and layer of the unnamed image");
     assert!(store.open_here(&nameless).is_none() && store.open_here(&fetched).is_some());
     let short = store.collect_with(&all_needed, &none, 0, Duration::ZERO).unwrap();
 
-    assert_eq!(short.blobs, 3, "what the fetched one shares stays");
+    assert_eq!(short.blobs, 3, "the shared layer is retained");
     assert!(short.left_bytes >= 100_000);
     for (digest, is_there) in [(given, true), (fetched, false), (needed, true)] {
         assert_eq!(store.open_here(&digest).is_some(), is_there, "{digest}");
@@ -499,7 +499,7 @@ async fn what_builds_and_removed_sandboxes_have_left_stays_only_within_the_budge
     for number in 0..4 {
         let env = format!("N={number}");
         let (digest, image) = image(&store, &[("a", &noise(100_000 + number))], &env).await;
-        // As a build and a snapshot of a sandbox name what they have made.
+        // Builds and sandbox snapshots pin their images in the same way.
         let repository: Reference = format!("atoll.internal/org/build-{number}").parse().unwrap();
         store.set_name(&repository.pinned(digest), digest, Origin::Given).unwrap();
         let used = SystemTime::now() - Duration::from_secs(1000 * (10 - number as u64));
@@ -513,9 +513,9 @@ async fn what_builds_and_removed_sandboxes_have_left_stays_only_within_the_budge
     let collect = |budget_bytes| store.collect_with(&needed, &wished, budget_bytes, Duration::ZERO).unwrap();
     let left = || made.iter().map(|(digest, _)| store.blobs().path(digest).exists()).collect::<Vec<_>>();
 
-    assert_eq!(collect(1 << 30).blobs, 0, "there is room");
+    assert_eq!(collect(1 << 30).blobs, 0, "usage is within the budget");
     let first = collect(420_000);
-    assert!(!store.blobs().path(&step).exists(), "steps can be taken again");
+    assert!(!store.blobs().path(&step).exists(), "cached steps are evicted first");
     assert_eq!((left(), first.blobs), (vec![true; 4], 1));
     assert!(collect(250_000).left_bytes <= 250_000);
     assert_eq!(left(), [true, false, false, true], "the first one is needed");

@@ -1,12 +1,12 @@
-//! Images that were lately stored without a name, such as checkpoints. Nothing on disk says whose they are, and a record for each would cost two
-//! syncs. After a restart they go like any other blob that nothing needs.
+//! In-memory index of recently stored unnamed images, such as checkpoints. Persisting a record for each would
+//! cost two fsyncs. After a restart, they are collected like any other unreferenced blob.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use atoll_runtime::Digest;
 
-/// By repository, the newest last.
+/// Images by repository, newest last.
 #[derive(Debug, Default)]
 pub(super) struct Unnamed(Mutex<BTreeMap<String, Vec<Stored>>>);
 
@@ -50,7 +50,8 @@ impl Unnamed {
         self.lock().remove(repository).into_iter().flatten().map(|image| image.manifest).collect()
     }
 
-    /// Forgets those that are over, and returns the newest that is left of each repository. Nobody waits for `is_over`.
+    /// Removes expired images and returns the newest remaining image of each repository. `is_expired` runs
+    /// without the lock held.
     pub(super) fn prune(&self, is_over: impl Fn(&Digest) -> bool) -> Vec<Digest> {
         let mut over: Vec<Digest> = self.lock().values().flatten().map(|image| image.manifest).collect();
         over.retain(is_over);

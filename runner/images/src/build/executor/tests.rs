@@ -1,4 +1,5 @@
-//! Builds over a host in memory, whose commands are few: `write PATH TEXT`, `say TEXT`, `fail CODE`.
+//! Tests builds against an in-memory host with a few fake commands, such as `write PATH TEXT`, `say TEXT` and
+//! `fail CODE`.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -68,7 +69,7 @@ impl BuildHost for World {
         let words: Vec<&str> = run.argv.last().unwrap().splitn(3, ' ').collect();
         let layer = match words.as_slice() {
             ["write", path, text] => self.layer(tar(&[(path, text)])),
-            // What the command sees below a folder.
+            // Lists the files visible to the command under a directory.
             ["show", dir] => {
                 let below = self.listing(&image.layers).into_iter().filter(|line| line.starts_with(dir));
                 below.for_each(|line| log.line(&line));
@@ -133,7 +134,7 @@ impl World {
         (built, std::fs::read_to_string(scratch.path().join("log")).unwrap())
     }
 
-    /// Of what a build adds to its base: one line for each path, but unchanged folders.
+    /// Runs a build and lists the paths that differ from the base, one per line.
     async fn made(&self, dockerfile: &str, context: &[(&str, &str)]) -> Vec<String> {
         let image = self.build(dockerfile, context).await.0.expect(dockerfile);
         let before = self.listing(&self.bases["base"].0);
@@ -171,7 +172,8 @@ fn file(bytes: &[u8]) -> File {
     file
 }
 
-/// `path` → text; `path/` is a folder; `->target` makes a link; `mode:text` begins with four octal digits and a colon.
+/// Builds a tar from `(path, text)` pairs. `path/` is a directory, `->target` is a symlink, and a prefix such
+/// as `0755:` sets the mode.
 fn tar(entries: &[(&str, &str)]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut tar = TarWriter::new(&mut bytes);
@@ -243,7 +245,7 @@ async fn copies_land_where_dockers_do() {
         ("COPY dir/*.txt a.txt /d/", vec!["d/ 755 0:0", "d/a.txt=A 644 0:0", "d/b.txt=B 755 0:0"]),
         ("COPY dir/s* /d", vec!["d/ 755 0:0", "d/c=C 644 0:0"]),
         ("COPY toplink /d", vec!["d=B 755 0:0"]),
-        // The link on the way is followed, and the folder it leads to keeps its mode.
+        // The symlink in the path is followed, and its target directory keeps its mode.
         ("COPY a.txt /lib/y", vec!["usr/lib/y=A 644 0:0"]),
         ("COPY dir/sub /lib", vec!["usr/lib/c=C 644 0:0"]),
         ("COPY --chown=app --chmod=0640 a.txt /n/y", vec!["n/ 755 1000:1001", "n/y=A 640 1000:1001"]),
@@ -317,7 +319,7 @@ async fn a_mount_is_seen_by_its_command_and_by_nobody_after() {
         assert_eq!(shown, seen, "{run}");
     }
     let made = world.made("FROM base\nRUN --mount=target=/srv write srv/new 1", &CONTEXT).await;
-    assert_eq!(made, [""; 0], "what is written in a mount is thrown away");
+    assert_eq!(made, [""; 0], "writes to a mount are discarded");
     let made = world.made("FROM base\nRUN --mount=target=/srv write srv2/new 1", &CONTEXT).await;
     assert_eq!(made, ["srv2/ 755 0:0", "srv2/new=1 644 0:0"]);
 
@@ -325,7 +327,7 @@ async fn a_mount_is_seen_by_its_command_and_by_nobody_after() {
     let (before, text) = (runs(), "FROM base\nRUN --mount=source=dir,target=/srv write made 1");
     for (b, expected) in [("B", 1), ("B", 1), ("other", 2)] {
         world.build(text, &[("dir/b.txt", b)]).await.0.unwrap();
-        assert_eq!(runs() - before, expected, "it is cached by what the mount shows");
+        assert_eq!(runs() - before, expected, "the cache key covers the mount's contents");
     }
     let (missing, _) = world.build("FROM base\nRUN --mount=source=no,target=/srv show srv", &CONTEXT).await;
     assert_eq!(
@@ -420,7 +422,7 @@ async fn the_same_build_again_does_nothing_and_another_only_what_differs() {
     assert_eq!((runs(), world.opened.load(Ordering::Relaxed)), (2, opened));
     assert_eq!(again.1.matches("Using cache").count(), 5);
 
-    // Another file in the context, and a file of the context that is not copied, change what they touch.
+    // Changing a copied file invalidates the later steps. Adding a file that is not copied does not.
     world.build(text, &[("a.txt", "other")]).await.0.unwrap();
     assert_eq!(runs(), 3);
     world.build(text, &[("a.txt", "A"), ("z", "z")]).await.0.unwrap();

@@ -1,4 +1,4 @@
-//! Dockerfiles and the plans that they stand for.
+//! Tests for Dockerfile planning.
 
 use super::*;
 use crate::build::program::read;
@@ -20,12 +20,12 @@ fn plan_with(text: &str, args: &[(&str, &str)]) -> Result<Vec<StagePlan>, BuildE
     (0..program.stages.len()).map(|index| program.plan(index, &base(), &args)).collect()
 }
 
-/// Of the last stage.
+/// Returns the plan of the last stage.
 fn plan(text: &str) -> StagePlan {
     plan_with(text, &[]).unwrap().pop().unwrap()
 }
 
-/// Of one instruction after `FROM base`.
+/// Returns the configuration after `FROM base` and `instructions`.
 fn config(instructions: &str) -> StageConfig {
     plan(&format!("FROM base\n{instructions}")).config
 }
@@ -44,7 +44,7 @@ fn copy(instructions: &str) -> CopyStep {
     }
 }
 
-/// `text`'s error, without `Dockerfile line `.
+/// Returns the planning error for `text`, without the `Dockerfile line ` prefix.
 fn refused(text: &str) -> String {
     let error = plan_with(text, &[]).expect_err(text).to_string();
     error.strip_prefix("Dockerfile line ").expect("a line").to_owned()
@@ -241,12 +241,12 @@ fn what_is_not_supported_is_refused_with_its_line() {
         ("FROM a AS 1x", "1: 1x is not a valid stage name: [a-z][a-z0-9-_.]*"),
     ] {
         let said = refused(text);
-        assert!(said.starts_with(reason), "{text}\n  said {said}\n  not  {reason}");
+        assert!(said.starts_with(reason), "{text}\n  actual   {said}\n  expected {reason}");
     }
 }
 
 proptest::proptest! {
-    /// Whatever people write is an image or an error with its line.
+    /// Any input yields either a plan or an error with a line number.
     #[test]
     fn any_dockerfile_is_planned_or_refused(
         lines in proptest::collection::vec(

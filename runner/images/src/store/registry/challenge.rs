@@ -1,4 +1,4 @@
-//! Parses the header `WWW-Authenticate` of a registry.
+//! Parses a registry's `WWW-Authenticate` header.
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Challenge {

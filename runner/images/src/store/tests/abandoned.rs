@@ -1,10 +1,10 @@
-//! What is left of a sandbox's disk when it has a newer checkpoint, or is gone.
+//! Garbage collection of superseded checkpoints and the checkpoints of deleted sandboxes.
 
 use super::*;
 
 const NONE: &BTreeSet<Digest> = &BTreeSet::new();
 
-/// As on a node that keeps a copy of it.
+/// Stores a checkpoint as a replica node would.
 async fn checkpoint(store: &Store, of: &str, layers: &[(&str, &[u8])]) -> (Digest, Image) {
     let (digest, image) = image(store, layers, &format!("OF={of}")).await;
     store.pull_unnamed(&pinned(of, digest), digest).await.unwrap();
@@ -45,12 +45,12 @@ async fn a_superseded_checkpoint_goes_when_room_is_short_and_what_the_new_one_sh
     let (new, image) = checkpoint(&store, "lives", &[("shared", b"shared"), ("b", b"b")]).await;
     let collect =
         |needed: Digest, budget_bytes| store.collect(&[needed].into(), NONE, budget_bytes).unwrap().blobs;
-    assert_eq!(collect(new, 0), 0, "all of it is new");
+    assert_eq!(collect(new, 0), 0, "all blobs are within the grace period");
 
     store.supersede(&pinned("lives", old));
 
     assert_eq!(collect(new, u64::MAX), 0, "a backup may ask for it");
-    assert_eq!(collect(old, 0), 0, "the record still has it");
+    assert_eq!(collect(old, 0), 0, "the record still references it");
     assert_eq!(collect(new, 0), 3, "manifest, configuration, own layer");
     assert!(image.layers.iter().all(|layer| store.open_here(&layer.blob).is_some()));
 }
@@ -75,7 +75,7 @@ async fn what_was_captured_has_an_hour_and_stays_while_a_snapshot_needs_it() {
     let store = store_at(dir.path());
     let (captured, _) = checkpoint(&store, "gone", &[("a", b"a")]).await;
     let named = store.set_name(&pinned("gone", captured), captured, Origin::Given).unwrap();
-    assert_eq!(collect_without(&store, "gone", NONE), 0, "its snapshot may yet be entered");
+    assert_eq!(collect_without(&store, "gone", NONE), 0, "its snapshot may not be recorded yet");
 
     store.names().set(&Named { set_ms: named.set_ms - 3_601_000, ..named }).unwrap();
 

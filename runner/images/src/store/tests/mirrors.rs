@@ -1,4 +1,4 @@
-//! Registries that are asked in place of others: real ones on this machine.
+//! Tests registry mirrors against real registries on this machine.
 
 use std::sync::Mutex;
 
@@ -31,7 +31,7 @@ async fn a_public_name_comes_from_a_mirror_where_there_is_no_internet() {
     assert_eq!(pulled.image.id, made.id);
     let missing = store.pull("python:3.13", None, Progress::default()).await;
     assert!(matches!(missing, Err(StoreError::NotFound(_))), "{missing:?}");
-    // The operator's word leads there, a user's does not.
+    // The private address is allowed as a configured mirror, but not in a user's image name.
     let itself = format!("{}/hub/library/python:3.12", mirror.host());
     let refused = store.pull(&itself, None, Progress::default()).await.unwrap_err().to_string();
     assert!(refused.contains("runtime.private_registries"), "{refused}");
@@ -46,7 +46,7 @@ async fn mirrors_are_asked_in_turn_then_the_registry_and_none_is_shown_its_crede
     export(&maker, digest, &dir.path().join("image.tar")).await;
     let reference = format!("{}/team/app:1", registry.host());
     registry.push(&dir.path().join("image.tar"), &reference);
-    // One is down; one asks for whatever password it can get.
+    // One mirror is down, and the other tries to harvest credentials.
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let curious = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = curious.local_addr().unwrap();

@@ -1,4 +1,4 @@
-//! What other nodes add: blobs in pieces, and words about names.
+//! Tests fetching blobs and name records from peers.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -7,14 +7,14 @@ use async_trait::async_trait;
 
 use super::*;
 
-/// Every other node in one.
+/// A fake that stands in for all other nodes.
 #[derive(Default)]
 struct Others {
     blobs: Mutex<HashMap<Digest, Vec<u8>>>,
     names: Mutex<HashMap<String, Named>>,
-    /// The next answer ends after so many bytes.
+    /// Truncates the next response after this many bytes.
     breaks_after: Mutex<Option<usize>>,
-    /// Where answers began.
+    /// The start offset of each response.
     asked_from: Mutex<Vec<u64>>,
 }
 
@@ -73,7 +73,7 @@ async fn what_a_peer_sends_is_not_believed() {
     assert!(matches!(store.fetch_by_digest(digest).await, Err(StoreError::NotFound(_))));
 
     assert!(store.open_here(&digest).is_none());
-    assert_eq!(fs::read_dir(dir.path().join("ingest")).unwrap().count(), 0, "nothing of it is kept");
+    assert_eq!(fs::read_dir(dir.path().join("ingest")).unwrap().count(), 0, "no partial download remains");
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn of_our_own_names_the_latest_word_counts() {
 
     assert_eq!(means().await, Some(one));
     say(Named { digest: two, set_ms: here.set_ms - 1, ..here.clone() });
-    assert_eq!(means().await, Some(one), "an older word is nothing");
+    assert_eq!(means().await, Some(one), "an older record is ignored");
     say(Named { digest: two, set_ms: here.set_ms + 60_000, ..here.clone() });
     assert_eq!(means().await, Some(two));
     let removed = Named { set_ms: here.set_ms + 70_000, origin: Origin::Removed, ..here.clone() };
@@ -110,8 +110,8 @@ async fn a_later_word_is_adopted_for_names_that_are_here_and_for_no_others() {
     store.set_name(&name("x.y/app:1"), one, Origin::Fetched).unwrap();
 
     assert!(store.adopt_name(&later).unwrap());
-    assert!(!store.adopt_name(&later).unwrap(), "said twice, it is heard once");
-    assert!(!store.adopt_name(&here).unwrap(), "the older one comes too late");
+    assert!(!store.adopt_name(&later).unwrap(), "adoption is idempotent");
+    assert!(!store.adopt_name(&here).unwrap(), "an older record is ignored");
     assert!(!store.adopt_name(&Named { name: local("v2").to_string(), ..later.clone() }).unwrap());
     assert!(!store.adopt_name(&Named { set_ms: u64::MAX, ..foreign }).unwrap());
 
@@ -145,5 +145,5 @@ async fn a_removed_name_keeps_nothing_and_an_untagged_one_until_disk_is_short() 
     assert_eq!([removed, untagged, tagged].map(|digest| is_there(&digest)), [false, false, true]);
 
     assert_eq!(store.names_here().unwrap().len(), 2, "the tag and its digest");
-    assert!(store.word_here(&local("gone")).is_some_and(|word| word.is_removed()), "the note stays");
+    assert!(store.word_here(&local("gone")).is_some_and(|word| word.is_removed()), "the tombstone is retained");
 }
