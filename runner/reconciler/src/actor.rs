@@ -1,5 +1,5 @@
-//! The runner's main task: receives events, asks the core what to do, and sends reports. The only place that knows both
-//! the core and the tasks that carry out its actions.
+//! The runner's main task. It feeds events to the reconciler core, runs the resulting actions as tasks, and
+//! sends reports.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,15 +22,15 @@ use crate::reconcile::{
     Action, AfterRestart, Event, Operation, OperationError, OperationId, Reconciler, Watch,
 };
 
-/// `None` until the node has given its first list.
+/// The desired assignments, or `None` until the node sends its first list.
 pub(crate) type WantedList = Option<Arc<Vec<Arc<Assignment>>>>;
 
-/// Completions that may wait for the task. A full channel makes the operation's own task wait, never the actor.
+/// Capacity of the completion channel. Backpressure blocks the operation's task, never the actor.
 const EVENTS_MAX: usize = 256;
-/// Between checks of a host that cannot run sandboxes yet.
+/// Interval between checks while the host cannot run sandboxes.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// What the node says.
+/// Input channels from the node.
 pub(crate) struct Orders {
     pub(crate) wanted: watch::Receiver<WantedList>,
     pub(crate) fenced: watch::Receiver<bool>,
@@ -41,16 +41,16 @@ pub(crate) struct Orders {
     pub(crate) used: mpsc::Receiver<Incarnation>,
 }
 
-/// See [`Event::Leaving`].
+/// See [`Event::Migrating`].
 pub(crate) struct Leave {
     pub(crate) incarnation: Incarnation,
     pub(crate) leaves: bool,
-    /// Told whether the sandbox is at rest, and stays so while it leaves.
+    /// Receives whether the sandbox is quiescent. If so, it stays quiescent during the migration.
     pub(crate) is_at_rest: oneshot::Sender<bool>,
 }
 
 pub(crate) struct Actor {
-    /// Empty until the first look at the host.
+    /// Empty until the initial scan of the host.
     core: Reconciler,
     operations_max: usize,
     operations: Operations,
@@ -60,16 +60,16 @@ pub(crate) struct Actor {
     stopping: CancellationToken,
     tasks: TaskTracker,
     running: HashMap<OperationId, CancellationToken>,
-    /// One per sandbox that serves; replaced (and so ended) by the watch of its next run.
+    /// One exit watch per serving sandbox. The watch for the next run replaces and cancels it.
     watches: HashMap<Incarnation, tokio_util::sync::DropGuard>,
     events: mpsc::Sender<Wakeup>,
     heard: mpsc::Receiver<Wakeup>,
 }
 
-/// What wakes the actor.
+/// A message that wakes the actor.
 enum Wakeup {
     Core(Event),
-    /// The check every half minute: what the host lacks, then the list of sandboxes.
+    /// Result of the 30-second resync: the host check and the list of sandboxes.
     Looked {
         host_problem: Option<String>,
         listed: Event,
@@ -106,7 +106,7 @@ impl Actor {
     }
 
     pub(crate) async fn run(mut self, mounts: Mounts, mut last_boot: LastBoot, after_restart: AfterRestart) {
-        // Nothing is decided before it is known what runs.
+        // Find the existing sandboxes before making any decision.
         let stopping = self.stopping.clone();
         let Some(found) = stopping.run_until_cancelled(self.first_look(&mounts)).await else { return };
         self.core = Reconciler::new(self.operations_max, found, Instant::now().into_std());
@@ -130,7 +130,8 @@ impl Actor {
             }
             let is_cut_off = event == Event::Fenced(true);
             let actions = self.core.handle(event, Instant::now().into_std());
-            // Doors first: whoever receives the report that a sandbox runs may dial it at once.
+            // Update the endpoints first, because a client may dial a sandbox as soon as it is reported as
+            // running.
             self.operations.doors.update(self.core.reachable_now(), is_cut_off);
             self.status.send_if_modified(|status| {
                 let counts = self.core.counts();
@@ -143,11 +144,11 @@ impl Actor {
                 last_boot.note_current();
             }
         }
-        // Sandboxes keep running. Only operations under way are cancelled.
+        // Sandboxes keep running. Only in-flight operations are cancelled.
         self.operations.doors.close_all();
     }
 
-    /// Retries until the host can run sandboxes, and returns those that exist.
+    /// Retries until the host can run sandboxes, then returns the existing sandboxes.
     async fn first_look(&self, mounts: &Mounts) -> Vec<Found> {
         loop {
             let looked = async {
@@ -185,7 +186,7 @@ impl Actor {
         }
     }
 
-    /// `None` when the runner must stop.
+    /// Waits for the next message. Returns `None` on shutdown.
     async fn next_heard(&mut self) -> Option<Wakeup> {
         let wake = self.core.next_wake(Instant::now().into_std());
         tokio::select! {
@@ -200,7 +201,8 @@ impl Actor {
                     None => Event::Tick,
                 }))
             }
-            // After the list, so that nothing resumes that has moved on.
+            // Polled after the assignments, so that unfencing never resumes a sandbox that has moved to
+            // another node.
             changed = self.orders.fenced.changed() => {
                 changed.ok()?;
                 Some(Wakeup::Core(Event::Fenced(*self.orders.fenced.borrow_and_update())))
@@ -236,7 +238,7 @@ impl Actor {
             Action::Send(report) => {
                 log_report(&report);
                 if let Err(error) = self.reports.try_send(report) {
-                    tracing::debug!(%error, "the report did not fit; it is said again later");
+                    tracing::debug!(%error, "cannot queue the report; it will be retried");
                 }
             }
             Action::List => self.look(),
@@ -303,7 +305,7 @@ impl Actor {
                     Event::Completed { operation_id, result }
                 }
             };
-            // Fails only when the actor has ended.
+            // Fails only if the actor has exited.
             let _ = events.send(Wakeup::Core(event)).await;
         };
         self.tasks.spawn(work.instrument(span).instrument(traced));
@@ -367,7 +369,7 @@ fn log_end<T>(result: &Result<T, OperationError>, began: Instant) {
     let took_ms = began.elapsed().as_millis();
     match result {
         Ok(_) => tracing::debug!(took_ms, "done"),
-        Err(OperationError::Cancelled) => tracing::debug!(took_ms, "broken off"),
+        Err(OperationError::Cancelled) => tracing::debug!(took_ms, "cancelled"),
         Err(error) => tracing::warn!(took_ms, ?error, "failed"),
     }
 }
@@ -397,7 +399,7 @@ impl Operation {
     }
 }
 
-/// The message to users when an operation misses its deadline.
+/// Returns the user-facing message for an operation that missed its deadline.
 fn overdue(name: &str) -> &'static str {
     match name {
         "start" => "the sandbox was not ready within 30 s",

@@ -1,4 +1,4 @@
-//! What the rest of the node sends to the runner and receives from it. Nothing here is specific to one runtime.
+//! Runtime-independent messages between the node and the runner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,18 +19,19 @@ pub struct Assignment {
     pub desired_version: u64,
     /// The phase in the record. A report is repeated until the record agrees with it.
     pub phase: Phase,
-    /// The `desired_version` that its disk was created for: the first one, or that of its last return from the archive.
+    /// The `desired_version` at which the disk was created: initially, or by the last restore from the
+    /// archive.
     pub made_by_version: u64,
-    /// Set while an image of its disk is requested. An archived sandbox without a request has its checkpoint, so its
-    /// disk is removed.
+    /// A pending request for an image of the disk. An archived sandbox without a request already has its
+    /// checkpoint, so its disk is removed.
     pub capture: Option<CaptureRequest>,
-    /// `None` if no checkpoints are to be taken.
+    /// `None` disables checkpoints.
     pub checkpoint: Option<CheckpointPolicy>,
     /// The resources in `spec` have changed, and the result of the resize is not recorded yet.
     pub resizing: bool,
-    /// The image of what it had in memory on the node before, or its parent when it was forked, from where it goes on here.
+    /// The memory image to resume from, taken on the previous node or from the parent of a fork.
     pub memory: Option<String>,
-    /// Runs and is served here even if this node is fenced.
+    /// Whether the sandbox keeps running and serving while this node is fenced.
     pub is_spared: bool,
     pub origin: Origin,
 }
@@ -38,32 +39,35 @@ pub struct Assignment {
 /// A request for an image of a disk, read no earlier than the request was made.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaptureRequest {
-    /// Grows with each request. A capture answers its own request and all earlier ones.
+    /// Sequence number. A capture satisfies its own request and all earlier requests.
     pub number: u64,
     /// The image's name in the node's store.
     pub name: String,
-    /// Somebody wants to go on from what it has in memory at that moment.
+    /// Whether to capture the memory at the same point in time.
     pub with_memory: bool,
 }
 
-/// The answer to a [`CaptureRequest`].
+/// The result of a [`CaptureRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Captured {
     pub disk: Kept,
-    /// For [`Assignment::memory`] of a fork, or why that cannot be had. `None` if nobody wants it, or the sandbox shares its node's kernel.
+    /// The memory image for a fork's [`Assignment::memory`], or the reason it is unavailable. `None` if it
+    /// was not requested or the sandbox uses the shared kernel.
     pub memory: Option<Result<Kept, String>>,
 }
 
-/// How the sandbox's disk is kept so that it outlives this node.
+/// How the sandbox's disk is checkpointed to survive the loss of this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointPolicy {
     /// The image's name in the node's store.
     pub name: String,
-    /// While the sandbox runs. `None`: only when it has stopped.
+    /// Interval between checkpoints while the sandbox runs. If `None`, checkpoints are taken only after a
+    /// stop.
     pub every: Option<Duration>,
-    /// The one in the record.
+    /// The checkpoint in the record.
     pub last: Option<CheckpointTaken>,
-    /// Whether the record warns that `last` lacks changes. The next check is then reported even if it finds none.
+    /// Whether the record marks `last` as stale. If so, the next check is reported even if it finds no
+    /// changes.
     pub is_behind: bool,
 }
 
@@ -74,13 +78,13 @@ pub struct CheckpointTaken {
     pub mark: u64,
 }
 
-/// Whom a running sandbox was started for.
+/// Whether a sandbox was started on request or claimed from a warm pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// For the user and with the environment of its specification.
+    /// Started with the user and environment in its specification.
     Asked,
-    /// Possibly started before anybody asked for it, for another user and with another environment. Nobody may reach it
-    /// until its daemon has received those of the specification.
+    /// Possibly started in a warm pool with a different user and environment. It is unreachable until its
+    /// daemon has received the values in the specification.
     Claimed,
 }
 
@@ -90,12 +94,12 @@ impl Assignment {
     }
 }
 
-/// The state or result of an assignment. May be repeated; the newest report counts.
+/// The state or result of an assignment. Reports may be repeated, and the newest wins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     pub sandbox_id: SandboxId,
     pub generation: Generation,
-    /// The version of the desired state that this answers.
+    /// The version of the desired state that this report applies to.
     pub desired_version: u64,
     pub kind: ReportKind,
 }
@@ -103,39 +107,39 @@ pub struct Report {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReportKind {
     Phase(Phase),
-    /// It runs, but not from where it was paused. The reason is for the user.
+    /// The sandbox is running, but was restarted instead of resumed. The reason is user-facing.
     BeganAnew {
         reason: String,
     },
-    /// It is paused, but has kept the memory that it was to give back. The reason is for the user.
+    /// The sandbox is paused, but its memory could not be released. The reason is user-facing.
     OnlyFrozen {
         reason: String,
     },
-    /// Nothing of the sandbox is left on this node.
+    /// The sandbox has been completely removed from this node.
     Deleted,
-    /// A restart of this machine ended the sandbox, which should stay stopped until somebody starts it. The reason is
-    /// for the user.
+    /// A reboot terminated the sandbox, which should stay stopped until it is explicitly started. The reason
+    /// is user-facing.
     Interrupted {
         reason: String,
     },
-    /// The result of a [`CaptureRequest`], or a reason for the user why there is none.
+    /// The result of a [`CaptureRequest`]. The error is user-facing.
     Captured {
         number: u64,
         result: Result<Captured, String>,
     },
-    /// What the disk has changed since the checkpoint in the record is kept on this node.
+    /// The disk's changes since the recorded checkpoint are stored on this node.
     Checkpointed(CheckpointTaken),
-    /// The checkpoint in the record has all changes; see [`CheckpointPolicy::is_behind`].
+    /// The recorded checkpoint is up to date; see [`CheckpointPolicy::is_stale`].
     CheckpointUnchanged,
     /// The sandbox has stopped, and a [`ReportKind::FinalCheckpoint`] will follow.
     StoppedUnsaved,
     /// The checkpoint of a stopped sandbox, or `None` if the one in the record already has all changes.
     FinalCheckpoint(Option<CheckpointTaken>),
-    /// A checkpoint has failed and will be retried. The reason is for the user.
+    /// A checkpoint failed and will be retried. The reason is user-facing.
     CheckpointFailed {
         reason: String,
     },
-    /// The sandbox now has these resources, or a reason for the user why it still has the old ones.
+    /// The result of a resize. On failure, the sandbox keeps its old resources and the error is user-facing.
     Resized {
         resources: Resources,
         result: Result<(), String>,

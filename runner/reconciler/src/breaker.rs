@@ -1,7 +1,8 @@
-//! Notices when sandboxes cannot be made on this machine, whatever the reason, so that others make them until a probe succeeds.
+//! A circuit breaker for sandbox creation. While it is open, new sandboxes go to other nodes until a probe
+//! succeeds.
 //!
 //! ```text
-//!  closed ──failures of several sandboxes, and no success──▶ open ──a probe, or any sandbox, starts──▶ closed
+//!  closed ──several sandboxes fail in a row──▶ open ──a probe or any sandbox starts──▶ closed
 //! ```
 
 use std::collections::BTreeSet;
@@ -12,19 +13,20 @@ use tokio::sync::watch;
 
 use crate::reconcile::OperationError;
 
-/// One bad image must not close a node, so so many different sandboxes must fail in a row.
+/// Number of distinct sandboxes that must fail in a row, so that one bad image cannot take a node out of
+/// service.
 const FAILED_MAX: usize = 3;
 
-/// Clones are the same breaker. It has the sandboxes that have failed since the last success.
+/// Tracks the sandboxes that have failed since the last success. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Breaker(Arc<watch::Sender<BTreeSet<Incarnation>>>);
 
 impl Breaker {
-    /// The end of a start, or a create that has failed.
+    /// Records the result of a start or of a failed create.
     pub(crate) fn note(&self, incarnation: Incarnation, result: &Result<(), OperationError>) {
         match result {
             Ok(()) => self.close(),
-            // This machine's fault, or unclear. The others are the sandbox's own.
+            // Only count errors that may be the host's fault. Other errors are caused by the sandbox.
             Err(OperationError::Passing(_)) => {
                 self.0.send_if_modified(|failed| failed.len() < FAILED_MAX && failed.insert(incarnation));
             }
@@ -41,7 +43,7 @@ impl Breaker {
     }
 
     pub(crate) async fn opened(&self) {
-        // The sender is here, so the wait cannot fail.
+        // `self` holds the sender, so the wait cannot fail.
         let _ = self.0.subscribe().wait_for(|failed| failed.len() >= FAILED_MAX).await;
     }
 }
@@ -64,13 +66,13 @@ mod tests {
         (0..5).for_each(|_| fails(1));
         fails(2);
         breaker.note(sandbox(9), &Err(OperationError::Final("it ended by itself".into())));
-        assert!(!breaker.is_open(), "two sandboxes, and one that is to blame itself");
+        assert!(!breaker.is_open(), "repeated and permanent failures do not count");
 
         fails(3);
         assert!(breaker.is_open());
 
         breaker.note(sandbox(6), &Ok(()));
         fails(7);
-        assert!(!breaker.is_open(), "all is forgotten");
+        assert!(!breaker.is_open(), "a success resets the breaker");
     }
 }

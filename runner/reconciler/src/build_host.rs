@@ -1,5 +1,5 @@
-//! Runs builds on a node, with its blob store and a sandbox for every RUN. Knows nothing of organizations or the origin
-//! of credentials, because each build brings its own [`BaseAccess`].
+//! Runs builds on a node, using its blob store and one sandbox per RUN. Each build supplies its own
+//! [`BaseAccess`], so this module is independent of organizations and credential sources.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -34,23 +34,23 @@ use cache::StepCache;
 use step::{Step, Steps};
 use text::Text;
 
-/// Pieces of output, of at most 64 KiB, that may wait for the log. Beyond that, the program is blocked.
+/// Number of output chunks (at most 64 KiB each) buffered for the log before backpressure blocks the program.
 const OUTPUT_WAITING_MAX: usize = 8;
-/// Between attempts to clean up, until the runner's process is there.
+/// Interval between cleanup attempts while the runner process is unavailable.
 const TIDY_AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// Between lines about the progress of a download.
+/// Interval between download progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const MB: f64 = 1e6;
 
 #[derive(Debug, Clone)]
 pub struct SandboxBuildConfig {
-    /// Absolute, below the node's data folder, and used by nothing else. Holds the folders that are mounted into steps,
-    /// and the cache. Must not be on a `noexec` file system.
+    /// A dedicated absolute path under the node's data directory, for the step cache and the directories
+    /// mounted into steps. Must not be on a `noexec` file system.
     pub dir: PathBuf,
     /// The static binary that runs inside every sandbox as its first process.
     pub daemon_binary: Bytes,
-    /// Per step. Not counted against the capacity that the node offers to sandboxes: builds may use
-    /// `BuildLimits::parallel_max` times this on top.
+    /// Resources per step. They do not count against the node's sandbox capacity, so builds may use up to
+    /// `BuildLimits::parallel_max` times this amount in addition.
     pub resources: Resources,
     pub cache: CacheLimits,
 }
@@ -80,7 +80,8 @@ struct Inner {
 }
 
 impl SandboxBuildHost {
-    /// What steps of an earlier process left behind is removed in the background, once the runner's process is there.
+    /// Opens the host. Leftover steps of an earlier process are removed in the background once the runner
+    /// process is available.
     pub async fn open(
         runtime: Arc<dyn Runtime>,
         store: Store,
@@ -102,7 +103,7 @@ impl SandboxBuildHost {
         tasks.spawn(async move {
             let tidied = async {
                 while let Err(error) = left.tidy().await {
-                    tracing::debug!(%error, "cannot remove what builds of an earlier process have left yet");
+                    tracing::debug!(%error, "cannot remove leftover build sandboxes yet");
                     tokio::time::sleep(TIDY_AGAIN_AFTER).await;
                 }
             };
@@ -112,8 +113,8 @@ impl SandboxBuildHost {
         Ok(SandboxBuildHost(Arc::new(Inner { steps, cache, downloads, folders, closing, tasks })))
     }
 
-    /// Blobs that the store should keep for the cache while it has room. If one is garbage-collected nevertheless, its
-    /// step only has to run again.
+    /// Returns the blobs that the store should retain for the step cache if space allows. Losing a blob only
+    /// causes its step to run again.
     pub fn cached_blobs(&self) -> BTreeSet<Digest> {
         self.0.cache.blobs()
     }
@@ -145,7 +146,7 @@ impl BuildHost for SandboxBuildHost {
         let progress = Progress::new(move |blob, written, bytes| told.note(blob, written, bytes));
         let mut pulling = std::pin::pin!(self.store().pull_as_any(&reference, identities, progress));
         let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
-        // The first tick comes at once.
+        // The first tick completes immediately.
         ticks.tick().await;
         let pulled = loop {
             tokio::select! {
@@ -196,7 +197,7 @@ impl BuildHost for SandboxBuildHost {
             output,
             cancel: cancel.clone(),
         };
-        // A task of its own, because it must clean up even if this future is dropped.
+        // Spawn a task, because cleanup must run even if this future is dropped.
         let _cancelled_when_dropped = cancel.drop_guard();
         let step = self.0.tasks.spawn(step.run());
         let mut text = Text::default();
@@ -231,7 +232,7 @@ impl BuildHost for SandboxBuildHost {
 
     async fn add_image(&self, config: Vec<u8>, layers: &[Layer]) -> Result<Image, BuildError> {
         let (digest, image) = self.store().put_image(&config, layers).await.map_err(store_error)?;
-        // Referred to by the digest of its manifest, until somebody gives it a name.
+        // The image is referenced by its manifest digest until it is named.
         Ok(Image { reference: digest.to_string(), ..image })
     }
 }

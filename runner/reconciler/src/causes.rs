@@ -1,4 +1,5 @@
-//! Which requests sandboxes are being made for, so that operations on them appear in those requests' traces.
+//! Maps sandboxes to the requests that are creating them, so that their operations appear in those requests'
+//! traces.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use atoll_api::ids::SandboxId;
 use tracing::Span;
 
-/// Clones are the same list. It is empty unless the operator collects traces.
+/// Parent spans by sandbox. Clones share state. Empty unless tracing is enabled.
 #[derive(Debug, Clone, Default)]
 pub struct Causes(Arc<Mutex<HashMap<SandboxId, Span>>>);
 
-/// While it lives, operations on the sandbox belong to the span.
+/// Keeps the span registered as the parent of the sandbox's operations until dropped.
 #[derive(Debug)]
 #[must_use]
 pub struct Noted {
@@ -19,7 +20,8 @@ pub struct Noted {
 }
 
 impl Causes {
-    /// Spans are dropped outside the lock: the last reference to one runs the code that sends it.
+    /// Registers `span` for a sandbox. Spans are dropped outside the lock, because dropping the last
+    /// reference exports the span.
     pub fn note(&self, sandbox_id: SandboxId, span: Span) -> Noted {
         let earlier = self.spans().insert(sandbox_id, span);
         drop(earlier);

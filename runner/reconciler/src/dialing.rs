@@ -1,5 +1,5 @@
-//! Which sandboxes can be dialled now, with which secret, and how many connections each may have.
-//! Read on every connection, so it never waits for the runner's task.
+//! The table of dialable sandboxes, with their secrets and connection limits. It is read on every connection,
+//! so lookups never wait for the runner's task.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -23,7 +23,7 @@ use crate::reconcile::{Reachable, StartProgress};
 /// Why a sandbox did not reach its desired state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotGranted {
-    /// The reason of the sandbox's failure.
+    /// The sandbox failed for this reason.
     #[error("{0}")]
     Failed(String),
     /// This node knows a newer placement of the sandbox than the caller does.
@@ -36,17 +36,17 @@ pub(crate) struct DialTargets {
     dial_deadline: Duration,
     /// See [`crate::reconcile::Event::Used`].
     used: mpsc::Sender<Incarnation>,
-    /// Set when a daemon has said hello or was adopted, before the core reports the sandbox as serving.
+    /// Daemon secrets, stored after the hello or adoption and before the core reports the sandbox as serving.
     secrets: Mutex<HashMap<SandboxId, BTreeMap<Generation, Secret>>>,
     doors: RwLock<HashMap<SandboxId, DialTarget>>,
-    /// Counts the calls of `update`, to wake those who wait for a change.
+    /// Incremented by `update` to wake waiters.
     changes: watch::Sender<u64>,
 }
 
 #[derive(Clone)]
 struct DialTarget {
     incarnation: Incarnation,
-    /// `None` while the sandbox does not serve.
+    /// `None` while the sandbox is not serving.
     open: Option<OpenTarget>,
     is_returning: bool,
     desired_version: u64,
@@ -57,9 +57,9 @@ struct DialTarget {
 struct OpenTarget {
     secret: Secret,
     permits: Arc<Semaphore>,
-    /// Ends its connections.
+    /// Aborts the sandbox's connections.
     cut: CancellationToken,
-    /// When [`DialTargets::used`] was last told.
+    /// When activity was last sent on [`DialTargets::used`].
     told_at: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -125,8 +125,9 @@ impl DialTargets {
         }
     }
 
-    /// Replaces these doors by what the core reports. `cut`: who is connected to a sandbox that no longer serves must connect again, because it
-    /// will not answer, and another node may have its place soon.
+    /// Applies reachability changes from the core. If `abort` is set, connections to sandboxes that are no
+    /// longer serving are aborted, so that clients reconnect: those sandboxes will not respond and may soon
+    /// fail over.
     pub(crate) fn update(&self, changes: impl Iterator<Item = (SandboxId, Option<Reachable>)>, cut: bool) {
         let mut secrets = self.secrets.lock().unwrap_or_else(PoisonError::into_inner);
         let mut doors = self.doors.write().unwrap_or_else(PoisonError::into_inner);
@@ -191,12 +192,12 @@ impl DialTargets {
                 .await
                 .map_err(|_| RunnerDialError::TimedOut)??;
         self.note_use(incarnation, &told_at);
-        // A token of its own: each read that waits takes its lock.
+        // Use a child token to avoid contention, because every pending read locks its token.
         Ok(Box::new(Counted { stream, cut: Box::pin(cut.child_token().cancelled_owned()), _permit: permit }))
     }
 }
 
-/// One word of it is enough for all connections of this time.
+/// Minimum interval between activity notifications for one sandbox.
 const TOLD_EVERY: Duration = Duration::from_secs(1);
 
 impl DialTargets {
@@ -209,7 +210,7 @@ impl DialTargets {
     }
 }
 
-/// Sets no deadline and does not count the connection. Callers set their own deadline.
+/// Dials a sandbox without applying the connection limit. The caller sets the timeout.
 pub(crate) async fn dial_target(
     runtime: &dyn Runtime,
     incarnation: Incarnation,
@@ -218,7 +219,8 @@ pub(crate) async fn dial_target(
 ) -> Result<ByteStream, RunnerDialError> {
     let port = match target {
         Target::Daemon => DAEMON_PORT,
-        // Only `Target::Daemon` may reach the daemon. Without the preamble, it would hang up anyway.
+        // Only `Target::Daemon` may reach the daemon, which would close a connection without the preamble
+        // anyway.
         Target::Port(DAEMON_PORT) => return Err(RunnerDialError::PortClosed),
         Target::Port(port) => port,
     };

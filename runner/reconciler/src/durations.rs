@@ -1,4 +1,4 @@
-//! How long operations on sandboxes take, and how they end, for operators.
+//! Latency metrics for sandbox operations, by operation and result.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::reconcile::OperationError;
 
-/// Upper bounds in seconds: from a start of a parked sandbox to the fetch of a large image.
+/// Bucket bounds in seconds, ranging from a pre-warmed start to a large image pull.
 const BUCKETS: [f64; 12] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0, 15.0, 60.0, 300.0];
 
-/// Clones count together.
+/// Operation latency histograms. Clones share state.
 #[derive(Debug, Clone)]
 pub struct Durations(Family<Ended, Histogram>);
 
@@ -47,7 +47,7 @@ impl Durations {
         let result = match result {
             Ok(_) => "ok",
             Err(OperationError::Cancelled) => "cancelled",
-            // Fetching it is an operation of its own.
+            // Not a failure: a separate operation fetches the image.
             Err(OperationError::ImageMissing) => "image_missing",
             Err(_) => "failed",
         };

@@ -24,31 +24,35 @@ use crate::operations::Operations;
 use crate::probe::keep_probing;
 use crate::reconcile::{AfterRestart, Counts, PROVIDE_DEADLINE, Quiesce};
 
-/// For preparing the host (engine, network, firewall rules), and again for listing its sandboxes.
+/// Timeout for preparing the host (engine, network, firewall rules), and separately for listing its
+/// sandboxes.
 pub const PREPARE_DEADLINE: Duration = Duration::from_secs(60);
-/// For what is being done to a sandbox that is to be released, such as a checkpoint.
+/// How long a migration waits for the sandbox's current operation, such as a checkpoint.
 const AT_REST_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(5);
 pub const TEARDOWN_DEADLINE: Duration = Duration::from_secs(120);
-/// Sandboxes that were used and whose checkpoints are not planned anew yet. Those beyond it keep to their interval.
+/// Capacity of the activity channel. If it overflows, the affected sandboxes keep their regular checkpoint
+/// interval.
 const USED_MAX: usize = 1024;
 
 #[derive(Debug, Clone)]
 pub struct RunnerConfig {
-    /// Absolute. The runner owns `sandboxes/`, `daemon/` and `boot-id` below it. Must not be on a `noexec` file system.
+    /// An absolute path, under which the runner owns `sandboxes/`, `daemon/` and `boot-id`. Must not be on a
+    /// `noexec` file system.
     pub data_dir: PathBuf,
     /// The static binary that runs inside every sandbox as its first process.
     pub daemon_binary: Bytes,
-    /// Creates, starts, stops and removals at once, at least 1. More of them only slow each other down.
+    /// Maximum concurrent creates, starts, stops and removals; at least 1. Higher concurrency only adds
+    /// contention.
     pub operations_max: usize,
-    /// Connections into one sandbox at once. Further ones fail with [`RunnerDialError::Overloaded`].
+    /// Maximum concurrent connections per sandbox. Further dials fail with [`RunnerDialError::Overloaded`].
     pub connections_per_sandbox_max: usize,
-    /// For one dial, preamble included.
+    /// Timeout for one dial, including the preamble.
     pub dial_deadline: Duration,
     pub after_restart: AfterRestart,
-    /// Certificates of the authorities that the world trusts. Sandboxes with secrets get them if their image has none.
+    /// Public root CA certificates. Sandboxes with secrets get them if their image has none.
     pub roots_pem: Arc<str>,
-    /// Of the sandbox that tries whether this machine works again, after several have failed.
+    /// Image for the probe sandbox that checks whether this node has recovered from repeated failures.
     pub probe_image: String,
 }
 
@@ -67,7 +71,7 @@ impl RunnerConfig {
     }
 }
 
-/// Why a dial failed, by who must act.
+/// Dial errors, grouped by who can fix them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RunnerDialError {
     /// The sandbox is not placed on this node, or the caller knows of a newer placement than this node does.
@@ -78,49 +82,49 @@ pub enum RunnerDialError {
     Stale { current: Generation },
     #[error("the sandbox is not running")]
     NotRunning,
-    /// It runs again soon, here or on another node.
+    /// The sandbox will run again soon, on this node or another.
     #[error("the sandbox is frozen, because its node is partitioned or out of disk space")]
     Returning,
-    /// Nobody listens on the port inside.
     #[error("nothing listens on that port of the sandbox")]
     PortClosed,
     #[error("the sandbox did not take the connection in time")]
     TimedOut,
     #[error("too many connections to the sandbox are open")]
     Overloaded,
-    /// The operator must act.
+    /// A problem on the node that the operator must fix.
     #[error("{0}")]
     Host(String),
 }
 
-/// What goes with a sandbox to another node.
+/// The state that a migration transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carried {
     Disk,
-    /// The memory only if the runtime can write it to disk.
+    /// Memory is included only if the runtime can write it to disk.
     DiskAndMemory,
 }
 
-/// A sandbox that is about to go to another node.
+/// The saved state of a sandbox that is about to migrate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Released {
-    /// `None`: nothing has changed since the last checkpoint.
+    /// `None` if nothing changed since the last checkpoint.
     pub disk: Option<CheckpointTaken>,
-    /// For [`Assignment::memory`].
+    /// The memory image for [`Assignment::memory`].
     pub memory: Option<Kept>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
 pub struct RunnerStatus {
     pub counts: Counts,
-    /// Whether it is known what runs here. Until then nothing is started, dialled or reported.
+    /// Whether the initial scan for existing sandboxes has finished. Until then nothing is started, dialled
+    /// or reported.
     pub has_looked: bool,
-    /// What keeps the runtime from working, as of the last check (every half minute). `None` when all is well.
+    /// The runtime's error at the last check, which runs every 30 seconds. `None` if the runtime is healthy.
     pub host_problem: Option<String>,
 }
 
 impl RunnerStatus {
-    /// Why no sandbox can be created here now, for operators.
+    /// Returns the reason, if any, why sandboxes cannot be created on this node.
     pub fn obstacle(&self) -> Option<String> {
         let looking = || "the runner is still discovering existing sandboxes".to_owned();
         self.host_problem.clone().or_else(|| (!self.has_looked).then(looking))
@@ -132,11 +136,12 @@ impl RunnerStatus {
 pub struct Runner;
 
 impl Runner {
-    /// Prepares the host, finds what runs already, and begins with the first wanted list. A host that cannot run
-    /// sandboxes is checked again until it can: see [`RunnerHandle::until_looked`] and [`RunnerStatus`].
-    /// `reports` may have a small capacity, because reports that do not fit are sent again.
+    /// Starts the runner, which prepares the host, discovers existing sandboxes, and reconciles once it has
+    /// its first assignments. The host is rechecked until it can run sandboxes; see
+    /// [`RunnerHandle::wait_until_scanned`] and [`RunnerStatus`]. `reports` may have a small capacity,
+    /// because dropped reports are resent.
     ///
-    /// Errors: [`RuntimeError::Host`] when `config.data_dir` cannot be used.
+    /// Returns [`RuntimeError::Host`] if `config.data_dir` cannot be used.
     pub async fn start(
         config: RunnerConfig,
         runtime: Arc<dyn Runtime>,
@@ -195,7 +200,7 @@ impl Runner {
     }
 }
 
-/// Cheap to clone. Dropping all of them leaves sandboxes running and stops the runner.
+/// A cheaply cloneable handle. Dropping all handles stops the runner but leaves the sandboxes running.
 #[derive(Clone)]
 pub struct RunnerHandle {
     runtime: Arc<dyn Runtime>,
@@ -218,8 +223,11 @@ impl RunnerHandle {
         self.wanted.send_replace(Some(Arc::new(wanted)));
     }
 
-    /// Lets this node's sandboxes run for this long, or, with `None`, without end. After that they are frozen, except `spared`, whatever becomes
-    /// of this process. Returns when those that may not run any more are frozen, and whether any were since the last lease.
+    /// Grants a lease for `ttl`, or indefinitely if it is `None`. On expiry, all sandboxes except `exempt`
+    /// are frozen, even if this process has died.
+    ///
+    /// Waits until sandboxes that may no longer run are frozen, and returns whether any were frozen since the
+    /// previous lease.
     pub async fn lease(
         &self,
         until_over: Option<Duration>,
@@ -228,8 +236,9 @@ impl RunnerHandle {
         self.runtime.lease(until_over, spared).await
     }
 
-    /// Whether this node has lost its lease: then it serves no sandbox, and leaves them as they are. Before it goes on, it must have been
-    /// given a wanted list from after the loss, and its runner a lease.
+    /// Sets whether this node has lost its lease. A fenced node neither serves nor modifies its sandboxes.
+    /// Before unfencing, the caller must renew the lease and provide assignments that are newer than its
+    /// loss.
     pub fn set_fenced(&self, fenced: bool) {
         self.fenced.send_if_modified(|now| std::mem::replace(now, fenced) != fenced);
     }
@@ -238,23 +247,25 @@ impl RunnerHandle {
         *self.fenced.borrow()
     }
 
-    /// Whether creates and starts have failed here again and again, and no probe has succeeded since.
+    /// Returns whether the circuit breaker is open: creates and starts have failed repeatedly, and no probe
+    /// has succeeded since.
     pub fn is_failing(&self) -> bool {
         self.operations.breaker.is_open()
     }
 
-    /// How long operations on sandboxes have taken since this process started.
+    /// Returns the operation latency metrics.
     pub fn durations(&self) -> &Durations {
         &self.operations.durations
     }
 
-    /// Where to note the traced request that a sandbox is about to be made for.
+    /// Returns the registry that links a sandbox's operations to the trace of the request that creates it.
     pub fn causes(&self) -> &Causes {
         &self.operations.causes
     }
 
-    /// Pauses a running sandbox, and saves what its disk has changed since the last checkpoint. It stays paused until it is no longer wanted
-    /// here, or until [`RunnerHandle::keep`]. The error is for the operator.
+    /// Prepares a migration: pauses a running sandbox and saves its disk changes since the last checkpoint.
+    /// The sandbox stays paused until it is unassigned or [`RunnerHandle::cancel_release`] is called. The
+    /// error is operator-facing.
     pub async fn release(
         &self,
         incarnation: Incarnation,
@@ -268,7 +279,7 @@ impl RunnerHandle {
             }
             tokio::time::sleep(LOOK_AGAIN_AFTER).await;
         }
-        // Writes to disk what has changed so far, while it still runs, and saves it if it is much.
+        // While the sandbox is still running, flush its changes to disk and pre-copy them if they are large.
         let since = wish.last.as_ref().map(|last| last.mark);
         let text = |error: RuntimeError| error.to_string();
         let has_changed = self.runtime.has_changed(incarnation, since).await.map_err(text)?;
@@ -285,13 +296,13 @@ impl RunnerHandle {
         }
         let taken = self.operations.checkpoint(incarnation, &ahead, Quiesce::Already).await;
         let taken = taken.map_err(|error| format!("its disk could not be read: {error:?}"))?;
-        // If nothing has changed since, what was read ahead is all.
+        // If nothing changed after the pre-copy, that is the final checkpoint.
         let disk = taken.or_else(|| ahead.last.filter(|last| wish.last.as_ref() != Some(last)));
         let memory = match with {
             Carried::Disk => None,
             Carried::DiskAndMemory => {
                 let kept = self.operations.keep_memory(incarnation, &wish.name).await;
-                // Its files go all the same.
+                // Migrate the disk even if the memory cannot be saved.
                 kept.unwrap_or_else(|error| {
                     tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "moving the sandbox without its memory");
                     None
@@ -301,7 +312,8 @@ impl RunnerHandle {
         Ok(Released { disk, memory })
     }
 
-    /// Takes the next checkpoint as soon as possible, if the disk has changed since the one with this mark. Returns whether it has.
+    /// Requests an immediate checkpoint if the disk has changed since mark `since`. Returns whether it has
+    /// changed.
     pub async fn save(&self, incarnation: Incarnation, since: Option<u64>) -> Result<bool, RuntimeError> {
         let has_changed = self.runtime.has_changed(incarnation, since).await?;
         if has_changed && self.saving.send(incarnation).await.is_err() {
@@ -310,12 +322,12 @@ impl RunnerHandle {
         Ok(has_changed)
     }
 
-    /// Whether the disk has something that the checkpoint with this mark lacks.
+    /// Returns whether the disk has changed since the checkpoint with this mark.
     pub async fn has_changed(&self, incarnation: Incarnation, mark: u64) -> Result<bool, RuntimeError> {
         self.runtime.has_changed(incarnation, Some(mark)).await
     }
 
-    /// Lets a sandbox go on that was to be released.
+    /// Cancels a [`RunnerHandle::release`] and resumes the sandbox.
     pub async fn keep(&self, incarnation: Incarnation) {
         self.leave(incarnation, false).await;
     }
@@ -335,7 +347,7 @@ impl RunnerHandle {
     ) -> Result<ByteStream, RunnerDialError> {
         let dialled = self.doors.dial(&*self.runtime, Incarnation { sandbox_id, generation }, target).await;
         match dialled {
-            // The sandbox may be here, but that is not known yet.
+            // The initial scan has not finished, so the sandbox may still turn out to be here.
             Err(RunnerDialError::NotHere) if !self.status.borrow().has_looked => {
                 Err(self.status().host_problem.map_or(RunnerDialError::NotHere, RunnerDialError::Host))
             }
@@ -343,12 +355,12 @@ impl RunnerHandle {
         }
     }
 
-    /// The next connection out of a sandbox that the node has to carry. See [`Runtime::outgoing`].
+    /// Accepts the next outbound sandbox connection for the node to proxy. See [`Runtime::outgoing`].
     pub async fn outgoing(&self) -> Result<Outgoing, RuntimeError> {
         self.runtime.outgoing().await
     }
 
-    /// Fetches what this node lacks of an image and unpacks it, so that no create has to wait for it.
+    /// Fetches and unpacks an image in advance, so that creates do not have to wait for it.
     pub async fn provide(&self, image_reference: &str) -> Result<(), RuntimeError> {
         let provided = tokio::time::timeout(PROVIDE_DEADLINE, self.operations.provide(image_reference)).await;
         provided.unwrap_or_else(|_| {
@@ -367,7 +379,7 @@ impl RunnerHandle {
         self.doors.until_granted(Incarnation { sandbox_id, generation }, desired_version).await
     }
 
-    /// Waits until it is known what runs here, or the runner has stopped.
+    /// Waits until the initial scan has finished or the runner has stopped.
     pub async fn until_looked(&self) {
         let _ = self.status.clone().wait_for(|status| status.has_looked).await;
     }
@@ -388,7 +400,7 @@ impl RunnerHandle {
         self.tasks.wait().await;
     }
 
-    /// Stops the runner and removes every sandbox, network, firewall rule and folder of this node.
+    /// Stops the runner and removes all of this node's sandboxes, networks, firewall rules and directories.
     pub async fn destroy_all(&self) -> Result<(), RuntimeError> {
         self.shutdown().await;
         tokio::time::timeout(TEARDOWN_DEADLINE, self.runtime.teardown())

@@ -1,5 +1,5 @@
-//! Sends the daemon of a running sandbox its user and environment, or another secret: one request on a connection that begins with the owner's
-//! preamble.
+//! Updates the user and environment, or the secret, of a running sandbox's daemon. Each update is one request
+//! on a connection that starts with the owner preamble.
 
 use atoll_api::access::DAEMON_PORT;
 use atoll_api::daemon::{IDENTITY_PATH, Identity, NewSecret, SECRET_PATH, owner_preamble};
@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::handle::RunnerDialError;
 use crate::mount::Secret;
 
-/// A response is a status and at most a sentence.
+/// A response holds only a status and a short message.
 const ANSWER_BYTES_MAX: u64 = 8 * 1024;
 
 /// The daemon's response.
@@ -20,7 +20,7 @@ pub(crate) enum Told {
     Refused(String),
 }
 
-/// The caller sets the deadline.
+/// Sends the user and environment. The caller sets the timeout.
 pub(crate) async fn tell_identity(
     runtime: &dyn Runtime,
     incarnation: Incarnation,
@@ -31,7 +31,8 @@ pub(crate) async fn tell_identity(
     tell(runtime, incarnation, secret, IDENTITY_PATH, body).await
 }
 
-/// Fails with [`RunnerDialError::PortClosed`] if the daemon has another secret than the old one. The caller sets the deadline.
+/// Replaces the daemon's secret. Fails with [`RunnerDialError::PortClosed`] if its current secret is not
+/// `old`. The caller sets the timeout.
 pub(crate) async fn tell_secret(
     runtime: &dyn Runtime,
     incarnation: Incarnation,
@@ -69,7 +70,7 @@ async fn tell(
     understood(&answer).ok_or(RunnerDialError::PortClosed)
 }
 
-/// `None` for anything but a success or a refusal with a reason.
+/// Parses a success or a rejection. Returns `None` for any other response.
 fn understood(answer: &[u8]) -> Option<Told> {
     let answer = std::str::from_utf8(answer).ok()?;
     let (head, body) = answer.split_once("\r\n\r\n")?;

@@ -1,11 +1,11 @@
-//! Whether the machine was restarted since the runner ran last.
+//! Detects whether the machine has rebooted since the runner last ran.
 
 use std::fs;
 use std::path::PathBuf;
 
 use atoll_runtime::boot_id::BootId;
 
-/// The file in which a runner notes the current boot, once it has dealt with the end of the previous one.
+/// The boot ID file, which the runner updates once it has handled a reboot.
 #[derive(Debug)]
 pub(crate) struct LastBoot {
     file: PathBuf,
@@ -19,7 +19,8 @@ impl LastBoot {
         LastBoot { file, current: BootId::current().ok(), noted }
     }
 
-    /// Whether the machine was restarted since a boot was noted. `false` if none was.
+    /// Returns whether the machine has rebooted since the boot ID was recorded, or `false` if there is no
+    /// record.
     pub(crate) fn is_over(&self) -> bool {
         self.noted.is_some() && !self.is_current()
     }
@@ -46,7 +47,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("boot-id");
         let mut first = LastBoot::look(file.clone());
-        assert!(!first.is_over() && !first.is_current(), "nothing was noted yet");
+        assert!(!first.is_over() && !first.is_current(), "no boot ID is recorded yet");
 
         first.note_current();
         assert!(LastBoot::look(file.clone()).is_current());

@@ -1,8 +1,9 @@
-//! Reconciles the desired and the actual state of this node's sandboxes, and reports their phases. Needs no privileges
-//! and knows nothing of Raft.
+//! Reconciles the desired and actual state of this node's sandboxes, and reports their phases. It needs no
+//! privileges and is independent of Raft.
 //!
-//! [`Runner::start`] returns a [`RunnerHandle`]. Pass the whole wanted list to [`RunnerHandle::set_wanted`] on every
-//! change. [`Report`]s arrive on the channel given to `start`, and [`RunnerHandle::dial`] opens connections.
+//! [`Runner::start`] returns a [`RunnerHandle`]. Pass the full list of assignments to
+//! [`RunnerHandle::set_assignments`] on every change. [`Report`]s arrive on the channel given to `start`, and
+//! [`RunnerHandle::dial`] opens connections.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 

@@ -1,13 +1,13 @@
-//! The folder that a sandbox sees at `/.atoll`, and the socket on which its daemon says hello.
+//! The directory mounted at `/.atoll` in each sandbox, and the socket for the daemon's hello message.
 //!
 //! ```text
-//! <data>/daemon/<sha256>                      one copy of the daemon's binary, hard-linked into every mount
+//! <data>/daemon/<sha256>                      the daemon binary, hard-linked into every mount
 //! <data>/sandboxes/<id>/g<generation>/
-//!     secret                                  of the current start; outside the mount, kept for adoption
-//!     parents-secret                          of a fork whose daemon does not know its own yet
+//!     secret                                  current secret; outside the mount, kept for adoption
+//!     parents-secret                          inherited secret, until a fork's daemon gets its own
 //!     mount/atoll-daemon                      ┐
-//!     mount/run/config.json   0600            │ seen inside, read-only; config and socket are there only
-//!     mount/run/hello.sock    0600            ┘ from a start until its hello
+//!     mount/run/config.json   0600            │ mounted read-only; the config and socket exist only
+//!     mount/run/hello.sock    0600            ┘ between a start and its hello
 //! ```
 
 use std::fs;
@@ -28,16 +28,16 @@ use tokio::net::{UnixListener, UnixStream};
 
 use atoll_runtime::{Incarnation, RuntimeError};
 
-/// A hello is one line. Longer input is refused.
+/// Maximum length of the hello line.
 pub const HELLO_BYTES_MAX: usize = 4096;
-/// From connecting to the end of the line.
+/// Timeout for reading the hello line after accepting a connection.
 pub const HELLO_LINE_DEADLINE: Duration = Duration::from_secs(5);
 
 const BINARY_NAME: &str = "atoll-daemon";
 const SECRET_NAME: &str = "secret";
 const PARENTS_SECRET_NAME: &str = "parents-secret";
 
-/// The secret of one start: 64 hex digits. Never printed.
+/// A daemon secret of 64 hex digits, generated on each start. The `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
@@ -57,7 +57,7 @@ impl Secret {
         &self.0
     }
 
-    /// Takes the same time for all inputs of the same length.
+    /// Compares in constant time for inputs of the same length.
     fn equals(&self, other: &str) -> bool {
         let (ours, theirs) = (self.0.as_bytes(), other.as_bytes());
         let differing = ours.iter().zip(theirs).fold(0, |bits, (a, b)| bits | (a ^ b));
@@ -103,7 +103,7 @@ impl Mounts {
         Mounts { roots_pem, ..self }
     }
 
-    /// Whom the sandbox's programs have to trust.
+    /// Returns the CA certificates that the sandbox's programs must trust.
     pub fn trust_of(&self, spec: &SandboxSpec) -> Option<Trust> {
         let authority_pem = spec.egress.authority_pem()?.to_owned();
         Some(Trust { authority_pem, roots_pem: self.roots_pem.to_string() })
@@ -113,7 +113,7 @@ impl Mounts {
         self.dir(incarnation).join("mount")
     }
 
-    /// Creates the folder with the daemon in it, unless it exists.
+    /// Creates the mount directory with the daemon binary, unless it exists.
     pub fn prepare(&self, incarnation: Incarnation) -> Result<PathBuf, RuntimeError> {
         let mount = self.mount_dir(incarnation);
         self.try_prepare(&mount).map_err(|error| disk_error("prepare", &mount, error))?;
@@ -160,23 +160,24 @@ impl Mounts {
         Ok(Armed { sandbox_id: config.sandbox_id, secret, run, listener })
     }
 
-    /// The secret of the current start, for adoption.
+    /// Reads the current secret, for adoption.
     pub fn secret(&self, incarnation: Incarnation) -> Option<Secret> {
         self.read_secret(incarnation, SECRET_NAME)
     }
 
-    /// For a daemon that goes on here with the secret that it has.
+    /// Stores the existing secret of a daemon that resumes on this node.
     pub fn keep_secret(&self, incarnation: Incarnation, secret: &Secret) -> Result<(), RuntimeError> {
         self.write_secret(incarnation, SECRET_NAME, secret)
     }
 
-    /// For a daemon that goes on in a fork: it is to have another secret than its parent's, which is needed until it does.
+    /// Generates a new secret for a fork, and stores the parent's secret until the daemon has switched to the
+    /// new one.
     pub fn inherit(&self, incarnation: Incarnation, parents: &Secret) -> Result<(), RuntimeError> {
         self.write_secret(incarnation, PARENTS_SECRET_NAME, parents)?;
         self.keep_secret(incarnation, &Secret::generate())
     }
 
-    /// `None` once the daemon has a secret of its own.
+    /// Reads a fork's inherited secret. Returns `None` once the daemon has its own.
     pub fn parents_secret(&self, incarnation: Incarnation) -> Option<Secret> {
         self.read_secret(incarnation, PARENTS_SECRET_NAME)
     }
@@ -203,20 +204,20 @@ impl Mounts {
         write_private(&path, secret.reveal().as_bytes()).map_err(|error| disk_error("write", &path, error))
     }
 
-    /// Removes everything of an incarnation. Does nothing if there is nothing.
+    /// Removes an incarnation's directory, if it exists.
     pub fn remove(&self, incarnation: Incarnation) -> Result<(), RuntimeError> {
         let dir = self.dir(incarnation);
         match fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(disk_error("remove", &dir, error)),
             _ => {
-                // Removed with the last generation. While another one is there, the folder is not empty and this fails.
+                // This fails harmlessly while the directory still contains another generation.
                 let _ = fs::remove_dir(self.sandboxes.join(incarnation.sandbox_id.to_string()));
                 Ok(())
             }
         }
     }
 
-    /// The incarnations that have a folder. Other files and folders are ignored.
+    /// Lists the incarnations that have a directory, ignoring other entries.
     pub fn list(&self) -> Result<Vec<Incarnation>, RuntimeError> {
         self.try_list().map_err(|error| disk_error("read", &self.sandboxes, error))
     }
@@ -242,7 +243,7 @@ impl Mounts {
     }
 }
 
-/// A start that waits for its daemon. Dropping it removes the configuration and the socket.
+/// Listens for a starting daemon's hello. Dropping it removes the configuration and the socket.
 #[derive(Debug)]
 pub struct Armed {
     sandbox_id: String,
@@ -300,7 +301,8 @@ async fn read_line(stream: UnixStream) -> Option<Hello> {
     }
 }
 
-/// Binds through `/proc/self/fd`, because a socket's path is limited to 107 bytes and the data folder may be deep.
+/// Binds through `/proc/self/fd`, because socket paths are limited to 107 bytes and the data directory may be
+/// deep.
 fn listen(run: &Path) -> io::Result<UnixListener> {
     let path = run.join("hello.sock");
     match fs::remove_file(&path) {

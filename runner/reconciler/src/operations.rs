@@ -1,4 +1,4 @@
-//! Carries out one operation on one sandbox, from start to end, and returns the result. Decides nothing.
+//! Executes individual sandbox operations. All decisions are made by the reconciler core.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -27,17 +27,18 @@ use crate::reconcile::{Ended, Operation, OperationError, Quiesce, describe_exit}
 
 /// How long a sandbox gets between SIGTERM and SIGKILL.
 pub const STOP_GRACE_MS: u64 = 5_000;
-/// A daemon says hello some milliseconds after its container has started. One that does not may have been started by
-/// a node process that was killed meanwhile, and know an old socket and secret. It is stopped and started again.
+/// A daemon normally sends its hello within milliseconds. If it does not, it may have been started by a node
+/// process that has since been killed, and have a stale socket and secret. The sandbox is then restarted.
 const HELLO_DEADLINE: Duration = Duration::from_secs(10);
-/// An image that is not found within this time is fetched by an operation of its own, which may take long.
+/// An image that is not found within this time is fetched by a separate, long-running operation.
 const LOOK_FOR_IMAGE_DEADLINE: Duration = Duration::from_secs(2);
-/// A program may write faster than its disk can be read.
+/// Bounds pre-copy rounds, because a program may write faster than its disk can be read.
 const READS_AHEAD_MAX: usize = 3;
-/// For memory from another node. After that the sandbox starts from its files, or it might never start.
+/// Attempts to restore memory from another node. After that, the sandbox cold-starts rather than waiting
+/// forever.
 const RECALLS_MAX: u32 = 3;
 const RECALL_AGAIN_AFTER: Duration = Duration::from_secs(2);
-/// Between retries when the runtime cannot tell whether a sandbox still runs.
+/// Retry interval when the runtime cannot determine whether a sandbox is still running.
 const WATCH_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
@@ -52,21 +53,21 @@ pub(crate) struct Operations {
     pub(crate) causes: Causes,
 }
 
-/// The content of a disk, which may change again once this is read.
+/// A point-in-time copy of a disk.
 enum Read {
-    /// An image that the runtime's own engine has made.
+    /// An image committed by the runtime's container engine.
     Kept(Kept),
     /// The layer, with the image that the sandbox was created from.
     Layer(Box<(Image, BlobWriter)>),
 }
 
-/// What the next layer of a checkpoint is put upon.
+/// The base for the next checkpoint layer.
 struct Below {
     /// The sandbox's image.
     base: Image,
-    /// Those of the last checkpoint, above the image.
+    /// The last checkpoint's layers on top of the image.
     layers: Vec<Layer>,
-    /// The last checkpoint's. `None`: the next one has all of the disk.
+    /// The last checkpoint's mark. If `None`, the next checkpoint contains the whole disk.
     mark: Option<u64>,
 }
 
@@ -126,7 +127,7 @@ impl Operations {
         );
         let mount_dir = mount_dir?;
         let Ok(Some(image)) = image.unwrap_or(Ok(None)) else { return Err(OperationError::ImageMissing) };
-        // Keys of buckets are for the moment of a start, and not for the runtime's records.
+        // Bucket credentials are supplied at start and must not be persisted by the runtime.
         let mut spec = Cow::Borrowed(spec);
         if !spec.buckets.is_empty() {
             spec.to_mut().buckets.iter_mut().for_each(|bucket| bucket.access = None);
@@ -145,20 +146,20 @@ impl Operations {
                 Err(error) if attempts == RECALLS_MAX => {
                     return Err(OperationError::MemoryLost(error.to_string()));
                 }
-                Err(error) => tracing::warn!(%error, "a sandbox's memory is not here yet"),
+                Err(error) => tracing::warn!(%error, "cannot restore the sandbox's memory; retrying"),
             }
             attempts += 1;
             tokio::time::sleep(RECALL_AGAIN_AFTER).await;
         }
     }
 
-    /// `None` if part of it must be fetched or unpacked first.
+    /// Returns the image, or `None` if any part must be fetched or unpacked first.
     async fn image_here(&self, reference: &str) -> Result<Option<Image>, RuntimeError> {
         let image = self.images.resolve(reference).await?;
         Ok(self.runtime.missing_blobs(&image).await?.is_empty().then_some(image))
     }
 
-    /// Fetches an image from wherever it is and unpacks it, ready for creates.
+    /// Fetches and unpacks an image, so that sandboxes can be created from it.
     pub(crate) async fn provide(&self, reference: &str) -> Result<(), RuntimeError> {
         let image = self.images.resolve(reference).await?;
         provide(&*self.runtime, &*self.images, &image).await
@@ -171,7 +172,8 @@ impl Operations {
         Ok(())
     }
 
-    /// Before anything that may mount them: the runtime keeps their keys only until its process ends.
+    /// Passes bucket credentials to the runtime, which holds them only in memory. Call this before any
+    /// operation that may mount the buckets.
     async fn open_buckets(&self, incarnation: Incarnation, spec: &SandboxSpec) -> Result<(), RuntimeError> {
         if spec.buckets.is_empty() {
             return Ok(());
@@ -220,7 +222,8 @@ impl Operations {
         Ok(())
     }
 
-    /// A fork that goes on from its parent's memory has the parent's daemon. Before anybody can reach it, that becomes the fork's own.
+    /// Gives a fork its own secret and identity before it becomes reachable. A fork that resumes from its
+    /// parent's memory starts with the parent's daemon state.
     async fn renew(
         &self,
         incarnation: Incarnation,
@@ -230,7 +233,8 @@ impl Operations {
     ) -> Result<(), OperationError> {
         let told = tell_secret(&*self.runtime, incarnation, parents, own);
         match tokio::time::timeout(self.dial_deadline, told).await {
-            // It may have the new one already, if this node ended before it could note that. The next question tells.
+            // The daemon may already have the new secret if this node exited before recording that. The next
+            // request verifies it.
             Ok(Err(RunnerDialError::PortClosed)) => {}
             told => understood(told)?,
         }
@@ -239,8 +243,8 @@ impl Operations {
         Ok(blocking(move || mounts.forget_parents_secret(incarnation)).await?)
     }
 
-    /// Saves the disk as an image on this node, and what is in memory at the same moment if that is wanted. The sandbox stands still only while it is
-    /// read.
+    /// Saves the disk as an image on this node and, if requested, the memory from the same point in time. The
+    /// sandbox is frozen only during the read.
     pub(crate) async fn capture(
         &self,
         incarnation: Incarnation,
@@ -251,7 +255,7 @@ impl Operations {
             false => None,
             true => match self.runtime.copy_memory(incarnation).await {
                 Ok(copied) => copied.map(Ok),
-                // Tried again, after a resume.
+                // The core retries after resuming the sandbox.
                 Err(error @ (RuntimeError::Unleased | RuntimeError::TimedOut(_))) => return Err(error.into()),
                 Err(error) => Some(Err(error.to_string())),
             },
@@ -274,12 +278,12 @@ impl Operations {
             None => None,
         };
         if let Some(Err(reason)) = &memory {
-            tracing::warn!(reason, "a sandbox's memory is not copied");
+            tracing::warn!(reason, "cannot copy the sandbox's memory");
         }
         Ok(Captured { disk, memory })
     }
 
-    /// Saves what the disk has changed since the last checkpoint. Returns `None` if that is nothing.
+    /// Saves the disk changes since the last checkpoint. Returns `None` if there are none.
     pub(crate) async fn checkpoint(
         &self,
         incarnation: Incarnation,
@@ -302,8 +306,8 @@ impl Operations {
         self.last_changes(incarnation, &ahead, how).await.map(Some)
     }
 
-    /// Saves most of what a sandbox has changed while it runs, if that is much. The next checkpoint goes on from the last one in the answer. Ask
-    /// [`Runtime::has_changed`] just before.
+    /// Saves the bulk of a large change set while the sandbox keeps running. The next checkpoint builds on
+    /// `last` in the returned policy. Call [`Runtime::has_changed`] immediately before this.
     pub(crate) async fn read_ahead(
         &self,
         incarnation: Incarnation,
@@ -315,7 +319,7 @@ impl Operations {
                 Ok(Some(taken)) => wish.last = Some(taken),
                 Ok(None) => break,
                 Err(error) => {
-                    tracing::debug!(?error, "nothing is read ahead");
+                    tracing::debug!(?error, "pre-copy failed");
                     break;
                 }
             }
@@ -339,9 +343,9 @@ impl Operations {
         };
         let read = match changes {
             Ok(read) => read,
-            // See `read_changes`.
+            // Fall back to a full read, as in `read_changes`.
             Err(error) if below.mark.is_some() => {
-                tracing::debug!(%error, "the whole disk is read ahead");
+                tracing::debug!(%error, "falling back to a full pre-copy");
                 match self.runtime.read_ahead(incarnation, None).await? {
                     None => return Ok(None),
                     Some(changes) => self.read(changes).await?,
@@ -352,7 +356,7 @@ impl Operations {
         self.stack(&below, read, &wish.name).await.map(Some)
     }
 
-    /// What has changed since the last checkpoint, read while the sandbox stands still.
+    /// Saves the changes since the last checkpoint while the sandbox is quiesced.
     async fn last_changes(
         &self,
         incarnation: Incarnation,
@@ -403,7 +407,8 @@ impl Operations {
         }
         self.runtime.pause(incarnation).await?;
         let read = read.await;
-        // Even if reading has failed. If this fails as well, the core assumes that the sandbox may be frozen.
+        // Resume even if the read failed. If this also fails, the core assumes that the sandbox may be
+        // frozen.
         self.runtime.resume(incarnation).await?;
         read.map_err(unreadable)
     }
@@ -416,7 +421,7 @@ impl Operations {
         let read = async |since| self.read(self.runtime.changes(incarnation, since).await?).await;
         match read(since).await {
             Err(error) if since.is_some() => {
-                tracing::debug!(%error, "the whole disk is read");
+                tracing::debug!(%error, "falling back to a full disk read");
                 read(None).await
             }
             read => read,
@@ -437,7 +442,7 @@ impl Operations {
         Ok(Read::Layer(Box::new((base, layer))))
     }
 
-    /// Keeps what a suspended sandbox has in memory as an image. `None` if its memory is not on disk.
+    /// Saves a suspended sandbox's memory as an image. Returns `None` if the memory is not on disk.
     pub(crate) async fn keep_memory(
         &self,
         incarnation: Incarnation,
@@ -471,7 +476,7 @@ impl Operations {
     }
 }
 
-/// What the daemon has answered its owner, if it has in time.
+/// Converts a daemon response or timeout into an operation result.
 fn understood(
     told: Result<Result<Told, RunnerDialError>, tokio::time::error::Elapsed>,
 ) -> Result<(), OperationError> {
@@ -487,7 +492,8 @@ fn understood(
     }
 }
 
-/// Returns when the sandbox has ended. A runtime that cannot tell is asked again: an error says nothing about the sandbox.
+/// Waits for the sandbox to exit. Runtime errors are retried, because they do not imply that the sandbox has
+/// exited.
 pub(crate) async fn watch(runtime: &dyn Runtime, incarnation: Incarnation) -> Ended {
     let mut told = false;
     loop {
@@ -521,7 +527,7 @@ pub(crate) async fn launch(
         })?,
         exit = runtime.wait(incarnation) => return Err(ended_unready(exit)),
     };
-    tracing::debug!(daemon_version = hello.version, "the daemon said hello");
+    tracing::debug!(daemon_version = hello.version, "received the daemon's hello");
     Ok(armed.secret().clone())
 }
 

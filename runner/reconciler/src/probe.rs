@@ -1,4 +1,4 @@
-//! Tries whether sandboxes start again on a machine whose breaker is open, with one that is nobody's.
+//! While the circuit breaker is open, starts a throwaway sandbox to check whether the node has recovered.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,12 +16,12 @@ const AFTER_FIRST: Duration = Duration::from_secs(10);
 const AFTER_MAX: Duration = Duration::from_secs(300);
 const STEP_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Always the same, so that each probe removes what an earlier one has left.
+/// Returns a fixed incarnation, so that each probe cleans up after the previous one.
 fn incarnation() -> Incarnation {
     Incarnation::of_build([0; 14])
 }
 
-/// Never returns. `image` is not one that users choose: theirs may be what fails.
+/// Runs forever. `image` must not be user-supplied, because a user's image may be the cause of the failures.
 pub(crate) async fn keep_probing(operations: &Operations, mounts: Mounts, image: &str) {
     if blocking(move || mounts.list()).await.is_ok_and(|left| left.contains(&incarnation())) {
         let _ = step(operations, Operation::Remove).await;
@@ -35,9 +35,9 @@ pub(crate) async fn keep_probing(operations: &Operations, mounts: Mounts, image:
             sleep(pause).await;
             match probe(operations, image).await {
                 Err(OperationError::Passing(reason)) => tracing::warn!(reason, "the probe has failed"),
-                // If the image is missing or to blame, the next creates have to tell.
+                // A missing or faulty probe image is inconclusive, so let real creates decide.
                 result => {
-                    tracing::info!(?result, "this node takes sandboxes again");
+                    tracing::info!(?result, "this node accepts sandboxes again");
                     breaker.close();
                 }
             }
@@ -50,7 +50,7 @@ async fn probe(operations: &Operations, image: &str) -> Result<(), OperationErro
     let spec = Arc::new(spec(image));
     let started = async {
         step(operations, Operation::Remove).await?;
-        // A node may lack that image, and have no way to get it.
+        // The node may lack the image and be unable to fetch it.
         step(operations, Operation::Provide(spec.clone())).await.map_err(|_| OperationError::ImageMissing)?;
         step(operations, Operation::Create(spec.clone())).await?;
         step(operations, Operation::Start(spec)).await
@@ -61,8 +61,8 @@ async fn probe(operations: &Operations, image: &str) -> Result<(), OperationErro
 
 async fn step(operations: &Operations, operation: Operation) -> Result<(), OperationError> {
     let done = timeout(STEP_DEADLINE, operations.perform(incarnation(), operation)).await;
-    match done.unwrap_or_else(|_| Err(OperationError::Passing("the move timed out".into()))) {
-        // It says nothing about this machine, and passes.
+    match done.unwrap_or_else(|_| Err(OperationError::Passing("a probe step timed out".into()))) {
+        // A lost lease is temporary and does not indicate whether the node is healthy.
         Err(OperationError::Unleased) => Err(OperationError::Passing("this node has no lease".into())),
         done => done,
     }

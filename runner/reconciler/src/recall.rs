@@ -1,5 +1,6 @@
-//! A sandbox's memory on its way to another node, or to a fork: an image of one layer. What the sandbox's daemon and its node have as a secret goes
-//! with it, as the daemon does not ask for another one when it goes on. A fork's is given one of its own when it runs.
+//! Packages a sandbox's memory as a single-layer image for migration or forking. The image includes the
+//! daemon's secret, because a resumed daemon keeps using it. A fork's daemon gets a new secret once it is
+//! running.
 
 use std::io::{Cursor, Read};
 
@@ -11,21 +12,21 @@ use tokio::io::AsyncReadExt;
 use crate::mount::{Mounts, Secret};
 use crate::operations::provide;
 
-/// The first entry's name says who is to go on from the memory.
+/// The name of the first tar entry identifies the [`RestoreTarget`].
 const SECRET_NAME: &[u8] = b"secret";
 const PARENTS_SECRET_NAME: &[u8] = b"parents-secret";
 const SECRET_BYTES: usize = 64;
-/// Of the tar's header before it.
+/// Size of the tar header that precedes the secret.
 const HEAD_BYTES: usize = 512;
 
-/// Who goes on from a sandbox's memory.
+/// The sandbox that will resume from a memory image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Heir {
     Itself,
     Fork,
 }
 
-/// Keeps the memory of a suspended sandbox as an image. `None` if its memory is not on disk.
+/// Saves a suspended sandbox's memory as an image. Returns `None` if the memory is not on disk.
 pub(crate) async fn keep(
     runtime: &dyn Runtime,
     images: &dyn ImageSource,
@@ -54,7 +55,7 @@ pub(crate) async fn keep_for(
     images.stack(&Image::named(name), &[], layer, name).await
 }
 
-/// Gives a new sandbox what [`keep_for`] has kept, after which it only has to be resumed.
+/// Restores an image from [`save_for`] into a new sandbox, which then only needs to be resumed.
 pub(crate) async fn recall(
     runtime: &dyn Runtime,
     images: &dyn ImageSource,
@@ -83,12 +84,12 @@ pub(crate) async fn recall(
     .await?;
     provide(runtime, images, &memory).await?;
     runtime.recall(incarnation, &memory).await?;
-    // It is as large as the memory.
+    // Release the image early, because it is as large as the memory.
     images.let_go(&memory).await;
     Ok(())
 }
 
-/// A tar goes on after this.
+/// Returns the secret as a tar entry that can be prepended to another tar.
 fn first_entry(heir: Heir, secret: &Secret) -> std::io::Result<Vec<u8>> {
     let name = match heir {
         Heir::Itself => SECRET_NAME,
@@ -99,7 +100,7 @@ fn first_entry(heir: Heir, secret: &Secret) -> std::io::Result<Vec<u8>> {
     let mut tar = TarWriter::new(&mut entry);
     tar.append_stored(&head, secret.reveal().as_bytes())?;
     tar.finish()?;
-    // Without what ends a tar.
+    // Strip the end-of-archive marker.
     entry.truncate(HEAD_BYTES * 2);
     Ok(entry)
 }

@@ -1,9 +1,9 @@
-//! Decides what to do next for every sandbox of this node, by comparing desired and actual state on each change and
-//! each listing. Pure: it turns events into actions, has no clock and no I/O, and knows nothing of Raft.
+//! The reconciler core. It compares the desired and actual state of this node's sandboxes on every change and
+//! listing, and turns events into actions. It has no clock or I/O, and is independent of Raft.
 //!
-//! `reconcile/next.rs` has the table that leads from a state and a goal to the next operation.
+//! `reconcile/next.rs` has the table that maps a state and a goal to the next operation.
 //!
-//! Sandboxes of build steps are ignored: `build_host` creates and removes them.
+//! Build step sandboxes are ignored, because `build_host` manages them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,9 +35,10 @@ use slot::{Container, FailureKind, IMAGE_GONE, ImageHere, Kind, MEMORY_GONE, Own
 #[derive(Debug)]
 pub struct Reconciler {
     operations_max: usize,
-    /// `Some` when the machine was restarted since a runner was last here.
+    /// `Some` if the machine has rebooted since the runner last ran.
     restarted: Option<AfterRestart>,
-    /// `None` until the node has given its first full list. Until then nothing is done and nothing is an orphan.
+    /// `None` until the node sends its first full list. Until then, no operation starts and no sandbox is an
+    /// orphan.
     wanted: Option<BTreeMap<SandboxId, Arc<Assignment>>>,
     slots: BTreeMap<Incarnation, Slot>,
     attention: Attention,
@@ -45,16 +46,17 @@ pub struct Reconciler {
     said_captured: BTreeMap<SandboxId, (u64, Instant)>,
     operations: BTreeMap<OperationId, Incarnation>,
     next_operation_id: u64,
-    /// Whether this node may own nothing now: others may run its sandboxes. See [`Event::Fenced`].
+    /// Whether this node has lost its lease, so that other nodes may run its sandboxes. See
+    /// [`Event::Fenced`].
     fenced: bool,
-    /// See [`Event::Leaving`].
+    /// See [`Event::Migrating`].
     leaving: BTreeSet<Incarnation>,
-    /// Set while a list is under way. Slots that were touched since it began are newer than its result.
+    /// Set while a listing is in flight. Its result is stale for slots that were touched after it began.
     listing: Option<Listing>,
     next_list_at: Instant,
 }
 
-/// A node hears of the end of its lease within half a second.
+/// Retry delay after a lease error. The node learns that its lease has expired within this time.
 const LOOK_FOR_LEASE_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -87,12 +89,13 @@ impl Reconciler {
         reconciler
     }
 
-    /// To be called when the machine was restarted, which explains why sandboxes that should run were found stopped.
+    /// Records that the machine has rebooted, which explains why sandboxes that should be running were found
+    /// stopped.
     pub fn after_restart(self, policy: AfterRestart) -> Reconciler {
         Reconciler { restarted: Some(policy), ..self }
     }
 
-    /// Whether no interruption by a restart of the machine is left to report.
+    /// Returns whether all interruptions caused by a reboot have been reported.
     pub fn is_restart_settled(&self) -> bool {
         let Some(wanted) = &self.wanted else { return false };
         let interrupted = |assignment: &Assignment| {
@@ -157,7 +160,7 @@ impl Reconciler {
         self.report_resized(now, actions);
     }
 
-    /// When [`Event::Tick`] is due next, if nothing else happens before.
+    /// Returns when the next [`Event::Tick`] is due, unless another event arrives first.
     pub fn next_wake(&self, now: Instant) -> Instant {
         let mut wake = self.next_list_at.max(now + BACKOFF_FIRST);
         if let Some(at) = self.attention.next_alarm() {
@@ -188,7 +191,8 @@ impl Reconciler {
         wake
     }
 
-    /// Whether sandboxes can be dialled: all for which the last event may have changed that. `None`: it is not wanted here.
+    /// Returns the reachability of each sandbox that the last event may have affected. `None` means that the
+    /// sandbox is not assigned to this node.
     pub fn reachable_now(&self) -> impl Iterator<Item = (SandboxId, Option<Reachable>)> {
         self.attention.heeded.iter().map(|sandbox_id| {
             let assignment = self.wanted.as_ref().and_then(|wanted| wanted.get(sandbox_id));
@@ -238,7 +242,7 @@ impl Reconciler {
         counts
     }
 
-    /// Whether it serves, and nothing is done to it now.
+    /// Returns whether the sandbox is serving and has no operation in flight.
     pub fn is_at_rest(&self, incarnation: Incarnation) -> bool {
         let slot = self.slots.get(&incarnation);
         slot.is_some_and(|slot| slot.container == Container::Serving && slot.operation.is_none())
@@ -257,8 +261,8 @@ impl Reconciler {
         }
     }
 
-    /// The runner has frozen everything by the time that this node may go on, or it froze nothing and resuming changes nothing. Of a short
-    /// fence only the end may be heard.
+    /// Handles a change in fencing. On unfencing, assumes that all sandboxes are frozen, since resuming a
+    /// running sandbox is a no-op. For a short fence, only the unfence event may arrive.
     fn fence(&mut self, fenced: bool) {
         self.attention.heed_all();
         for (incarnation, slot) in &mut self.slots {
@@ -280,7 +284,7 @@ impl Reconciler {
         let first = self.wanted.is_none();
         let mut before = self.wanted.take().unwrap_or_default().into_iter().peekable();
         let wanted: BTreeMap<_, _> = assignments.into_iter().map(|a| (a.sandbox_id, a)).collect();
-        // Both are in order.
+        // Merge the two sorted lists.
         for (sandbox_id, assignment) in &wanted {
             while let Some((gone, _)) = before.next_if(|(earlier, _)| earlier < sandbox_id) {
                 self.unassign(gone);
@@ -336,7 +340,7 @@ impl Reconciler {
         }
 
         match result {
-            // A frozen sandbox answers nobody: nothing is wrong with it.
+            // A frozen sandbox cannot respond, so this is not a real failure.
             Err(OperationError::Passing(_)) if running.met_fence => {
                 slot.container = slot.after_failed(running.kind);
                 slot.launch_since = None;
@@ -366,7 +370,8 @@ impl Reconciler {
                         slot.container = Container::Frozen;
                         slot.attempts = 0;
                     }
-                    // It runs again. An adoption checks next whether its daemon answers.
+                    // The sandbox is running again. The adoption that follows checks that its daemon
+                    // responds.
                     Kind::Resume => {
                         slot.container = Container::Unproven;
                         slot.attempts = 0;
@@ -382,7 +387,7 @@ impl Reconciler {
                         slot.checkpointing.has_begun_to_serve(now);
                         actions.push(Action::Watch(Watch { incarnation, since: operation_id }));
                     }
-                    // Handled by `captured`, `checkpointed` and `resized`.
+                    // Handled by `on_captured`, `on_checkpointed` and `on_resized`.
                     Kind::Capture | Kind::Checkpoint | Kind::Resize => {}
                     Kind::Stop => {
                         slot.container = Container::Stopped;
@@ -397,7 +402,7 @@ impl Reconciler {
                     }
                     Kind::Remove => {
                         self.slots.remove(&incarnation);
-                        // It may be wanted again by now, or still be on the list to be reported as deleted.
+                        // The sandbox may have been reassigned, or may still need to be reported as deleted.
                         self.respawn(incarnation, now);
                     }
                 }
@@ -503,7 +508,7 @@ impl Reconciler {
         for (incarnation, ended) in overtaken {
             self.ended(incarnation, ended, now);
         }
-        // Somebody else may have paused or resumed a container.
+        // A container may have been paused or resumed externally.
         for (incarnation, slot) in &mut self.slots {
             if slot.operation.is_some() || listing.touched_since.contains(incarnation) {
                 continue;

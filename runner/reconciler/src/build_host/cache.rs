@@ -17,7 +17,7 @@ use atoll_images::build::Made;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CacheLimits {
     pub entries_max: usize,
-    /// For all layers together, as they are stored.
+    /// Maximum total stored size of all layers.
     pub bytes_max: u64,
 }
 
@@ -47,7 +47,7 @@ struct Record {
 }
 
 impl StepCache {
-    /// Removes files that cannot be read. Their steps run again.
+    /// Opens the cache and removes unreadable entries, whose steps will run again.
     pub fn open(dir: PathBuf, limits: CacheLimits) -> io::Result<StepCache> {
         fs::create_dir_all(&dir)?;
         let mut entries = HashMap::new();
@@ -63,14 +63,14 @@ impl StepCache {
         Ok(cache)
     }
 
-    /// Counts as a use.
+    /// Looks up a step and marks it as recently used.
     pub fn get(&self, key: &Digest) -> Option<Made> {
         let mut entries = self.entries();
         let entry = entries.get_mut(key)?;
         entry.used = SystemTime::now();
         let noted = fs::File::open(self.path(key)).and_then(|file| file.set_modified(entry.used));
         if let Err(error) = noted {
-            tracing::debug!(%key, %error, "cannot note the use of a step's result");
+            tracing::debug!(%key, %error, "cannot update the cached step's last use");
         }
         Some(entry.made)
     }

@@ -16,16 +16,16 @@ use tokio::sync::mpsc;
 
 use atoll_runtime::ByteStream;
 
-/// From a connected stream to a started program.
+/// Timeout for starting the program once the stream is connected.
 const OPEN_DEADLINE: Duration = Duration::from_secs(30);
 const RESPONSE_HEAD_BYTES_MAX: usize = 8 * 1024;
 const HEADER_BYTES: usize = 5;
-/// The exit code with which shells report that a command was not found. Here also for any other failure to start.
+/// The shell's exit code for "command not found", used here for any failure to start.
 const NOT_STARTED: i64 = 127;
 const SIGNALLED: i64 = 128;
 
-/// `stream` is a connection to the daemon. Returns the exit code as a shell reports it. If the program cannot be
-/// started, its output is the reason. An error means that it is unknown how the program ended.
+/// Runs a program over `stream`, a connection to the daemon, and returns its shell-style exit code. If the
+/// program cannot start, the reason is written to `output`. An error means that the exit status is unknown.
 pub async fn run_program(
     stream: ByteStream,
     run: RunProgram,
@@ -48,7 +48,7 @@ pub async fn run_program(
     }
 }
 
-/// `Some` is the reason why nothing was started.
+/// Starts the program. Returns `Some(reason)` if it was rejected.
 async fn open(stream: &mut BufReader<ByteStream>, run: RunProgram) -> io::Result<Option<String>> {
     let open = ChannelOpen { program: ChannelProgram::Run(run), env: Default::default(), pty: None };
     let json = serde_json::to_vec(&open).map_err(io::Error::other)?;
@@ -102,7 +102,7 @@ async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<(FrameK
     Ok((kind, payload.into()))
 }
 
-/// Waits while the channel is full.
+/// Sends output, waiting while the channel is full.
 async fn say(output: &mpsc::Sender<Bytes>, bytes: Bytes) -> io::Result<()> {
     output.send(bytes).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
@@ -127,7 +127,7 @@ mod tests {
 
     use super::*;
 
-    /// The result and the output of a program when the daemon sends these bytes.
+    /// Returns the result and output of a program when the daemon sends these bytes.
     async fn against(daemon: &[u8]) -> (Result<i64, String>, String) {
         let (ours, mut theirs) = duplex(1 << 20);
         theirs.write_all(daemon).await.unwrap();

@@ -1,11 +1,11 @@
-//! One RUN in a sandbox of its own, which is removed afterwards:
+//! Executes one RUN in a temporary sandbox:
 //!
 //! ```text
 //! provide ─▶ create ─▶ start ─hello─▶ run ─exit 0─▶ stop ─▶ commit ─▶ remove
 //!    └──────────┴────────┴─────────────┴──any failure, cancel──┴─────▶ remove
 //! ```
 //!
-//! `create`, `start` and `stop` are never cancelled midway, because that could leave untracked things in the runtime.
+//! `create`, `start` and `stop` are never cancelled midway, because that could leak resources in the runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,37 +31,37 @@ use crate::mount::{Mounts, Secret};
 use crate::operations::{STOP_GRACE_MS, launch, provide};
 use crate::reconcile::{OperationError, describe_exit};
 
-/// If the daemon says no hello in time, the sandbox is started again, as for ordinary sandboxes.
+/// The sandbox is restarted if its daemon's hello times out, as for ordinary sandboxes.
 const LAUNCH_TRIES: u32 = 3;
 const DIAL_DEADLINE: Duration = Duration::from_secs(10);
 /// How long to wait for a sandbox's exit code after its connection broke.
 const EXIT_NOTICE_DEADLINE: Duration = Duration::from_secs(5);
 const REMOVE_TRIES: u32 = 5;
 const REMOVE_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// Per attempt.
+/// Timeout per removal attempt.
 const REMOVE_DEADLINE: Duration = Duration::from_secs(60);
 /// The exit code with which shells report SIGKILL.
 const KILLED: i64 = 137;
 
-/// What all steps of a node share.
+/// State shared by all build steps on a node.
 pub(super) struct Steps {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) store: Store,
     pub(super) mounts: Mounts,
     pub(super) resources: Resources,
     running: Mutex<BTreeSet<Incarnation>>,
-    /// Something could not be removed. The next step retries it.
+    /// Set when a removal failed, so that the next step retries it.
     untidy: AtomicBool,
     takes_layers: OnceCell<bool>,
 }
 
-/// One step. It runs until it ends or is cancelled, and then removes everything that it made.
+/// One step. It cleans up its sandbox after it finishes or is cancelled.
 pub(super) struct Step {
     pub(super) steps: Arc<Steps>,
     pub(super) image: Image,
     pub(super) run: RunStep,
     pub(super) isolation: Isolation,
-    /// Closed when the program has ended.
+    /// Closed when the program exits.
     pub(super) output: mpsc::Sender<Bytes>,
     pub(super) cancel: CancellationToken,
 }
@@ -84,7 +84,7 @@ impl Steps {
         }
     }
 
-    /// Removes what an earlier process or failed removals have left behind.
+    /// Removes sandboxes left by an earlier process or a failed removal.
     pub(super) async fn tidy(&self) -> Result<(), RuntimeError> {
         self.untidy.store(false, Ordering::SeqCst);
         let tidied = self.try_tidy().await;
@@ -95,7 +95,7 @@ impl Steps {
     }
 
     async fn try_tidy(&self) -> Result<(), RuntimeError> {
-        // Listed before the running steps are looked up, so that none of those can be mistaken for a leftover.
+        // List before reading `running`, so that a running step is never mistaken for a leftover.
         let found = self.runtime.list().await?;
         let found: BTreeSet<Incarnation> =
             found.into_iter().map(|found| found.incarnation).filter(Incarnation::is_of_build).collect();
@@ -126,7 +126,7 @@ impl Steps {
                     self.untidy.store(true, Ordering::SeqCst);
                 }
                 Err(error) => {
-                    tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "remove a build's sandbox");
+                    tracing::warn!(sandbox_id = %incarnation.sandbox_id, %error, "cannot remove a build sandbox; retrying");
                     tokio::time::sleep(REMOVE_AGAIN_AFTER).await;
                 }
             }
@@ -134,8 +134,8 @@ impl Steps {
         self.running().remove(&incarnation);
     }
 
-    /// Whether the runtime can import layers. One that cannot reports no missing blobs even for an image that does not
-    /// exist.
+    /// Returns whether the runtime can import layers. A runtime that cannot import reports no missing blobs,
+    /// even for a nonexistent image.
     async fn takes_layers(&self) -> Result<bool, RuntimeError> {
         let ask = async || {
             let mut random = [0; 32];
@@ -199,7 +199,7 @@ impl Step {
         if exit_code == KILLED {
             let limit = steps.resources.memory_gib;
             let words = format!("(killed; a step may use {limit} GiB of memory)\n");
-            // Fails if the build was cancelled, because then nobody reads.
+            // Fails if the build was cancelled and the receiver is gone.
             let _ = output.send(words.into()).await;
         }
         drop(output);
@@ -227,7 +227,7 @@ async fn start(
             Ok(secret) => return Ok(secret),
             Err(OperationError::Passing(reason)) if tries < LAUNCH_TRIES => {
                 tries += 1;
-                tracing::warn!(sandbox_id = %incarnation.sandbox_id, reason, "start a build's sandbox again");
+                tracing::warn!(sandbox_id = %incarnation.sandbox_id, reason, "restarting the build sandbox");
                 steps.runtime.stop(incarnation, 0).await?;
             }
             Err(
@@ -237,7 +237,7 @@ async fn start(
             ) => {
                 return Err(BuildError::Host(format!("the step's sandbox did not start: {reason}")));
             }
-            // A lease does not count for steps of builds.
+            // Build steps are exempt from the lease.
             Err(
                 OperationError::Vanished
                 | OperationError::ImageMissing
@@ -301,7 +301,7 @@ fn spec(image: &Image, run: &RunStep, isolation: Isolation, resources: Resources
     SandboxSpec {
         snapshot: "build".to_owned(),
         image: image.reference.clone(),
-        // The daemon's user. The step's own is sent with its program.
+        // The daemon's user. The step's user is sent with its program.
         user: "root".to_owned(),
         env: BTreeMap::new(),
         entrypoint: Vec::new(),

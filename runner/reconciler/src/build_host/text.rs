@@ -1,8 +1,8 @@
-//! Converts output to text, piece by piece. Invalid UTF-8 becomes U+FFFD. A character may be split between pieces.
+//! A streaming, lossy UTF-8 decoder. Invalid bytes become U+FFFD, and a character may span chunks.
 
 #[derive(Debug, Default)]
 pub struct Text {
-    /// The beginning of a character whose end is still missing; at most three bytes.
+    /// An incomplete trailing character, at most three bytes.
     begun: Vec<u8>,
     in_line: bool,
 }
@@ -31,7 +31,7 @@ impl Text {
         text
     }
 
-    /// The rest of the text, with a newline if the last line has none.
+    /// Returns the remaining text, adding a newline if the last line is unterminated.
     pub fn end(self) -> &'static str {
         match (self.begun.is_empty(), self.in_line) {
             (false, _) => "\u{fffd}\n",
@@ -41,7 +41,7 @@ impl Text {
     }
 }
 
-/// Whether the bytes are an incomplete character and not an invalid one.
+/// Returns whether `bytes` are an incomplete UTF-8 sequence rather than an invalid one.
 fn may_go_on(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_err_and(|error| error.error_len().is_none())
 }

@@ -11,7 +11,7 @@ use super::*;
 struct Folder(PathBuf);
 
 impl Folder {
-    /// Deeper than a socket's path may be.
+    /// Returns a path that exceeds the socket path limit.
     fn new() -> Folder {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -55,7 +55,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 async fn say(armed: &Armed, line: &[u8]) {
-    // Through the descriptor, as the path is too long for a socket.
+    // Connect through the descriptor, because the path is too long for a socket.
     let dir = fs::File::open(&armed.run).unwrap();
     let path = format!("/proc/self/fd/{}/hello.sock", dir.as_raw_fd());
     let mut stream = UnixStream::connect(path).await.unwrap();

@@ -1,5 +1,6 @@
-//! Which sandboxes the reconciler looks at. Most are as they should be, and stay so until an event names them or their next checkpoint is due. Leaving
-//! those out makes an event cost the same on a full node as on an empty one. Every listing looks at all of them again.
+//! Tracks which sandboxes need reconciling. Most have converged, and stay settled until an event refers to
+//! them or a checkpoint is due. Skipping them makes the cost of an event independent of the number of
+//! sandboxes. Each listing marks all sandboxes dirty again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -14,11 +15,11 @@ use crate::assignment::Assignment;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Attention {
-    /// All that have an assignment or a slot and are not settled, and those that have just lost both.
+    /// Unsettled sandboxes with an assignment or slot, and sandboxes that have just lost both.
     pub(super) heeded: BTreeSet<SandboxId>,
     settled: BTreeMap<SandboxId, Settled>,
     alarms: BTreeSet<(Instant, SandboxId)>,
-    /// Of the settled ones.
+    /// Counts of the settled sandboxes.
     pub(super) counts: Counts,
 }
 
@@ -66,7 +67,8 @@ impl Reconciler {
         self.attention.heeded.iter().flat_map(|sandbox_id| self.slots_of(*sandbox_id))
     }
 
-    /// To be called before an event is handled, and not after: whoever asks what the last one has changed gets those that are heeded.
+    /// Removes converged sandboxes from the dirty set. Call this before handling an event rather than after,
+    /// because callers read the dirty set to find out what the event changed.
     pub(super) fn settle(&mut self, now: Instant) {
         if self.fenced || self.wanted.is_none() {
             return;
@@ -81,7 +83,8 @@ impl Reconciler {
         }
     }
 
-    /// `None` unless nothing is to be done, said or waited for, except a checkpoint to come.
+    /// Returns `Some` if the sandbox has no pending operation, report or timer other than its next
+    /// checkpoint.
     fn settled(&self, assignment: &Assignment, now: Instant) -> Option<Settled> {
         let (sandbox_id, incarnation) = (assignment.sandbox_id, assignment.incarnation());
         let slot = self.slots.get(&incarnation)?;
@@ -100,7 +103,7 @@ impl Reconciler {
 }
 
 impl Counts {
-    /// By one sandbox in this phase.
+    /// Adjusts the counts for one sandbox in `phase`.
     pub(super) fn change(&mut self, phase: &Phase, change: fn(usize) -> usize) {
         self.wanted = change(self.wanted);
         match phase {

@@ -17,7 +17,7 @@ use crate::assignment::{CaptureRequest, Captured, Report, ReportKind};
 #[derive(Debug, Default)]
 pub(super) struct Capturing {
     wish: Option<PendingCapture>,
-    /// The number of the request that the capture under way will answer.
+    /// The number of the request that the in-flight capture will satisfy.
     running: Option<u64>,
     answer: Option<CompletedCapture>,
     attempts: u32,
@@ -35,7 +35,7 @@ struct CompletedCapture {
     result: Result<Captured, String>,
 }
 
-/// Whether a capture under way can go on with this goal.
+/// Returns whether an in-flight capture can continue under this goal.
 pub(super) fn fits(container: Container, goal: Goal) -> bool {
     matches!(
         (container, goal),
@@ -46,7 +46,7 @@ pub(super) fn fits(container: Container, goal: Goal) -> bool {
 }
 
 impl Capturing {
-    /// A later request replaces an earlier one, and its result answers both.
+    /// Updates the request. A newer request replaces an older one, and its result satisfies both.
     pub(super) fn adopt(&mut self, wish: Option<&CaptureRequest>, now: Instant) {
         let Some(wish) = wish else {
             *self = Capturing { running: self.running, ..Capturing::default() };
@@ -72,7 +72,7 @@ impl Capturing {
         Some(Operation::Capture { wish, how })
     }
 
-    /// When the request times out.
+    /// Returns when the request times out.
     pub(super) fn wake(&self, now: Instant) -> Instant {
         let unanswered = self.unanswered().map(|wish| wish.since + CAPTURE_PATIENCE);
         unanswered.map_or(now + CAPTURE_PATIENCE, |over| over.max(now + BACKOFF_FIRST))
@@ -128,7 +128,7 @@ impl Reconciler {
             _ => slot.after_failed(running.kind),
         };
         match error {
-            // `ImageMissing` only comes from a create. One whose memory is lost starts anew first.
+            // `ImageMissing` only comes from a create. A sandbox that lost its memory is restarted first.
             OperationError::Cancelled
             | OperationError::Unleased
             | OperationError::ImageMissing
@@ -145,7 +145,7 @@ impl Reconciler {
                 slot.capturing.attempts += 1;
                 if slot.capturing.attempts >= ATTEMPTS_MAX {
                     slot.capturing.fail(&reason);
-                // Without a delay if it may still be frozen, because then it must be resumed first.
+                // Skip the backoff if the sandbox may still be frozen, because it must be resumed first.
                 } else if slot.container != Container::HalfFrozen {
                     slot.not_before = now + backoff(slot.capturing.attempts);
                 }

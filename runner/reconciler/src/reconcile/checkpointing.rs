@@ -1,11 +1,12 @@
-//! Takes checkpoints of disks: when a sandbox has stopped, and in intervals while it changes its disk.
+//! Schedules disk checkpoints: after a sandbox stops, and periodically while it runs.
 //!
 //! ```text
-//!  serves ──(some seconds, then twice as long each time, up to the interval)──▶ looked at ──changed──▶ taken ──▶ reported
-//!    └─────────────────somebody connects: sooner───────────────────────────────▶┘
-//!  stopped ───────────────────────────────at once───────────────────────────────┘
+//!  serving ──(exponential backoff, up to the interval)──▶ checked ──changed──▶ taken ──▶ reported
+//!     └───────────(sooner after a connection)────────────▶┤
+//!  stopped ────────────────(immediately)─────────────────▶┘
 //! ```
-//! The record has the last checkpoint that was kept. One whose report is lost is taken again from there.
+//! The record holds the last stored checkpoint. If a report is lost, the next checkpoint builds on the
+//! recorded one.
 
 use std::time::{Duration, Instant};
 
@@ -15,30 +16,32 @@ use atoll_runtime::Incarnation;
 use super::{Action, Container, Kind, Operation, OperationError, OperationId, Quiesce, Reconciler};
 use crate::assignment::{Assignment, CheckpointPolicy, CheckpointTaken, Report, ReportKind};
 
-/// A young sandbox is where somebody tries something, so the first checkpoints come soon.
+/// New sandboxes are usually in active use, so the first checkpoints come early.
 const FIRST_AFTER: Duration = Duration::from_secs(5);
-/// After somebody has connected, who may have come to change something.
+/// Delay after a client connects, since it may modify the disk.
 const USED_AFTER: Duration = Duration::from_secs(3);
-/// After a look for somebody's sake, who may go on changing things over the same connection.
+/// Cooldown after a check found no changes. The client may still make changes over the same connection.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(10);
-/// After one that was broken off, or could not be recorded yet; after failures twice as long each time, up to eight minutes.
+/// Delay after a checkpoint was cancelled or is not yet recorded. It doubles with each failure, up to eight
+/// minutes.
 const AGAIN_AFTER: Duration = Duration::from_secs(15);
 const FAILURES_COUNTED_MAX: u32 = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct Checkpointing {
     wish: Option<CheckpointPolicy>,
-    /// The next look at the disk. `None` until the sandbox runs, and when nothing has changed since it stopped.
+    /// Time of the next check. `None` until the sandbox runs, and if nothing has changed since it stopped.
     next_at: Option<Instant>,
-    /// Between the last two looks.
+    /// The current delay between checks.
     pause: Duration,
-    /// The last one that had something to take, and how long the next one waits at least, however much the sandbox is used.
+    /// Time of the last check that found changes, and the cooldown after it, which applies regardless of
+    /// activity.
     taken: Option<(Instant, Duration)>,
-    /// The same for the last look, whatever it has found.
+    /// Time and cooldown of the last check, regardless of its result.
     looked: Option<(Instant, Duration)>,
-    /// Somebody has connected since the last look began to be planned.
+    /// Whether a client has connected since the next check was scheduled.
     is_used: bool,
-    /// Since the last one that worked. Each holds the sandbox still, too.
+    /// Consecutive failures. They cause backoff, because each attempt freezes the sandbox.
     failures: u32,
     /// Whether the sandbox was stopped when the latest checkpoint began.
     began_stopped: bool,
@@ -86,7 +89,7 @@ impl Checkpointing {
     pub(super) fn has_begun_to_serve(&mut self, now: Instant) {
         let interval = self.wish.as_ref().and_then(|wish| wish.every);
         let has_one = self.wish.as_ref().is_some_and(|wish| wish.last.is_some());
-        // It was resumed after a failure.
+        // The sandbox was resumed after a failed checkpoint, so keep the backoff.
         if self.failures > 0 {
             return;
         }
@@ -94,7 +97,8 @@ impl Checkpointing {
         self.next_at = interval.map(|interval| now + self.pause.min(interval));
     }
 
-    /// One that is used now and then has its changes saved soon, one that is used all the time once in each interval.
+    /// Moves the next check forward. Occasional changes are saved quickly, while a busy sandbox is saved once
+    /// per interval.
     pub(super) fn is_used(&mut self, now: Instant) {
         self.is_used = true;
         if let (Some(next_at), 0) = (self.next_at, self.failures) {
@@ -103,7 +107,7 @@ impl Checkpointing {
         }
     }
 
-    /// How long the next look waits at least.
+    /// Records a check and returns the minimum delay before the next one.
     fn rest_after(&mut self, has_changed: bool, interval: Duration, now: Instant) -> Duration {
         let rest = match self.taken {
             _ if !has_changed => LOOK_AGAIN_AFTER.min(interval),
@@ -139,7 +143,7 @@ impl Checkpointing {
                 Some(now + pause)
             }
             (Container::Serving, None) => None,
-            // Until the record has it, and nothing has changed since.
+            // Repeat until the checkpoint is recorded and nothing has changed since.
             _ => (has_changed || self.is_behind()).then_some(now + AGAIN_AFTER),
         };
     }
@@ -174,7 +178,7 @@ impl Reconciler {
                     None => slot.checkpointing.is_behind().then_some(ReportKind::CheckpointUnchanged),
                 }
             }
-            // Whether the sandbox is still there is found out by whoever watches it.
+            // The exit watch detects whether the sandbox is gone.
             Err(error) => {
                 slot.container = match error {
                     OperationError::Unleased => slot.after_unleased(running.kind),

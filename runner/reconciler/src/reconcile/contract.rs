@@ -1,4 +1,4 @@
-//! What the core is told, what it answers, and the limits and deadlines that it works with.
+//! The reconciler core's events, actions, limits and timeouts.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,41 +8,43 @@ use atoll_runtime::{Exit, Found, Incarnation};
 
 use crate::assignment::{Assignment, CaptureRequest, Captured, CheckpointPolicy, CheckpointTaken, Report};
 
-/// From the first create or start for a desired state until the daemon's hello.
+/// Timeout from the first create or start for a desired state until the daemon's hello.
 pub const LAUNCH_DEADLINE: Duration = Duration::from_secs(30);
-/// For fetching and unpacking an image. Not part of the launch, which begins when the image is here.
+/// Timeout for fetching and unpacking an image. The launch timeout starts afterwards.
 pub const PROVIDE_DEADLINE: Duration = Duration::from_secs(15 * 60);
-/// For one stop (grace included), one removal or one adoption.
+/// Timeout for one stop, including the grace period.
 pub const STOP_DEADLINE: Duration = Duration::from_secs(30);
 pub const REMOVE_DEADLINE: Duration = Duration::from_secs(60);
 pub const ADOPT_DEADLINE: Duration = Duration::from_secs(5);
-/// For one pause or resume, which may write or read a whole memory.
+/// Timeout for a pause or resume, which may write or read all of the sandbox's memory.
 pub const PAUSE_DEADLINE: Duration = Duration::from_secs(270);
-/// For one change of egress rules or of user and environment.
+/// Timeout for updating the egress rules, or the user and environment.
 pub const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
 pub const RESIZE_DEADLINE: Duration = Duration::from_secs(60);
-/// For one capture of a disk, which may be large.
+/// Timeout for one attempt to capture a disk, which may be large.
 pub const CAPTURE_DEADLINE: Duration = Duration::from_secs(600);
 /// How long a capture may take from its request until it is reported as failed.
 pub const CAPTURE_PATIENCE: Duration = Duration::from_secs(1200);
-/// Per node, checkpoints included. Each keeps a disk and a CPU busy.
+/// Limit per node, including checkpoints. Each capture saturates a disk and a CPU.
 pub const CAPTURES_AT_ONCE: usize = 2;
-/// Attempts at one operation before the sandbox is reported as failed. Removal is retried for ever: delete always wins.
+/// Attempts per operation before the sandbox is reported as failed. Removal is retried indefinitely.
 pub const ATTEMPTS_MAX: u32 = 3;
 pub const BACKOFF_FIRST: Duration = Duration::from_millis(200);
 pub const BACKOFF_MAX: Duration = Duration::from_secs(15);
-/// Sandboxes whose images may be fetched at once. Those with the same image share its download.
+/// Maximum number of sandboxes fetching images concurrently. Sandboxes with the same image share its
+/// download.
 pub const PROVIDES_MAX: usize = 256;
-/// A report is repeated when the record still differs after this.
+/// A report is resent at this interval until the record matches.
 pub const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(2);
-/// How long a sandbox that was never on the wanted list is left alone: the node's replica may still be catching up.
+/// Grace period before removing a sandbox that was never assigned, because the node's replica may still be
+/// catching up.
 pub const ORPHAN_GRACE: Duration = Duration::from_secs(10);
-/// How often the sandboxes that really exist are listed.
+/// Interval between full listings of the runtime's sandboxes.
 pub const LIST_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Every sandbox that is placed on this node; the whole list each time.
+    /// The complete list of sandboxes assigned to this node.
     Wanted(Vec<Arc<Assignment>>),
     Completed {
         operation_id: OperationId,
@@ -53,29 +55,29 @@ pub enum Event {
         operation_id: OperationId,
         result: Result<Captured, OperationError>,
     },
-    /// A checkpoint has completed; `None`: nothing had changed.
+    /// A checkpoint has completed. The result is `None` if nothing had changed.
     Checkpointed {
         operation_id: OperationId,
         result: Result<Option<CheckpointTaken>, OperationError>,
     },
-    /// A container that was being watched has ended.
+    /// A watched container has exited or disappeared.
     Ended {
         watch: Watch,
         ended: Ended,
     },
-    /// The answer to [`Action::List`]; `None` when it failed.
+    /// The result of [`Action::List`], or `None` if it failed.
     Listed(Option<Vec<Found>>),
-    /// This node has lost its lease, so its sandboxes are frozen and nobody may be told anything of them, or it has it again. Then the wanted
-    /// list is newer than the loss.
+    /// `true`: this node has lost its lease, so its sandboxes are frozen and must not be reported on.
+    /// `false`: it has regained the lease, and its assignments are newer than the loss.
     Fenced(bool),
-    /// The node hands this sandbox to another one and does to it what is needed for that, or no longer does.
+    /// The node has started or cancelled a migration, during which it controls the sandbox directly.
     Leaving {
         incarnation: Incarnation,
         leaves: bool,
     },
     /// The next checkpoint of this sandbox is due now.
     Save(Incarnation),
-    /// Somebody has connected to these sandboxes, and may change their disks.
+    /// Clients have connected to these sandboxes and may modify their disks.
     Used(Vec<Incarnation>),
     Tick,
 }
@@ -90,24 +92,24 @@ pub enum Ended {
     Vanished,
 }
 
-/// Why an operation failed, as far as the core must distinguish it. The texts are for the user.
+/// Operation failures, classified by how the core handles them. The messages are user-facing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OperationError {
     /// Retrying cannot help.
     Final(String),
-    /// May pass: engine restarting, host busy, deadline missed.
+    /// A retry may succeed, for example after an engine restart, a busy host or a timeout.
     Passing(String),
     /// The disk could not be read for a capture or a checkpoint. The sandbox is in the same state as before.
     Unreadable(String),
-    /// The paused sandbox cannot go on, for this reason, and is stopped.
+    /// The paused sandbox cannot be resumed and is now stopped.
     MemoryLost(String),
-    /// The sandbox is paused, and has kept its memory for this reason.
+    /// The sandbox is paused, but its memory was not released.
     MemoryKept(String),
     /// The container should exist but does not.
     Vanished,
     /// The image must be fetched before the create.
     ImageMissing,
-    /// Everything of this node is frozen, which it has yet to hear: see [`Event::Fenced`].
+    /// The lease has expired and all sandboxes are frozen, but [`Event::Fenced`] has not arrived yet.
     Unleased,
     /// The core cancelled it with [`Action::Cancel`].
     Cancelled,
@@ -115,19 +117,19 @@ pub enum OperationError {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Completes with [`Event::Completed`] at `deadline` at the latest; a capture with [`Event::Captured`], a checkpoint
-    /// with [`Event::Checkpointed`].
+    /// Start an operation. It completes by `deadline` with [`Event::Completed`], or with [`Event::Captured`]
+    /// or [`Event::Checkpointed`] for captures and checkpoints.
     Begin {
         operation_id: OperationId,
         incarnation: Incarnation,
         operation: Operation,
         deadline: Instant,
     },
-    /// The operation still completes with an event.
+    /// Cancel an operation. It still produces a completion event.
     Cancel {
         operation_id: OperationId,
     },
-    /// Send [`Event::Ended`] when the container ends.
+    /// Send [`Event::Ended`] when the container exits.
     Watch(Watch),
     Send(Report),
     List,
@@ -138,28 +140,30 @@ pub enum Operation {
     /// Fetch the image and unpack it.
     Provide(Arc<SandboxSpec>),
     Create(Arc<SandboxSpec>),
-    /// Create it, and give it the memory that it had on another node, or that its parent had, so that it only has to be resumed.
+    /// Create the sandbox and restore its memory from another node or from its parent, leaving it ready to
+    /// resume.
     Recall {
         spec: Arc<SandboxSpec>,
         memory: String,
     },
-    /// Start it with a new secret, and wait for the daemon's hello.
+    /// Start the sandbox with a new secret, and wait for the daemon's hello.
     Start(Arc<SandboxSpec>),
-    /// Check that the daemon of a running container accepts the stored secret. One that goes on from its parent's memory gets that first, and the
-    /// user and the environment.
+    /// Check that the daemon of a running container accepts the stored secret. A fork resumed from its
+    /// parent's memory first receives its secret, user and environment.
     Adopt(Arc<SandboxSpec>),
     Pause,
-    /// One whose memory is on disk mounts its buckets again, so it takes their keys.
+    /// Resume the sandbox. The specification supplies bucket credentials, because restoring memory from disk
+    /// remounts the buckets.
     Resume(Arc<SandboxSpec>),
     SetEgress(Arc<SandboxSpec>),
     /// Apply the resources of the current specification.
     Resize(Arc<SandboxSpec>),
-    /// Save the disk as an image, and maybe the memory as another one.
+    /// Save the disk as an image, and optionally the memory as a second image.
     Capture {
         wish: CaptureRequest,
         how: Quiesce,
     },
-    /// Save what the disk has changed since the last checkpoint.
+    /// Save the disk changes since the last checkpoint.
     Checkpoint {
         wish: CheckpointPolicy,
         how: Quiesce,
@@ -170,7 +174,7 @@ pub enum Operation {
     Remove,
 }
 
-/// What keeps a disk from changing while it is read.
+/// How a disk is kept consistent while it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Quiesce {
     /// The sandbox is stopped or frozen.
@@ -179,11 +183,11 @@ pub enum Quiesce {
     ByFreezing,
 }
 
-/// One run of a sandbox, so that the end of an earlier run is not mistaken for the end of this one.
+/// Identifies one run of a sandbox, so that an exit from an earlier run is ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Watch {
     pub incarnation: Incarnation,
-    /// The start or adoption that proved that it serves.
+    /// The start or adoption that verified this run.
     pub since: OperationId,
 }
 
@@ -192,16 +196,16 @@ pub struct Watch {
 pub struct Reachable {
     pub incarnation: Incarnation,
     pub serving: bool,
-    /// It does not serve, though it should and nothing has gone wrong: this node is fenced, or was until just now.
+    /// The sandbox is healthy but temporarily not serving, because this node is or just was fenced.
     pub is_returning: bool,
     pub desired_version: u64,
     pub state: StartProgress,
 }
 
-/// How far the newest request for a sandbox to run has come.
+/// Progress of the latest request to run a sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartProgress {
-    /// It serves with the specified user, environment and egress rules.
+    /// The sandbox is serving with the specified user, environment and egress rules.
     Granted,
     UnderWay,
     Failed(String),
@@ -217,13 +221,13 @@ pub struct Counts {
     pub operations_waiting: usize,
 }
 
-/// What becomes of sandboxes that ran when this machine was restarted.
+/// What to do with sandboxes that were running when the machine rebooted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AfterRestart {
-    /// They are stopped, and the reason is reported.
+    /// Leave them stopped and report the reason.
     #[default]
     Stop,
-    /// They start again. One that was paused is stopped, as its memory is lost.
+    /// Restart them. Paused sandboxes are left stopped, because their memory is lost.
     Start,
 }

@@ -1,34 +1,35 @@
 //! Chooses the next operation for each sandbox.
 //!
-//! A sandbox's container is in one of seven states, and its assignment sets the goal. The operation is
-//! read off a table (`-` = nothing to do), so a lost message can only delay:
+//! A container is in one of seven states, and its assignment sets the goal. The operation follows from this
+//! table (`-` means none), so a lost message only causes a delay:
 //!
 //! ```text
-//!              Serving   Frozen   Down    Gone        (a goal "as is" does nothing at all)
-//!  Absent      Create    -        -       (forgotten)     or Provide, when a create has found no image
-//!                                       (a goal "stored" is like Gone, but remembered)
+//!              Serving   Frozen   Down    Gone
+//!  Absent      Create    -        -       (pruned)  Provide instead of Create if the image is missing
 //!  Stopped     Start     -        -       Remove
-//!  Unproven    Adopt     Pause    Stop    Remove    runs, but its daemon has not answered this process
-//!  Serving     -         Pause    Stop    Remove    runs, and its daemon has said hello or answered
+//!  Unverified  Adopt     Pause    Stop    Remove    running; its daemon has not responded to this process
+//!  Serving     -         Pause    Stop    Remove    running; its daemon has sent a hello or responded
 //!  Frozen      Resume    -        Stop    Remove
-//!  HalfFrozen  Resume    Pause    Stop    Remove    a pause or a resume failed midway
-//!  Uncertain   Stop      Stop     Stop    Remove    another operation failed midway: it may run or not
+//!  MaybeFrozen Resume    Pause    Stop    Remove    a pause or resume failed midway
+//!  Uncertain   Stop      Stop     Stop    Remove    another operation failed midway; it may be running
 //! ```
+//!
+//! The goal `AsIs` never causes an operation. `Archived` acts like `Gone`, but keeps the slot.
 //!
 //! Exceptions and additions to the table:
 //!
-//! - SetEgress comes first before a start or a resume, and when the egress rules change while a sandbox serves.
-//! - Resize comes next when the resources have changed and the sandbox is stopped, serving or frozen, unless it must
-//!   pause, stop or go first. See `reconcile/resizing.rs`.
-//! - One that cannot go on from its memory starts afresh, and its reports say so.
-//! - A sandbox that was started before somebody claimed it gets its user and environment (Identify), and cannot be
-//!   reached before. One whose secrets have changed gets its environment, too, and serves meanwhile.
-//! - When nothing else is due, a requested image of the disk is captured, and then a checkpoint of it. A serving sandbox
-//!   is frozen for it and resumed afterwards, whatever the result. See `reconcile/{capturing,checkpointing}.rs`.
-//! - A failure turns the goal Serving into Down until the user changes the desired state (`desired_version` grows), or
-//!   into Frozen if the sandbox still has its memory: the next start goes on from there. A sandbox that could not be
-//!   paused keeps running. One that has ended when it should be paused has lost its memory,
-//!   which is a failure.
+//! - SetEgress precedes a start or resume, and runs when the egress rules of a serving sandbox change.
+//! - Resize comes next if the resources have changed and the sandbox is stopped, serving or frozen, unless it
+//!   must first be paused, stopped or removed. See `reconcile/resizing.rs`.
+//! - A sandbox that cannot resume from its memory is cold-started, and this is reported.
+//! - A sandbox claimed from a warm pool is unreachable until it receives its user and environment (Identify).
+//!   A sandbox whose secrets have changed also receives its environment, but keeps serving.
+//! - When nothing else is due, requested captures run, followed by checkpoints. A serving sandbox is frozen
+//!   for them and always resumed afterwards. See `reconcile/{capturing,checkpointing}.rs`.
+//! - A failure changes the goal from Serving to Down until `desired_version` increases. If the sandbox still
+//!   has its memory, the goal becomes Frozen instead, so that the next start resumes it.
+//! - A sandbox that could not be paused keeps running. A sandbox that exits while it should be paused has
+//!   lost its memory and fails.
 
 use std::time::Instant;
 
@@ -48,10 +49,10 @@ pub(super) enum Goal {
     Serving,
     Frozen,
     Down,
-    /// Archived: nothing of it stays here, but it is not deleted.
+    /// Removed from this node, but not deleted.
     Stored,
     Gone,
-    /// Leave it alone: it is newer than the node's replica knows, or could not be paused.
+    /// Do nothing: the sandbox is newer than the node's replica, is migrating, or could not be paused.
     AsIs,
 }
 
@@ -71,9 +72,10 @@ impl Reconciler {
                 self.next_kind(*i, slot, Some(now)).map(|kind| (kind, slot.waiting_since, *i))
             })
             .collect();
-        // Operations that somebody waits for or that free the host go first, then those that have waited longest.
+        // Prioritize operations that a client is waiting for or that free resources, then order by waiting
+        // time.
         due.sort_by_key(|(kind, since, incarnation)| (kind.rank(), *since, *incarnation));
-        // Fetches take long, so they have a limit of their own and do not hold up other operations.
+        // Fetches are slow, so they have a separate limit and do not block other operations.
         let providing = self.heeded_slots().filter_map(|(_, slot)| slot.operation.as_ref());
         let mut providing = providing.filter(|running| running.kind == Kind::Provide).count();
         for (kind, _, incarnation) in due {
@@ -81,7 +83,7 @@ impl Reconciler {
             match kind {
                 Kind::Provide if providing >= PROVIDES_MAX => continue,
                 Kind::Provide => providing += 1,
-                // A claim waits for this, and it costs next to nothing, so it does not queue behind creates.
+                // Identify is cheap and blocks a claim, so it does not queue behind creates.
                 Kind::Identify if others >= self.operations_max * 2 => continue,
                 Kind::Identify => {}
                 _ if others >= self.operations_max => continue,
@@ -97,8 +99,8 @@ impl Reconciler {
     fn begin(&mut self, kind: Kind, incarnation: Incarnation, now: Instant, actions: &mut Vec<Action>) {
         let spec = self.assignment_of(incarnation).map(|assignment| assignment.spec.clone());
         let memory = self.assignment_of(incarnation).and_then(|assignment| assignment.memory.clone());
-        let slot = self.slots.get_mut(&incarnation).expect("only slots are due");
-        // What could not be brought back once cannot be the next time.
+        let slot = self.slots.get_mut(&incarnation).expect("due operations have a slot");
+        // Do not retry a memory restore that has already failed.
         let memory = memory.filter(|_| slot.began_anew.is_none());
         let recalls = memory.is_some();
         let egress = spec.as_ref().map(|spec| spec.egress.clone());
@@ -142,7 +144,7 @@ impl Reconciler {
             (Kind::Remove, _) => Operation::Remove,
         };
         let deadline = match kind {
-            // All of its files are copied.
+            // Creating a volume copies all of its files.
             Kind::Create if is_volume => now + PROVIDE_DEADLINE,
             Kind::Create if recalls => now + PAUSE_DEADLINE,
             Kind::Create | Kind::Start => *slot.launch_since.get_or_insert(now) + LAUNCH_DEADLINE,
@@ -173,8 +175,8 @@ impl Reconciler {
         actions.push(Action::Begin { operation_id, incarnation, operation, deadline });
     }
 
-    /// Cancels operations such as a start when the sandbox must stop or go. A create is short and may finish, so that
-    /// nothing appears after its removal.
+    /// Cancels operations that the goal has made obsolete, such as the start of a sandbox that must stop. A
+    /// create is short and is allowed to finish, so that nothing appears after the removal.
     fn cancel_pointless(&mut self, actions: &mut Vec<Action>) {
         let pointless: Vec<Incarnation> = self
             .heeded_slots()
@@ -185,7 +187,7 @@ impl Reconciler {
                     Kind::Provide | Kind::Start | Kind::Adopt => {
                         !matches!(goal, Goal::Serving | Goal::Frozen)
                     }
-                    // They may take long, with a large memory.
+                    // These can be slow for a sandbox with a lot of memory.
                     Kind::Pause | Kind::Resume => matches!(goal, Goal::Down | Goal::Stored | Goal::Gone),
                     // The desired state of the sandbox itself comes first. The capture is retried later.
                     Kind::Capture | Kind::Checkpoint => !capturing::fits(slot.container, goal),
@@ -203,7 +205,7 @@ impl Reconciler {
         }
     }
 
-    /// Implements the table at the top of this file. Without a time, checkpoints do not count.
+    /// Implements the table at the top of this file. Checkpoints are ignored if `now` is `None`.
     pub(super) fn next_kind(
         &self,
         incarnation: Incarnation,
@@ -244,8 +246,8 @@ impl Reconciler {
                 Goal::Down,
             ) => Kind::Stop,
         };
-        // An older incarnation of the same sandbox must end before the newer one begins.
-        // Nor may one begin while a newer one is here that the replica does not know yet.
+        // An older incarnation must be removed before a newer one starts. An incarnation also must not start
+        // while this node has a newer one that the replica does not know about yet.
         let fenced = self.generations(incarnation.sandbox_id).any(|other| other != incarnation);
         (!fenced || kind == Kind::Remove || kind == Kind::Stop).then_some(kind)
     }
@@ -286,7 +288,7 @@ impl Reconciler {
         let Some(assignment) = self.assignment_of(incarnation) else { return false };
         let is_behind = match &slot.identity {
             Some(identity) => !identity.is_of(&assignment.spec),
-            // It was told by an earlier process, or its secrets have changed since.
+            // The identity was sent by an earlier process, and the secrets may have changed since.
             None => !assignment.spec.secrets.is_empty(),
         };
         is_behind || is_for_another(assignment, slot)

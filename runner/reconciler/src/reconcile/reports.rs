@@ -67,8 +67,8 @@ impl Reconciler {
                 desired_version: assignment.desired_version,
                 kind,
             };
-            let said = self.said.get_mut(&assignment.sandbox_id).expect("set with the wanted list");
-            // After a claim, the record is already right. Without a report, a claim costs one write and not two.
+            let said = self.said.get_mut(&assignment.sandbox_id).expect("inserted with the assignment");
+            // After a claim, the record is already correct. Skipping the report saves a second write.
             if recorded && said.report.kind == report.kind && assignment.origin == Origin::Claimed {
                 *said = LastReport { report, at: None };
                 continue;
@@ -103,10 +103,11 @@ impl Reconciler {
         let busy = slot.is_some_and(Slot::is_moving);
         let was_frozen = matches!(assignment.phase, Phase::Pausing | Phase::Paused | Phase::Resuming);
         match (assignment.desired, container) {
-            // Being adopted: it kept running while this process was away, so it is not reported as starting.
+            // The sandbox kept running while this process was down, so do not report it as starting during
+            // adoption.
             (Desired::Running, Container::Unproven) if assignment.phase == Phase::Running => Phase::Running,
             (Desired::Running, Container::Serving) if !busy => Phase::Running,
-            // After a fence: nobody has asked for it, and it goes on at once.
+            // Frozen by a fence rather than on request. It resumes immediately.
             (Desired::Running, Container::Frozen) if assignment.phase == Phase::Running => Phase::Running,
             (Desired::Running, Container::Frozen | Container::HalfFrozen) => Phase::Resuming,
             (Desired::Running, Container::Unproven) if was_frozen => Phase::Resuming,

@@ -30,7 +30,8 @@ impl Resizing {
         (self.wished.is_some() && self.answer.is_none()).then_some(Kind::Resize)
     }
 
-    /// `told` is what the runtime was given. If the desired resources have changed since, the result is ignored.
+    /// Records the result of resizing to `attempted`. The result is ignored if the desired resources have
+    /// changed since.
     fn completed(&mut self, told: Option<Resources>, result: Result<(), OperationError>) {
         if self.wished != told {
             return;
@@ -55,7 +56,8 @@ impl Resizing {
 }
 
 impl Reconciler {
-    /// A sandbox that cannot be resized goes on as it was and does not count as failed.
+    /// Handles the result of a resize. A failed resize leaves the sandbox unchanged and does not mark it as
+    /// failed.
     pub(super) fn resized(
         &mut self,
         incarnation: atoll_runtime::Incarnation,
@@ -97,7 +99,7 @@ impl Reconciler {
         }
     }
 
-    /// When the next result must be repeated.
+    /// Returns when the next resize report must be resent.
     pub(super) fn next_word_on_size(&self) -> Option<Instant> {
         self.heeded_slots()
             .filter_map(|(_, slot)| slot.resizing.said_at)

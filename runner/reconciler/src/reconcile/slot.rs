@@ -1,4 +1,5 @@
-//! What is known of one sandbox on this node: its container, the operation under way, and how earlier ones ended.
+//! Per-sandbox reconciler state: the container's state, the in-flight operation, and the results of earlier
+//! operations.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use super::resizing::Resizing;
 use super::{ATTEMPTS_MAX, AfterRestart, BACKOFF_FIRST, BACKOFF_MAX, LAUNCH_DEADLINE, OperationId};
 use crate::assignment::Assignment;
 
-/// The reason of the failure when a sandbox's disk is lost.
+/// Failure reason for a sandbox whose disk is lost.
 pub const DISK_GONE: &str =
     "the sandbox's container is no longer on its node; starting it again makes an empty one";
 pub(super) const IMAGE_GONE: &str = "the image was removed from the node while the sandbox was being made";
@@ -21,7 +22,7 @@ pub(super) const RESTARTED: &str =
 pub(super) const MEMORY_LOST: &str =
     "the paused sandbox was terminated and its memory is lost; its files are kept, start it again";
 
-/// Begins the reason why a sandbox's programs were started anew.
+/// Prefix of the reason reported for a cold start.
 pub(super) const MEMORY_GONE: &str =
     "the sandbox was restarted from its files, because its memory could not be restored";
 
@@ -47,18 +48,18 @@ pub(super) struct Slot {
     pub(super) resizing: Resizing,
     /// The user and environment that the daemon received last, or `None` if they are unknown.
     pub(super) identity: Option<Identity>,
-    /// Why its programs were started anew, though they were to go on. Until the next desired state.
+    /// Why the sandbox was cold-started instead of resumed. Cleared when the desired state changes.
     pub(super) began_anew: Option<String>,
-    /// Why its pause has not given its memory back. Until the next desired state.
+    /// Why the pause did not release the memory. Cleared when the desired state changes.
     pub(super) only_frozen: Option<String>,
-    /// The state in which it was found, until a wanted list has it and decides what that means.
+    /// The state in which the sandbox was discovered, kept until its first assignment arrives.
     pub(super) found: Option<FoundState>,
 }
 
-/// What is known of the sandbox's image on this node.
+/// Availability of the sandbox's image on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ImageHere {
-    /// The next create finds out.
+    /// Determined by the next create.
     Unknown,
     Missing,
     Provided,
@@ -79,14 +80,14 @@ pub(super) enum Container {
 pub(super) struct Running {
     pub(super) operation_id: OperationId,
     pub(super) kind: Kind,
-    /// What the assignment had for these when the operation began.
+    /// The assignment's egress rules, identity and resources at the start of the operation.
     pub(super) egress: Option<Egress>,
     pub(super) identity: Option<Identity>,
     pub(super) resources: Option<Resources>,
-    /// Of a create: it also brings back what the sandbox, or its parent, had in memory.
+    /// Whether a create also restores the memory of the sandbox or its parent.
     pub(super) recalls: bool,
     pub(super) cancelled: bool,
-    /// A fence began or ended meanwhile.
+    /// Whether the node was fenced or unfenced during the operation.
     pub(super) met_fence: bool,
 }
 
@@ -117,20 +118,20 @@ pub(super) struct Failure {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailureKind {
     Fault,
-    /// The machine was restarted: nothing is wrong with the sandbox.
+    /// The machine rebooted. The sandbox is not at fault.
     Interruption,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ownership {
-    /// Never in a wanted list of this process; found here at this time.
+    /// Discovered at `since`, and never assigned during the lifetime of this process.
     NeverWanted {
         since: Instant,
     },
     Wanted,
 }
 
-/// What a sandbox's daemon has been told of whom the sandbox is for.
+/// The user, environment and CA certificate sent to a sandbox's daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Identity {
     user: String,
@@ -201,8 +202,8 @@ impl Slot {
         Slot { found: Some(state), ..Slot::fresh(container, Ownership::NeverWanted { since: now }, now) }
     }
 
-    /// For a sandbox that the runtime does not have. If the record says that it has been here, its disk is lost.
-    /// One that failed stays failed. Any other is new.
+    /// Creates the slot for a sandbox that the runtime does not have at startup. If the record shows that it
+    /// existed here, its disk is lost. A failed sandbox stays failed, and any other is treated as new.
     pub(super) fn missing_at_start(assignment: &Assignment, now: Instant) -> Slot {
         let mut slot = Slot::fresh(Container::Absent, Ownership::Wanted, now);
         slot.desired_version = Some(assignment.desired_version);
@@ -246,7 +247,8 @@ impl Slot {
             }
             _ => {}
         }
-        // It ended while nobody watched. If the record still says that it runs, that is a failure.
+        // The sandbox exited while the runner was down. That is a failure if the record still shows it as
+        // running.
         if assignment.desired == Desired::Running {
             match &assignment.phase {
                 Phase::Resuming => self.fail(Some(assignment.desired_version), MEMORY_LOST),
@@ -280,7 +282,8 @@ impl Slot {
         self.operation.as_ref().is_some_and(changes)
     }
 
-    /// `None` if the sandbox should not run, so that its end is no failure.
+    /// Marks the sandbox as failed. `desired_version` is `None` if the sandbox should not be running, in
+    /// which case no failure is recorded.
     pub(super) fn fail(&mut self, desired_version: Option<u64>, reason: &str) {
         let kind = FailureKind::Fault;
         self.failure = desired_version.map(|desired_version| Failure {
@@ -319,7 +322,7 @@ impl Slot {
             | Kind::Stop => self.attempts >= ATTEMPTS_MAX,
             Kind::Remove | Kind::Capture | Kind::Checkpoint | Kind::Resize => false,
         };
-        // The first reason stays, because failures during the cleanup after it explain nothing.
+        // Keep the first reason, because later cleanup failures would hide the root cause.
         if given_up && self.failure.is_none() {
             self.fail(desired_version, reason);
         }
@@ -329,8 +332,8 @@ impl Slot {
         self.failure.as_ref().filter(|failure| failure.desired_version == desired_version)
     }
 
-    /// Whether it can still go on from where it was frozen. One that cannot even be frozen again may have ended long ago, and is stopped, so that
-    /// it can start.
+    /// Returns whether the sandbox may still be resumable. If it repeatedly cannot be refrozen, it may have
+    /// exited, and is stopped so that it can start again.
     pub(super) fn may_have_memory(&self) -> bool {
         match self.container {
             Container::Frozen => true,
@@ -343,16 +346,18 @@ impl Slot {
         }
     }
 
-    /// Frozen by somebody else, if it runs at all. To resume one that was not changes nothing.
+    /// Assumes that a running sandbox was frozen externally. This is safe, because resuming a running sandbox
+    /// is a no-op.
     pub(super) fn may_be_frozen(&mut self, desired: Option<Desired>) {
         if matches!(self.container, Container::Serving | Container::Unproven) {
-            // Whoever wants it paused must not take this for done.
+            // A requested pause must still be performed.
             let is_to_pause = desired == Some(Desired::Paused);
             self.container = if is_to_pause { Container::HalfFrozen } else { Container::Frozen };
         }
     }
 
-    /// After the runner has refused to let it run. It has frozen everything, or will at once.
+    /// Returns the container's state after a lease error. The runtime has frozen all sandboxes or is about
+    /// to.
     pub(super) fn after_unleased(&self, kind: Kind) -> Container {
         match self.after_failed(kind) {
             Container::HalfFrozen if kind != Kind::Pause => Container::Frozen,
@@ -367,7 +372,7 @@ impl Slot {
             Kind::Adopt => Container::Unproven,
             Kind::Pause | Kind::Resume => Container::HalfFrozen,
             Kind::SetEgress | Kind::Resize | Kind::Identify => self.container,
-            // It was frozen for it and may still be, unless it has ended meanwhile.
+            // The sandbox was frozen for the read and may still be, unless it has exited.
             Kind::Capture | Kind::Checkpoint if self.container == Container::Serving => Container::HalfFrozen,
             Kind::Capture | Kind::Checkpoint => self.container,
         }
@@ -378,7 +383,7 @@ pub(super) fn backoff(attempts: u32) -> Duration {
     BACKOFF_FIRST.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(BACKOFF_MAX)
 }
 
-/// The explanation to users why a sandbox ended by itself.
+/// Returns a user-facing description of an unexpected exit.
 pub(crate) fn describe_exit(exit: &Exit) -> String {
     match exit {
         Exit { out_of_memory: true, .. } => "the sandbox ran out of memory".to_owned(),

@@ -1,4 +1,4 @@
-//! The core as a list of calls: what was wanted, what happened, what it did.
+//! Tests the reconciler core by feeding it events and checking its actions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ struct World {
     core: Reconciler,
     now: Instant,
     wanted: BTreeMap<SandboxId, Assignment>,
-    /// Every action since the last look.
+    /// The dial table, built from the core's reachability changes.
     doors: BTreeMap<SandboxId, Reachable>,
     done: Vec<Action>,
 }
@@ -89,12 +89,12 @@ impl World {
             self.doors.remove(&sandbox_id);
             self.doors.extend(reachable.map(|reachable| (sandbox_id, reachable)));
         }
-        assert!(self.doors.values().cloned().eq(self.core.reachable()), "every change is told");
+        assert!(self.doors.values().cloned().eq(self.core.reachable()), "every reachability change is published");
         self.check_nothing_was_overlooked();
         self
     }
 
-    /// A look at all sandboxes finds nothing more than the look at those that are heeded.
+    /// Asserts that reconciling all sandboxes yields nothing beyond reconciling the dirty set.
     fn check_nothing_was_overlooked(&mut self) {
         let (counts, wake) = (self.core.counts(), self.core.next_wake(self.now));
         let attention = self.core.attention.clone();
@@ -160,7 +160,7 @@ impl World {
         self.handle(Event::Tick)
     }
 
-    /// Completes what runs for the incarnation.
+    /// Completes the incarnation's in-flight operation.
     fn complete(&mut self, incarnation: Incarnation, result: Result<(), OperationError>) -> &mut World {
         let running = self.core.operations.iter().find(|(_, of)| **of == incarnation);
         let operation_id = *running.unwrap_or_else(|| panic!("nothing runs for {incarnation:?}")).0;
@@ -187,7 +187,7 @@ impl World {
         self.handle(Event::Ended { watch: Watch { incarnation, since }, ended: Ended::Exited(exit) })
     }
 
-    /// Operations begun and broken off since the last look, in words.
+    /// Returns the names of the operations started or cancelled since the last call.
     fn operations(&mut self) -> Vec<String> {
         let mut words = Vec::new();
         self.done.retain(|action| {
@@ -456,17 +456,17 @@ fn a_fault_of_the_spec_is_not_tried_again_until_the_wish_is_new() {
 
 #[test]
 fn delete_wins_over_everything() {
-    // While it is created: what appears is removed.
+    // During a create, the sandbox is removed once it exists.
     let mut world = World::new();
     world.placed(1).wish(1, Desired::Deleted).ok(1);
     assert_eq!(world.operations(), ["Create g1", "Remove g1"]);
 
-    // While it starts: the start is broken off.
+    // During a start, the start is cancelled.
     let mut world = World::new();
     world.placed(1).ok(1).wish(1, Desired::Deleted).fails(1, OperationError::Cancelled);
     assert_eq!(world.operations(), ["Create g1", "Start g1", "Cancel", "Remove g1"]);
 
-    // While it cannot be removed: for ever, with a pause.
+    // A failing removal is retried indefinitely with backoff.
     for _ in 0..10 {
         world.fails(1, OperationError::Passing("engine down".into())).later(BACKOFF_MAX);
         assert_eq!(world.operations(), ["Remove g1"]);
@@ -540,7 +540,7 @@ fn a_list_finds_what_no_watch_has_told() {
     world.running(1).running(2).running(3);
     world.later(LIST_INTERVAL);
     assert!(world.done.contains(&Action::List));
-    // Sandbox 3 changes while the list is under way, so the list is not believed about it.
+    // Sandbox 3 changes during the listing, so its listed state is ignored.
     world.wish(3, Desired::Stopped).ok(3).wish(3, Desired::Running).ok(3).recorded(3, Phase::Running);
     world.done.clear();
 

@@ -1,4 +1,4 @@
-//! Disks that are wanted as images.
+//! Tests for capturing disks as images.
 
 use super::*;
 use crate::assignment::{CaptureRequest, Captured};
@@ -140,7 +140,7 @@ fn the_wish_for_the_sandbox_comes_before_the_wish_for_its_disk() {
     world.captures(1, Err(OperationError::Cancelled));
     assert_eq!(world.operations(), ["Stop g1"]);
     world.ok(1);
-    assert_eq!(world.operations(), ["Capture g1"], "of the stopped one, then");
+    assert_eq!(world.operations(), ["Capture g1"], "the capture is retried after the stop");
 
     let mut world = World::new();
     world.running(1).wants_capture(1, 1).wish(1, Desired::Deleted);
@@ -157,7 +157,7 @@ fn a_sandbox_that_ends_while_it_is_captured_is_reported_and_not_resumed() {
 
     assert!(matches!(world.reports().first(), Some(ReportKind::Phase(Phase::Failed { .. }))));
     assert_eq!(world.operations(), ["Capture g1"]);
-    assert_eq!(world.later(BACKOFF_MAX).operations(), ["Capture g1"], "its disk is there still");
+    assert_eq!(world.later(BACKOFF_MAX).operations(), ["Capture g1"], "the disk still exists");
 }
 
 #[test]

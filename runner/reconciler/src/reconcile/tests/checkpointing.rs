@@ -1,4 +1,4 @@
-//! Checkpoints of disks.
+//! Tests for checkpoint scheduling.
 
 use super::*;
 use crate::assignment::{CheckpointPolicy, CheckpointTaken};
@@ -27,7 +27,7 @@ impl World {
         self.handle(Event::Checkpointed { operation_id, result })
     }
 
-    /// Ticks each second, and returns after how many of them an operation began.
+    /// Ticks once per second, and returns the number of seconds until a checkpoint starts.
     fn seconds_until_operation(&mut self) -> Option<u64> {
         assert_eq!(self.operations(), Vec::<String>::new());
         (1..=600).find(|_| {
@@ -45,7 +45,7 @@ fn a_young_sandbox_has_checkpoints_soon_and_an_older_one_in_its_interval() {
     let mut waits = Vec::new();
     for _ in 0..6 {
         waits.push(world.seconds_until_operation().unwrap());
-        assert!(world.core.reachable().all(|reachable| reachable.serving), "it serves all along");
+        assert!(world.core.reachable().all(|reachable| reachable.serving), "the sandbox keeps serving");
         world.checkpoints(1, Ok(None));
     }
 
@@ -97,7 +97,7 @@ fn a_stopped_sandbox_has_one_at_once_and_costs_nothing_once_that_is_recorded() {
     );
     world.recorded(1, Phase::Stopped).keeps(1, None, Some(taken(7)));
 
-    assert_eq!(world.seconds_until_operation(), Some(15), "whether the report arrived");
+    assert_eq!(world.seconds_until_operation(), Some(15), "one more check confirms that the report arrived");
     world.checkpoints(1, Ok(None));
     assert_eq!(world.seconds_until_operation(), None);
 }
@@ -125,7 +125,7 @@ fn one_that_failed_is_tried_again_and_the_sandbox_goes_on() {
     world.ok(1).ok(1);
     assert_eq!(world.operations(), ["Adopt g1"]);
 
-    assert_eq!(world.seconds_until_operation(), Some(30), "each holds it still");
+    assert_eq!(world.seconds_until_operation(), Some(30), "retries back off because they freeze the sandbox");
     world.checkpoints(1, Err(OperationError::Passing("disk full".into()))).ok(1).ok(1).operations();
     assert_eq!(world.seconds_until_operation(), Some(60));
     world.checkpoints(1, Ok(Some(taken(7))));

@@ -1,4 +1,4 @@
-//! A sandbox that runs before anybody has asked for it becomes somebody's.
+//! Tests for claiming sandboxes from a warm pool.
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn it_is_told_whom_it_is_for_and_reached_by_nobody_before() {
 
     assert_eq!((world.door().serving, world.door().state), (true, StartProgress::Granted));
     assert_eq!(world.door().desired_version, 2);
-    assert_eq!(world.reports(), [], "the record says all along that it runs");
+    assert_eq!(world.reports(), [], "the record already shows it as running");
     assert_eq!(world.tell().operations(), Vec::<String>::new());
 }
 
@@ -80,7 +80,7 @@ fn a_new_process_tells_it_again_and_a_started_one_knows() {
     let mut world = World::finding(vec![found(1, 1, FoundState::Running)]);
     world.wanted(1, 1, Desired::Running, Phase::Running).claimed(1, "root");
     assert_eq!(world.ok(1).ok(1).operations(), ["Adopt g1", "SetEgress g1", "Identify g1"]);
-    assert!(!world.door().serving, "it may still be as it was before it was claimed");
+    assert!(!world.door().serving, "the daemon may still have its pre-claim identity");
     assert!(world.ok(1).door().serving);
 
     world.wish(1, Desired::Stopped).ok(1).wish(1, Desired::Running).ok(1);

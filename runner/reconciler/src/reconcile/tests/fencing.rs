@@ -1,4 +1,4 @@
-//! What a node does that may own nothing for a while.
+//! Tests for fencing and migration.
 
 use super::*;
 
@@ -18,15 +18,15 @@ fn what_is_still_its_own_goes_on_and_the_rest_is_removed() {
     let mut world = World::new();
     world.running(1).running(2).handle(Event::Fenced(true));
 
-    // The second has another owner.
+    // Sandbox 2 has failed over to another node.
     world.unwanted(2).handle(Event::Fenced(false));
 
     assert_eq!(world.operations(), ["Remove g1", "Resume g1"]);
     world.ok(1);
-    assert_eq!(world.operations(), ["Adopt g1"], "its daemon may have ended");
+    assert_eq!(world.operations(), ["Adopt g1"], "the daemon may have exited");
     world.ok(1);
     assert!(world.core.reachable().all(|reachable| reachable.serving));
-    assert_eq!(world.reports(), [], "the record never heard of it");
+    assert_eq!(world.reports(), [], "fencing is not reported");
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn one_that_was_frozen_before_this_process_had_reached_it_goes_on() {
 
     assert_eq!(world.operations(), ["Resume g1", "Adopt g1"]);
     assert!(world.core.reachable().all(|reachable| reachable.serving));
-    assert_eq!(world.reports(), [], "the record never heard of it");
+    assert_eq!(world.reports(), [], "fencing is not reported");
 }
 
 #[test]

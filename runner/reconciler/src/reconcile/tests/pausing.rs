@@ -1,4 +1,4 @@
-//! Pause and resume.
+//! Tests for pause and resume.
 
 use super::*;
 
@@ -181,7 +181,7 @@ fn what_cannot_be_resumed_keeps_its_memory_for_the_next_start() {
     world.wish(1, Desired::Running).ok(1).ok(1);
     assert_eq!(world.operations(), ["Resume g1", "Adopt g1"]);
 
-    // One that has ended can be neither resumed nor paused.
+    // An exited sandbox can be neither resumed nor paused.
     world.wish(1, Desired::Paused).ok(1).wish(1, Desired::Running).operations();
     fail(&mut world);
     fail(&mut world);

@@ -1,4 +1,4 @@
-//! Images that are not here yet: fetched in their own time, which counts for no launch.
+//! Tests for fetching missing images, which does not count against the launch timeout.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What sandboxes may reach, while they run and before.
+//! Tests for egress rule updates.
 
 use super::*;
 
@@ -21,7 +21,7 @@ fn a_change_is_carried_out_once_while_the_sandbox_serves() {
     let mut world = World::new();
     world.running(1).may_reach(1, "10.0.0.0/8");
     assert_eq!(world.operations(), ["SetEgress g1"]);
-    assert!(world.core.reachable().all(|reachable| reachable.serving), "it serves meanwhile");
+    assert!(world.core.reachable().all(|reachable| reachable.serving), "the sandbox keeps serving");
 
     world.ok(1).tell();
 

@@ -1,4 +1,4 @@
-//! Sandboxes that get other resources than they had.
+//! Tests for resizing sandboxes.
 
 use super::*;
 
@@ -45,7 +45,7 @@ fn what_rests_is_resized_as_it_rests_and_before_it_runs_again() {
         assert_eq!(world.resizes(1, MORE).operations(), ["Resize g1"]);
 
         world.wish(1, Desired::Running);
-        assert_eq!(world.operations(), Vec::<String>::new(), "not in the middle of it");
+        assert_eq!(world.operations(), Vec::<String>::new(), "the start waits for the resize");
 
         let then = if at_rest == Desired::Stopped { "Start g1" } else { "Resume g1" };
         assert_eq!(world.ok(1).operations(), [then]);
