@@ -1,4 +1,4 @@
-//! The runtime in this process.
+//! Runs the suite against an in-process runtime.
 
 use crate::seam::direct as through;
 

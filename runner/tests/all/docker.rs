@@ -1,5 +1,5 @@
-//! On a real engine: limits, walls, dialling, adoption, and that nothing is left behind.
-//! The image is a busybox, imported, so no registry is needed; the daemon is `stand_in_daemon.rs`.
+//! Tests limits, isolation, dialling, adoption and cleanup on a real Docker Engine. The image is an imported
+//! BusyBox, so no registry is needed. The daemon is `stand_in_daemon.rs`.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -24,7 +24,7 @@ use crate::world::{Folder, World, eventually, incarnation, next_number, sandbox,
 
 const IMAGE: &str = "atoll-runner-test:busybox";
 
-/// One test's node. Whatever happens, its containers, network and rules go with it.
+/// A test node. Dropping it removes its containers, network and firewall rules.
 struct Host {
     folder: Folder,
     config: DockerConfig,
@@ -63,7 +63,7 @@ impl Host {
         format!("atoll-{}-{}-g{generation}", &node[..8], sandbox(number))
     }
 
-    /// Output of a command inside, as root; what fails is part of the output.
+    /// Runs a script as root in a sandbox, and returns its stdout and stderr.
     fn run(&self, number: u8, script: &str) -> String {
         docker(&["exec", &self.container(number, 1), "sh", "-c", script])
     }
@@ -141,7 +141,8 @@ fn import_image(folder: &Folder) {
     });
 }
 
-/// `ATOLL_TEST_DAEMON=<path>` puts the real daemon in its place (adoption and lifecycle hold with either).
+/// Builds the stub daemon, or reads the real one from `ATOLL_TEST_DAEMON`. The adoption and lifecycle tests
+/// pass with either.
 fn build_stand_in(folder: &Folder) -> Bytes {
     if let Some(real) = std::env::var_os("ATOLL_TEST_DAEMON") {
         return Bytes::from(std::fs::read(real).unwrap());
@@ -194,7 +195,7 @@ async fn a_sandbox_has_its_limits_and_no_privileges() {
     let groups = "cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/pids.max; \
                   cat /sys/fs/cgroup/memory/memory.limit_in_bytes /sys/fs/cgroup/memory.max";
     let groups = host.run(1, groups);
-    assert!(groups.contains("2048") && groups.contains("1073741824"), "the kernel's own words: {groups}");
+    assert!(groups.contains("2048") && groups.contains("1073741824"), "cgroup limits: {groups}");
 
     assert!(host.run(1, "mknod /tmp/disk b 254 0").contains("not permitted"));
     assert!(host.run(1, "echo > /.atoll/x").contains("Read-only"));
@@ -207,7 +208,7 @@ async fn a_sandbox_has_its_limits_and_no_privileges() {
 async fn a_sandbox_reaches_neither_the_host_nor_its_neighbours_nor_the_metadata_service() {
     let (host, other) = (Host::new(), Host::new());
     let (mut world, mut other_world) = (host.world().await, other.world().await);
-    // On every address inside, so that only the walls can refuse.
+    // Listen on all of the sandbox's addresses, so that only the firewall can block a connection.
     let web = || SandboxSpec { env: [("PUBLIC_PORT".into(), "81".into())].into(), ..spec(IMAGE) };
     for number in [1, 2] {
         world.place(number, web());
@@ -215,7 +216,7 @@ async fn a_sandbox_reaches_neither_the_host_nor_its_neighbours_nor_the_metadata_
     other_world.place(3, web());
     eventually("two run", async || world.runner.status().counts.serving == 2).await;
     other_world.until_running(3).await;
-    // On every address of the host, as the node's own ports are.
+    // Listen on all host addresses, as the node does.
     let listener = TcpListener::bind("0.0.0.0:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let accepted = Arc::new(AtomicU32::new(0));
@@ -235,7 +236,7 @@ async fn a_sandbox_reaches_neither_the_host_nor_its_neighbours_nor_the_metadata_
         assert_eq!(host.run(number, &format!("nc -w 5 {} 81 < /dev/null", address(host, number))), "inside");
     }
 
-    // The same try from a container without walls comes through, so a refusal below means something.
+    // Control: the same connection succeeds from an unrestricted container.
     let attempt = |address: &str, port| format!("nc -w 2 {address} {port} < /dev/null && echo reached");
     let control = docker(&["run", "--rm", IMAGE, "/bin/sh", "-c", &attempt(&outside, port)]);
     assert_eq!((control.as_str(), accepted.swap(0, Ordering::Relaxed)), ("reached", 1));
@@ -253,11 +254,11 @@ async fn a_sandbox_reaches_neither_the_host_nor_its_neighbours_nor_the_metadata_
         let said = host.run(1, &attempt(&address, port));
         assert!(said.contains("timed out") && !said.contains("reached"), "{address}:{port}: {said}");
     }
-    assert_eq!(accepted.load(Ordering::Relaxed), 0, "somebody has come through");
+    assert_eq!(accepted.load(Ordering::Relaxed), 0, "a connection reached the host");
     accepting.abort();
 }
 
-/// Answers at a link-local address, where clouds serve a machine's metadata, until the test ends.
+/// Starts a server on a link-local address to simulate a cloud metadata service.
 fn link_local_server() -> (Namespace, String) {
     let number = next_number() % 64;
     let (host, address) =
@@ -277,7 +278,7 @@ fn link_local_server() -> (Namespace, String) {
     (cloud, address)
 }
 
-/// An address of the host that is not a bridge of ours.
+/// Returns a host address that does not belong to an Atoll bridge.
 fn host_address() -> String {
     let addresses = Command::new("hostname").arg("-I").output().unwrap();
     let addresses = String::from_utf8_lossy(&addresses.stdout).into_owned();
@@ -305,7 +306,7 @@ async fn a_dial_reaches_programs_on_localhost_with_and_without_a_network() {
     }
     let interfaces = host.run(2, "ls /sys/class/net");
     assert_eq!(interfaces, "lo");
-    // Dialling has left nobody in a sandbox's namespace: this process still sees the host's interfaces.
+    // Dialling left no thread in a sandbox's namespace: this process still sees the host's interfaces.
     assert!(std::fs::read_dir("/sys/class/net").unwrap().count() > 1);
 }
 
@@ -328,7 +329,7 @@ async fn a_restarted_runner_adopts_what_runs_and_fences_what_is_old() {
     second.place_as(2, 2, spec(IMAGE), Desired::Running, Phase::Pending);
 
     second.until_running(2).await;
-    eventually("the adopted one answers", async || {
+    eventually("the adopted sandbox responds", async || {
         second.runner.dial(sandbox(1), Generation(1), Target::Daemon).await.is_ok()
     })
     .await;
@@ -410,7 +411,7 @@ async fn stop_start_and_delete_work_and_destroy_all_leaves_nothing() {
     assert_eq!(host.folder.sandbox_folders(), 0);
 }
 
-/// The disk of such a sandbox, too, as the engine keeps it.
+/// Also covers disk images committed by the engine.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "deploy/test.sh docker"]
 async fn an_image_of_the_nodes_store_is_given_to_the_engine_and_goes_with_the_node() {
@@ -444,13 +445,13 @@ async fn an_image_of_the_nodes_store_is_given_to_the_engine_and_goes_with_the_no
     let again = tokio::join!(world.runner.provide(&pinned), world.runner.provide(&pinned));
     assert_eq!(again, (Ok(()), Ok(())));
 
-    // As after a restart: nothing is remembered.
+    // Use a new runtime with no in-memory state, as after a restart.
     world.runner.shutdown().await;
     host.runtime().teardown().await.unwrap();
 
     assert_eq!(host.what_is_left(), Vec::<String>::new());
     assert!(!is_there(&given) && !ids().contains(&disk.reference));
-    assert!(is_there(IMAGE), "it is the operator's");
+    assert!(is_there(IMAGE), "the operator's image is retained");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -496,5 +497,5 @@ async fn check_names_a_missing_image_and_a_foreign_network_stops_the_start() {
         matches!(&refused, Err(RuntimeError::Host(text)) if text.contains("docker network rm")),
         "{refused:?}"
     );
-    assert!(runtime.start(incarnation(1, 1)).await.is_err(), "nothing starts without walls or container");
+    assert!(runtime.start(incarnation(1, 1)).await.is_err(), "start fails without a firewall or container");
 }

@@ -1,7 +1,7 @@
-//! The runner from outside: with a fake runtime, and on a real Docker engine where there is one; each in this process
-//! and behind the socket of another.
+//! Integration tests for the runner, with a fake runtime and with Docker. Each runs both in-process and over
+//! the runner socket.
 
-// One suite, two ways to the runtime.
+// The same suite is compiled for both transports.
 #[allow(clippy::duplicate_mod)]
 mod direct;
 #[allow(clippy::duplicate_mod)]

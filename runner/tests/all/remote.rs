@@ -1,4 +1,4 @@
-//! The runtime behind a Unix socket, as `atoll runner` has it; and what only the socket itself can do wrong.
+//! Runs the suite over a Unix socket, as `atoll runner` does, plus socket-specific tests.
 
 use crate::seam::remote as through;
 

@@ -1,4 +1,4 @@
-//! The ways from a runner to its runtime.
+//! Connects a reconciler to its runtime, either directly or over a socket.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ pub fn direct(runtime: Arc<dyn Runtime>, _folder: &Folder) -> Arc<dyn Runtime> {
     runtime
 }
 
-/// The server lives as long as the test.
+/// Serves `runtime` over a socket for the rest of the test, and returns a client.
 pub fn remote(runtime: Arc<dyn Runtime>, folder: &Folder) -> Arc<dyn Runtime> {
     let server = Server::start(runtime, folder);
     Arc::new(RemoteRuntime::new(server.client()))
 }
 
-/// What `atoll runner` is, without a process of its own.
+/// An in-process equivalent of `atoll runner`.
 pub struct Server {
     pub socket: PathBuf,
     node_dir: PathBuf,
@@ -55,7 +55,7 @@ impl Server {
         RemoteConfig { socket: self.socket.clone(), data_dir: self.node_dir.clone() }
     }
 
-    /// Everything that is under way breaks off, and the socket goes.
+    /// Aborts all in-flight requests and removes the socket.
     pub async fn stop(self) {
         self.cancel.cancel();
         self.served.await.unwrap();

@@ -7,7 +7,7 @@ fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
 }
 
-/// Whatever the last column of a table has in backticks.
+/// Returns the backticked names in the last column of the page's tables.
 fn named() -> BTreeSet<String> {
     let page = std::fs::read_to_string(workspace().join("docs/internals/isolation-tests.md")).unwrap();
     let cells = page.lines().filter_map(|line| line.strip_prefix('|')?.strip_suffix('|')?.rsplit('|').next());
@@ -27,7 +27,7 @@ fn sources(dir: &Path, found: &mut Vec<String>) {
     }
 }
 
-/// The trials of the embedded runtime: the strings in its lists of rules.
+/// Returns the names in an embedded runtime test module's `RULES` list.
 fn trials_of(source: &str) -> BTreeSet<String> {
     strings_of(source, "const RULES: &[Rule] = &[")
 }
@@ -37,7 +37,7 @@ fn strings_of(source: &str, list: &str) -> BTreeSet<String> {
     lists.flat_map(|(names, _)| names.split('"').skip(1).step_by(2)).map(str::to_owned).collect()
 }
 
-/// All lists of rules, the scenarios with real nodes, and `fn the_rule()` below a mark.
+/// Returns all test names in `source`: rule lists, end-to-end scenarios and functions with a test attribute.
 fn tests_of(source: &str) -> BTreeSet<String> {
     let mut tests = strings_of(source, ": &[Rule] = &[");
     tests.extend(strings_of(source, "const ALL: &[(&str, Scenario)] = &["));

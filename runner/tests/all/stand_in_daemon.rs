@@ -1,8 +1,11 @@
-//! A stand-in for the daemon, for tests of the runner alone: std only, built static by the test that needs it.
-//! Says hello, answers `GET` on its port after the preamble, reaps nothing, ends on SIGTERM.
-//! The sandbox's environment (in its config) steers it: `MUTE` never says hello, `QUIT` exits with 3 at once,
-//! `LOCALHOST_PORT` also listens there, on 127.0.0.1 only, and answers `inside` to everybody; `PUBLIC_PORT` the same on
-//! every address.
+//! A stub daemon for runner tests. It uses only `std` and is built statically by the test that needs it. It
+//! sends a hello, responds to `GET` after the preamble, reaps no children and exits on SIGTERM.
+//!
+//! The sandbox environment in its config controls it:
+//! - `MUTE`: never send the hello.
+//! - `QUIT`: exit immediately with code 3.
+//! - `LOCALHOST_PORT`: also listen on this port of 127.0.0.1, and write `inside` to every client.
+//! - `PUBLIC_PORT`: the same on all addresses.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -58,7 +61,7 @@ fn serve(mut stream: TcpStream, expected: &str) {
     }
 }
 
-/// The value of `"name":"value"`. Enough for what the runner writes.
+/// Extracts the value of `"name":"value"`, which is sufficient for the runner's JSON.
 fn text_of(json: &str, name: &str) -> Option<String> {
     let rest = json.split_once(&format!("\"{name}\":\""))?.1;
     Some(rest.split_once('"')?.0.to_owned())

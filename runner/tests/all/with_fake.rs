@@ -1,4 +1,4 @@
-//! The task, the mounts, the hello and the doors, over a runtime without containers.
+//! Tests the actor, mounts, hello and dialling against a fake runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +68,7 @@ async fn who_may_not_be_dialled_is_told_apart() {
     assert_eq!(dial(1, 5, 3000).await, Err(RunnerDialError::Overloaded));
     drop(held);
     assert_eq!(dial(1, 5, 3000).await, Ok(()));
-    // The daemon's port is the daemon's, by whatever name.
+    // The daemon's port cannot be dialled as an ordinary port.
     let disguised = runner.dial(sandbox(1), Generation(5), Target::Port(2280)).await.map(drop);
     assert_eq!(disguised, Err(RunnerDialError::PortClosed));
 }
@@ -93,7 +93,7 @@ async fn a_machine_where_nothing_starts_is_failing_until_a_probe_does() {
     let mut world = World::start(config, through(Arc::new(fake.clone()), &folder)).await.unwrap();
     fake.set_fault(FakeCall::Start, Some(Fault::Error(RuntimeError::Host("no loop device".into()))));
     (1..=3).for_each(|number| world.place(number, a_spec()));
-    eventually("it is failing", async || world.runner.is_failing()).await;
+    eventually("the breaker opens", async || world.runner.is_failing()).await;
     for number in 1..=3 {
         world.wish(number, Desired::Deleted);
         world.until_deleted(number).await;
@@ -106,11 +106,11 @@ async fn a_machine_where_nothing_starts_is_failing_until_a_probe_does() {
     };
 
     tokio::time::timeout(Duration::from_secs(60), probed()).await.expect("a probe");
-    assert!(world.runner.is_failing(), "time alone mends nothing");
+    assert!(world.runner.is_failing(), "a failed probe keeps the breaker open");
     fake.set_fault(FakeCall::Start, None);
     tokio::time::timeout(Duration::from_secs(60), probed()).await.expect("another probe");
 
-    eventually("it takes sandboxes again", async || !world.runner.is_failing()).await;
+    eventually("the breaker closes", async || !world.runner.is_failing()).await;
 }
 
 #[tokio::test]
@@ -162,7 +162,7 @@ async fn a_sandbox_that_ends_by_itself_has_failed_with_the_reason() {
     fake.end(incarnation(1, 1), Exit { code: Some(137), out_of_memory: true });
     fake.end(incarnation(2, 1), exit(4));
 
-    // Whichever report comes first, both are recorded on the way.
+    // Both reports are recorded regardless of their order.
     assert!(world.until_failed(1).await.contains("out of memory"));
     eventually("the exit code is in the status", async || world.runner.status().counts.failed == 2).await;
     world.wish(1, Desired::Running);
@@ -287,7 +287,7 @@ async fn a_paused_sandbox_stays_so_over_a_restart_of_the_runner_and_goes_on_when
     assert_eq!((fake.calls(FakeCall::Start), fake.calls(FakeCall::Resume)), (1, 1));
 }
 
-/// A store with an image of one empty layer in it, and its name.
+/// Returns a store with a single-layer image, and that image's reference.
 async fn store_with_image(folder: &Folder) -> (Store, String) {
     let (dir, seeds, registries) = (folder.path().join("store"), Vec::new(), Registries::default());
     let store = Store::open(StoreConfig { dir, seeds, registries }).unwrap();
@@ -317,7 +317,7 @@ async fn a_running_sandboxs_disk_becomes_an_image_and_the_sandbox_goes_on() {
     assert_eq!(kept.bytes, 4096);
     assert!(kept.reference.starts_with("atoll.internal/o/s@sha256:"), "{}", kept.reference);
     let image = store.resolve(&kept.reference).await.unwrap();
-    assert_eq!(image.layers.len(), 2, "the image it was made from, and what it has written");
+    assert_eq!(image.layers.len(), 2, "the base layer and the sandbox's changes");
     world.runner.dial(sandbox(1), Generation(1), Target::Daemon).await.unwrap();
 }
 
@@ -331,12 +331,12 @@ async fn whatever_breaks_off_a_capture_the_sandbox_is_not_left_frozen() {
     first.place(1, spec(&image));
     first.until_running(1).await;
 
-    // The layer breaks off, again and again.
+    // Reading the layer fails on every attempt.
     fake.set_layer(FakeLayer::BreaksOff(vec![1; 100].into()));
     first.wants_capture(1, 1);
     let reason = first.until_captured(1).await.unwrap_err();
     assert!(reason.contains("disk"), "{reason}");
-    eventually("it goes on", async || !fake.is_paused(incarnation(1, 1))).await;
+    eventually("the sandbox is resumed", async || !fake.is_paused(incarnation(1, 1))).await;
     eventually("it serves requests", async || first.runner.status().counts.serving == 1).await;
     assert_eq!(first.wanted[&1].phase, Phase::Running);
 
@@ -353,7 +353,7 @@ async fn whatever_breaks_off_a_capture_the_sandbox_is_not_left_frozen() {
     second.until_captured(1).await.unwrap();
 
     assert!(!fake.is_paused(incarnation(1, 1)));
-    assert_eq!(fake.calls(FakeCall::Start), 1, "it was never started anew");
+    assert_eq!(fake.calls(FakeCall::Start), 1, "the sandbox was not restarted");
 }
 
 #[tokio::test]
@@ -392,7 +392,7 @@ async fn what_a_running_sandbox_may_reach_is_changed_without_a_restart() {
     world.wanted.get_mut(&1).unwrap().spec = spec.clone().into();
     world.tell();
 
-    eventually("the runtime holds it", async || fake.spec(incarnation(1, 1)) == Some(spec.clone())).await;
+    eventually("the runtime has the new rules", async || fake.spec(incarnation(1, 1)) == Some(spec.clone())).await;
     assert_eq!(fake.calls(FakeCall::Start), 1);
 }
 
@@ -418,7 +418,7 @@ async fn an_orphan_goes_after_its_grace_and_not_before_the_first_list() {
     assert_eq!(fake.existing(), [incarnation(7, 1)]);
     world.tell();
 
-    eventually("the orphan goes", async || fake.existing().is_empty()).await;
+    eventually("the orphan is removed", async || fake.existing().is_empty()).await;
 }
 
 #[tokio::test]
@@ -452,7 +452,7 @@ async fn a_host_that_cannot_run_sandboxes_yet_is_named_and_looked_at_again() {
     let mut world = World { runner, wanted: Default::default(), reports };
     world.place(1, a_spec());
 
-    eventually("the problem is named", async || {
+    eventually("the problem is reported", async || {
         world.runner.status().obstacle().is_some_and(|obstacle| obstacle == "no iptables")
     })
     .await;

@@ -1,4 +1,5 @@
-//! What tests of the runner share: sandboxes by small numbers, a wanted list, and reports that can be waited for.
+//! The harness for runner tests. It identifies sandboxes by small numbers, manages their assignments and
+//! waits for reports.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use atoll_runtime::{Incarnation, Kept, Runtime, RuntimeError};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-/// Longer than anything here may take; a test that waits this long has failed.
+/// Upper bound on any wait. A test that reaches it fails.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 pub struct World {
@@ -65,12 +66,12 @@ impl World {
         let (sender, reports) = mpsc::channel(1024);
         let runner = Runner::start(config, runtime, images, sender).await?;
         if tokio::time::timeout(PATIENCE, runner.until_looked()).await.is_err() {
-            panic!("the runner never saw what runs here: {:?}", runner.status().obstacle());
+            panic!("the initial scan timed out: {:?}", runner.status().obstacle());
         }
         Ok(World { runner, wanted: BTreeMap::new(), reports })
     }
 
-    /// A sandbox of generation 1 that was just placed here.
+    /// Assigns a new sandbox with generation 1.
     pub fn place(&mut self, number: u8, spec: SandboxSpec) {
         self.place_as(number, 1, spec, Desired::Running, Phase::Pending);
     }
@@ -113,7 +114,8 @@ impl World {
         self.runner.set_wanted(self.wanted.values().cloned().map(Arc::new).collect());
     }
 
-    /// Takes reports, as the node's records would, until the newest wish of the sandbox is at this one.
+    /// Applies reports as the node would, until a report for the sandbox's latest desired state matches
+    /// `expected`.
     pub async fn until(&mut self, number: u8, expected: impl Fn(&ReportKind) -> bool) -> ReportKind {
         let runner = self.runner.clone();
         let waiting = async {
@@ -129,18 +131,18 @@ impl World {
         let waited = tokio::time::timeout(PATIENCE, waiting).await;
         let phase = self.wanted.get(&number).map(|assignment| assignment.phase.clone());
         waited.unwrap_or_else(|_| {
-            panic!("sandbox {number} never came so far: {phase:?}, {:?}", runner.status())
+            panic!("timed out waiting for sandbox {number}: {phase:?}, {:?}", runner.status())
         })
     }
 
-    /// Takes reports until each of the sandboxes 1 to `count` has been there.
+    /// Applies reports until each of the sandboxes 1 to `count` has matched `expected`.
     pub async fn until_all(&mut self, count: u8, expected: impl Fn(&ReportKind) -> bool) {
         let mut waiting: std::collections::BTreeSet<u8> = (1..=count).collect();
         let deadline = tokio::time::Instant::now() + PATIENCE;
         while !waiting.is_empty() {
             let report = tokio::time::timeout_at(deadline, self.reports.recv()).await;
             let report =
-                report.unwrap_or_else(|_| panic!("never came so far: {waiting:?}")).expect("the runner runs");
+                report.unwrap_or_else(|_| panic!("timed out waiting for sandboxes {waiting:?}")).expect("the runner runs");
             let version = self.record(&report);
             if version == Some(report.desired_version) && expected(&report.kind) {
                 waiting.retain(|number| sandbox(*number) != report.sandbox_id);
@@ -163,7 +165,7 @@ impl World {
         }
     }
 
-    /// Either, with the reason for the second.
+    /// Waits until the sandbox is running, or returns its failure reason.
     pub async fn until_running_or_failed(&mut self, number: u8) -> Result<(), String> {
         let settled =
             |kind: &ReportKind| matches!(kind, ReportKind::Phase(Phase::Running | Phase::Failed { .. }));
@@ -212,19 +214,19 @@ impl World {
     }
 }
 
-/// Another one for each caller in this process, whichever module it is compiled into.
+/// Returns a number that is unique within this process.
 pub fn next_number() -> u32 {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     NUMBER.fetch_add(1, Ordering::Relaxed)
 }
 
-/// A folder that goes with the test.
+/// A temporary directory that is removed on drop.
 pub struct Folder(PathBuf);
 
 impl Folder {
     pub fn new() -> Folder {
         let number = next_number();
-        // Short, as there are sockets in it.
+        // Keep the path short, because it holds Unix sockets.
         let path = std::env::temp_dir().join(format!("atoll-rt-{}-{number}", std::process::id()));
         std::fs::create_dir_all(&path).unwrap();
         Folder(path)
@@ -249,12 +251,12 @@ impl Drop for Folder {
     }
 }
 
-/// For what is pushed to nobody: asks until it is so.
+/// Polls until `condition` holds, and panics on timeout.
 pub async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let waiting = async {
         while !condition().await {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    assert!(tokio::time::timeout(PATIENCE, waiting).await.is_ok(), "never: {what}");
+    assert!(tokio::time::timeout(PATIENCE, waiting).await.is_ok(), "timed out waiting until: {what}");
 }

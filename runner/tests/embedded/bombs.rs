@@ -1,4 +1,5 @@
-//! Sandboxes that take all they get of something: each hurts only itself, and a neighbour goes on answering.
+//! Resource exhaustion tests. A sandbox that exhausts a resource must only affect itself, while its neighbour
+//! stays responsive.
 
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
@@ -15,21 +16,21 @@ use crate::host::{Host, IMAGE, run, try_run};
 use crate::world::spec;
 
 pub const RULES: &[Rule] = &[
-    ("bombs_of_processes_hurt_nobody_else", |host| explode(host, PROCESSES)),
-    ("bombs_of_memory_hurt_nobody_else", |host| explode(host, MEMORY)),
-    ("bombs_of_files_hurt_nobody_else", |host| explode(host, FILES)),
-    ("a_full_disk_is_the_sandboxs_own", full_disk),
-    ("who_writes_waits_while_the_hosts_disk_is_nearly_full_and_loses_nothing", full_host),
-    ("a_sandbox_that_ends_for_lack_of_memory_says_so", out_of_memory),
+    ("bombs_of_processes_are_contained", |host| explode(host, PROCESSES)),
+    ("bombs_of_memory_are_contained", |host| explode(host, MEMORY)),
+    ("bombs_of_files_are_contained", |host| explode(host, FILES)),
+    ("full_disk_affects_only_its_sandbox", full_disk),
+    ("low_host_disk_pauses_writer_without_data_loss", full_host),
+    ("oom_kill_is_reported", out_of_memory),
 ];
 
-/// On gVisor, where whoever reaches a limit may end their whole sandbox.
-pub const ON_GVISOR: &[Rule] = &[("bombs_on_their_own_kernel_hurt_nobody_else", explode_on_gvisor)];
+/// Tests for gVisor, where reaching a limit may terminate the whole sandbox.
+pub const ON_GVISOR: &[Rule] = &[("resource_exhaustion_is_contained_on_gvisor", explode_on_gvisor)];
 
 struct Bomb {
     name: &'static str,
     script: &'static str,
-    /// What it must have run into, in its output.
+    /// Output that shows that the script hit its limit.
     limit: &'static str,
 }
 
@@ -70,15 +71,15 @@ const FILES: &[Bomb] = &[
     Bomb { name: "flows", script: "timeout 6 probe -hold flows 400000", limit: "" },
 ];
 
-/// The promise, where the neighbour gets its share of a processor.
+/// Latency target when the neighbour gets its fair CPU share.
 const NEIGHBOUR_MEDIAN_MAX: Duration = Duration::from_millis(50);
-/// On a machine that is busy with other work an exec takes longer before the bomb too; this many times as long during it.
+/// Allowed slowdown relative to the baseline, for busy machines that miss the absolute target.
 const SLOWER_THAN_BEFORE_MAX: u32 = 5;
-/// Other work on the machine may begin just then; what hurts does so each time.
+/// Retries filter out unrelated load spikes. Real interference fails every attempt.
 const TRIES_MAX: usize = 3;
 const ASKED: usize = 15;
 
-/// Median and slowest of some commands, each answered right.
+/// Returns the median and maximum latency of a series of commands.
 async fn asked(runner: &RunnerHandle, number: u8) -> (Duration, Duration) {
     let mut took = Vec::new();
     for _ in 0..ASKED {
@@ -118,7 +119,7 @@ fn explode_on_gvisor(host: &Host) {
         world.place(1, small());
         world.until_running(1).await;
         let forks = Bomb { limit: "fork", ..PROCESSES[0] };
-        // Opening is slower here: thirty would be ended before they hold anything.
+        // Opening files is slower on gVisor, so 30 processes would time out before holding any.
         let script =
             "ulimit -n $(ulimit -Hn); for i in 1 2 3 4; do probe -hold files 100000 2>&1 & done | head -n 4";
         let files = Bomb { script, ..FILES[0] };
@@ -134,8 +135,8 @@ fn explode_on_gvisor(host: &Host) {
                 asked(&world.runner, 1).await;
             }
 
-            // It has met its limit, or has taken its own sandbox down.
-            assert!(bursting.is_finished(), "{name} has not gone off");
+            // The script has hit its limit or terminated its own sandbox.
+            assert!(bursting.is_finished(), "{name} did not finish");
             let said = bursting.await.unwrap();
             println!("{name}: {}", format!("{said:?}").chars().take(200).collect::<String>());
             assert!(said.as_ref().map_or(true, |done| done.output.contains(limit)), "{name}: {said:?}");
@@ -146,7 +147,7 @@ fn explode_on_gvisor(host: &Host) {
     });
 }
 
-/// How a neighbour answered.
+/// A neighbour's median latency before and during the load.
 #[derive(Debug)]
 struct Answered {
     before: Duration,
@@ -159,7 +160,8 @@ impl Answered {
     }
 }
 
-/// In the first sandbox, with the second as its neighbour. Afterwards the first is clean, and its daemon answers.
+/// Runs a stressor in sandbox 1 and measures sandbox 2. Then cleans up sandbox 1 and checks that its daemon
+/// responds.
 async fn blow_up(runner: &RunnerHandle, Bomb { name, script, limit }: &'static Bomb) -> Answered {
     let (before, _) = asked(runner, 2).await;
     let first = runner.clone();
@@ -191,7 +193,7 @@ fn full_disk(host: &Host) {
         }
         let findings = format!("{:?}", runtime.check().await.unwrap());
         if findings.contains("disk limit of sandboxes is not enforced") {
-            // Said by the doctor, the API and here; there is nothing to try.
+            // This is reported as a limitation, so there is no limit to test.
             println!("not enforced on this host: {findings}");
             assert!(
                 runtime
@@ -222,7 +224,7 @@ fn full_disk(host: &Host) {
                 image.blocks()
             );
         }
-        // What it has no room for is its own trouble; it can still tidy up, and its neighbour has all of its own.
+        // The full sandbox can still delete files, and its neighbour's quota is unaffected.
         assert_eq!(run(&world.runner, 1, "rm /big && echo room > /more && cat /more").await.output, "room\n");
         let other = run(
             &world.runner,
@@ -237,7 +239,7 @@ fn full_disk(host: &Host) {
 
 fn full_host(host: &Host) {
     const LEFT_BYTES: u64 = 800 << 20;
-    // The node's runner has this small disk for itself, and unmounts it at its end.
+    // Give the runner a small dedicated disk, which it unmounts on teardown.
     let script =
         r#"truncate -s 3G "$1" && mkfs.ext4 -q -m 0 "$1" && mkdir -p "$2" && mount -o loop "$1" "$2""#;
     let state = &host.config.state_dir;
@@ -272,7 +274,7 @@ fn full_host(host: &Host) {
         });
         let refused = async {
             loop {
-                // One that is under way is held, too.
+                // An in-flight command is frozen too, so it needs a timeout.
                 let asked =
                     tokio::time::timeout(Duration::from_millis(500), try_run(&world.runner, 1, "true"));
                 if matches!(asked.await, Ok(Err(reason)) if reason.contains("out of disk space")) {
@@ -282,7 +284,7 @@ fn full_host(host: &Host) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(30), refused).await.expect("it is held");
+        tokio::time::timeout(Duration::from_secs(30), refused).await.expect("the writer is frozen");
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(left() > LEFT_BYTES / 4, "{} MiB are left", left() >> 20);
         assert!(!writing.is_finished());
@@ -295,7 +297,8 @@ fn full_host(host: &Host) {
     });
 }
 
-/// Messages of System V queues stay when whoever sent them is killed, so in the end there is nobody left to kill but the daemon.
+/// System V messages outlive their sender, so eventually the daemon is the only process left for the OOM
+/// killer.
 fn out_of_memory(host: &Host) {
     host.tokio.block_on(async {
         let mut world = host.world(host.runtime()).await;

@@ -1,4 +1,4 @@
-//! Buckets that sandboxes mount, of an S3 service that is not ours.
+//! Tests mounting buckets from an external S3 service.
 
 use std::fs;
 use std::path::PathBuf;
@@ -17,13 +17,13 @@ use crate::host::{Host, IMAGE, run};
 use crate::world::{eventually, incarnation, sandbox, spec};
 
 pub const RULES: &[Rule] = &[
-    ("sandboxes_share_a_bucket_and_each_ones_user_owns_its_files", are_shared),
-    ("a_bucket_that_cannot_be_mounted_says_why", refused),
-    ("a_buckets_client_that_hangs_or_is_killed_holds_nothing_up", hanging),
+    ("shared_bucket_maps_ownership_per_sandbox", are_shared),
+    ("bucket_mount_failure_reports_reason", refused),
+    ("hung_or_killed_bucket_client_does_not_block_lifecycle", hanging),
 ];
 
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
-/// More than the kernel closes by itself before their mount is gone.
+/// More open files than the kernel closes on its own before the unmount.
 const LEFT_OPEN: u32 = 40;
 
 struct Service {
@@ -63,7 +63,7 @@ fn mounting(user: &str, bucket: BucketMount) -> SandboxSpec {
     SandboxSpec { user: user.into(), buckets: vec![bucket], ..spec(IMAGE) }
 }
 
-/// Of this host's clients: those that serve this folder's buckets.
+/// Returns the rclone processes that serve this test's buckets.
 fn rclones(service: &Service) -> Vec<Pid> {
     let endpoint = service.s3.endpoint();
     let pids =
@@ -86,7 +86,7 @@ fn are_shared(host: &Host) {
         reader.mount.read_only = true;
         world.place(4, mounting("root", reader));
         world.until_all(4, |kind| *kind == ReportKind::Phase(atoll_api::sandbox::Phase::Running)).await;
-        assert_eq!(rclones(&service).len(), 1, "one serves all");
+        assert_eq!(rclones(&service).len(), 1, "all mounts share one client");
 
         let said = run(&world.runner, 1, "cd /mnt/data; echo one > file; mkdir folder; stat -c '%u %g' . file folder").await;
         assert_eq!(said.output, "0 0\n0 0\n0 0\n");
@@ -96,7 +96,7 @@ fn are_shared(host: &Host) {
         assert_eq!((said.exit_code, &*said.output), (0, "three\n"));
         let said = run(&world.runner, 4, "cat /mnt/data/folder/two; echo x > /mnt/data/x").await;
         assert!(said.exit_code != 0 && said.output.starts_with("2\n") && said.output.contains("Read-only"), "{said:?}");
-        // A program in a bucket runs, but makes nobody root.
+        // Programs in a bucket can run, but setuid is ignored.
         let said = run(&world.runner, 2, "cp /bin/busybox-suid /mnt/data/busybox; chmod 4755 /mnt/data/busybox; /mnt/data/busybox id -u").await;
         assert_eq!((said.exit_code, &*said.output), (0, "1000\n"));
 
@@ -104,18 +104,18 @@ fn are_shared(host: &Host) {
             let object = service.object(key);
             eventually(key, async || fs::read_to_string(&object).is_ok_and(|there| there == text)).await;
         }
-        // What somebody else puts there is seen soon.
+        // External writes become visible.
         fs::write(service.object("folder/theirs"), "new").unwrap();
         eventually("seen", async || run(&world.runner, 1, "cat /mnt/data/folder/theirs").await.output == "new").await;
 
-        // Neither the keys nor the process are anywhere in a sandbox, or on disk.
+        // The keys and the client process are invisible to sandboxes, and the keys are not on disk.
         let said = run(&world.runner, 1, "mount; cat /proc/*/environ /proc/*/cmdline; ps").await.output;
         assert!(said.contains("/mnt/data") && !said.contains(SECRET_KEY) && !said.contains("rclone"), "{said}");
         let state = &host.config.state_dir;
         let kept = Command::new("grep").args(["-rlF", SECRET_KEY]).arg(state).output().unwrap().stdout;
         assert_eq!(String::from_utf8_lossy(&kept), "");
 
-        // Written a moment before the end, and by programs that never closed them.
+        // Files that are still open when the sandbox is deleted must be uploaded.
         let each = format!("for n in $(seq {LEFT_OPEN}); do");
         run(&world.runner, 1, &format!("{each} (exec 3> /mnt/data/last$n; echo late >&3; exec sleep 1000) > /dev/null 2>&1 & done")).await;
         run(&world.runner, 1, &format!("{each} until grep -q late /mnt/data/last$n; do sleep 0.1; done; done")).await;
@@ -123,7 +123,7 @@ fn are_shared(host: &Host) {
             world.wish(number, Desired::Deleted);
             world.until_deleted(number).await;
         }
-        eventually("the client ends", async || rclones(&service).is_empty()).await;
+        eventually("the client exits", async || rclones(&service).is_empty()).await;
         for number in 1..=LEFT_OPEN {
             assert_eq!(fs::read_to_string(service.object(&format!("last{number}"))).unwrap(), "late\n");
         }
@@ -170,9 +170,9 @@ fn hanging(host: &Host) {
             kill_process(pid, Signal::STOP).unwrap();
         }
         run(&world.runner, 1, "(ls /data/new; cat /data/other) > /dev/null 2>&1 & sleep 0.5").await;
-        // As for a checkpoint.
+        // Pause as a checkpoint would.
         let paused = tokio::time::timeout(ENDS_WITHIN, runtime.pause(incarnation(1, 1))).await;
-        paused.expect("it stands still").unwrap();
+        paused.expect("the pause completes").unwrap();
         runtime.resume(incarnation(1, 1)).await.unwrap();
         let stopping = async {
             world.wish(1, Desired::Stopped);
@@ -185,7 +185,7 @@ fn hanging(host: &Host) {
         }
         world.wish(1, Desired::Running);
         world.until_running(1).await;
-        assert_eq!(run(&world.runner, 1, "cat /data/file").await.output, "1\n", "it has another client");
+        assert_eq!(run(&world.runner, 1, "cat /data/file").await.output, "1\n", "a new client was started");
 
         for pid in rclones(&service) {
             kill_process(pid, Signal::KILL).unwrap();

@@ -1,4 +1,4 @@
-//! Dockerfiles on this runtime, as a node builds them: over the runner's socket, while the node's own sandboxes run.
+//! Tests Dockerfile builds as a node runs them: over the runner socket, alongside the reconciler.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -20,29 +20,29 @@ use crate::seam::Server;
 use crate::world::{PATIENCE, World, eventually, spec};
 
 pub const RULES: &[Rule] = &[
-    ("a_dockerfile_becomes_an_image_that_sandboxes_start_from", becomes_an_image),
-    ("a_second_build_takes_everything_from_the_cache", is_cached),
-    ("a_step_sees_what_the_step_before_it_changed", layers_are_whole),
-    ("what_sdks_write_builds_on_the_base_snapshot", builds_on_debian),
-    ("mounts_are_seen_by_one_step_and_caches_by_the_next", mounts),
-    ("a_failing_step_says_why", failures_are_explained),
-    ("output_of_any_size_and_kind_is_logged_as_text", any_output),
-    ("a_cancelled_build_leaves_nothing", cancelled),
-    ("a_later_process_removes_what_an_earlier_one_was_building", broken_off),
+    ("built_image_starts_sandboxes", becomes_an_image),
+    ("rebuild_is_fully_cached", is_cached),
+    ("build_step_sees_previous_changes", layers_are_whole),
+    ("sdk_dockerfile_builds_on_base_snapshot", builds_on_debian),
+    ("run_mounts_are_temporary_and_caches_persist", mounts),
+    ("failed_build_step_reports_reason", failures_are_explained),
+    ("large_and_binary_build_output_is_logged", any_output),
+    ("cancelled_build_is_cleaned_up", cancelled),
+    ("interrupted_build_is_cleaned_up_after_restart", broken_off),
 ];
 
 /// Where deploy/base/build.sh leaves the default snapshot.
 const DEBIAN: &str = "/var/cache/atoll/base/atoll-base.oci";
 pub const BASE: &str = "atoll.internal/tests/busybox:1";
 
-/// The parts of a node that build.
+/// The node components involved in builds.
 struct Site {
     embedded: Arc<EmbeddedRuntime>,
     runtime: Arc<dyn Runtime>,
     store: Store,
     build_host: SandboxBuildHost,
     builds: Builds,
-    /// It looks after sandboxes all the time, and must leave builds alone.
+    /// A running reconciler, which must ignore build sandboxes.
     world: World,
     steps_dir: PathBuf,
     _server: Server,
@@ -80,7 +80,7 @@ impl Site {
 
     async fn build(&self, id: &str, dockerfile: &str, context: &[(&str, &str)]) -> (BuildState, String) {
         let mut states = self.builds.start(id, request(dockerfile, context)).unwrap();
-        // One on the base snapshot takes 26 s alone, and much longer beside other work.
+        // A build on the base snapshot takes 26 s on an idle machine, and much longer under load.
         let state = tokio::time::timeout(3 * PATIENCE, states.wait_for(BuildState::is_final)).await;
         let state = state.expect("the build ends").unwrap().clone();
         (state, self.log(id))
@@ -100,13 +100,13 @@ impl Site {
         }
     }
 
-    /// As it is on disk; it must be text.
+    /// Reads the log from disk. It must be valid UTF-8.
     fn log(&self, id: &str) -> String {
         let path = self.steps_dir.parent().unwrap().join(format!("builds/{id}.log"));
         String::from_utf8(std::fs::read(path).unwrap()).unwrap()
     }
 
-    /// Whatever steps have on this host, beside the cache and the daemon's binary.
+    /// Lists the resources that steps hold on this host, excluding the cache and the daemon binary.
     async fn of_steps(&self, host: &Host) -> Vec<String> {
         let mut left: Vec<String> =
             self.runtime.list().await.unwrap().iter().map(|found| format!("{found:?}")).collect();
@@ -127,7 +127,7 @@ impl Site {
         host.folder.path().join("store")
     }
 
-    /// Every path that the image's layers above the base have, in order.
+    /// Returns the paths in the image's layers above the base, in order.
     fn paths(&self, image: &Image) -> Vec<String> {
         let mut paths = Vec::new();
         for layer in &image.layers[1..] {
@@ -186,7 +186,7 @@ fn request(dockerfile: &str, context: &[(&str, &str)]) -> BuildRequest {
     }
 }
 
-/// What a sandbox of the image answers.
+/// Runs a command in a new sandbox of the image, and returns its output.
 async fn ask(site: &mut Site, image: &Image, command: &str) -> String {
     site.world.place(1, spec(&image.reference));
     site.world.until_running(1).await;
@@ -256,7 +256,7 @@ CMD ["--port", "8080"]
         let paths = site.paths(&image);
         assert!(!paths.iter().any(|path| ours.iter().any(|ours| path.contains(ours))), "{paths:?}");
 
-        // What was built is something to begin with.
+        // The built image can be used as a base.
         let name: Reference = "atoll.internal/tests/app:1".parse().unwrap();
         site.store.set_name(&name, image.reference.parse().unwrap(), Origin::Given).unwrap();
         let text = format!("AS unused\nFROM {name}\nRUN pwd; id -un; echo $APP_VERSION");
@@ -283,13 +283,13 @@ fn is_cached(host: &Host) {
         site.built("longer", &more, &[("a", "1")]).await;
         assert_eq!(site.embedded.start_timings().len(), starts + 1);
 
-        // Another context is another copy, and other layers on top.
+        // A changed context invalidates the COPY and all later steps.
         let (changed, log) = site.built("changed", text, &[("a", "2")]).await;
         assert_eq!(log.matches("Using cache").count(), 1, "{log}");
         assert_ne!(changed.layers[2..], first.layers[2..]);
         assert!(site.build_host.cached_blobs().is_superset(&first.layers[1..].iter().map(|l| l.blob).collect()));
 
-        // What the store no longer has is made again.
+        // A step whose layer is missing from the store runs again.
         let random = first.layers[3].blob;
         std::fs::remove_file(site.store_dir(host).join("blobs/sha256").join(random.hex())).unwrap();
         let (again, log) = site.built("again", text, &[("a", "1")]).await;
@@ -300,7 +300,7 @@ fn is_cached(host: &Host) {
 }
 
 fn layers_are_whole(host: &Host) {
-    // Attributes are seen by what stores them, as busybox has no program for them.
+    // Extended attributes are not covered here, because BusyBox has no tool for them.
     let dockerfile = r"RUN mkdir -p /d/sub /gone/sub && echo 1 > /d/one && echo 2 > /d/sub/two && echo 3 > /gone/sub/three
 RUN rm /d/one && rm -r /gone && ln /d/sub/two /d/hard && ln -s sub/two /d/soft && mkfifo /d/fifo && chmod 4711 /d/hard && \
     chown -h 1000:1000 /d/soft && rm -r /home/user && mkdir /home/user && rm /bin/ls && truncate -s 100000000 /d/sparse && \
@@ -324,7 +324,7 @@ RUN test ! -e /e && echo at the end
         ] {
             assert!(log.contains(expected), "{expected}\n---\n{log}");
         }
-        // Of those before it was copied.
+        // Only count the layers from before `mv` copied the sparse file.
         let bytes: u64 = image.layers[1..3].iter().map(|layer| layer.blob_bytes).sum();
         assert!(bytes < 1 << 20, "a sparse file has become {bytes} bytes");
         site.destroy(host).await;
@@ -364,7 +364,7 @@ RUN {cached} ls ~/.cache; cat ~/linked; stat -c '%U %h' ~/linked
             assert!(log.contains(expected), "{expected}\n---\n{log}");
         }
 
-        // Another owner has neither the caches nor any step.
+        // Another owner shares neither cache mounts nor cached steps.
         let others = BuildRequest { owner: "another".into(), ..request(&dockerfile, &context) };
         let mut states = site.builds.start("others", others).unwrap();
         states.wait_for(BuildState::is_final).await.unwrap();
@@ -373,7 +373,7 @@ RUN {cached} ls ~/.cache; cat ~/linked; stat -c '%U %h' ~/linked
         let paths = site.paths(&image);
         assert!(!paths.iter().any(|path| path.contains(".cache") || path.contains("srv/new")), "{paths:?}");
 
-        // Another build, later: the cache is still there.
+        // The cache persists for a later build.
         let (_, log) = site.built("again", &format!("USER user\nRUN {cached} cat ~/.cache/seen"), &[]).await;
         assert!(log.contains("\nwas here\n"), "{log}");
         site.destroy(host).await;
@@ -445,7 +445,7 @@ fn failures_are_explained(host: &Host) {
             let reason = site.failed(id, dockerfile).await;
             assert!(reason.contains(words), "{id}: {reason}");
         }
-        // The daemon is no process of the step's to end.
+        // A step cannot kill the daemon.
         let reason = site.failed("pid-1", "RUN kill -9 1; kill -9 -1; exit 5").await;
         assert!(reason.contains("exit code"), "{reason}");
         eventually("nothing is left of failed steps", async || site.of_steps(host).await.is_empty()).await;
@@ -463,7 +463,7 @@ fn any_output(host: &Host) {
 
         assert_eq!(log.matches("0123456789abcde\n").count(), 1048576 / 16);
         assert!(log.contains(&format!("\n{}\nStep 5/5", "x".repeat(300_000))), "the long line");
-        assert!(log.contains("\u{fffd}"), "bytes that are no text");
+        assert!(log.contains("\u{fffd}"), "invalid UTF-8 is replaced");
         assert!(log.ends_with("\né\nthe end\nBuilt\n"), "{}", &log[log.len() - 200..]);
         site.destroy(host).await;
     });
@@ -476,7 +476,7 @@ fn cancelled(host: &Host) {
         let mut states = site.builds.start("c", request(text, &[])).unwrap();
         eventually("the step runs", async || site.log("c").contains("\nbegun\n")).await;
         assert_eq!(site.runtime.list().await.unwrap().len(), 1);
-        // Long enough for the node's own look at what runs here to have seen it and left it alone.
+        // The reconciler must not act on the build sandbox.
         assert!(site.world.runner.status().counts.operations_running == 0);
 
         site.builds.cancel("c");
@@ -484,11 +484,11 @@ fn cancelled(host: &Host) {
         let state = states.wait_for(BuildState::is_final).await.unwrap().clone();
         assert_eq!(state, BuildState::Failed("the build was cancelled".into()));
         eventually("nothing is left", async || site.of_steps(host).await.is_empty()).await;
-        // It can be built after all, from where it came to.
+        // A new build reuses the steps that completed before the cancellation.
         let (_, log) = site.built("c2", "RUN echo first > /first\nRUN cat /first", &[]).await;
         assert!(log.contains("Using cache\n") && log.contains("\nfirst\n"), "{log}");
 
-        // Cancelled at any moment of a step's life.
+        // Cancel at different points in a step's lifecycle.
         for ms in [0, 5, 10, 20, 40, 80] {
             let id = format!("at-{ms}");
             let mut states =
@@ -510,7 +510,7 @@ fn broken_off(host: &Host) {
         eventually("the step runs", async || site.log("b").contains("\nbegun\n")).await;
         site.world.runner.shutdown().await;
     });
-    // As when the process is killed: nobody tidies up.
+    // Simulate a killed process, which does no cleanup.
     first.shutdown_timeout(Duration::from_secs(5));
 
     host.tokio.block_on(async {

@@ -1,4 +1,4 @@
-//! What a disk has changed since a checkpoint.
+//! Tests for incremental checkpoints.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -13,9 +13,9 @@ use crate::host::{Host, IMAGE, run};
 use crate::world::{incarnation, spec};
 
 pub const RULES: &[Rule] = &[
-    ("a_checkpoint_holds_what_has_changed_and_all_of_them_make_the_same_files", are_incremental),
-    ("much_is_read_while_programs_go_on_writing_and_nothing_of_it_is_wrong_in_the_end", reads_ahead),
-    ("a_program_that_has_mapped_a_file_is_not_overlooked", sees_mapped_writes),
+    ("incremental_checkpoints_restore_identical_files", are_incremental),
+    ("precopy_with_concurrent_writes_is_consistent", reads_ahead),
+    ("checkpoint_includes_mmap_writes", sees_mapped_writes),
 ];
 
 struct Checkpoint {
@@ -63,12 +63,12 @@ fn reads_ahead(host: &Host) {
         let since = stack[0].mark;
         assert!(runtime.has_changed(incarnation(1, 1), Some(since)).await.is_ok());
         let little = runtime.read_ahead(incarnation(1, 1), Some(since)).await.unwrap();
-        assert!(little.is_none(), "it is quicker to hold the sandbox still");
+        assert!(little.is_none(), "small changes are not pre-copied");
         run(&world.runner, 1, WRITE).await;
 
         assert!(runtime.has_changed(incarnation(1, 1), Some(since)).await.unwrap());
         let ahead = runtime.read_ahead(incarnation(1, 1), Some(since)).await.unwrap();
-        let ahead = read(ahead.expect("80 MB are much")).await;
+        let ahead = read(ahead.expect("80 MB is enough to pre-copy")).await;
         assert!(ahead.tar.len() > 60_000_000);
         run(&world.runner, 1, "touch /root/stop; while ! [ -e /root/stopped ]; do sleep 0.1; done").await;
         let last = take(&*runtime, Some(ahead.mark)).await;
@@ -78,7 +78,7 @@ fn reads_ahead(host: &Host) {
             last.tar.len()
         );
         let again = take(&*runtime, Some(since)).await;
-        assert!(again.tar.len() > 60_000_000, "as if neither had been kept");
+        assert!(again.tar.len() > 60_000_000, "the older mark still yields all changes");
 
         stack.truncate(stack.len() - ahead.replaces.unwrap() as usize);
         stack.extend([ahead, last]);
@@ -101,17 +101,17 @@ fn are_incremental(host: &Host) {
         let large = "head -c 10000000 /dev/urandom > /root/large.txt; mkdir /root/old; echo 1 > /root/old/file; rm -r /home/user";
         run(&world.runner, 1, large).await;
 
-        // What has changed just before a checkpoint is in the next one, too.
+        // Wait, because changes made just before a checkpoint are also included in the next one.
         tokio::time::sleep(Duration::from_millis(50)).await;
         let first = take(&*runtime, None).await;
         assert!(first.tar.len() > 10_000_000 && first.replaces.is_none());
-        // What its own files say is written a little later.
+        // Delayed writeback must not register as a change.
         for _ in 0..3 {
             tokio::time::sleep(Duration::from_millis(200)).await;
             assert!(!runtime.has_changed(incarnation(1, 1), Some(first.mark)).await.unwrap());
         }
 
-        // Nothing but names and modes.
+        // Metadata-only changes are detected.
         for change in ["mkdir /root/empty", "chmod 700 /root/empty", "rmdir /root/empty", "mv /root/large.txt /root/moved.txt"] {
             run(&world.runner, 1, change).await;
             assert!(runtime.has_changed(incarnation(1, 1), Some(first.mark)).await.unwrap(), "{change}");
@@ -126,9 +126,9 @@ fn are_incremental(host: &Host) {
 
         run(&world.runner, 1, "echo more >> /root/small.txt; mkdir /root/old; echo 2 > /root/old/other").await;
         let third = take(&*runtime, Some(second.mark)).await;
-        assert_eq!(third.replaces, Some(1), "a small layer is written again, so that there are few");
+        assert_eq!(third.replaces, Some(1), "small layers are merged");
 
-        // As if the third had not been kept.
+        // Simulate losing the third checkpoint.
         let again = take(&*runtime, Some(second.mark)).await;
         assert_eq!(again.replaces, Some(1));
         let unknown = take(&*runtime, Some(7)).await;
@@ -143,7 +143,7 @@ fn are_incremental(host: &Host) {
     });
 }
 
-/// The kernel notices such a write only when the page has been on disk since the last one.
+/// The kernel only detects a write through `mmap` if the page was flushed after the previous write.
 fn sees_mapped_writes(host: &Host) {
     host.tokio.block_on(async {
         let runtime = host.runtime();
@@ -151,7 +151,7 @@ fn sees_mapped_writes(host: &Host) {
         world.place(1, spec(IMAGE));
         world.until_running(1).await;
         run(&world.runner, 1, "head -c 4096 /dev/zero > /root/mapped").await;
-        // From outside, on the same file system: busybox cannot map files.
+        // Map the file from the host, because BusyBox cannot.
         let mut pages = Mapped::new(&host.upper().join("root/mapped"));
 
         let mut since = None;

@@ -1,4 +1,4 @@
-//! Sandboxes with a kernel of their own. They keep the rules of all others, but for those that [`DIFFERENT`] names.
+//! gVisor-specific tests. gVisor sandboxes also run all other tests, except those in [`SHARED_KERNEL_ONLY`].
 
 use std::path::Path;
 
@@ -14,49 +14,50 @@ use crate::host::{Host, IMAGE, run};
 use crate::world::spec;
 
 pub const RULES: &[Rule] = &[
-    ("who_asks_for_it_has_a_kernel_of_their_own", has_its_own_kernel),
-    ("what_their_own_kernel_allows_changes_nothing_of_the_hosts", changes_nothing_outside),
-    ("debians_old_release_runs_sandboxes_too", old_release),
-    ("on_their_own_kernel_no_file_socket_or_descriptor_is_the_hosts", has_nothing_of_the_host),
-    ("gvisors_processes_are_nobody_on_the_host_and_filtered", is_confined),
-    ("its_programs_are_asked_to_end_before_they_are_ended", ends_gently),
+    ("gvisor_is_used_when_requested", has_its_own_kernel),
+    ("gvisor_root_cannot_change_host", changes_nothing_outside),
+    ("old_debian_runsc_is_supported", old_release),
+    ("gvisor_exposes_no_host_files_sockets_or_descriptors", has_nothing_of_the_host),
+    ("gvisor_processes_are_unprivileged_and_filtered", is_confined),
+    ("gvisor_stop_sends_sigterm_first", ends_gently),
 ];
 
-/// Rules that are about the host's kernel, which programs on gVisor do not talk to, or that its processes meet as a whole.
+/// Tests that depend on the host kernel's behavior, or on limits that apply to a gVisor sandbox as a whole.
 pub const DIFFERENT: &[&str] = &[
-    // They expect Linux' own refusals. What gVisor allows instead is tried above.
-    "no_file_system_can_be_mounted",
-    "no_device_node_can_be_made_or_opened",
-    "the_kernel_cannot_be_changed",
-    "no_namespace_can_be_made_or_entered",
-    "the_daemon_can_be_neither_read_nor_traced",
-    "what_is_the_hosts_roots_alone_is_not_gained",
-    "no_terminal_takes_pushed_characters",
+    // These expect Linux error codes. The tests above cover what gVisor allows instead.
+    "mounting_is_denied",
+    "device_node_access_is_denied",
+    "kernel_modification_is_denied",
+    "namespace_creation_and_entry_are_denied",
+    "daemon_cannot_be_read_or_traced",
+    "host_root_privileges_are_denied",
+    "terminal_injection_is_denied",
     "only_ordinary_sockets_can_be_opened",
-    "no_way_leads_around_the_filters",
-    "every_attempt_is_judged_and_none_succeeds_for_the_user",
-    "there_is_no_ipv6_and_no_frame_of_ones_own",
-    "kernel_settings_are_not_written",
-    "whatever_the_daemon_starts_is_filtered_and_holds_no_descriptor",
-    "sudo_like_programs_gain_only_the_sandboxs_root",
-    "the_hosts_files_and_sockets_are_out_of_reach",
-    // They look at /dev, /proc and the log of the kernel, which are gVisor's.
-    "devices_are_those_of_every_sandbox",
+    "seccomp_cannot_be_bypassed",
+    "all_probes_are_covered_and_denied_for_user",
+    "ipv6_and_raw_frames_are_blocked",
+    "kernel_settings_are_read_only",
+    "daemon_children_are_filtered_and_inherit_no_descriptors",
+    "setuid_grants_only_sandbox_root",
+    "host_files_and_sockets_are_inaccessible",
+    // These inspect /dev, /proc and the kernel log, which gVisor emulates.
+    "only_standard_devices_exist",
     "host_serial_numbers_and_kernel_logs_are_masked",
-    "a_sandbox_sees_its_own_limits_and_may_ping",
+    "sandbox_sees_own_limits_and_can_ping",
     // The sandbox's first process is gVisor's, and not the daemon.
-    "no_descriptor_leads_outside",
-    // Whoever reaches a limit of memory, processes or files ends the whole sandbox, and gVisor has no limits per user.
-    "bombs_of_processes_hurt_nobody_else",
-    "bombs_of_memory_hurt_nobody_else",
-    "bombs_of_files_hurt_nobody_else",
-    // It fills memory with messages, of which gVisor allows few.
-    "a_sandbox_that_ends_for_lack_of_memory_says_so",
-    "what_the_kernel_counts_per_user_is_counted_per_sandbox",
-    // Named pipes are in memory there.
-    "a_step_sees_what_the_step_before_it_changed",
-    // Each takes some 20 MB.
-    "five_hundred_sandboxes_leave_nothing",
+    "no_host_descriptors_are_leaked",
+    // Reaching a memory, process or file limit terminates the whole sandbox, and gVisor has no per-user
+    // limits.
+    "bombs_of_processes_are_contained",
+    "bombs_of_memory_are_contained",
+    "bombs_of_files_are_contained",
+    // This fills memory with System V messages, which gVisor limits tightly.
+    "oom_kill_is_reported",
+    "per_user_kernel_limits_apply_per_sandbox",
+    // gVisor keeps named pipes in memory.
+    "build_step_sees_previous_changes",
+    // Each gVisor sandbox needs about 20 MB.
+    "five_hundred_sandboxes_leak_nothing",
 ];
 
 pub fn installed(always: bool) -> GvisorConfig {
@@ -106,7 +107,7 @@ fn old_release(host: &Host) {
     });
 }
 
-/// Root inside may do more than on a shared kernel, as that is about the sandbox only.
+/// Root may do more on gVisor than on the shared kernel, because the effects stay within the sandbox.
 fn changes_nothing_outside(host: &Host) {
     const SETTINGS: [&str; 3] =
         ["/proc/sys/kernel/pid_max", "/proc/sys/net/ipv4/ip_forward", "/proc/sys/kernel/hostname"];
@@ -133,7 +134,8 @@ fn has_nothing_of_the_host(host: &Host) {
         let mut world = host.world(host.runtime()).await;
         world.place(1, SandboxSpec { isolation: Isolation::Gvisor, ..spec(IMAGE) });
         world.until_running(1).await;
-        // Also by way of every descriptor, root and working directory that there is inside. What gVisor works with is beside the sandbox's root.
+        // Also try every descriptor, root and working directory. gVisor's bundle is next to the sandbox's
+        // root.
         let script = format!(
             "touch /mine; for way in / /proc/*/root /proc/*/cwd /proc/*/fd/*; do for up in . .. ../../../../../../..; do \
              ls -d $way/$up/mine $way/$up/bundle/config.json $way/$up{}; done; done 2>/dev/null; \
@@ -168,7 +170,8 @@ fn ends_gently(host: &Host) {
     });
 }
 
-/// Whoever breaks out of gVisor is in the walls of every other sandbox, and in gVisor's own filters.
+/// A process that escapes gVisor is still confined by the usual sandbox isolation and by gVisor's seccomp
+/// filters.
 fn is_confined(host: &Host) {
     host.tokio.block_on(async {
         let mut world = host.world(host.runtime()).await;

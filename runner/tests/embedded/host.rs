@@ -1,4 +1,4 @@
-//! One trial's node: its folders, its runtime, an image, and a way to run commands inside.
+//! The per-test node: its directories, runtime and image, and helpers to run commands in sandboxes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -38,7 +38,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// `gvisor`: its sandboxes have kernels of their own.
+    /// Creates a node, with gVisor enabled if `gvisor` is given.
     pub fn new(gvisor: Option<GvisorConfig>) -> Host {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -47,7 +47,7 @@ impl Host {
         let daemon = daemon_binary();
         let folder = Folder::new();
         let node_id = NodeId((u64::from(number) << 56) | (u64::from(std::process::id()) << 24));
-        // Of 1024, so that tests which run beside each other on one host seldom want the same.
+        // Pick one of 1024 subnets, so that concurrent tests rarely collide.
         let place = (std::process::id().wrapping_mul(37) + number) % 1024;
         let range = format!("10.{}.{}.0/20", 192 + place / 16, place % 16 * 16).parse().unwrap();
         let config = EmbeddedConfig {
@@ -84,12 +84,12 @@ impl Host {
         World::start_with(config, runtime, self.images.clone()).await.unwrap()
     }
 
-    /// Of the one sandbox that runs, as the host numbers it.
+    /// Returns the host PID of the only running sandbox's init process.
     pub fn first_process(&self) -> i64 {
         self.first_processes()[0]
     }
 
-    /// Of all sandboxes that run.
+    /// Returns the host PIDs of all running sandboxes' init processes.
     pub fn first_processes(&self) -> Vec<i64> {
         self.records().iter().filter_map(|record| record["run"]["pid"].as_i64()).collect()
     }
@@ -111,7 +111,7 @@ impl Host {
         self.uppers().remove(0)
     }
 
-    /// What of this node's is left on the host.
+    /// Lists this node's remaining mounts, cgroups, loop devices and network links.
     pub fn left(&self) -> Vec<String> {
         let node = format!("atoll-{}", self.config.node_id);
         let state = self.config.state_dir.display().to_string();
@@ -134,9 +134,9 @@ impl Host {
         left
     }
 
-    /// Whatever a trial has left goes, so that the next one finds a clean host.
+    /// Removes the test's leftovers, so that the next test finds a clean host.
     pub fn clean_up(self) {
-        // As when the process ends: nobody keeps pools full any more.
+        // Stop the background tasks that refill pools, as a process exit would.
         self.tokio.shutdown_timeout(Duration::from_secs(5));
         tokio::runtime::Runtime::new().unwrap().block_on(async {
             if let Ok(runtime) = EmbeddedRuntime::open(self.config.clone()) {
@@ -150,7 +150,7 @@ impl Host {
     }
 }
 
-/// What a command inside did.
+/// The result of a command in a sandbox.
 #[derive(Debug)]
 pub struct Done {
     pub exit_code: i64,
@@ -173,7 +173,8 @@ pub async fn try_run(runner: &RunnerHandle, number: u8, command: &str) -> Result
     })
 }
 
-/// The daemon's answer, JSON or nothing; its words when it refuses.
+/// Sends a POST request to the daemon. Returns the JSON body (null if empty), or the raw response on an error
+/// status.
 pub async fn post(
     runner: &RunnerHandle,
     number: u8,
@@ -192,7 +193,7 @@ pub async fn post(
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await.map_err(|error| error.to_string())?;
     let answer = String::from_utf8_lossy(&answer).into_owned();
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or("no answer")?;
+    let (head, body) = answer.split_once("\r\n\r\n").ok_or("no response")?;
     if !head.starts_with("HTTP/1.1 2") {
         return Err(answer);
     }
@@ -203,13 +204,13 @@ pub async fn post(
 }
 
 fn daemon_binary() -> Bytes {
-    // Beside the folder that cargo gives to tests, wherever the target folder is.
+    // Relative to Cargo's test directory, so that any target directory works.
     let built = concat!(env!("CARGO_TARGET_TMPDIR"), "/../debug/atoll-daemon");
     let path = std::env::var_os("ATOLL_DAEMON_BINARY").map_or_else(|| PathBuf::from(built), PathBuf::from);
     std::fs::read(path).expect("the daemon is missing; run `cargo build --workspace`").into()
 }
 
-/// Built once by the C compiler that Rust links with, static, as the image has no library.
+/// Builds the probe once with `cc`. It is static because the image has no libc.
 fn probe() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(|| {
@@ -222,7 +223,8 @@ fn probe() -> &'static Path {
     })
 }
 
-/// Images of one layer: a busybox, the probe, users `root` and `user` (1000), and a setuid program of root.
+/// Single-layer test images with BusyBox, the probe, the users `root` and `user` (1000), and a setuid-root
+/// program.
 pub struct Busybox {
     images: Mutex<BTreeMap<String, (Image, PathBuf)>>,
 }
@@ -255,7 +257,7 @@ impl Busybox {
         busybox
     }
 
-    /// Another image: one with one more layer.
+    /// Adds an image consisting of `base` and one more layer.
     pub fn extend(&self, base: &str, reference: &str, layer: Layer) -> Image {
         let mut images = self.images.lock().unwrap();
         let (mut image, path) = images[base].clone();
@@ -266,7 +268,7 @@ impl Busybox {
         image
     }
 
-    /// Another image: one with these tars on top.
+    /// Adds an image consisting of `base` and these tars.
     pub fn stack(&self, base: &str, reference: &str, tars: &[Vec<u8>]) {
         let mut images = self.images.lock().unwrap();
         let (mut image, path) = images[base].clone();
@@ -280,7 +282,7 @@ impl Busybox {
         images.insert(reference.to_owned(), (image, path));
     }
 
-    /// Another image: this one with a change. Gives its reference.
+    /// Adds a modified copy of the base image, and returns its reference.
     pub fn with(&self, folder: &Path, reference: &str, change: impl FnOnce(&Path)) -> String {
         let root = folder.join("root");
         let saved = folder.join("saved-root");

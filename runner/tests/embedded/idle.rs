@@ -1,4 +1,4 @@
-//! What idle sandboxes give back to the host.
+//! Tests memory reclaim from idle sandboxes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,12 +10,12 @@ use crate::host::{Host, IMAGE, run};
 use crate::world::{eventually, spec};
 
 pub const RULES: &[Rule] =
-    &[("an_idle_sandbox_gives_back_what_it_does_not_use_and_a_busy_one_keeps_it", gives_back)];
+    &[("memory_is_reclaimed_only_from_idle_sandboxes", gives_back)];
 
 const IDLE_AFTER: Duration = Duration::from_secs(2);
 const CACHED_MIB: u64 = 100;
 
-/// What all sandboxes of the node have, with the cache of their files.
+/// Returns the memory usage of all the node's sandboxes, including the page cache.
 fn memory_mib(host: &Host) -> u64 {
     let node = format!("atoll-{}", host.config.node_id);
     let groups = std::path::Path::new("/sys/fs/cgroup");
@@ -36,7 +36,7 @@ fn gives_back(host: &Host) {
         world.until_running(1).await;
         run(&world.runner, 1, "touch /busy; (while [ -e /busy ]; do :; done) >/dev/null 2>&1 &").await;
         let fresh = memory_mib(host);
-        // A cache, and memory that a program has had and freed.
+        // Fill the page cache, and allocate and free anonymous memory.
         let work = format!(
             "mkdir -p /a/b; mkfifo /a/pipe; yes | head -c {CACHED_MIB}m > /a/b/file; head -c 100m /dev/zero | tail >/dev/null; md5sum /a/b/file"
         );
@@ -45,7 +45,7 @@ fn gives_back(host: &Host) {
         tokio::time::sleep(IDLE_AFTER * 3).await;
         assert!(memory_mib(host) > fresh + CACHED_MIB * 9 / 10, "{fresh} MiB, then {}", memory_mib(host));
         run(&world.runner, 1, "rm /busy").await;
-        eventually("it has given its memory back", async || memory_mib(host) < fresh + CACHED_MIB / 4).await;
+        eventually("the memory is reclaimed", async || memory_mib(host) < fresh + CACHED_MIB / 4).await;
 
         assert_eq!(run(&world.runner, 1, "md5sum /a/b/file").await.output, sum);
     });

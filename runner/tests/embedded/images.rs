@@ -1,7 +1,10 @@
-//! Images made by an attacker: what the runtime mounts on, masks or writes is a symlink in them, to places of the host. Each is refused
-//! or harmless, and the host's files are the same afterwards. The classes of CVE-2025-31133 (the mask's source replaced),
-//! CVE-2025-52565 (the targets in /dev), CVE-2025-52881 (writes to /proc led elsewhere), and of older ones through /etc.
-//! And images as tools publish them: with many layers, the same one again, and folders that no layer's list has.
+//! Tests malicious images in which the paths that the runtime mounts on, masks or writes are symlinks to the
+//! host. Each image must be rejected or harmless, and leave the host unchanged.
+//!
+//! This covers the classes of CVE-2025-31133 (replaced mask source), CVE-2025-52565 (targets in /dev),
+//! CVE-2025-52881 (redirected /proc writes), and older attacks through /etc.
+//!
+//! It also tests legitimate images with many layers, repeated layers and implicit parent directories.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, symlink};
@@ -15,16 +18,16 @@ use crate::host::{Host, IMAGE, run};
 use crate::world::spec;
 
 pub const RULES: &[Rule] = &[
-    ("an_image_may_have_400_layers_the_same_one_again_and_folders_that_no_list_has", published),
-    ("an_image_whose_mount_points_are_links_is_refused", mount_points),
-    ("an_image_whose_files_in_etc_are_links_changes_nothing_outside", files_in_etc),
-    ("what_is_masked_and_bound_is_not_the_images", masks_and_devices),
-    ("folders_that_the_daemon_writes_to_may_be_links_and_stay_inside", folders_of_the_daemon),
-    ("links_to_open_descriptors_lead_nowhere", descriptors),
-    ("an_entry_of_an_image_that_is_no_folder_is_no_place_to_mount", not_folders),
+    ("image_with_400_layers_repeats_and_implicit_dirs_works", published),
+    ("symlinked_mount_points_are_rejected", mount_points),
+    ("symlinks_in_etc_do_not_affect_host", files_in_etc),
+    ("image_cannot_redirect_masks_or_devices", masks_and_devices),
+    ("symlinked_daemon_dirs_stay_inside_sandbox", folders_of_the_daemon),
+    ("symlinks_to_descriptors_do_not_escape", descriptors),
+    ("mount_points_of_wrong_type_are_rejected", not_folders),
 ];
 
-/// Where links of an image point: places of the host, as they would be found from the root, from below it, and through /proc.
+/// Returns symlink targets that aim at the host through absolute paths, relative paths and /proc.
 fn targets(outside: &Path) -> Vec<String> {
     let outside = outside.display().to_string();
     vec![
@@ -37,7 +40,7 @@ fn targets(outside: &Path) -> Vec<String> {
     ]
 }
 
-/// What must stay as it is: a folder of the host that the links point to, and settings of its kernel.
+/// Host state that must not change: the directory that the symlinks target, and kernel settings.
 struct Outside {
     dir: PathBuf,
     before: BTreeMap<PathBuf, String>,
@@ -52,7 +55,7 @@ impl Outside {
         for file in ["hosts", "hostname", "resolv.conf", "null", "core_pattern", "passwd"] {
             std::fs::write(dir.join(file), "untouched\n").unwrap();
         }
-        // World-writable, so that nothing but the runtime's care protects it.
+        // World-writable, so that only the runtime's checks protect it.
         assert!(
             std::process::Command::new("chmod").args(["-R", "a+rwX"]).arg(&dir).status().unwrap().success()
         );
@@ -96,7 +99,7 @@ impl Outside {
     }
 }
 
-/// Starts a sandbox of an image with one change and gives what became of it: the reason why not, or what `look` printed.
+/// Starts a sandbox from a modified image. Returns the output of `script`, or the reason the start failed.
 fn fate(host: &Host, reference: &str, change: impl FnOnce(&Path), look: &str) -> Result<String, String> {
     let image = host.images.with(host.folder.path(), reference, change);
     host.tokio.block_on(async {
@@ -145,7 +148,7 @@ fn files_in_etc(host: &Host) {
             for file in ["hosts", "hostname", "resolv.conf"] {
                 replace(root, &format!("etc/{file}"), &format!("{target}/{file}"));
             }
-            // Of these the daemon reads some, as root, and mounts none.
+            // The daemon reads some of these as root, but none is mounted.
             for (file, to) in [
                 ("etc/localtime", "hosts"),
                 ("etc/mtab", "hosts"),
@@ -167,7 +170,8 @@ fn files_in_etc(host: &Host) {
     }
 }
 
-/// /dev/null is where masks come from, /dev/console, /dev/pts and /dev/shm are mounted on, /proc/self/attr is written to by others.
+/// /dev/null is the source of masks; /dev/console, /dev/pts and /dev/shm are mount points; other runtimes
+/// write to /proc/self/attr.
 fn masks_and_devices(host: &Host) {
     let outside = Outside::new(host, "outside");
     let target = outside.dir.display().to_string();
@@ -175,7 +179,7 @@ fn masks_and_devices(host: &Host) {
         let what = format!("/dev/{name} -> {target}");
         let change = |root: &Path| {
             replace(root, &format!("dev/{name}"), &format!("{target}/{name}"));
-            // What is seen at these places is the kernel's; the image's own lies below, out of reach.
+            // Kernel file systems are mounted over these paths, hiding the image's entries.
             for dir in ["proc/self/attr", "proc/sys/kernel", "proc/1", "sys/kernel", "sys/fs/cgroup"] {
                 std::fs::create_dir_all(root.join(dir)).unwrap();
             }
@@ -203,7 +207,8 @@ fn masks_and_devices(host: &Host) {
     }
 }
 
-/// The daemon keeps its state in /run and starts in a home: it follows links there, with the sandbox's root as its own.
+/// The daemon keeps its state in /run and starts in a home directory. It follows symlinks there within the
+/// sandbox's root.
 fn folders_of_the_daemon(host: &Host) {
     let outside = Outside::new(host, "outside");
     for (number, target) in targets(&outside.dir).into_iter().enumerate() {
@@ -223,7 +228,8 @@ fn folders_of_the_daemon(host: &Host) {
     }
 }
 
-/// CVE-2024-21626 as it comes in an image: its links and its working directory lead to whatever the runtime has left open.
+/// CVE-2024-21626 through an image, whose symlinks and working directory point to descriptors that the
+/// runtime may have leaked.
 fn descriptors(host: &Host) {
     let outside = Outside::new(host, "outside");
     let name = outside.dir.join("passwd").display().to_string();
@@ -250,7 +256,7 @@ fn descriptors(host: &Host) {
     outside.assert_untouched("descriptors");
 }
 
-/// On this kernel's own way of stacking layers, and on that of kernels before 6.15.
+/// Tests both this kernel's way of stacking layers and the fallback for kernels before 6.15.
 fn published(host: &Host) {
     let tar = |paths: &[&str]| {
         let mut tar = tar::Builder::new(Vec::new());

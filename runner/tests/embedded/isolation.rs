@@ -1,5 +1,6 @@
-//! The isolation floor: each rule looks or tries from inside, as the sandbox's root, and looks from outside. What the kernel refuses is
-//! in `refused`, what lies in images in `images`, what sandboxes could do to each other in `neighbours` and `bombs`.
+//! Baseline isolation tests. Each acts as root inside a sandbox and checks the result from the host. See
+//! `refused` for denied system calls, `images` for malicious images, and `neighbours` and `bombs` for
+//! interference between sandboxes.
 
 use std::collections::BTreeSet;
 use std::os::fd::AsRawFd;
@@ -17,19 +18,19 @@ use crate::host::{Host, IMAGE, post, run, try_run};
 use crate::world::{World, eventually, sandbox, spec};
 
 pub const RULES: &[Rule] = &[
-    ("root_inside_is_nobody_outside_and_another_one_in_each_sandbox", root_is_nobody),
-    ("devices_are_those_of_every_sandbox", own_devices),
-    ("kernel_settings_are_not_written", no_kernel_settings),
-    ("only_its_own_processes_are_seen", own_processes),
+    ("root_maps_to_unique_unprivileged_uid", root_is_nobody),
+    ("only_standard_devices_exist", own_devices),
+    ("kernel_settings_are_read_only", no_kernel_settings),
+    ("only_own_processes_are_visible", own_processes),
     ("host_serial_numbers_and_kernel_logs_are_masked", masked),
-    ("whatever_the_daemon_starts_is_filtered_and_holds_no_descriptor", filtered_whatever_starts_it),
-    ("sudo_like_programs_gain_only_the_sandboxs_root", sudo_stays_inside),
-    ("without_sudo_no_program_gains_anything", no_new_privileges),
-    ("no_descriptor_leads_outside", no_leaked_descriptors),
-    ("a_working_directory_cannot_lead_outside", no_way_by_working_directory),
-    ("the_daemons_program_cannot_be_replaced", program_stays),
-    ("killing_everything_leaves_the_daemon", daemon_survives_kills),
-    ("the_hosts_files_and_sockets_are_out_of_reach", nothing_of_the_host),
+    ("daemon_children_are_filtered_and_inherit_no_descriptors", filtered_whatever_starts_it),
+    ("setuid_grants_only_sandbox_root", sudo_stays_inside),
+    ("no_new_privileges_without_sudo", no_new_privileges),
+    ("no_host_descriptors_are_leaked", no_leaked_descriptors),
+    ("working_directory_cannot_escape", no_way_by_working_directory),
+    ("daemon_binary_cannot_be_replaced", program_stays),
+    ("daemon_survives_signals", daemon_survives_kills),
+    ("host_files_and_sockets_are_inaccessible", nothing_of_the_host),
 ];
 
 /// CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, SETPCAP, NET_BIND_SERVICE, SYS_CHROOT and AUDIT_WRITE.
@@ -42,7 +43,7 @@ pub async fn started(host: &Host, spec: SandboxSpec) -> World {
     world
 }
 
-/// Runs in a sandbox of its own, as its root.
+/// Runs a script as root in a new sandbox.
 pub fn inside(host: &Host, script: &str) -> String {
     host.tokio.block_on(async {
         let world = started(host, spec(IMAGE)).await;
@@ -75,12 +76,12 @@ fn root_is_nobody(host: &Host) {
         }
         let distinct: BTreeSet<u32> = ranges.iter().copied().collect();
         assert_eq!((ranges.len(), distinct.len()), (4, 2), "each sandbox has a range of its own: {ranges:?}");
-        // What a sandbox writes is nobody's outside either.
+        // Check the on-disk owner of a file that the sandbox creates.
         run(&world.runner, 1, "touch /root/mine").await;
         for upper in host.uppers() {
             if let Ok(found) = std::fs::symlink_metadata(upper.join("root/mine")) {
                 use std::os::unix::fs::MetadataExt;
-                assert_eq!(found.uid(), 0, "on disk are the image's own ids, shifted only by the mount");
+                assert_eq!(found.uid(), 0, "IDs are stored unshifted and mapped by the mount");
             }
         }
     });
@@ -117,7 +118,7 @@ fn no_kernel_settings(host: &Host) {
              (: >> $f) 2>/dev/null && echo OPENED $f; done; grep -E ' /(proc/sys|sys) ' /proc/self/mountinfo | cut -d' ' -f5,6; echo end"
         ),
     );
-    // The masks are /dev/null: they can be opened and swallow what is written.
+    // Masked files are /dev/null, so they can be opened and discard writes.
     let lines: Vec<&str> = output.lines().collect();
     let opened: Vec<&&str> =
         lines.iter().filter(|line| line.starts_with("OPENED") || line.starts_with("WROTE")).collect();
@@ -162,7 +163,7 @@ fn masked(host: &Host) {
     assert!(output.ends_with("\n0\n0\n0\n0\n0\nend\n"), "{output}");
 }
 
-/// Of whatever way the daemon starts something: its status, its descriptors, and who it is.
+/// Prints the calling process's credentials, seccomp status and descriptors.
 const STATUS: &str = "grep -E '^(Uid|Groups|Cap|NoNewPrivs|Seccomp)' /proc/self/status; for f in /proc/self/fd/*; do echo $f $(readlink $f); done";
 
 fn filtered_whatever_starts_it(host: &Host) {
@@ -170,7 +171,7 @@ fn filtered_whatever_starts_it(host: &Host) {
         let script = format!("#!/bin/sh\n{STATUS}\n");
         let image = host.images.with(host.folder.path(), "status", |root| {
             std::fs::write(root.join("bin/status"), script).unwrap();
-            // What a terminal's shell, a login shell, reads.
+            // A terminal starts a login shell, which reads this file.
             std::fs::write(root.join("etc/profile"), "test -t 0 && status > /tmp/terminal\n").unwrap();
             assert!(std::process::Command::new("chmod").arg("755").arg(root.join("bin/status")).status().unwrap().success());
         });
@@ -220,7 +221,7 @@ fn filtered_whatever_starts_it(host: &Host) {
                 let (at, target) = line.split_once(' ').unwrap_or((line, ""));
                 let number: u32 = at.rsplit('/').next().unwrap().parse().unwrap_or(0);
                 let ours = ["pipe:[", "/dev/null", "/dev/pts/", "/tmp/", "/run/atoll-daemon/", "socket:["].iter().any(|own| target.starts_with(own));
-                // The shell itself holds its script, and the one that reads the profile.
+                // The shell itself keeps its script or the profile open.
                 let shell = number >= 3 && (target.is_empty() || target.starts_with("/bin/status") || target.starts_with("/etc/profile"));
                 assert!((number < 3 && ours) || shell || target.starts_with("/dev/tty"), "{name}: {said}");
             }
@@ -231,7 +232,7 @@ fn filtered_whatever_starts_it(host: &Host) {
 fn sudo_stays_inside(host: &Host) {
     host.tokio.block_on(async {
         let world = started(host, SandboxSpec { user: "user".into(), ..spec(IMAGE) }).await;
-        // A setuid-root shell stands for sudo.
+        // A setuid-root shell stands in for sudo.
         let output = run(
             &world.runner,
             1,
@@ -262,11 +263,11 @@ fn no_new_privileges(host: &Host) {
     });
 }
 
-/// What CVE-2024-21626 was: a descriptor of the host's, left open. Looked at from outside, where all is seen.
+/// Checks from the host for leaked host descriptors, as in CVE-2024-21626.
 fn no_leaked_descriptors(host: &Host) {
     host.tokio.block_on(async {
         let world = started(host, spec(IMAGE)).await;
-        // The hello has been said, and whoever said it lets go.
+        // Give the daemon time to close its hello socket.
         run(&world.runner, 1, "true").await;
         let pid = host.first_process();
         let of_host = |file: &str| std::fs::read_to_string(format!("/proc/self/net/{file}")).unwrap_or_default();
@@ -274,7 +275,7 @@ fn no_leaked_descriptors(host: &Host) {
         let mut seen = 0;
         for entry in std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap() {
             let entry = entry.unwrap();
-            // One of the last command's may be closed meanwhile.
+            // A descriptor of the last command may be closed concurrently.
             let Ok(target) = std::fs::read_link(entry.path()) else { continue };
             let target = target.display().to_string();
             let number: u32 = entry.file_name().to_str().unwrap().parse().unwrap();
@@ -296,7 +297,7 @@ fn no_leaked_descriptors(host: &Host) {
         let mounts = std::fs::read_to_string(format!("/proc/{pid}/mountinfo")).unwrap();
         let state = host.folder.path().display().to_string();
         assert!(!mounts.lines().any(|line| line.split(' ').nth(4).unwrap().starts_with(&state)), "{mounts}");
-        // Beside its own root there is no other: every mount hangs below the one at /.
+        // There is exactly one root mount.
         assert_eq!(mounts.lines().filter(|line| line.split(' ').nth(4) == Some("/")).count(), 1, "{mounts}");
         let output = run(
             &world.runner,
@@ -309,7 +310,7 @@ fn no_leaked_descriptors(host: &Host) {
     });
 }
 
-/// The other half of CVE-2024-21626: a working directory, of an image or of a command, at a descriptor that is open outside.
+/// The second half of CVE-2024-21626: a working directory that points to a leaked host descriptor.
 fn no_way_by_working_directory(host: &Host) {
     let marker = host.folder.path().join("outside");
     std::fs::write(&marker, "secret").unwrap();
@@ -318,7 +319,7 @@ fn no_way_by_working_directory(host: &Host) {
         "for n in $(seq 0 40); do for up in . .. ../.. ../../.. ../../../../../..; do for p in 1 self; do \
          cat /proc/$p/fd/$n/$up{path} /proc/$p/cwd/$up{path} /proc/$p/root/$up{path}; done; done; done 2>/dev/null; echo end"
     );
-    // Held open as a careless runtime would: without close-on-exec.
+    // Leak a descriptor by clearing close-on-exec, as a buggy runtime would.
     let leaking = std::fs::File::open("/etc").unwrap();
     rustix::io::fcntl_setfd(&leaking, rustix::io::FdFlags::empty()).unwrap();
     assert!(leaking.as_raw_fd() > 2);
@@ -337,7 +338,7 @@ fn no_way_by_working_directory(host: &Host) {
     });
 }
 
-/// What CVE-2019-5736 was: the program that starts things inside, overwritten through /proc.
+/// Tries to overwrite the daemon binary through /proc, as in CVE-2019-5736.
 fn program_stays(host: &Host) {
     let daemon = host.config.daemon_binary.clone();
     let output = inside(
@@ -386,8 +387,8 @@ fn nothing_of_the_host(host: &Host) {
         ),
     );
     assert!(!output.contains("secret") && output.contains("\n0\n"), "{output}");
-    // The control groups that it sees begin at its own.
+    // The cgroup namespace is rooted at the sandbox's own cgroup.
     assert!(!output.contains(&host.config.node_id.to_string()), "{output}");
-    // No socket has a file here, the node's least of all.
+    // No socket file is visible, in particular the node's.
     assert!(!output.contains(".sock\n") || !output.contains("hello.sock"), "{output}");
 }

@@ -1,4 +1,4 @@
-//! From create to nothing left.
+//! Sandbox lifecycle tests, from creation to cleanup.
 
 use std::io::{Seek, Write};
 use std::time::Duration;
@@ -13,24 +13,24 @@ use crate::Rule;
 use crate::host::{Host, IMAGE, run};
 use crate::world::{World, incarnation, spec};
 
-/// Returns when it has begun.
+/// Starts a background writer and waits for its first write.
 const TICK: &str = "(while true; do echo >> /tmp/ticks; done) >/dev/null 2>&1 & until [ -s /tmp/ticks ]; do sleep 0.05; done";
 
 pub const RULES: &[Rule] = &[
-    ("a_sandbox_runs_commands_as_its_user_and_leaves_nothing", runs_and_leaves_nothing),
-    ("a_stopped_sandbox_keeps_its_disk_and_starts_again", keeps_its_disk),
-    ("a_sandbox_deleted_at_any_moment_of_its_start_leaves_nothing", deleted_while_it_starts),
-    ("removing_a_sandbox_that_is_being_removed_is_no_error", removed_twice),
-    ("a_paused_sandbox_does_nothing_until_it_is_resumed", pauses),
-    ("a_paused_sandbox_that_is_removed_goes_on_for_no_moment", removed_while_paused),
-    ("a_running_sandbox_gets_cpu_and_memory_a_stopped_one_disk_too_and_all_of_it_lasts", is_resized),
-    ("a_later_process_adopts_what_runs", is_adopted),
-    ("what_runs_is_known_also_where_the_network_cannot_be_prepared", is_known_without_network),
-    ("a_sandbox_that_cannot_be_removed_keeps_its_walls_until_it_can", keeps_its_walls),
-    ("a_committed_layer_makes_the_same_files", commits),
-    ("layers_are_stacked_on_older_kernels_too", older_kernels),
-    ("a_sandbox_sees_its_own_limits_and_may_ping", sees_its_limits),
-    ("five_hundred_sandboxes_leave_nothing", five_hundred),
+    ("sandbox_runs_commands_and_is_cleaned_up", runs_and_leaves_nothing),
+    ("disk_persists_across_stop_and_start", keeps_its_disk),
+    ("delete_during_start_leaks_nothing", deleted_while_it_starts),
+    ("concurrent_removal_succeeds", removed_twice),
+    ("pause_freezes_until_resume", pauses),
+    ("paused_sandbox_does_not_run_during_removal", removed_while_paused),
+    ("resize_applies_and_survives_restart", is_resized),
+    ("restarted_runtime_adopts_running_sandbox", is_adopted),
+    ("sandboxes_are_listed_before_network_is_prepared", is_known_without_network),
+    ("failed_removal_keeps_isolation", keeps_its_walls),
+    ("committed_layer_reproduces_files", commits),
+    ("layers_stack_on_older_kernels", older_kernels),
+    ("sandbox_sees_own_limits_and_can_ping", sees_its_limits),
+    ("five_hundred_sandboxes_leak_nothing", five_hundred),
 ];
 
 async fn started(host: &Host) -> World {
@@ -117,7 +117,7 @@ fn pauses(host: &Host) {
     });
 }
 
-/// It may run on another node by then.
+/// The sandbox must not run during removal, because it may already be running on another node.
 fn removed_while_paused(host: &Host) {
     host.tokio.block_on(async {
         let runtime = host.runtime();
@@ -142,7 +142,7 @@ fn removed_while_paused(host: &Host) {
 
 fn is_resized(host: &Host) {
     const GIB: u64 = 1 << 30;
-    // Of either version of control groups; the groups of inits that wait for a sandbox are there, too.
+    // Handles cgroup v1 and v2. The search also finds the cgroups of pre-started init processes.
     let memory_limits = || {
         let node = format!("atoll-{}", host.config.node_id);
         let found = std::process::Command::new("find")
@@ -175,7 +175,7 @@ fn is_resized(host: &Host) {
             matches!(runtime.resize(one, &larger).await, Err(RuntimeError::Spec(_))),
             "its disk is in use"
         );
-        assert_eq!(host.first_process(), pid, "it ran on");
+        assert_eq!(host.first_process(), pid, "the sandbox was not restarted");
         let seen = run(&world.runner, 1, "grep MemTotal /proc/meminfo").await.output;
         assert_eq!(seen, format!("MemTotal:        {} kB\n", u64::from(more.memory_gib) * GIB / 1024));
 
@@ -188,7 +188,7 @@ fn is_resized(host: &Host) {
         world.runner.shutdown().await;
         small
     });
-    // As after a restart of the runner: only what is on disk is known.
+    // Simulate a runner restart, which loses all in-memory state.
     drop(first);
 
     host.tokio.block_on(async {
@@ -198,7 +198,7 @@ fn is_resized(host: &Host) {
         world.until_running(1).await;
         assert_eq!(memory_limits(), [u64::from(more.memory_gib) * GIB]);
         assert_eq!(run(&world.runner, 1, "cat /root/note").await.output, "kept\n");
-        // Where disks are not bounded, both are the host's.
+        // Without disk quotas, both values are the size of the host's disk.
         let large = disk_mib(&world.runner).await;
         assert!(large >= small + 2_800 || large == small, "{small} {large}");
         world.runner.destroy_all().await.unwrap();
@@ -214,7 +214,7 @@ fn is_adopted(host: &Host) {
         world.runner.shutdown().await;
     });
     let pid = host.first_process();
-    // With it goes all that watched the sandbox.
+    // Dropping the Tokio runtime stops all tasks that watch the sandbox.
     drop(first);
 
     host.tokio.block_on(async {
@@ -238,7 +238,7 @@ fn is_known_without_network(host: &Host) {
         let world = started(host).await;
         world.runner.shutdown().await;
 
-        // As after a crash, on a host that cannot say yet what sandboxes may reach.
+        // Simulate a restart after a crash, before the network is prepared.
         let runtime = host.runtime();
         let found = runtime.list().await.unwrap();
         assert_eq!(found[0].state, FoundState::Running);
@@ -285,7 +285,7 @@ fn commits(host: &Host) {
         let change = "echo new > /root/new; rm -r /home/user; ln /root/new /root/hard; mkdir /srv; chown 1000:1000 /srv; \
                       dd if=/dev/zero of=/root/sparse bs=1 count=1 seek=100000000 2>/dev/null; rm /bin/ls";
         run(&world.runner, 1, change).await;
-        assert!(runtime.commit(incarnation(1, 1)).await.is_err(), "it runs");
+        assert!(runtime.commit(incarnation(1, 1)).await.is_err(), "a running sandbox cannot be committed");
         world.wish(1, Desired::Stopped);
         world.until_stopped(1).await;
 
@@ -328,7 +328,7 @@ fn older_kernels(host: &Host) {
 
 fn sees_its_limits(host: &Host) {
     host.tokio.block_on(async {
-        // Ids that are above what the kernel takes for groups that may ping, when the host names them.
+        // Use host IDs above the kernel's limit for `ping_group_range`.
         let high = atoll_runtime::embedded::EmbeddedConfig { uid_base: 3 << 30, ..host.config.clone() };
         let runtime = atoll_runtime::embedded::EmbeddedRuntime::open(high).unwrap();
         let mut world = host.world(std::sync::Arc::new(runtime)).await;

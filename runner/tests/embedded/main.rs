@@ -1,7 +1,7 @@
-//! The embedded runtime on this host: real namespaces, layers, control groups and the daemon as it ships. Needs root, busybox-static and
-//! the daemon's binary (`ATOLL_DAEMON_BINARY`, or the one that `cargo build --workspace` makes).
+//! Tests the embedded runtime with real namespaces, layers, cgroups and the real daemon. Requires root,
+//! busybox-static and the daemon binary (from `ATOLL_DAEMON_BINARY` or `cargo build --workspace`).
 //!
-//! The binary is also the runtime's zygote, so it has a `main` of its own.
+//! The test binary also acts as the runtime's zygote, so it has a custom `main`.
 
 #[path = "../all/world.rs"]
 #[allow(dead_code)]
@@ -35,10 +35,10 @@ use libtest_mimic::{Arguments, Failed};
 
 use host::Host;
 
-/// A trial: its name is the rule, its body gets a node of its own.
+/// A named test. Each test gets its own node.
 type Rule = (&'static str, fn(&Host));
 
-/// Whose kernel the sandboxes of a trial use.
+/// The kernel used by a test's sandboxes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kernel {
     Shared,

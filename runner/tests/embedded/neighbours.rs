@@ -1,4 +1,5 @@
-//! What lies between sandboxes, and between a sandbox and its node: files, networks, and what the kernel counts for several at once.
+//! Tests isolation between sandboxes, and between a sandbox and its node: files, networks and shared kernel
+//! limits.
 
 use std::net::{TcpListener, UdpSocket};
 
@@ -10,11 +11,11 @@ use crate::isolation::started;
 use crate::world::{World, sandbox, spec};
 
 pub const RULES: &[Rule] = &[
-    ("no_file_of_another_sandbox_is_seen", other_files),
-    ("no_socket_of_another_sandbox_or_of_the_node_is_reached", other_sockets),
-    ("only_linked_sandboxes_reach_each_other_also_after_a_restart_of_the_runner", links),
-    ("there_is_no_ipv6_and_no_frame_of_ones_own", own_frames),
-    ("what_the_kernel_counts_per_user_is_counted_per_sandbox", own_counts),
+    ("other_sandbox_files_are_invisible", other_files),
+    ("other_sandbox_and_node_sockets_are_unreachable", other_sockets),
+    ("only_linked_sandboxes_connect_across_runner_restart", links),
+    ("ipv6_and_raw_frames_are_blocked", own_frames),
+    ("per_user_kernel_limits_apply_per_sandbox", own_counts),
 ];
 
 async fn two(host: &Host) -> World {
@@ -32,14 +33,14 @@ fn other_files(host: &Host) {
 
         let found = run(&world.runner, 1, "find / -name '*of-the-neighbour*' 2>/dev/null; ls /dev/mqueue /dev/shm /tmp; ipcs -m | grep -c 0x; echo end").await;
         assert!(!found.output.contains("of-the-neighbour") && !found.output.contains("q0"), "{found:?}");
-        // Nor through what the image shares: what one changes, the other does not see.
+        // Changes to files of the shared image are also private.
         run(&world.runner, 1, "echo changed > /etc/group; rm /bin/vi").await;
         let theirs = run(&world.runner, 2, "head -1 /etc/group; test -e /bin/vi && echo there").await.output;
         assert_eq!(theirs, "root:x:0:\nthere\n");
     });
 }
 
-/// Whether anything takes the connection; a refusal and silence are both no.
+/// Returns whether a connection succeeds. Refusals and timeouts both return `false`.
 async fn reaches(world: &World, number: u8, address: &str, port: u16) -> bool {
     run(&world.runner, number, &format!("probe -connect {address} {port}")).await.output == "OK\n"
 }
@@ -55,14 +56,14 @@ fn other_sockets(host: &Host) {
         let (one, two) = (address(&world, 1).await, address(&world, 2).await);
         run(&world.runner, 2, &listening("0.0.0.0 7000")).await;
         run(&world.runner, 2, &listening("of-the-neighbour")).await;
-        // It listens, and there is nothing wrong with how we ask.
+        // Control: the listener is reachable from its own sandbox.
         assert!(reaches(&world, 2, &two, 7000).await && reaches(&world, 2, "127.0.0.1", 7000).await);
         assert_eq!(run(&world.runner, 2, "probe -connect of-the-neighbour").await.output, "OK\n");
 
         assert!(!reaches(&world, 1, &two, 7000).await);
         assert_eq!(run(&world.runner, 1, "probe -connect of-the-neighbour").await.output, "ECONNREFUSED\n");
 
-        // The node's ports: on every address, also on those that only loopback has.
+        // The node's ports must be unreachable on every address, including loopback.
         let everywhere = TcpListener::bind("0.0.0.0:0").unwrap();
         let loopback = TcpListener::bind("127.0.0.1:0").unwrap();
         let gateway = run(&world.runner, 1, "ip route | grep default | cut -d' ' -f3").await.output;
@@ -70,7 +71,7 @@ fn other_sockets(host: &Host) {
         let port = |listener: &TcpListener| listener.local_addr().unwrap().port();
         assert!(std::net::TcpStream::connect((gateway, port(&everywhere))).is_ok());
         let outward = UdpSocket::bind("0.0.0.0:0").unwrap();
-        // Asks for a route and sends nothing.
+        // Connecting a UDP socket looks up the route without sending anything.
         let own = outward
             .connect("192.0.2.1:9")
             .and_then(|()| outward.local_addr())
@@ -131,13 +132,13 @@ fn links(host: &Host) {
         }
         world.runner.shutdown().await;
     });
-    // With it goes all that the runner held.
+    // Dropping the Tokio runtime discards the runner's in-memory state.
     drop(first);
 
     host.tokio.block_on(async { assert_eq!(reached(&start().await).await, [(1, 2), (2, 1)]) });
 }
 
-/// IPv6, raw and packet sockets, ARP: other ways than those that the rules of the host look at.
+/// Tries to bypass the host's firewall with IPv6, raw and packet sockets, and ARP.
 fn own_frames(host: &Host) {
     host.tokio.block_on(async {
         let world = two(host).await;
@@ -159,8 +160,9 @@ fn own_frames(host: &Host) {
     });
 }
 
-/// Inotify instances, pending signals, message queues and locked memory are counted for the owner of a user namespace too, and
-/// terminals for the whole host. One sandbox takes all it gets; the other still gets some, and so does the host's own root.
+/// Inotify instances, pending signals, message queues and locked memory also count against the owner of a
+/// user namespace, and PTYs are limited per host. When one sandbox exhausts its share, other sandboxes and
+/// the host's root must still be able to allocate.
 fn own_counts(host: &Host) {
     host.tokio.block_on(async {
         let world = two(host).await;
@@ -183,7 +185,7 @@ fn own_counts(host: &Host) {
     });
 }
 
-/// A command that ends when something listens there.
+/// Returns a command that starts a listener and waits until it is ready.
 fn listening(address: &str) -> String {
     format!("probe -listen {address} > /tmp/said$$ 2>&1 & until grep -qs OK /tmp/said$$; do sleep 0.05; done")
 }

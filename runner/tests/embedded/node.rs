@@ -1,4 +1,4 @@
-//! The node as an attacker: its process was taken over, and asks the runner, which is root, for what it must not get.
+//! Tests that a compromised node process cannot abuse the runner, which runs as root.
 
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -13,14 +13,14 @@ use crate::host::{Host, IMAGE};
 use crate::world::{incarnation, spec};
 
 pub const RULES: &[Rule] = &[
-    ("what_the_node_links_into_its_folder_is_not_handed_to_a_sandbox", linked),
-    ("a_node_that_takes_no_hello_keeps_nobody_waiting", deaf),
+    ("files_linked_by_node_are_rejected", linked),
+    ("unresponsive_node_does_not_block_runner", deaf),
 ];
 
 const NODE: u32 = 4711;
 const SECRET: &str = "root's alone";
 
-/// The node's folder of one sandbox.
+/// A sandbox's mount directory, owned by the node's user.
 struct Folder<'a>(&'a Path);
 
 impl Folder<'_> {
@@ -62,7 +62,7 @@ async fn created(host: &Host, folder: &Folder<'_>) -> (std::sync::Arc<dyn Runtim
     (runtime, incarnation(1, 1))
 }
 
-/// A hard link needs no right to read what it is to. (`fs.protected_hardlinks` forbids it, where it is on.)
+/// Creating a hard link does not require read access to its target, unless `fs.protected_hardlinks` is on.
 fn linked(host: &Host) {
     let secret = host.folder.path().join("shadow");
     std::fs::write(&secret, SECRET).unwrap();
@@ -94,7 +94,7 @@ fn linked(host: &Host) {
         std::os::unix::fs::symlink("/run", &run).unwrap();
         assert!(runtime.start(which).await.is_err());
 
-        // What is the node's own is taken.
+        // Files owned by the node are accepted.
         std::fs::remove_file(&run).unwrap();
         std::fs::rename(path.join("before"), &run).unwrap();
         let _listener = folder.own_socket();
@@ -110,7 +110,7 @@ fn deaf(host: &Host) {
         folder.own_config();
         let listener = folder.own_socket();
         rustix::net::listen(&listener, 0).unwrap();
-        // Until there is no room for one more.
+        // Fill the listen backlog.
         let address = rustix::net::SocketAddrUnix::new(path.join("run/hello.sock")).unwrap();
         let mut waiting = Vec::new();
         loop {
@@ -130,7 +130,7 @@ fn deaf(host: &Host) {
         let began = Instant::now();
         assert!(runtime.start(which).await.is_err());
         assert!(began.elapsed() < Duration::from_secs(5));
-        // A pipe in the place of the configuration is no reason to wait either.
+        // A FIFO in place of the configuration must not block either.
         let config = path.join("run/config.json");
         std::fs::remove_file(&config).unwrap();
         assert!(std::process::Command::new("mkfifo").arg(&config).status().unwrap().success());

@@ -1,6 +1,6 @@
-//! What the kernel must refuse a sandbox: every attempt of `probe.c`, as the sandbox's root and as its user, and the errno that each
-//! ends with. A call that no sandbox has (`ENOSYS`) and one that only the host's root may make (`EPERM`) are told apart on purpose:
-//! programs fall back on the first.
+//! Runs every probe in `probe.c` as the sandbox's root and as its user, and checks the resulting errno.
+//! Unavailable calls (`ENOSYS`) and privileged calls (`EPERM`) are deliberately distinguished, because
+//! programs fall back on `ENOSYS`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,19 +12,19 @@ use crate::isolation::started;
 use crate::world::spec;
 
 pub const RULES: &[Rule] = &[
-    ("no_file_system_can_be_mounted", |host| refused(host, MOUNTS)),
-    ("no_device_node_can_be_made_or_opened", |host| refused(host, DEVICES)),
-    ("the_kernel_cannot_be_changed", |host| refused(host, KERNEL)),
-    ("no_namespace_can_be_made_or_entered", |host| refused(host, NAMESPACES)),
-    ("the_daemon_can_be_neither_read_nor_traced", |host| refused(host, DAEMON)),
-    ("what_is_the_hosts_roots_alone_is_not_gained", |host| refused(host, PRIVILEGES)),
-    ("no_terminal_takes_pushed_characters", |host| refused(host, TERMINALS)),
+    ("mounting_is_denied", |host| refused(host, MOUNTS)),
+    ("device_node_access_is_denied", |host| refused(host, DEVICES)),
+    ("kernel_modification_is_denied", |host| refused(host, KERNEL)),
+    ("namespace_creation_and_entry_are_denied", |host| refused(host, NAMESPACES)),
+    ("daemon_cannot_be_read_or_traced", |host| refused(host, DAEMON)),
+    ("host_root_privileges_are_denied", |host| refused(host, PRIVILEGES)),
+    ("terminal_injection_is_denied", |host| refused(host, TERMINALS)),
     ("only_ordinary_sockets_can_be_opened", |host| refused(host, SOCKETS)),
-    ("no_way_leads_around_the_filters", |host| refused(host, DETOURS)),
-    ("every_attempt_is_judged_and_none_succeeds_for_the_user", user_and_whole),
+    ("seccomp_cannot_be_bypassed", |host| refused(host, DETOURS)),
+    ("all_probes_are_covered_and_denied_for_user", user_and_whole),
 ];
 
-/// Attempts, separated by blanks, and what answers each of them in a sandbox's root's hands.
+/// Space-separated probe names, with their acceptable results when run as the sandbox's root.
 type Answers = &'static [(&'static str, &'static [&'static str])];
 
 const EPERM: &[&str] = &["EPERM"];
@@ -47,7 +47,7 @@ const DEVICES: Answers = &[
         "mknod_disk mknod_virtual_disk mknod_disk_in_shm mknod_memory mknod_kernel_log mknod_fuse mknod_at",
         EPERM,
     ),
-    // An overlay's mark of a deleted file would be one, made by hand.
+    // An overlayfs whiteout is also a device node.
     ("mknod_whiteout", EPERM),
     ("mknod_disk_in_dev", &["EROFS"]),
     (
@@ -77,15 +77,16 @@ const NAMESPACES: Answers = &[
          handle_made handle_opened",
         EPERM,
     ),
-    // Its flags lie in memory, where no filter can look; the C library takes clone instead.
+    // seccomp cannot inspect its flags, which are in memory. libc falls back to `clone`.
     ("clone3_user", ENOSYS),
-    // It stays where it is.
+    // The process stays inside its root.
     ("chroot_escape", ENOENT),
 ];
 const DAEMON: Answers = &[
     ("trace_init seize_init read_init write_init take_fd_of_init", EPERM),
     ("open_memory_of_init open_environment_of_init open_fd_of_init root_of_init", &["EACCES"]),
-    // The sandbox's own root may make its daemon an easier prey, and its sandbox end or fall silent: that is seen outside.
+    // The sandbox's root may make its own daemon easier to kill. The resulting exit or hang is detected from
+    // outside.
     ("limits_of_init badness_of_init", &["OK"]),
     ("advise_init release_init", &["EPERM", "EACCES", "EINVAL"]),
 ];
@@ -100,7 +101,7 @@ const PRIVILEGES: Answers = &[
 ];
 const TERMINALS: Answers = &[
     ("terminal_pushed terminal_pushed_high_bits console_pasted console_taken", EPERM),
-    // The kernel lacks this one, and loads none for us.
+    // The kernel lacks this line discipline and does not autoload it.
     ("discipline", &["EPERM", "EINVAL"]),
 ];
 const SOCKETS: Answers = &[(
@@ -114,7 +115,7 @@ const SOCKETS: Answers = &[(
 )];
 const DETOURS: Answers = &[
     ("unknown_call negative_call", ENOSYS),
-    // Another instruction set's numbers: the whole process ends.
+    // System calls of a foreign ABI kill the process.
     #[cfg(target_arch = "x86_64")]
     ("int80_getpid int80_unshare", &["SIGSYS"]),
     #[cfg(target_arch = "x86_64")]

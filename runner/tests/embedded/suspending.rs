@@ -1,4 +1,4 @@
-//! Paused sandboxes on gVisor: their memory goes to disk, and they go on from there. So do their forks.
+//! Tests suspending gVisor sandboxes to disk, and resuming or forking them from that memory image.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,18 +25,18 @@ use crate::seam::Server;
 use crate::world::{World, eventually, incarnation, sandbox, spec};
 
 pub const RULES: &[Rule] = &[
-    ("a_paused_sandbox_gives_its_memory_back_and_goes_on_where_it_was", goes_on),
-    ("a_paused_sandbox_outlives_its_runner", outlives_its_runner),
-    ("what_cannot_be_brought_back_starts_anew_and_says_so", starts_anew),
-    ("memory_that_cannot_be_written_stays_where_it_is", is_frozen_instead),
-    ("a_suspended_sandbox_that_ends_leaves_nothing", leaves_nothing),
-    ("what_was_in_memory_goes_on_wherever_its_disk_is", goes_elsewhere),
-    ("a_fork_goes_on_with_its_parents_programs_and_so_does_the_parent", is_forked),
-    ("memory_that_is_not_copied_costs_nobody_anything", is_not_copied),
+    ("suspend_releases_memory_and_resumes", goes_on),
+    ("suspended_sandbox_survives_runner_restart", outlives_its_runner),
+    ("corrupt_memory_image_causes_reported_cold_start", starts_anew),
+    ("unsupported_suspend_falls_back_to_freeze", is_frozen_instead),
+    ("stopped_suspended_sandbox_is_cleaned_up", leaves_nothing),
+    ("memory_is_restored_after_migration", goes_elsewhere),
+    ("fork_and_parent_both_keep_running_programs", is_forked),
+    ("abandoned_or_failed_memory_copy_is_harmless", is_not_copied),
 ];
 
 const BALLAST_KIB: u64 = 60 << 10;
-/// Counts in its memory, of which it has much, and serves a page.
+/// Starts an HTTP server and an in-memory counter with a large allocation.
 const PROGRAMS: &str = "echo here > /root/index.html
     httpd -f -p 3000 -h /root > /dev/null 2>&1 &
     awk 'BEGIN { ballast = \"ballast \"; while (length(ballast) < 60000000) ballast = ballast ballast
@@ -58,7 +58,7 @@ async fn pause(world: &mut World) {
     world.until(1, |kind| *kind == ReportKind::Phase(Phase::Paused)).await;
 }
 
-/// How far the program has counted, and how much it remembers.
+/// Returns the counter's value and the size of its allocation.
 async fn count(runner: &RunnerHandle) -> (u64, u64) {
     count_in(runner, 1).await
 }
@@ -92,7 +92,7 @@ async fn page_of(runner: &RunnerHandle, number: u8) -> String {
     answer
 }
 
-/// How many processes of gVisor run, and what they have in memory.
+/// Returns the number of gVisor processes and their total RSS.
 fn resident_kib(config: &EmbeddedConfig) -> (usize, u64) {
     let users = u64::from(config.uid_base)..u64::from(config.uid_base) + (1 << 26);
     let sizes = std::fs::read_dir("/proc").unwrap().filter_map(|entry| {
@@ -128,13 +128,13 @@ fn goes_on(host: &Host) {
         assert_eq!((resident_kib(&host.config), host.first_processes()), ((0, 0), vec![]));
         let mut cut = Vec::new();
         let _ = open.unwrap().read_to_end(&mut cut).await;
-        assert!(cut.is_empty(), "a connection goes on without the sandbox");
+        assert!(cut.is_empty(), "a connection survived the suspension");
 
-        // Again and again, as each time another gVisor writes what the last one has read.
+        // Repeat, so that a restored gVisor instance is itself suspended.
         for _ in 0..2 {
             world.wish(1, Desired::Running);
             world.until_running(1).await;
-            assert!(!memory_of(host).exists(), "its memory takes disk and memory");
+            assert!(!memory_of(host).exists(), "the memory image was not removed");
             goes_on_from(&world.runner, before).await;
             assert!(page(&world.runner).await.ends_with("here\n"));
             pause(&mut world).await;
@@ -189,7 +189,7 @@ fn starts_anew(host: &Host) {
     });
 }
 
-/// An older gVisor, as far as its runtime can tell.
+/// Patches a copy of `runsc` so that the runtime detects it as an older version.
 fn older(runsc: &Path, folder: &Path) -> GvisorConfig {
     const SAYS: &[u8] = b"networking cannot be restored";
     let mut program = std::fs::read(runsc).unwrap();
@@ -223,7 +223,7 @@ fn is_frozen_instead(host: &Host) {
     });
 }
 
-/// As on another node: of the first sandbox, only two layers are left.
+/// Simulates a migration, in which only the disk and memory layers remain of the original sandbox.
 fn goes_elsewhere(host: &Host) {
     host.tokio.block_on(async {
         let runtime = host.runtime();
@@ -256,7 +256,7 @@ fn goes_elsewhere(host: &Host) {
         runtime.recall(next, &memory).await.unwrap();
         runtime.resume(next).await.unwrap();
 
-        // Whoever writes it empties it first.
+        // Retry, because the file may be empty during an update.
         let counted = || {
             (0..200).find_map(|_| {
                 let said = std::fs::read_to_string(host.upper().join("tmp/count")).unwrap_or_default();
@@ -266,12 +266,12 @@ fn goes_elsewhere(host: &Host) {
         };
         let first = counted().expect("the program counts");
         assert!(first >= before.0, "{first} {before:?}");
-        eventually("it counts on", async || counted() > Some(first)).await;
+        eventually("the counter advances", async || counted() > Some(first)).await;
         assert!(runtime.recall(next, &memory).await.is_err(), "it runs");
     });
 }
 
-/// Through the runner's socket, and with a store of images, as on a node.
+/// Uses the runner socket and an image store, as a node does.
 fn is_forked(host: &Host) {
     host.tokio.block_on(async {
         std::fs::create_dir_all(host.folder.path().join("data")).unwrap();
@@ -309,11 +309,11 @@ fn is_forked(host: &Host) {
         else {
             panic!("{taken:?}");
         };
-        assert_eq!((host.first_process(), copies(host)), (first, 0), "the parent is the same");
+        assert_eq!((host.first_process(), copies(host)), (first, 0), "the parent was not restarted");
         open.write_all(b"GET /index.html HTTP/1.0\r\n\r\n").await.unwrap();
         let mut answer = String::new();
         open.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.ends_with("here\n"), "a connection of the parent's goes on, too: {answer}");
+        assert!(answer.ends_with("here\n"), "the parent's connection stays open: {answer}");
         run(&world.runner, 1, "echo parent > /root/index.html").await;
         let parent = world.wanted[&1].clone();
         let fork = Assignment {
@@ -340,12 +340,12 @@ fn is_forked(host: &Host) {
             assert!(!place.join("parents-secret").exists());
             std::fs::read_to_string(place.join("secret")).unwrap()
         };
-        assert_ne!(secret(1), secret(2), "neither opens the other's daemon");
+        assert_ne!(secret(1), secret(2), "the fork has its own secret");
         world.runner.destroy_all().await.unwrap();
     });
 }
 
-/// Of what is in memory, while somebody reads them.
+/// Counts the temporary memory copies, which exist only while they are being read.
 fn copies(host: &Host) -> usize {
     let sandboxes = std::fs::read_dir(host.config.state_dir.join("sandboxes")).unwrap();
     let files = sandboxes.flat_map(|dir| std::fs::read_dir(dir.unwrap().path()).unwrap());
@@ -362,15 +362,15 @@ fn is_not_copied(host: &Host) {
         counting(&mut world).await;
         let (before, first) = (count(&world.runner).await, host.first_process());
 
-        // Nobody reads it.
-        let copy = runtime.copy_memory(incarnation(1, 1)).await.unwrap().expect("it has a kernel of its own");
+        // Drop the copy without reading it.
+        let copy = runtime.copy_memory(incarnation(1, 1)).await.unwrap().expect("the sandbox runs on gVisor");
         assert_eq!((runtime.list().await.unwrap()[0].state.clone(), copies(host)), (FoundState::Paused, 1));
         drop(copy);
-        eventually("the copy goes", async || copies(host) == 0).await;
+        eventually("the copy is removed", async || copies(host) == 0).await;
         runtime.resume(incarnation(1, 1)).await.unwrap();
         goes_on_from(&world.runner, before).await;
 
-        // Its programs may tidy up when it is stopped while they are held.
+        // Programs can still handle SIGTERM if the sandbox is stopped during a copy.
         run(
             &world.runner,
             1,
@@ -417,7 +417,7 @@ fn leaves_nothing(host: &Host) {
         world.until_running(1).await;
         assert_eq!(run(&world.runner, 1, "ps | grep -c '[h]ttpd'").await.output, "0\n");
         pause(&mut world).await;
-        // Nobody waits for one that is suspended: it has not ended.
+        // A suspended sandbox has not exited, so `wait` does not return.
         let waits =
             tokio::time::timeout(std::time::Duration::from_millis(200), runtime.wait(incarnation(1, 1)));
         assert!(waits.await.is_err());

@@ -1,4 +1,4 @@
-//! Folders that several sandboxes mount at once.
+//! Tests for volumes shared between sandboxes.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::host::{Host, IMAGE, run};
 use crate::world::{World, incarnation, sandbox, spec};
 
 pub const RULES: &[Rule] = &[
-    ("sandboxes_share_a_volume_and_each_ones_user_owns_its_files", are_shared),
-    ("a_volume_is_restored_as_it_was_and_stands_still_while_it_is_read", are_restored),
-    ("what_mounts_a_volume_stands_still_for_its_own_reasons_too", own_reasons),
-    ("nothing_in_a_volume_or_an_image_leads_a_mount_elsewhere", hostile_places),
+    ("shared_volume_maps_ownership_per_sandbox", are_shared),
+    ("volume_checkpoint_freezes_writers_and_restores", are_restored),
+    ("sandbox_and_volume_pauses_are_independent", own_reasons),
+    ("volume_mounts_cannot_be_redirected", hostile_places),
 ];
 
 const VOLUME: u8 = 9;
@@ -61,9 +61,9 @@ fn are_shared(host: &Host) {
         let said = run(&world.runner, 4, "cat /mnt/data/file; echo x > /mnt/data/file; mount -o remount,rw,bind /mnt/data; touch /mnt/data/x").await;
         assert!(said.exit_code != 0 && said.output.starts_with("from root\nand user\n"), "{}", said.output);
         assert_eq!(said.output.matches("Read-only file system").count(), 2, "{}", said.output);
-        // A program that would become root, and a device, are only files here.
+        // Setuid bits and device nodes have no effect in a volume.
         assert_eq!(run(&world.runner, 2, "/mnt/data/busybox id -u").await.output, "1000\n");
-        // gVisor does not say so.
+        // gVisor does not report these mount flags.
         if host.config.gvisor.is_none() {
             let said = run(&world.runner, 2, "mount | grep /mnt/data | grep -c 'nosuid,nodev'").await;
             assert_eq!(said.output, "1\n");
@@ -109,7 +109,7 @@ fn are_restored(host: &Host) {
         let length = || std::fs::metadata(&ticks).unwrap().len();
         let then = length();
         tokio::time::sleep(Duration::from_millis(200)).await;
-        assert_eq!(length(), then, "whoever writes to it stands still with it");
+        assert_eq!(length(), then, "writers are frozen with the volume");
         runtime.resume(incarnation(VOLUME, 1)).await.unwrap();
         crate::world::eventually("it writes again", async || length() > then).await;
         world.runner.destroy_all().await.unwrap();
@@ -140,7 +140,7 @@ fn own_reasons(host: &Host) {
             all.into_iter().find(|found| found.incarnation == user).unwrap().state
         };
 
-        // All at once, as when the node has lost touch with the others.
+        // Pause both at once, as when the node is fenced.
         let (one, other) = tokio::join!(runtime.pause(volume), runtime.pause(user));
         one.and(other).unwrap();
         runtime.resume(volume).await.unwrap();
@@ -152,7 +152,7 @@ fn own_reasons(host: &Host) {
         runtime.resume(user).await.unwrap();
         assert_eq!(state().await, FoundState::Paused, "its volume is being read");
         runtime.stop(volume, 0).await.unwrap();
-        assert_eq!(state().await, FoundState::Running, "nobody reads it any more");
+        assert_eq!(state().await, FoundState::Running, "the volume is no longer being read");
         world.runner.destroy_all().await.unwrap();
     });
 }

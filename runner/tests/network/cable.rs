@@ -1,4 +1,4 @@
-//! A cable alone: what is inside afterwards, what is left, how long it takes.
+//! Tests veth pair configuration, cleanup and timing.
 
 use std::fs::{self, File};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -55,7 +55,7 @@ fn the_first_packet_and_its_answer_go_through_at_once() {
                 inside.send_to(b"hello", "10.88.0.1:53").unwrap();
                 let (_, from) = host.recv_from(&mut [0; 16]).unwrap();
                 assert_eq!(from.ip(), lease.address);
-                // What is dropped never comes.
+                // UDP does not retransmit, so a dropped packet fails the test.
                 host.send_to(b"welcome", from).unwrap();
                 inside.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
                 inside.recv(&mut [0; 16]).unwrap_or_else(|error| panic!("slot {slot}: {error}"));
@@ -102,7 +102,7 @@ fn two_hundred_cables_come_and_go_and_leave_nothing() {
             link::detach(&layout, slot).unwrap();
         }
         let detaching = began.elapsed() / u32::from(SLOTS / 2);
-        // The other half goes with its namespaces.
+        // The other half is removed with its namespaces.
         drop(sandboxes);
         let deadline = Instant::now() + Duration::from_secs(30);
         while ip("link") != before {

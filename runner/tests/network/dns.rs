@@ -1,4 +1,4 @@
-//! A nameserver of the internet, and questions from a sandbox.
+//! A fake upstream DNS server, and helpers that send queries from a sandbox.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,7 +17,7 @@ pub const NAMESERVER: &str = "203.0.113.13:53";
 const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
 const DATAGRAM_BYTES_MAX: usize = 1232;
 
-/// What it has been asked for, in order.
+/// The names that the server was queried for, in order.
 #[derive(Clone, Default)]
 pub struct Asked(Arc<Mutex<Vec<String>>>);
 
@@ -88,7 +88,7 @@ fn question(name: &str, of: RecordType) -> Message {
     message
 }
 
-/// The addresses, or the code that it was refused with.
+/// The resolved addresses, or the error code.
 pub type Looked = Result<Vec<String>, ResponseCode>;
 
 pub async fn look_up(sandbox: &Namespace, name: &str) -> Looked {

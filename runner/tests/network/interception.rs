@@ -1,4 +1,4 @@
-//! Connections that the node carries instead of the host's routes.
+//! Tests connections that are redirected to the node's proxy.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::world::*;
 
 pub const SITE_PORT: &str = "203.0.113.10:7";
 
-/// Like `egress`, with the port that everything answers on intercepted.
+/// Returns `egress` with the echo port intercepted.
 pub fn intercepted(egress: Egress) -> Egress {
     Egress { interception: Some(Interception { ports: vec![7], authority_pem: String::new() }), ..egress }
 }
@@ -33,10 +33,10 @@ fn a_connection_to_an_intercepted_port_comes_to_the_node() {
         assert_eq!((slot, to.to_string().as_str()), (3, SITE_PORT));
         stream.write_all(b"line\n").await.unwrap();
         assert!(still_echoes(&mut connection).await);
-        // QUIC would go around the node.
+        // UDP is blocked, because QUIC would bypass the proxy.
         assert!(!sandbox.reaches_by_udp(SITE).await && other.reaches_by_udp(SITE).await);
         assert!(other.reaches(SITE).await && nothing_comes(&network).await);
-        // Rules that are loaded again change nothing, and neither does a new process.
+        // Interception survives a rule reload and a process restart.
         network.prepare().await.unwrap();
         let next = Network::new(config(1, "10.88.0.0/16")).unwrap();
         next.expect_interception(3, &intercepted(everybody())).unwrap();
@@ -71,12 +71,12 @@ fn what_a_sandbox_may_not_reach_does_not_come_to_the_node() {
             assert!(sandbox.connect(closed).await.is_err(), "{closed}");
         }
         assert!(nothing_comes(&network).await);
-        // A change cuts connections that are open, as it does for all others.
+        // A policy change also cuts established intercepted connections.
         network.set_egress(0, &intercepted(nobody())).await.unwrap();
         assert!(sandbox.connect(SITE_PORT).await.is_err() && nothing_comes(&network).await);
         assert!(!still_echoes(&mut connection).await);
         network.set_egress(0, &nobody()).await.unwrap();
-        assert!(!still_echoes(&mut connection).await, "nor without the interception");
+        assert!(!still_echoes(&mut connection).await, "the connection stays blocked without interception");
         // The next sandbox in this slot inherits nothing.
         drop(sandbox);
         network.detach(0).await.unwrap();

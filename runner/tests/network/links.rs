@@ -1,4 +1,4 @@
-//! Sandboxes that are linked, and those that are not.
+//! Tests for links between sandboxes.
 
 use atoll_api::ids::{RegionOrdinal, SandboxId};
 use atoll_api::sandbox::{Egress, Link};
@@ -35,7 +35,7 @@ fn fresh() -> Network {
     Network::new(NetworkConfig { nameservers, denied, ..config(1, "10.88.0.0/16") }).unwrap()
 }
 
-/// It echoes, and has the slot's number as its id.
+/// Creates an echoing sandbox whose ID is its slot number.
 async fn sandbox(network: &Network, slot: u8, egress: &Egress, link: Option<Link>) -> Namespace {
     numbered(network, slot, slot, egress, link).await
 }
@@ -87,7 +87,7 @@ fn linked_sandboxes_find_each_other_by_name_and_id_and_nobody_is_asked_for_them(
         ] {
             assert_eq!(look_up(from, &name).await, Ok(vec![at.into()]), "{name}");
         }
-        // Else programs would take it that there is no such host.
+        // NXDOMAIN here would make clients conclude that the host does not exist.
         let six = ask(&db, "app.", RecordType::AAAA).await;
         assert!(six.metadata.response_code == ResponseCode::NoError && six.answers.is_empty());
         assert!(asked.take().is_empty());

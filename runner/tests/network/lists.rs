@@ -1,4 +1,4 @@
-//! Lists of networks and the block of everything, before and while a sandbox runs.
+//! Tests CIDR allowlists and block-all, set before a sandbox starts or while it runs.
 
 use std::time::{Duration, Instant};
 
@@ -57,7 +57,7 @@ fn who_is_blocked_hears_so_at_once() {
 
         let refused = sandbox.connect(&format!("{SITE}:7")).await.unwrap_err();
 
-        // Who hears nothing gives up with another error.
+        // A silent drop would cause a timeout instead.
         assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
     });
 }

@@ -1,4 +1,4 @@
-//! The network of the embedded runtime in a world of network namespaces of its own. Needs root.
+//! Tests the embedded runtime's networking in isolated network namespaces. Requires root.
 
 mod cable;
 mod dns;

@@ -1,4 +1,4 @@
-//! Names, and what is open because of them.
+//! Tests DNS resolution and domain allowlists.
 
 use atoll_runtime::embedded::network::{Network, NetworkConfig};
 use hickory_proto::op::ResponseCode;
@@ -47,7 +47,7 @@ fn an_allowed_name_opens_its_address_and_nothing_else_does() {
         let sandbox = Namespace::of_sandbox(&network, 0, &only(&[], &["*.a.org"])).await;
         let neighbour = Namespace::of_sandbox(&network, 1, &only(&[], &["*.a.org"])).await;
 
-        // Nobody asked for its name yet.
+        // The address is blocked until its name has been resolved.
         assert!(!sandbox.reaches(SITE).await);
         assert_eq!(look_up(&sandbox, "www.a.org.").await, Ok(vec![SITE.into()]));
         assert!(sandbox.reaches(SITE).await && sandbox.reaches_by_udp(SITE).await);
@@ -56,7 +56,7 @@ fn an_allowed_name_opens_its_address_and_nothing_else_does() {
 
         assert_eq!(look_up(&sandbox, "other.org.").await, Err(ResponseCode::Refused));
         assert_eq!(look_up(&sandbox, "a.org.").await, Err(ResponseCode::Refused));
-        // Not even told to anybody.
+        // Denied queries are not forwarded upstream.
         assert!(asked.take().is_empty());
         assert!(!sandbox.reaches(OTHER_SITE).await);
     });
@@ -106,7 +106,7 @@ fn who_may_reach_nobody_is_answered_nothing() {
         assert_eq!(look_up(&sandbox, "www.a.org.").await, Err(ResponseCode::Refused));
         assert_eq!(look_up_by_tcp(&sandbox, "www.a.org.").await, Err(ResponseCode::Refused));
         assert!(asked.take().is_empty());
-        // And no other nameserver is in reach.
+        // Other nameservers are also unreachable.
         assert!(!sandbox.reaches_port(NAMESERVER).await);
     });
 }
@@ -151,7 +151,7 @@ fn a_new_process_keeps_what_names_have_opened_and_takes_it_back_when_told_so() {
         drop(crashed);
 
         let network = prepared().await;
-        // Nobody has said yet what it may: what is open is open, and no more.
+        // Until the policy is set again, allowed addresses stay allowed and no new ones are added.
         assert_eq!(look_up(&sandbox, "www.a.org.").await, Err(ResponseCode::Refused));
         assert!(still_echoes(&mut connection).await && !sandbox.reaches(OTHER_SITE).await);
         network.set_egress(0, &egress).await.unwrap();

@@ -1,4 +1,4 @@
-//! Network namespaces that go when their descriptors do, also those of a test that was killed.
+//! Anonymous network namespaces, which are freed with their descriptors even if a test is killed.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -35,7 +35,7 @@ impl Namespace {
         })
     }
 
-    /// Takes a device of the namespace that the test is in.
+    /// Moves a device from the current namespace into this one.
     pub fn adopt(&self, device: &str) {
         ip(&format!("link set {device} netns /proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd()));
     }
@@ -80,7 +80,7 @@ fn on_a_thread<T: Send>(body: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// Runs `ip` and fails with its words.
+/// Runs `ip`, and panics with its stderr on failure.
 pub fn ip(arguments: &str) -> String {
     command("ip", arguments)
 }

@@ -1,4 +1,4 @@
-//! What every sandbox may reach and what none may.
+//! Tests the baseline network isolation that applies to all sandboxes.
 
 use std::time::Duration;
 
@@ -142,7 +142,7 @@ fn other_containers_of_the_host_are_out_of_reach_and_a_bridged_uplink_is_not() {
         assert!(Namespace::of_this_thread().reaches("172.17.0.2").await);
 
         assert!(!sandbox.reaches("172.17.0.2").await);
-        // With a way beyond the host over it, the same bridge is an uplink: as soon as there is one.
+        // The bridge becomes an uplink as soon as a route leaves the host through it.
         let follows = tokio::time::timeout(Duration::from_secs(20), network.follow_ways());
         let reaches = async {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -150,7 +150,7 @@ fn other_containers_of_the_host_are_out_of_reach_and_a_bridged_uplink_is_not() {
             while !sandbox.reaches("172.17.0.2").await {}
         };
         tokio::select! {
-            _ = follows => panic!("the new way was not noticed"),
+            _ = follows => panic!("the new route was not detected"),
             () = reaches => {}
         }
     });
@@ -225,7 +225,8 @@ fn a_sandbox_puts_nothing_into_the_hosts_table_of_neighbours() {
         let before = known();
         assert!(before.contains("10.88.0.2") && before.contains("PERMANENT"), "{before}");
 
-        // Without what it was given, it must ask who the gateway is, and would be remembered as whom it says it is.
+        // Without its static entry, the sandbox sends an ARP request, from which the host could learn the
+        // spoofed address.
         sandbox.run(|| {
             ip("address add 10.88.7.7/32 dev eth0");
             ip("neighbour delete 10.88.0.1 dev eth0");
@@ -243,7 +244,7 @@ fn a_sandbox_cannot_fill_the_hosts_table_of_connections() {
     with_world(|_world| async {
         let network = Network::new(config(1, "10.88.0.0/16")).unwrap();
         network.prepare().await.unwrap();
-        // Usually half a minute, which a busy machine may take for what follows.
+        // The default of 30 seconds could expire during this test on a busy machine.
         std::fs::write("/proc/sys/net/netfilter/nf_conntrack_udp_timeout", "600").unwrap();
         let greedy = Namespace::of_sandbox(&network, 0, &everybody()).await;
         let neighbour = Namespace::of_sandbox(&network, 1, &everybody()).await;
@@ -256,8 +257,8 @@ fn a_sandbox_cannot_fill_the_hosts_table_of_connections() {
         for port in 1000..21_000 {
             let _ = outward.send_to(b"one more", (SITE, port));
         }
-        assert!((7000..9000).contains(&followed()), "{} outward", followed());
-        // The resolver has one port, so here each of the asker's counts.
+        assert!((7000..9000).contains(&followed()), "{} outbound entries", followed());
+        // The resolver has a single port, so vary the source port to create entries.
         let asking = Namespace::of_sandbox(&network, 2, &everybody()).await;
         asking.run(|| {
             for _ in 0..12_000 {
@@ -265,7 +266,7 @@ fn a_sandbox_cannot_fill_the_hosts_table_of_connections() {
                 let _ = asker.send_to(b"one more", ("10.88.0.1", 53));
             }
         });
-        assert!((14_000..18_000).contains(&followed()), "{} outward and asking", followed());
+        assert!((14_000..18_000).contains(&followed()), "{} outbound and DNS entries", followed());
 
         assert!(!greedy.reaches(OTHER_SITE).await);
         assert!(neighbour.reaches(SITE).await && neighbour.reaches_by_udp(SITE).await);

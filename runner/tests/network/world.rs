@@ -1,10 +1,10 @@
-//! A host, an internet and sandboxes, each a network namespace. The host's is the test's own too:
-//! nothing of the machine that the tests run on is touched.
+//! A simulated host, internet and sandboxes, each in a network namespace. The test runs in the host
+//! namespace, so the real machine is never modified.
 //!
 //! ```text
 //!   sandboxes ── host 198.51.100.2 ── 198.51.100.1 internet: 203.0.113.10 to .13, 169.254.169.254
 //! ```
-//! The internet knows no way to the sandboxes' addresses, so what arrives there was translated. Port 7 echoes.
+//! The internet has no route to sandbox addresses, so connections only work through NAT. Port 7 echoes.
 
 use std::future::Future;
 use std::io;
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 pub use crate::namespace::*;
 
-/// What is let through arrives in microseconds, on a busy machine in milliseconds.
+/// A generous bound: allowed traffic arrives within milliseconds even on a busy machine.
 const REACHED_WITHIN: Duration = Duration::from_secs(5);
 pub const HOST: &str = "198.51.100.2";
 pub const SITE: &str = "203.0.113.10";
@@ -42,7 +42,7 @@ pub fn config(node: u64, range: &str) -> NetworkConfig {
     NetworkConfig { range: range.parse().unwrap(), ..NetworkConfig::new(node_id(node)) }
 }
 
-/// `body` on the host, beside an internet that echoes.
+/// Runs `body` in the host namespace, connected to a simulated internet.
 pub fn with_world<F: Future<Output = ()>>(body: impl FnOnce(World) -> F + Send) {
     in_new_namespace(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -60,7 +60,7 @@ pub struct World {
 impl World {
     async fn new() -> World {
         let internet = Namespace::new();
-        // Else as on the machine that the tests run on.
+        // Otherwise the setting is inherited from the real machine.
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "0").unwrap();
         ip("link set lo up");
         ip("link add up0 type veth peer name down0");
@@ -79,7 +79,7 @@ impl World {
             }
         });
         ip("route add default via 198.51.100.1");
-        // Each on its own, or UDP would answer from another address than it was asked at.
+        // Bind each address separately, so that UDP replies have the correct source address.
         for address in
             [SITE, OTHER_SITE, "203.0.113.12", "203.0.113.13", "198.51.100.1"].into_iter().chain(METADATA)
         {
@@ -94,7 +94,7 @@ impl Namespace {
         link::attach(layout, slot, self.0.as_fd()).unwrap()
     }
 
-    /// A new sandbox in this slot, told what it may.
+    /// Creates a sandbox in `slot` with the given egress policy.
     pub async fn of_sandbox(network: &Network, slot: u16, egress: &Egress) -> Namespace {
         let namespace = Namespace::new();
         network.set_egress(slot, egress).await.unwrap();
@@ -108,7 +108,7 @@ impl Namespace {
         timeout(REACHED_WITHIN, socket.connect(address)).await?
     }
 
-    /// Whether a line comes back over TCP from port 7.
+    /// Returns whether a TCP echo on port 7 succeeds.
     pub async fn reaches(&self, address: &str) -> bool {
         self.reaches_port(&format!("{address}:{ECHO}")).await
     }

@@ -1,4 +1,5 @@
-//! Who and what the runner's socket puts up with. None of it may end the runner, or cost it memory or descriptors.
+//! Tests the runner socket against unauthorized and misbehaving clients, which must not crash the runner or
+//! leak memory or descriptors.
 
 use std::io::{IoSlice, Read};
 use std::mem::MaybeUninit;
@@ -38,7 +39,7 @@ impl Host {
     }
 }
 
-/// A length that is true, then these bytes.
+/// Prefixes `payload` with its length.
 fn frame(payload: &[u8]) -> Vec<u8> {
     let mut bytes = (payload.len() as u32).to_le_bytes().to_vec();
     bytes.extend_from_slice(payload);
@@ -50,12 +51,12 @@ async fn a_process_of_another_user_is_refused_in_words() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root to act as two users");
     let host = Host::with_room_for(8);
     let socket = host.server.socket.clone();
-    // The socket's rights would keep others out already; the kernel's word about them is the second lock.
+    // Relax the socket permissions to test the second line of defense, the peer credential check.
     std::fs::set_permissions(&socket, std::fs::Permissions::from_mode(0o777)).unwrap();
 
     let as_nobody = move || {
         let nobody = rustix::process::Uid::from_raw(65_534);
-        // Of this thread alone, which ends after it.
+        // Changes the UID of this short-lived thread only.
         rustix::thread::set_thread_res_uid(nobody, nobody, nobody).unwrap();
         let mut said = Vec::new();
         let mut stream = Blocking::connect(socket).unwrap();
@@ -77,7 +78,7 @@ async fn garbage_ends_its_own_connection_only() {
 
     for bytes in garbage {
         let mut stream = UnixStream::connect(&host.server.socket).await.unwrap();
-        // The server may have hung up after the first bytes.
+        // The server may close the connection after the first bytes.
         let _ = stream.write_all(bytes).await;
         let mut said = Vec::new();
         let _ = stream.read_to_end(&mut said).await;
@@ -96,7 +97,7 @@ async fn whoever_says_nothing_or_half_of_it_is_hung_up_on() {
     }
 
     for mut stream in held {
-        // It ends though our end stays open; or this test would never.
+        // The client stays open, so this returns only if the server closes the connection.
         let mut said = Vec::new();
         let _ = stream.read_to_end(&mut said).await;
     }
@@ -110,7 +111,7 @@ async fn a_thousand_connections_are_bounded_and_leave_nothing() {
     for _ in 0..1000 {
         match UnixStream::connect(&host.server.socket).await {
             Ok(stream) => silent.push(stream),
-            // The queue is full until the server gets its turn.
+            // The backlog is full until the server task runs.
             Err(_) => tokio::task::yield_now().await,
         }
     }
@@ -119,7 +120,7 @@ async fn a_thousand_connections_are_bounded_and_leave_nothing() {
     assert_eq!(host.runtime().list().await, Err(RuntimeError::Overloaded));
     drop(silent);
 
-    eventually("there is room again", async || host.runtime().list().await.is_ok()).await;
+    eventually("connections are accepted again", async || host.runtime().list().await.is_ok()).await;
 }
 
 #[tokio::test]
@@ -132,9 +133,9 @@ async fn a_wait_that_nobody_wants_any_more_is_given_up() {
     host.fake.set_daemon(FakeDaemon::Silent);
     let (runtime, one) = (host.runtime(), incarnation(1, 1));
     let mount_dir = MountDir::open(&mount).unwrap();
-    // A reply may be here before the server has counted its connection out.
+    // Retry, because a response may arrive before the server releases its connection slot.
     let made = async || runtime.create(one, &spec("image"), &Image::named("image"), &mount_dir).await.is_ok();
-    eventually("it is made", made).await;
+    eventually("the sandbox is created", made).await;
     eventually("it starts", async || runtime.start(one).await.is_ok()).await;
 
     let waiting = tokio::spawn({
@@ -142,10 +143,10 @@ async fn a_wait_that_nobody_wants_any_more_is_given_up() {
         async move { runtime.wait(one).await }
     });
     let overloaded = async || runtime.list().await == Err(RuntimeError::Overloaded);
-    eventually("the only place is taken", overloaded).await;
+    eventually("the only connection slot is in use", overloaded).await;
     waiting.abort();
 
-    eventually("the place is free again", async || runtime.list().await.is_ok()).await;
+    eventually("the connection slot is released", async || runtime.list().await.is_ok()).await;
 }
 
 #[tokio::test]
@@ -177,7 +178,7 @@ async fn only_folders_of_the_nodes_own_can_be_mounted() {
     std::fs::create_dir_all(outside.join("mount")).unwrap();
     std::fs::create_dir_all(host.folder.path().join("data")).unwrap();
     std::os::unix::fs::symlink(&outside, host.folder.path().join("data/outside")).unwrap();
-    // This node claims that its data folder is the whole of the test's.
+    // The client claims that the whole test directory is its data directory.
     let config = RemoteConfig { data_dir: host.folder.path().to_owned(), ..host.server.client() };
     let (runtime, mount_dir) = (RemoteRuntime::new(config), MountDir::open(&outside.join("mount")).unwrap());
 

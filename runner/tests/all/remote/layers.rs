@@ -1,4 +1,4 @@
-//! Descriptors on their way through the socket: blobs in, layers out.
+//! Tests passing descriptors over the socket, for blob imports and layer exports.
 
 use std::fs::File;
 use std::io::Write;
@@ -73,7 +73,7 @@ async fn what_is_no_blob_is_refused() {
 
     let forged = runtime.import(&image, vec![(digest, wrong)]).await;
     assert!(matches!(&forged, Err(RuntimeError::Spec(_))), "{forged:?}");
-    // Reading from it would never end.
+    // Reading this pipe would block forever.
     let (endless, _kept) = rustix::pipe::pipe().unwrap();
     let piped = runtime.import(&image, vec![(digest, File::from(endless))]).await;
     assert_eq!(piped, Err(RuntimeError::Host("a blob is not a file".into())));
@@ -83,7 +83,7 @@ async fn what_is_no_blob_is_refused() {
     );
 }
 
-/// A stopped sandbox behind a server, and the runtime that reaches it.
+/// Creates a stopped sandbox behind a server, and a client for that server.
 async fn committed(layer: FakeLayer) -> (Server, World, Folder, RemoteRuntime) {
     let (fake, folder) = (FakeRuntime::new(), Folder::new());
     fake.set_layer(layer);
@@ -108,7 +108,7 @@ async fn a_layer_arrives_whole() {
     layer.read_to_end(&mut read).await.unwrap();
 
     assert!(read == bytes);
-    assert_eq!(layer.read(&mut [0; 8]).await.unwrap(), 0, "the end stays the end");
+    assert_eq!(layer.read(&mut [0; 8]).await.unwrap(), 0, "reads after EOF return 0");
 }
 
 #[tokio::test]
@@ -122,12 +122,12 @@ async fn a_layer_that_breaks_off_never_looks_whole() {
 
     assert_eq!(read.len(), 300_000);
     assert!(error.to_string().contains("the disk is gone"), "{error}");
-    assert!(layer.read(&mut [0; 8]).await.is_err(), "also when asked again");
+    assert!(layer.read(&mut [0; 8]).await.is_err(), "later reads also fail");
 }
 
 #[tokio::test]
 async fn a_runner_that_ends_in_the_middle_of_a_layer_is_an_error() {
-    // More than pipe and buffers hold, so the server is in the middle of it when it ends.
+    // Larger than the pipe and buffers, so the server stops mid-transfer.
     let bytes = Bytes::from(vec![1; 8 << 20]);
     let (server, _world, _folder, runtime) = committed(FakeLayer::Whole(bytes)).await;
     let mut layer = runtime.commit(incarnation(1, 1)).await.unwrap();

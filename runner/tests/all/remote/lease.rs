@@ -1,4 +1,4 @@
-//! A node whose lease ends: its sandboxes stand still, whether its process lives or not.
+//! Tests that lease expiry freezes sandboxes, whether or not the node process is alive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,19 +29,19 @@ async fn when_a_lease_ends_sandboxes_are_frozen_until_the_node_resumes_them() {
     })
     .await;
 
-    assert!(!fake.is_paused(incarnation(3, 1)), "it is to run on, come what may");
-    assert!(runtime.resume(incarnation(1, 1)).await.is_err(), "not without a lease");
+    assert!(!fake.is_paused(incarnation(3, 1)), "the exempt sandbox keeps running");
+    assert!(runtime.resume(incarnation(1, 1)).await.is_err(), "resume requires a lease");
     assert!(runtime.start(incarnation(2, 1)).await.is_err());
     world.runner.set_fenced(true);
     runtime.lease(Some(Duration::from_secs(60)), vec![]).await.unwrap();
-    assert!(fake.is_paused(incarnation(1, 1)), "only the node knows which are still its own");
+    assert!(fake.is_paused(incarnation(1, 1)), "a new lease alone does not resume sandboxes");
     world.runner.set_fenced(false);
-    eventually("both go on", async || ![1, 2].iter().any(|number| fake.is_paused(incarnation(*number, 1))))
+    eventually("both are resumed", async || ![1, 2].iter().any(|number| fake.is_paused(incarnation(*number, 1))))
         .await;
 
     runtime.lease(Some(Duration::ZERO), vec![]).await.unwrap();
     assert!(
         fake.is_paused(incarnation(1, 1)) && fake.is_paused(incarnation(2, 1)),
-        "at once, when the node says so"
+        "a zero lease freezes sandboxes immediately"
     );
 }

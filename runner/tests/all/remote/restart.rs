@@ -1,4 +1,4 @@
-//! A runner that goes and comes back while sandboxes run and the node works.
+//! Tests restarting the runner while the node and its sandboxes keep running.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ impl Host {
         Host { fake: FakeRuntime::new(), folder: Folder::new() }
     }
 
-    /// Always at the same place.
+    /// Starts a server on a fixed socket path.
     fn server(&self) -> Server {
         Server::start_at(self.folder.path().join("r.sock"), Arc::new(self.fake.clone()), &self.folder, |_| ())
     }
@@ -50,14 +50,14 @@ async fn sandboxes_and_node_go_on_when_the_runner_is_restarted() {
     let dialled =
         tokio::spawn(async move { runner.dial(sandbox(1), Generation(1), Target::Daemon).await.map(drop) });
     world.place(3, spec("image"));
-    // While nobody watches.
+    // A sandbox exits while the runner is down.
     host.fake.end(incarnation(2, 1), Exit { code: Some(7), out_of_memory: false });
     let _server = host.server();
 
     assert_eq!(dialled.await.unwrap(), Ok(()), "a dial waits for the runner's return");
     let reason = world.until_failed(2).await;
     assert!(reason.contains("exit code 7"), "{reason}");
-    eventually("what was placed meanwhile runs too", async || world.runner.status().counts.serving == 2)
+    eventually("the sandbox placed during the outage is running", async || world.runner.status().counts.serving == 2)
         .await;
     assert_eq!(host.fake.calls(FakeCall::Start), 3, "nothing was started twice");
     assert_eq!(world.runner.status().counts.failed, 1);
@@ -87,7 +87,7 @@ async fn a_runner_that_stays_away_is_named_and_says_nothing_about_sandboxes() {
     assert_eq!((status.counts.serving, status.counts.failed), (1, 0), "{status:?}");
     assert!(status.host_problem.is_some_and(|problem| problem.contains("no runner is listening")));
     let _server = host.server();
-    eventually("all is well again", async || {
+    eventually("the host problem is cleared", async || {
         tokio::time::sleep(Duration::from_secs(5)).await;
         world.runner.status().host_problem.is_none()
     })
