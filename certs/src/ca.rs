@@ -1,7 +1,7 @@
-//! The cluster's certificate authority: it signs the keys of nodes and of the public doors, and nothing else.
+//! The cluster CA, which signs only node certificates and server certificates for public listeners.
 //!
-//! A node is named by its key: [`node_id_of_spki`]. Its certificate repeats that name in a URI, so that a certificate
-//! for a public door, signed by the same authority, can never pass for a node's.
+//! A node's ID is derived from its public key; see [`node_id_of_spki`]. A node certificate repeats the ID in
+//! a URI SAN, so a server certificate from the same CA cannot be used to impersonate a node.
 
 use std::fmt;
 use std::str::FromStr;
@@ -23,9 +23,9 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Certificat
 use crate::pem;
 use crate::public_tls::{PublicCertificate, PublicName};
 
-/// The name in TLS of every node's mesh endpoint. Which node it is, the certificate's URI says.
+/// The TLS server name shared by all mesh endpoints. The certificate's URI SAN identifies the node.
 pub const NODE_SERVER_NAME: &str = "node.atoll.internal";
-/// Clocks of nodes may differ by this much before a fresh certificate looks as if from the future.
+/// Certificates are backdated by this much to tolerate clock skew between nodes.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(3600);
 pub const NODE_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(90 * 86_400);
 pub const SERVER_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(90 * 86_400);
@@ -33,7 +33,7 @@ pub const CA_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(20 * 365 * 86_
 
 const NODE_URI_PREFIX: &str = "atoll://node/";
 
-/// SHA-256 of the CA certificate's DER. A join token carries it, so that a joining node knows whom to believe.
+/// The SHA-256 hash of the DER-encoded CA certificate. Join tokens include it to pin the CA.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct CaFingerprint(pub [u8; 32]);
@@ -56,7 +56,7 @@ impl fmt::Debug for CaFingerprint {
     }
 }
 
-/// The text is not what it should hold: the operator, or whoever wrote the file, must look.
+/// A CA certificate, key or fingerprint could not be parsed. The operator must check its source.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} cannot be read: {cause}")]
 pub struct MalformedTrust {
@@ -64,7 +64,7 @@ pub struct MalformedTrust {
     pub cause: String,
 }
 
-/// The public half of the authority, which every node holds.
+/// The CA's public certificate, which every node holds.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CaCertificate {
     der: CertificateDer<'static>,
@@ -108,21 +108,21 @@ impl fmt::Debug for CaCertificate {
     }
 }
 
-/// Why a certificate was not signed.
+/// An error from signing a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SignError {
-    /// The peer sent something that is no request for a P-256 key, or whose signature is not that key's.
+    /// The CSR is malformed, is not for a P-256 key, or has an invalid signature.
     #[error("the certificate request is not acceptable: {0}")]
     BadRequest(String),
-    /// The peer asked for a name that its key does not have.
+    /// The requested node ID does not match the CSR's key.
     #[error("the key of the request is that of node {derived}, not of {asked}")]
     NotItsKey { asked: NodeId, derived: NodeId },
-    /// A bug: the request was sound and signing failed.
+    /// Signing failed for a valid request. This indicates a bug.
     #[error("signing failed: {0}")]
     Failed(String),
 }
 
-/// The authority with its private key. In the cluster's state it is only ever sealed.
+/// The CA and its private key. The cluster state stores the key only in sealed form.
 pub struct ClusterCa {
     certificate: CaCertificate,
     key_pem: String,
@@ -131,17 +131,18 @@ pub struct ClusterCa {
 
 impl ClusterCa {
     pub fn generate(cluster_id: Uuid, now: SystemTime) -> ClusterCa {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the system gives random bytes");
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the system RNG is available");
         let mut params = params_valid_for(CA_CERTIFICATE_VALIDITY, now);
         params.distinguished_name = common_name(&format!("atoll cluster {cluster_id}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).expect("these parameters can be signed with a P-256 key");
         ClusterCa::assemble(CaCertificate { der: certificate.der().clone() }, key)
-            .expect("a certificate just made can be read")
+            .expect("a newly generated certificate is valid")
     }
 
-    /// The parts of [`ClusterCa::certificate`] and [`ClusterCa::private_key_pem`]. They must belong together.
+    /// Loads the CA from the output of [`ClusterCa::certificate`] and [`ClusterCa::private_key_pem`]. The key
+    /// must match the certificate.
     pub fn from_pem(certificate_pem: &str, private_key_pem: &str) -> Result<ClusterCa, MalformedTrust> {
         const WHAT: &str = "the cluster's CA key";
         let malformed = |cause: String| MalformedTrust { what: WHAT, cause };
@@ -170,13 +171,13 @@ impl ClusterCa {
         self.certificate.fingerprint()
     }
 
-    /// PKCS#8. Seal it before it leaves this process.
+    /// Returns the private key as PKCS#8 PEM. Seal it before it leaves this process.
     pub fn private_key_pem(&self) -> &str {
         &self.key_pem
     }
 
-    /// Signs a node's key. Of the request only the key is taken; every other field is ours.
-    /// Returns PEM: the node's certificate, then the CA's.
+    /// Issues a node certificate. Only the public key is taken from the CSR; its other fields are ignored.
+    /// Returns a PEM chain with the node certificate followed by the CA certificate.
     pub fn sign_node(&self, csr_der: &[u8], node_id: NodeId, now: SystemTime) -> Result<String, SignError> {
         let derived = node_id_of_request(csr_der)?;
         if derived != node_id {
@@ -198,7 +199,7 @@ impl ClusterCa {
         let certificate = params
             .signed_by(&request.public_key, &self.issuer)
             .map_err(|e| SignError::Failed(e.to_string()))?;
-        // The signer rebuilt the key's encoding; a name derived from another encoding would be another node.
+        // The signer re-encoded the key, and a different encoding would yield a different node ID.
         match node_id_of_certificate(certificate.der()) {
             Ok(signed) if signed == node_id => {}
             other => return Err(SignError::Failed(format!("the certificate names {other:?}"))),
@@ -206,7 +207,7 @@ impl ClusterCa {
         Ok(pem::encode_certificate(certificate.der()) + &self.certificate.to_pem())
     }
 
-    /// Makes a key and a certificate for the public TLS doors of a node. The first name is the main one.
+    /// Generates a key and certificate for a node's public TLS listeners. The first name is the common name.
     pub fn sign_server(&self, names: &[PublicName], now: SystemTime) -> Result<PublicCertificate, SignError> {
         let Some(first) = names.first() else {
             return Err(SignError::BadRequest("a server certificate needs a name".into()));
@@ -234,18 +235,18 @@ fn in_x509(names: &[PublicName]) -> Result<Vec<SanType>, SignError> {
     names.iter().map(name).collect()
 }
 
-/// For an authority other than the cluster's: a new key in PKCS#8, and the request for its certificate in DER.
+/// Generates a PKCS#8 key and a DER-encoded CSR for an external CA.
 pub(crate) fn request_server(names: &[PublicName]) -> Result<(Vec<u8>, Vec<u8>), SignError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
     let mut params = CertificateParams::default();
-    // Authorities take the names from the extension, and refuse some of what could stand here.
+    // CAs read the names from the SAN extension and reject some subject values.
     params.distinguished_name = DistinguishedName::new();
     params.subject_alt_names = in_x509(names)?;
     let request = params.serialize_request(&key).map_err(failed)?;
     Ok((key.serialize_der(), request.der().to_vec()))
 }
 
-/// The certificate of RFC 8737, which proves a name to an ACME authority, and its key.
+/// Generates an ACME TLS-ALPN-01 challenge certificate (RFC 8737) and its key.
 pub(crate) fn proof(name: &str, digest: &[u8; 32]) -> Result<(CertificateDer<'static>, Vec<u8>), SignError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
     let mut params = CertificateParams::new([name.to_owned()]).map_err(failed)?;
@@ -278,7 +279,7 @@ fn params_valid_for(validity: Duration, now: SystemTime) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.not_before = OffsetDateTime::from(now - CLOCK_SKEW_MAX);
     params.not_after = OffsetDateTime::from(now + validity);
-    // A renewed certificate has the same key: without a number of its own it would repeat the old one's.
+    // Renewal reuses the key, so the default serial number would be the same as the old certificate's.
     let mut serial: [u8; 16] = rand::random();
     serial[0] = (serial[0] & 0x7f) | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
@@ -287,21 +288,22 @@ fn params_valid_for(validity: Duration, now: SystemTime) -> CertificateParams {
 
 pub(crate) fn common_name(name: &str) -> DistinguishedName {
     let mut distinguished_name = DistinguishedName::new();
-    // A common name holds at most 64 characters; nothing reads it but people.
+    // A common name is limited to 64 characters. It is only used for display.
     distinguished_name.push(DnType::CommonName, name.chars().take(64).collect::<String>());
     distinguished_name
 }
 
-/// The id of the node that has this key: the first eight bytes of SHA-256 of its SubjectPublicKeyInfo, big endian.
+/// Derives a node ID from a public key: the first eight bytes of the SHA-256 hash of its
+/// SubjectPublicKeyInfo, big endian.
 pub fn node_id_of_spki(spki_der: &[u8]) -> NodeId {
     let digest = Sha256::digest(spki_der);
     NodeId(u64::from_be_bytes(digest[..8].try_into().expect("a digest has 32 bytes")))
 }
 
-/// The id of the node whose key the request asks to have signed. The request's own signature is not checked here,
-/// but in [`ClusterCa::sign_node`].
+/// Derives the node ID from the key in a CSR. Does not verify the CSR's signature; [`ClusterCa::sign_node`]
+/// does.
 pub fn node_id_of_request(csr_der: &[u8]) -> Result<NodeId, SignError> {
-    // Of all P-256 keys: the fixed head of an uncompressed point's SubjectPublicKeyInfo.
+    // The SubjectPublicKeyInfo of an uncompressed P-256 point has a fixed length and prefix.
     const P256_SPKI_BYTES: usize = 91;
     const P256_SPKI_HEAD: &str = "3059301306072a8648ce3d020106082a8648ce3d03010703420004";
     let (rest, request) = X509CertificationRequest::from_der(csr_der)
@@ -316,7 +318,7 @@ pub fn node_id_of_request(csr_der: &[u8]) -> Result<NodeId, SignError> {
     Ok(node_id_of_spki(spki))
 }
 
-/// A certificate that is not a node's: whoever showed it is not a member of this cluster.
+/// The certificate is not a node certificate, so the peer that presented it is not a cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotANode {
     #[error("the certificate cannot be parsed: {0}")]
@@ -327,7 +329,7 @@ pub enum NotANode {
     OtherKey { named: NodeId, derived: NodeId },
 }
 
-/// The node a certificate names. Says nothing of who signed it: verify the chain first.
+/// Returns the node ID in a certificate. Does not check the issuer, so verify the chain first.
 pub fn node_id_of_certificate(certificate: &CertificateDer<'_>) -> Result<NodeId, NotANode> {
     let parsed = parse_certificate(certificate).map_err(NotANode::Malformed)?;
     let names = parsed.subject_alternative_name().map_err(|e| NotANode::Malformed(e.to_string()))?;
@@ -343,7 +345,7 @@ pub fn node_id_of_certificate(certificate: &CertificateDer<'_>) -> Result<NodeId
     if named == derived { Ok(named) } else { Err(NotANode::OtherKey { named, derived }) }
 }
 
-/// When a certificate begins and ends to be valid.
+/// Returns the start and end of a certificate's validity period.
 pub(crate) fn validity(certificate: &CertificateDer<'_>) -> Result<(SystemTime, SystemTime), String> {
     let parsed = parse_certificate(certificate)?;
     let at = |time: x509_parser::time::ASN1Time| SystemTime::from(time.to_datetime());

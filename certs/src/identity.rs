@@ -1,6 +1,7 @@
-//! A node's own key, which is made here and never leaves, and the certificate that makes it a member.
+//! A node's private key, which never leaves the node, and the certificate that proves its membership.
 //!
-//!   [`NodeKey`] ──csr──▶ the cluster signs ──chain──▶ [`NodeIdentity`] ──renewed after two thirds of its time──▶ …
+//! A [`NodeKey`] produces a CSR, and the chain that the cluster returns turns the key into a
+//! [`NodeIdentity`]. The certificate is renewed after two thirds of its lifetime.
 
 use std::fmt;
 use std::fs;
@@ -19,18 +20,18 @@ use crate::{pem, private_file, tls};
 
 const KEY_FILE: &str = "node.key";
 const CHAIN_FILE: &str = "node.pem";
-/// Missing if there is none.
+/// Exists only while a second CA is trusted.
 const OTHER_CA_FILE: &str = "other-ca.pem";
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The operator: the disk, or the rights on it.
+    /// A disk or permission error that the operator must fix.
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
-    /// The operator: the file was changed by somebody else.
+    /// The file was modified externally. The operator must fix it.
     #[error("{} is damaged: {cause}", path.display())]
     Damaged { path: PathBuf, cause: String },
-    /// The peer, or an old folder: this certificate does not make this key a node.
+    /// The chain is not valid for this key. The peer sent a bad chain, or the data directory is stale.
     #[error("the node's certificate is not usable: {0}")]
     BadChain(String),
 }
@@ -44,11 +45,12 @@ pub struct NodeKey {
 
 impl NodeKey {
     pub fn generate() -> NodeKey {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the system gives random bytes");
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("the system RNG is available");
         NodeKey { spki: key.subject_public_key_info(), pkcs8: key.serialize_der() }
     }
 
-    /// The key in `folder`, or a new one that is on disk when this returns: a join that is tried again is the same node.
+    /// Loads the key from `dir`, or generates and persists a new key. A retried join therefore keeps its node
+    /// ID.
     pub fn load_or_generate(folder: &Path) -> Result<NodeKey, IdentityError> {
         if let Some(key) = NodeKey::load(folder)? {
             return Ok(key);
@@ -83,15 +85,15 @@ impl NodeKey {
 
     /// A certificate request (PKCS#10, DER), signed with this key.
     pub fn csr(&self) -> Vec<u8> {
-        let pair = key_pair(&self.pkcs8).expect("the key was read or made as P-256");
+        let pair = key_pair(&self.pkcs8).expect("the key is a valid P-256 key");
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, format!("atoll node {}", self.node_id()));
         params.serialize_request(&pair).expect("a P-256 key signs").der().to_vec()
     }
 
-    /// Becomes a member with the chain that the cluster signed: this node's certificate, then the CA's.
-    /// The chain must be sound at `now`; whether its CA is the right one, the caller knows.
+    /// Combines the key with its signed chain: the node certificate followed by the CA certificate. The chain
+    /// must be valid at `now`. The caller must check that the CA is the expected one.
     pub fn certify(self, chain_pem: &str, now: SystemTime) -> Result<NodeIdentity, IdentityError> {
         let identity = NodeIdentity::assemble(self, chain_pem)?;
         let bad = |e: rustls::Error| IdentityError::BadChain(e.to_string());
@@ -116,14 +118,14 @@ impl fmt::Debug for NodeKey {
     }
 }
 
-/// A member of a cluster: a key, the certificate of that key, and the CA that signed it.
+/// A cluster member's key, certificate and issuing CA.
 #[derive(Clone)]
 pub struct NodeIdentity {
     key: NodeKey,
     node_id: NodeId,
     chain: Vec<CertificateDer<'static>>,
     ca: CaCertificate,
-    /// While the CA is replaced: peers may have a certificate of this one.
+    /// A second CA that is trusted for peer certificates during CA rotation.
     other_ca: Option<CaCertificate>,
     not_before: SystemTime,
     expires_at: SystemTime,
@@ -145,8 +147,8 @@ impl NodeIdentity {
         Ok(NodeIdentity { node_id, key, chain, ca, other_ca: None, not_before, expires_at })
     }
 
-    /// `None` if this folder holds no node yet, or only its key. An expired certificate is loaded:
-    /// the caller looks at [`NodeIdentity::expires_at`] and says so.
+    /// Loads the identity from `dir`, or returns `None` if there is no certificate yet. An expired
+    /// certificate still loads, so the caller must check [`NodeIdentity::expires_at`].
     pub fn load(folder: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
         let path = folder.join(CHAIN_FILE);
         let chain_pem = match fs::read_to_string(&path) {
@@ -171,7 +173,7 @@ impl NodeIdentity {
         Ok(Some(identity.trusting(other_ca)))
     }
 
-    /// Writes key and chain; they are on disk when this returns.
+    /// Durably writes the key and the chain.
     pub fn save(&self, folder: &Path) -> Result<(), IdentityError> {
         self.key.save(folder)?;
         let path = folder.join(OTHER_CA_FILE);
@@ -187,7 +189,7 @@ impl NodeIdentity {
         write(folder, CHAIN_FILE, self.chain_pem().as_bytes())
     }
 
-    /// The same node, which also accepts peers with a certificate of this CA.
+    /// Sets a second CA to trust for peer certificates.
     pub fn trusting(self, other_ca: Option<CaCertificate>) -> NodeIdentity {
         NodeIdentity { other_ca, ..self }
     }
@@ -200,7 +202,7 @@ impl NodeIdentity {
         &self.key
     }
 
-    /// This node's certificate, then the CA's.
+    /// Returns the node certificate followed by the CA certificate.
     pub fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
     }
@@ -221,7 +223,7 @@ impl NodeIdentity {
         std::iter::once(&self.ca).chain(&self.other_ca)
     }
 
-    /// From here on a new certificate should be asked for, with the same key.
+    /// Returns the time after which the certificate should be renewed with the same key.
     pub fn renew_after(&self) -> SystemTime {
         let lifetime = self.expires_at.duration_since(self.not_before).unwrap_or(Duration::ZERO);
         self.not_before + lifetime * 2 / 3
@@ -235,7 +237,7 @@ impl NodeIdentity {
         PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.pkcs8.clone()))
     }
 
-    /// A secret of this node alone that survives restarts, for one named purpose.
+    /// Derives a node-local secret for `purpose` that is stable across restarts.
     pub fn derive_secret(&self, purpose: &str) -> [u8; 32] {
         let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"atoll node secret 1");
         let mut secret = [0; 32];

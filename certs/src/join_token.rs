@@ -1,6 +1,7 @@
-//! What an operator hands to a machine that shall join: a secret, and the fingerprint of the CA to believe.
+//! The token that a new node uses to join: a secret and the fingerprint of the CA to trust.
 //!
-//!   `atl1.` base64url without padding ( secret: 32 bytes, SHA-256 of the CA certificate: 32 bytes )
+//! The format is `atl1.` followed by the unpadded base64url encoding of the secret (32 bytes) and the SHA-256
+//! hash of the CA certificate (32 bytes).
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,7 +18,7 @@ const PREFIX: &str = "atl1.";
 /// 64 bytes in base64 without padding.
 const BODY_CHARS: usize = 86;
 
-/// The half of the token that is shown to the cluster. The cluster keeps only its hash.
+/// The part of the token that is sent to the cluster. The cluster stores only its hash.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct JoinSecret([u8; 32]);
@@ -27,7 +28,7 @@ impl JoinSecret {
         JoinSecret(random)
     }
 
-    /// What the cluster's state keeps and looks up.
+    /// Returns the hash under which the cluster state stores the secret.
     pub fn hash(&self) -> TokenHash {
         TokenHash::of(&URL_SAFE_NO_PAD.encode(self.0))
     }
@@ -67,7 +68,7 @@ impl JoinToken {
         self.secret.hash()
     }
 
-    /// The token as the operator types it. Never log it.
+    /// Returns the token in plaintext. Never log it.
     pub fn reveal(&self) -> String {
         let mut bytes = [0; 64];
         bytes[..32].copy_from_slice(&self.secret.0);
@@ -79,7 +80,7 @@ impl JoinToken {
 impl FromStr for JoinToken {
     type Err = ParseIdError;
 
-    /// Strict: exactly one text stands for each token.
+    /// Accepts only the canonical encoding of a token.
     fn from_str(text: &str) -> Result<Self, ParseIdError> {
         const ERROR: ParseIdError = ParseIdError {
             what: "join token",

@@ -1,4 +1,5 @@
-//! Trust: who may call itself a node of this cluster, and how that is shown. No network I/O; the clock is passed in.
+//! The cluster CA, node identities, join tokens and encryption. This crate does no network I/O, and callers
+//! pass in the current time.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 

@@ -1,4 +1,4 @@
-//! PEM: the text form in which certificates and keys are stored and sent.
+//! PEM encoding and decoding of certificates and keys.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +9,7 @@ pub(crate) fn encode_certificate(certificate: &CertificateDer<'_>) -> String {
     encode("CERTIFICATE", certificate)
 }
 
-/// A PKCS#8 key.
+/// Encodes a PKCS#8 key.
 pub(crate) fn encode_private_key(pkcs8: &[u8]) -> String {
     encode("PRIVATE KEY", pkcs8)
 }
@@ -25,7 +25,7 @@ fn encode(label: &str, der: &[u8]) -> String {
     pem
 }
 
-/// Every certificate in the text, in order; at least one.
+/// Decodes all certificates in order. Fails if there are none.
 pub(crate) fn decode_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let chain: Vec<_> =
         CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|e| e.to_string())?;

@@ -1,16 +1,16 @@
-//! Small secret files: written whole or not at all, readable by their owner only.
+//! Small secret files that are written atomically and readable only by their owner.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
-/// Replaces `path` with mode 0600: a crash leaves the old bytes or the new ones, on disk, never half of them.
+/// Atomically and durably replaces `path` with a file of mode 0600.
 pub(crate) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let folder = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".tmp");
-    // What a crash left behind may have another mode: never reuse it.
+    // A temporary file left by a crash may have a different mode, so never reuse it.
     match fs::remove_file(&temporary) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
@@ -22,7 +22,7 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }
 
-/// `None` if there is no such file. A file that others may read is no longer a secret and is refused.
+/// Reads the file, or returns `None` if it does not exist. Fails if other users have access to it.
 pub(crate) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let mode = match fs::metadata(path) {
         Ok(metadata) => metadata.permissions().mode() & 0o777,

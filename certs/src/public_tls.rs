@@ -1,5 +1,7 @@
-//! TLS of the public door: a certificate that the cluster signs, and for the names that it has, one that browsers trust: from the
-//! operator's files or from a public authority. Both are replaceable while it serves.
+//! TLS for the public listener.
+//!
+//! A publicly trusted certificate, from the operator's files or a public CA, is served for the names it
+//! covers. Other names get a certificate signed by the cluster CA. Both can be replaced at runtime.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,10 +24,10 @@ use crate::ca::{self, NODE_SERVER_NAME};
 use crate::pem;
 use crate::tls::{TlsError, provider};
 
-/// What an ACME authority offers instead of HTTP when it comes for a proof.
+/// The ALPN protocol of ACME TLS-ALPN-01 validation requests.
 const ACME_PROTOCOL: &[u8] = b"acme-tls/1";
 
-/// A name the public door answers to: a host name, `*.` and a host name, or an address.
+/// A name served by the public listener: a hostname, a wildcard hostname or an IP address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum PublicName {
     Dns(String),
@@ -49,7 +51,7 @@ impl FromStr for PublicName {
             (1..=63).contains(&l.len()) && l.bytes().all(inner) && !l.starts_with('-') && !l.ends_with('-')
         };
         let ok = text.len() <= 253 && host.split('.').all(label);
-        // The mesh's own name must not be had at the public door.
+        // A public certificate must never cover the mesh's server name.
         let ours = NODE_SERVER_NAME.split_once('.').is_some_and(|(_, zone)| host.ends_with(zone));
         if ok && !ours { Ok(PublicName::Dns(text.to_owned())) } else { Err(ERROR) }
     }
@@ -64,7 +66,7 @@ impl fmt::Display for PublicName {
     }
 }
 
-/// The operator: a file is missing, or is not what it should be.
+/// A certificate or key file is missing or invalid. The operator must fix it.
 #[derive(Debug, thiserror::Error)]
 pub enum PublicCertificateError {
     #[error("{}: {source}", path.display())]
@@ -73,7 +75,7 @@ pub enum PublicCertificateError {
     Malformed { what: String, cause: String },
 }
 
-/// A chain, leaf first, and the key of its leaf.
+/// A certificate chain, leaf first, and the leaf's private key.
 #[derive(PartialEq, Eq)]
 pub struct PublicCertificate {
     chain: Vec<CertificateDer<'static>>,
@@ -101,7 +103,7 @@ impl PublicCertificate {
         Ok(certificate)
     }
 
-    /// As an authority has issued it for `key`.
+    /// Parses a chain that a CA issued for `key`.
     pub fn from_pem(chain_pem: &str, key: &RequestKey) -> Result<PublicCertificate, PublicCertificateError> {
         let malformed = |cause| PublicCertificateError::Malformed { what: "the certificate".into(), cause };
         let chain = pem::decode_certificates(chain_pem.as_bytes()).map_err(malformed)?;
@@ -110,7 +112,7 @@ impl PublicCertificate {
         Ok(certificate)
     }
 
-    /// Whether it is for this host.
+    /// Returns whether the certificate covers `host`.
     fn is_for(&self, host: &str) -> bool {
         let leaf = self.chain.first().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
         let host = ServerName::try_from(host).ok();
@@ -129,7 +131,7 @@ impl PublicCertificate {
         self.key.clone_key()
     }
 
-    /// From here on a new one should be made: two thirds of its time have passed. `None` if its dates can't be read.
+    /// Returns the renewal time, at two thirds of the lifetime, or `None` if the dates cannot be parsed.
     pub fn renew_after(&self) -> Option<SystemTime> {
         let (not_before, not_after) = ca::validity(self.chain.first()?).ok()?;
         let lifetime = not_after.duration_since(not_before).unwrap_or(Duration::ZERO);
@@ -159,14 +161,14 @@ impl fmt::Debug for PublicCertificate {
     }
 }
 
-/// A key of PKCS#8 whose certificate an authority is asked for.
+/// The PKCS#8 private key of a certificate signing request.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RequestKey {
     pkcs8: Vec<u8>,
 }
 
 impl RequestKey {
-    /// With the request, in DER.
+    /// Generates a key and a DER-encoded CSR for `names`.
     pub fn generate(names: &[PublicName]) -> Result<(RequestKey, Vec<u8>), TlsError> {
         let (pkcs8, request) = ca::request_server(names).map_err(|e| TlsError::Certificate(e.to_string()))?;
         Ok((RequestKey { pkcs8 }, request))
@@ -176,7 +178,7 @@ impl RequestKey {
         RequestKey { pkcs8 }
     }
 
-    /// For sealing it.
+    /// Returns the raw key so that it can be sealed.
     pub fn reveal(&self) -> &[u8] {
         &self.pkcs8
     }
@@ -184,11 +186,11 @@ impl RequestKey {
 
 impl fmt::Debug for RequestKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RequestKey(…)")
+        f.write_str("CsrKey(…)")
     }
 }
 
-/// What the door shows now. A replacement holds from the next handshake on.
+/// The certificates that the listener currently serves. Updates apply from the next handshake.
 pub struct PublicCertificates {
     own: RwLock<Arc<CertifiedKey>>,
     trusted: RwLock<Option<Trusted>>,
@@ -204,7 +206,7 @@ struct Trusted {
 }
 
 impl PublicCertificates {
-    /// `own` is signed by the cluster.
+    /// Creates a resolver. `fallback` is the certificate signed by the cluster CA.
     pub fn new(own: PublicCertificate) -> Result<Arc<PublicCertificates>, TlsError> {
         Ok(Arc::new(PublicCertificates {
             own: RwLock::new(own.certified()?),
@@ -214,21 +216,21 @@ impl PublicCertificates {
         }))
     }
 
-    /// A certificate that can't be used leaves the current one in place.
+    /// Replaces the fallback certificate. On error, the current certificate stays in use.
     pub fn replace(&self, own: PublicCertificate) -> Result<(), TlsError> {
         let certified = own.certified()?;
         *self.own.write().unwrap_or_else(PoisonError::into_inner) = certified;
         Ok(())
     }
 
-    /// For the names that this one has it takes the place of the cluster's own.
+    /// Sets the publicly trusted certificate, which overrides the fallback for the names it covers.
     pub fn show(&self, certificate: PublicCertificate) -> Result<(), TlsError> {
         let trusted = Trusted { certified: certificate.certified()?, certificate };
         *self.trusted.write().unwrap_or_else(PoisonError::into_inner) = Some(trusted);
         Ok(())
     }
 
-    /// For one custom domain. `None`: it has none any more.
+    /// Sets the certificate of a custom domain, or removes it if `certificate` is `None`.
     pub fn show_for(&self, name: &str, certificate: Option<Arc<CertifiedKey>>) {
         let mut of_domains = self.of_domains.write().unwrap_or_else(PoisonError::into_inner);
         match certificate {
@@ -237,7 +239,7 @@ impl PublicCertificates {
         };
     }
 
-    /// Replaces what ACME authorities are shown: for each name, the digest of its key authorization.
+    /// Replaces the pending ACME challenges. `digests` maps each name to the digest of its key authorization.
     pub fn prove(&self, digests: &BTreeMap<String, [u8; 32]>) -> Result<(), TlsError> {
         let mut proofs = ByName::new();
         for (name, digest) in digests {
@@ -245,14 +247,14 @@ impl PublicCertificates {
                 ca::proof(name, digest).map_err(|e| TlsError::Certificate(e.to_string()))?;
             let key = provider().key_provider.load_private_key(PrivatePkcs8KeyDer::from(pkcs8).into());
             let key = key.map_err(|e| TlsError::Certificate(e.to_string()))?;
-            // Unchecked: rustls refuses to read a certificate with that extension.
+            // Skip validation, because rustls refuses to parse a certificate with the ACME extension.
             proofs.insert(name.clone(), Arc::new(CertifiedKey::new(vec![certificate], key)));
         }
         *self.proofs.write().unwrap_or_else(PoisonError::into_inner) = proofs;
         Ok(())
     }
 
-    /// When the one that browsers trust ends.
+    /// Returns the expiry time of the publicly trusted certificate.
     pub fn trusted_until(&self) -> Option<SystemTime> {
         let trusted = self.trusted.read().unwrap_or_else(PoisonError::into_inner);
         trusted.as_ref().and_then(|trusted| trusted.certificate.expires_at())
@@ -285,11 +287,12 @@ impl fmt::Debug for PublicCertificates {
     }
 }
 
-/// TLS 1.2 and 1.3, HTTP/2 and HTTP/1.1, whatever certificate the resolver has at the moment.
+/// Builds a server config for TLS 1.2 and 1.3 with HTTP/2 and HTTP/1.1. Certificates are resolved on each
+/// handshake.
 pub fn edge_server_config(certificates: Arc<PublicCertificates>) -> ServerConfig {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-        .expect("ring knows both versions")
+        .expect("ring supports both versions")
         .with_no_client_auth()
         .with_cert_resolver(certificates);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), ACME_PROTOCOL.to_vec()];
@@ -308,7 +311,7 @@ mod tests {
         names.iter().map(|name| name.parse().unwrap()).collect()
     }
 
-    /// A client that trusts the CA visits `host`, as curl with `--cacert` would.
+    /// Performs a handshake with `host` as a client that trusts `ca`, like `curl --cacert`.
     fn visit(ca: &ClusterCa, certificates: &Arc<PublicCertificates>, host: &str) -> Result<Vec<u8>, String> {
         let mut roots = RootCertStore::empty();
         roots.add(ca.certificate().der().clone()).unwrap();
@@ -360,7 +363,7 @@ mod tests {
         assert!(visit(&ca, &certificates, "b.example").is_ok());
     }
 
-    /// Another authority has signed it, as one of the world would.
+    /// A second CA plays the role of a public CA.
     #[test]
     fn a_trusted_certificate_is_shown_for_its_names_and_the_clusters_own_for_the_rest() {
         let (ca, world) = [(); 2].map(|()| ClusterCa::generate(Uuid::nil(), SystemTime::now())).into();

@@ -1,6 +1,7 @@
-//! The certificate authority that one sandbox trusts, so that its node can read what its programs send to the hosts of its
-//! secrets. It is derived from a seed in the cluster's state: every node has the same one for a sandbox, down to the last byte, and
-//! none is ever stored.
+//! The per-sandbox CA, which lets the node intercept the sandbox's TLS traffic to the hosts of its secrets.
+//!
+//! The CA is derived from a seed in the cluster state, so it is byte-for-byte identical on every node and is
+//! never stored.
 
 use std::time::{Duration, SystemTime};
 
@@ -20,12 +21,12 @@ use crate::pem;
 use crate::public_tls::PublicCertificate;
 use crate::seal::ClusterSecret;
 
-/// As people see it in the list of a program that trusts it, and in the error of one that does not. The name that OpenSSL
-/// gives to its file depends on it (see the daemon's `trust`).
+/// The CA's common name, which appears in trust stores and TLS errors. OpenSSL's hashed file name depends on
+/// it (see the daemon's `trust` module).
 pub const SANDBOX_AUTHORITY_NAME: &str = "Atoll sandbox secrets";
-/// For which hosts one is made is up to the sandbox's programs, so they are made often.
+/// Leaf certificates are issued on demand for the hosts that the sandbox connects to.
 const LEAF_VALIDITY: Duration = Duration::from_secs(7 * 86_400);
-/// The same for all, as the certificate must not depend on when it is made: 2020 to 2049.
+/// The validity period is fixed at 2020 to 2049 to keep the certificate deterministic.
 const NOT_BEFORE_UNIX_S: i64 = 1_577_836_800;
 const NOT_AFTER_UNIX_S: i64 = 2_493_072_000;
 
@@ -35,7 +36,7 @@ pub struct SandboxAuthority {
 }
 
 impl SandboxAuthority {
-    /// `secret` is the seed.
+    /// Derives the sandbox's CA, using `secret` as the seed.
     pub fn derive(secret: &ClusterSecret, sandbox_id: SandboxId) -> SandboxAuthority {
         let key = DerivedKey::of(secret, sandbox_id);
         let mut params = CertificateParams::default();
@@ -60,7 +61,7 @@ impl SandboxAuthority {
         &self.certificate
     }
 
-    /// A certificate that lets this node stand in for `host` towards the sandbox.
+    /// Issues the certificate that this node presents to the sandbox on behalf of `host`.
     pub fn sign(&self, host: &str, now: SystemTime) -> Result<PublicCertificate, SignError> {
         let failed = |error: rcgen::Error| SignError::Failed(error.to_string());
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
@@ -72,7 +73,7 @@ impl SandboxAuthority {
     }
 }
 
-/// Its signatures are always the same for the same text, unlike those of ring.
+/// A signing key with deterministic signatures, which ring does not provide.
 struct DerivedKey {
     key: SigningKey,
     public: Vec<u8>,
@@ -80,11 +81,11 @@ struct DerivedKey {
 
 impl DerivedKey {
     fn of(secret: &ClusterSecret, sandbox_id: SandboxId) -> DerivedKey {
-        // Almost every 32 bytes are a key of P-256; of 2³² one is not.
+        // About one in 2³² candidates is not a valid P-256 key, so retry with a counter.
         let attempts =
             (0u32..).map(|n| secret.derive(&format!("certificate authority {n} of sandbox {sandbox_id}")));
         let key = attempts.filter_map(|bytes| SigningKey::from_slice(&bytes).ok()).next();
-        let key = key.expect("there is no last number");
+        let key = key.expect("the counter is unbounded");
         let public = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
         DerivedKey { key, public }
     }
@@ -108,7 +109,7 @@ impl rcgen::SigningKey for DerivedKey {
 }
 
 fn at(unix_s: i64) -> OffsetDateTime {
-    OffsetDateTime::from_unix_timestamp(unix_s).expect("a year of four digits")
+    OffsetDateTime::from_unix_timestamp(unix_s).expect("the timestamp is in range")
 }
 
 #[cfg(test)]

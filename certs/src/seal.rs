@@ -1,7 +1,8 @@
-//! The cluster's secret, and sealing with it: what the replicated state must hold but nobody may read off a disk.
+//! The cluster secret, and encryption at rest for sensitive values in the replicated state.
 //!
-//! Sealed: version (1 byte, 1), nonce (12 bytes, random), AES-256-GCM ciphertext and tag. The key is derived from the
-//! secret by HKDF, and the purpose is authenticated, so that one sealed value can't be put in another's place.
+//! A sealed value consists of a version byte (1), a random 12-byte nonce, and the AES-256-GCM ciphertext and
+//! tag. The key is derived from the secret with HKDF. The purpose is authenticated as associated data, so one
+//! sealed value cannot be substituted for another.
 
 use std::fmt;
 use std::io;
@@ -15,17 +16,18 @@ use crate::private_file;
 
 const VERSION: u8 = 1;
 
-/// Every member knows it; it is given with the join and never stored in the replicated state.
+/// The secret shared by all members. Nodes receive it when they join. It is never stored in the replicated
+/// state.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterSecret([u8; 32]);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnsealError {
-    /// A newer version of this program wrote it, or it is not a sealed value at all.
+    /// The value was written by a newer version, or is not a sealed value.
     #[error("this version does not support its encryption format")]
     UnknownForm,
-    /// Another cluster's secret, another purpose, or changed bytes.
+    /// The secret or purpose is wrong, or the value was modified.
     #[error("it was sealed with another secret or for another purpose, or it was changed")]
     NotOurs,
 }
@@ -39,12 +41,12 @@ impl ClusterSecret {
         ClusterSecret(bytes)
     }
 
-    /// For deriving other secrets. Never log or store it.
+    /// Returns the raw bytes for deriving other secrets. Never log or store them.
     pub fn reveal(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// A secret that every member can derive and nobody else, for one named purpose.
+    /// Derives a cluster-wide secret for `purpose`.
     pub fn derive(&self, purpose: &str) -> [u8; 32] {
         let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, b"atoll cluster secret, derived 1");
         let mut secret = [0; 32];
@@ -88,7 +90,7 @@ impl ClusterSecret {
         LessSafeKey::new(key)
     }
 
-    /// `None` if there is no such file.
+    /// Loads the secret, or returns `None` if the file does not exist.
     pub fn load(path: &Path) -> io::Result<Option<ClusterSecret>> {
         let Some(bytes) = private_file::read(path)? else { return Ok(None) };
         let mut secret = [0; 32];

@@ -1,7 +1,8 @@
-//! Streams sealed with a passphrase, for what leaves the cluster and so cannot be protected by its secret.
+//! Passphrase-based stream encryption for data that leaves the cluster and cannot rely on the cluster secret.
 //!
-//! `magic ‖ rounds (u32) ‖ salt (16 bytes)`, then chunks `length (u32) ‖ sealed`, big endian. The key is derived from the passphrase by PBKDF2
-//! with HMAC-SHA-256. Each chunk is sealed for its number, and the last one for being the last, so none can be left out, swapped or cut off.
+//! The format is `magic ‖ rounds (u32) ‖ salt (16 bytes)`, followed by chunks of `length (u32) ‖ sealed`, big
+//! endian. The key is derived with PBKDF2-HMAC-SHA-256. Each chunk authenticates its index and whether it is
+//! the last, so omission, reordering and truncation are detected.
 
 use std::io::{self, Read, Write};
 use std::num::NonZeroU32;
@@ -11,9 +12,9 @@ use ring::pbkdf2;
 use crate::seal::ClusterSecret;
 
 const MAGIC: &[u8; 8] = b"ATOLLSF1";
-/// What OWASP recommends for this function.
+/// The iteration count that OWASP recommends for PBKDF2-HMAC-SHA-256.
 const ROUNDS: u32 = 600_000;
-/// A file that claims more would only keep its reader busy.
+/// Bounds the CPU time that a file can demand from its reader.
 const ROUNDS_MAX: u32 = 10_000_000;
 const CHUNK_BYTES: usize = 1024 * 1024;
 /// Version, nonce and tag: see [`ClusterSecret::seal`].
@@ -35,7 +36,7 @@ impl<W: Write> Sealer<W> {
         Ok(Sealer { to, key: key(passphrase, &salt, ROUNDS)?, number: 0, chunk: Vec::new() })
     }
 
-    /// Without it, the file cannot be read to its end.
+    /// Writes the final chunk. Without it, readers treat the file as truncated.
     pub fn finish(mut self) -> io::Result<W> {
         self.seal(true)?;
         Ok(self.to)
@@ -62,7 +63,7 @@ impl<W: Write> Write for Sealer<W> {
         Ok(taken)
     }
 
-    /// What is not a whole chunk yet is kept.
+    /// Flushes the inner writer. A partial chunk stays buffered.
     fn flush(&mut self) -> io::Result<()> {
         self.to.flush()
     }
@@ -77,7 +78,7 @@ pub struct Unsealer<R: Read> {
 }
 
 impl<R: Read> Unsealer<R> {
-    /// Fails at once if the passphrase is wrong.
+    /// Reads the header and the first chunk. Fails immediately if the passphrase is wrong.
     pub fn new(mut from: R, passphrase: &str) -> io::Result<Unsealer<R>> {
         let head: [u8; 28] = read_array(&mut from)?;
         let rest = head.strip_prefix(MAGIC).ok_or_else(|| damaged("its header is invalid"))?;
@@ -88,7 +89,7 @@ impl<R: Read> Unsealer<R> {
         }
         let key = key(passphrase, salt, rounds)?;
         let mut unsealer = Unsealer { from, key, number: 0, chunk: io::Cursor::default(), is_over: false };
-        // The first chunk is the first that needs the key.
+        // Decrypting the first chunk verifies the passphrase.
         unsealer
             .next()
             .map_err(|error| io::Error::new(error.kind(), format!("the passphrase is wrong, or {error}")))?;
@@ -150,7 +151,7 @@ fn damaged(what: &str) -> io::Error {
 mod tests {
     use super::*;
 
-    /// With little work for the key, as it is not what is tested.
+    /// Seals `text` with a single KDF round to keep the tests fast.
     fn sealed(text: &[u8]) -> Vec<u8> {
         let (rounds, salt) = (1_u32, [7; 16]);
         let head = [&MAGIC[..], &rounds.to_be_bytes(), &salt].concat();
@@ -198,7 +199,7 @@ mod tests {
         for at in 0..small.len() {
             let mut changed = small.clone();
             changed[at] ^= 1;
-            // More rounds than one are slow; they give another key all the same.
+            // Skip the round count: a higher count is slow and only yields a different key.
             if !(8..12).contains(&at) {
                 assert!(unsealed(&changed, "open").is_err(), "byte {at}");
             }

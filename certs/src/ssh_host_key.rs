@@ -1,11 +1,11 @@
-//! The cluster's one SSH host key, as the 32 bytes every Ed25519 implementation starts from. Any node may then answer
-//! for the cluster without an SSH client noticing a change.
+//! The cluster's SSH host key, stored as a 32-byte Ed25519 seed. All nodes share it, so clients see the same
+//! host key on every node.
 
 use std::fmt;
 
 use crate::seal::{ClusterSecret, UnsealError};
 
-/// What the seed is sealed for.
+/// The purpose label used to seal the seed.
 pub const PURPOSE: &str = "ssh host key ed25519 seed";
 
 #[derive(Clone, PartialEq, Eq)]
@@ -16,12 +16,12 @@ impl SshHostKeySeed {
         SshHostKeySeed(rand::random())
     }
 
-    /// The private key itself. Never log it.
+    /// Returns the private key. Never log it.
     pub fn reveal(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// For the cluster's state.
+    /// Encrypts the seed for storage in the cluster state.
     pub fn seal(&self, secret: &ClusterSecret) -> Vec<u8> {
         secret.seal(PURPOSE, &self.0)
     }

@@ -1,7 +1,7 @@
-//! TLS between nodes: version 1.3, both sides show a certificate of the cluster's CA, and nothing is ever resumed,
-//! because a resumed session would not look at the certificate, or at the membership, again.
+//! Mutual TLS 1.3 between nodes, using certificates from the cluster CA. Session resumption is disabled
+//! because it would skip the certificate and membership checks.
 //!
-//! The one exception is a node that joins: it has no certificate yet, and believes the CA that its token pins.
+//! A joining node is the one exception: it has no certificate yet and trusts the CA that its token pins.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use crate::ca::{CaCertificate, CaFingerprint, node_id_of_certificate};
 use crate::identity::NodeIdentity;
 
-/// The node's own certificate or CA is not usable: the operator must look at its folder.
+/// The node's certificate or CA is unusable. The operator must check the data directory.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum TlsError {
     #[error("the cluster's CA certificate cannot be used: {0}")]
@@ -25,7 +25,7 @@ pub enum TlsError {
     Certificate(String),
 }
 
-/// Why a peer is not who was dialed. Shown to the operator as the cause of a failed connection.
+/// The peer has an unexpected identity. Shown to the operator as the cause of a failed connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WrongPeer {
     #[error("the peer is node {found}, not node {expected}")]
@@ -36,7 +36,7 @@ pub enum WrongPeer {
     NotANode,
 }
 
-/// For accepting: peers show a certificate of our CA or none. Whoever shows none may only join.
+/// Builds the server config. Client certificates are optional, but a peer without one may only join.
 pub fn mesh_server_config(identity: &NodeIdentity, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {
     let verifier = WebPkiClientVerifier::builder_with_provider(roots_of(identity.trusted())?, provider())
         .allow_unauthenticated()
@@ -44,7 +44,7 @@ pub fn mesh_server_config(identity: &NodeIdentity, alpn: &[&[u8]]) -> Result<Ser
         .map_err(|e| TlsError::Ca(e.to_string()))?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .expect("ring knows TLS 1.3")
+        .expect("ring supports TLS 1.3")
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain().to_vec(), identity.private_key())
         .map_err(|e| TlsError::Certificate(e.to_string()))?;
@@ -55,7 +55,7 @@ pub fn mesh_server_config(identity: &NodeIdentity, alpn: &[&[u8]]) -> Result<Ser
     Ok(config)
 }
 
-/// For dialing `peer`, and only that node.
+/// Builds a client config that accepts only the node `peer`.
 pub fn mesh_client_config(
     identity: &NodeIdentity,
     peer: NodeId,
@@ -68,13 +68,14 @@ pub fn mesh_client_config(
     Ok(without_resumption(config, alpn))
 }
 
-/// For joining: any node whose chain ends in the pinned CA. We show no certificate.
+/// Builds a client config for joining. It accepts any node under the pinned CA and sends no client
+/// certificate.
 pub fn join_client_config(pinned: CaFingerprint, alpn: &[u8]) -> ClientConfig {
     let config = client_builder(Arc::new(ThisCluster { pinned })).with_no_client_auth();
     without_resumption(config, alpn)
 }
 
-/// The node at the other end of an accepted connection, from the chain TLS has verified.
+/// Returns the peer's node ID from a chain that TLS has already verified.
 pub fn peer_node(chain: &[CertificateDer<'_>]) -> Result<NodeId, WrongPeer> {
     let leaf = chain.first().ok_or(WrongPeer::NotANode)?;
     node_id_of_certificate(leaf).map_err(|_| WrongPeer::NotANode)
@@ -105,7 +106,7 @@ fn client_builder(
 ) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
     ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
-        .expect("ring knows TLS 1.3")
+        .expect("ring supports TLS 1.3")
         .dangerous()
         .with_custom_certificate_verifier(verifier)
 }
@@ -118,11 +119,11 @@ fn without_resumption(mut config: ClientConfig, alpn: &[u8]) -> ClientConfig {
 }
 
 fn refuse(cause: WrongPeer) -> rustls::Error {
-    // Not `CertificateError::Other`: its cause would be printed as a debugging aid, and operators read this.
+    // Operators read this message, and `CertificateError::Other` would print the cause in `Debug` format.
     rustls::Error::General(cause.to_string())
 }
 
-/// The usual verification under the cluster's CA, and then: is it the node we dialed?
+/// Verifies the chain against the cluster CA, then checks that the peer is the dialed node.
 #[derive(Debug)]
 struct ThisNode {
     inner: Arc<WebPkiServerVerifier>,
@@ -170,7 +171,7 @@ impl ServerCertVerifier for ThisNode {
     }
 }
 
-/// Finds the pinned CA in the chain the peer shows, and verifies the peer under it.
+/// Finds the pinned CA in the peer's chain and verifies the peer against it.
 #[derive(Debug)]
 struct ThisCluster {
     pinned: CaFingerprint,

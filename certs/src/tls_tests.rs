@@ -1,4 +1,4 @@
-//! Handshakes in memory between the configurations of [`super`]: who is let in, who is not, and that nothing is resumed.
+//! In-memory handshake tests for the configs in [`super`]: peer authentication and disabled resumption.
 
 use std::time::{Duration, SystemTime};
 
@@ -25,7 +25,7 @@ fn member(ca: &ClusterCa) -> NodeIdentity {
     member_since(ca, SystemTime::now())
 }
 
-/// Runs a handshake to its end; `Err` holds what the side that refused said.
+/// Runs a handshake to completion. On failure, returns the error from the side that rejected it.
 fn handshake(client: ClientConfig, server: ServerConfig) -> Result<ServerConnection, String> {
     let name = ServerName::try_from(NODE_SERVER_NAME).unwrap();
     let mut client = ClientConnection::new(Arc::new(client), name).unwrap();
@@ -75,7 +75,7 @@ fn no_session_is_resumed() {
     let (a, b) = (member(&ca), member(&ca));
     let (client, server) = (client(&a, &b), server(&b));
 
-    // `handshake` asserts that it was a full one and that no ticket came.
+    // `handshake` asserts that the handshake was a full one and that no ticket was issued.
     handshake(client.clone(), server.clone()).unwrap();
     handshake(client, server.clone()).unwrap();
 
@@ -91,7 +91,7 @@ fn a_peer_of_another_cluster_is_refused_by_both_sides() {
     let (a, b, stranger) = (member(&ours), member(&ours), member(&foreign));
 
     check_refused(client(&a, &stranger), server(&stranger), "client: invalid peer certificate");
-    // The stranger trusts our CA here, so that it is our server that has to refuse.
+    // Make the outsider trust our CA, so that the rejection has to come from our server.
     let trusting = join_client_config(ours.fingerprint(), ALPN);
     let mut lying = client(&stranger, &b);
     lying.dangerous().set_certificate_verifier(Arc::new(ThisCluster { pinned: ours.fingerprint() }));

@@ -1,4 +1,4 @@
-//! The authorities that certify the hosts of the internet, as this machine knows them.
+//! The root CAs that this machine trusts for public internet hosts.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ pub struct WorldRoots {
 }
 
 impl WorldRoots {
-    /// Reads the system's list, or the one that `SSL_CERT_FILE` names; Mozilla's if there is none. Blocks for some milliseconds.
+    /// Loads the system trust store or `SSL_CERT_FILE`, falling back to Mozilla's roots. Blocks for a few
+    /// milliseconds.
     pub fn load() -> WorldRoots {
         let native = rustls_native_certs::load_native_certs().certs;
         match native.is_empty() {
@@ -25,7 +26,7 @@ impl WorldRoots {
 
     fn of(certificates: &[CertificateDer<'static>]) -> WorldRoots {
         let mut store = RootCertStore::empty();
-        // Lists have certificates that are too odd to be used here, and do well without them.
+        // Trust stores may contain certificates that rustls cannot parse. Skip them.
         store.add_parsable_certificates(certificates.iter().cloned());
         WorldRoots {
             store: Arc::new(store),
