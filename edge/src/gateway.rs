@@ -30,18 +30,19 @@ pub enum ProxyPath {
     Pingora,
 }
 
-/// What every request needs. Shared by the edge's threads.
+/// The configuration and services shared by the edge's threads.
 #[derive(Clone)]
 pub struct Gateway {
-    /// Whether these are for connections that have found no place, and refuse every request.
+    /// Whether this gateway serves connections over the limit, and therefore rejects every request.
     pub rejects_all: bool,
     pub preferred_path: ProxyPath,
     pub preview_domain: String,
-    /// Whether people see a page of ours before a preview.
+    /// Whether browsers see a warning page before a preview.
     pub preview_warning: bool,
-    /// Whether a signed link also opens its port to other protocols than HTTP.
+    /// Whether a signed link also allows non-HTTP traffic to its port.
     pub preview_tcp: bool,
-    /// Where browsers are sent that come to a private preview without a credential. `None`: they are refused.
+    /// The page that unauthenticated browsers are redirected to from a private preview. If `None`, they are
+    /// rejected.
     pub login_page: Option<String>,
     pub trusted_proxies: TrustedProxies,
     pub api_socket: PathBuf,
@@ -56,16 +57,16 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// A refusal as JSON or as a page, whichever the client expects.
+    /// Builds the error response as JSON or HTML, whichever the client expects.
     pub(crate) fn refusal(&self, request: &Request, info: &RequestInfo, refusal: &Refusal) -> LocalReply {
-        // Toolbox clients expect JSON, whatever they say they accept.
+        // Toolbox clients expect JSON regardless of their `Accept` header.
         let toolbox = target::split_toolbox(&request.target).map(|toolbox| toolbox.path);
         let format = if toolbox.is_some() { Format::Json } else { Format::wanted_by(&request.fields) };
         let refusal = &if toolbox == Some(ToolboxPath::V2) { refusal.for_v2() } else { refusal.clone() };
         let (path, _) = target::split_query(&request.target);
         let path = String::from_utf8_lossy(&path[..path.len().min(1024)]).into_owned();
         let mut reply = local_reply::refusal(refusal, &path, format, time::OffsetDateTime::now_utc());
-        // Pages of other origins may read successful responses, so they may read errors, too.
+        // Cross-origin pages may read successful responses, so they may read errors too.
         let is_preview = info.host.as_ref().is_some_and(|host| {
             PreviewHost::parse(&host.name, &self.preview_domain) != Err(PreviewHostError::NotPreview)
         });

@@ -44,7 +44,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// A page only for clients that accept HTML, as browsers do when they navigate.
+    /// Chooses HTML only for clients that accept it, as browsers do when they navigate.
     pub fn wanted_by(fields: &Fields) -> Format {
         let accepts = fields.text(Name::Accept).unwrap_or_default();
         if accepts.to_ascii_lowercase().contains("text/html") { Format::Page } else { Format::Json }
@@ -63,7 +63,7 @@ struct Body<'a> {
     source: &'static str,
 }
 
-/// For a head that is not even read to its end.
+/// The response to a head that is too large to read completely.
 pub const ENDLESS_HEAD: &[u8] =
     b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
 const RETRY_AFTER_S: &str = "1";
@@ -94,7 +94,7 @@ fn status(refusal: &Refusal) -> (u16, &'static str, &'static str) {
     }
 }
 
-/// `path` is without the query, which may hold a secret.
+/// Builds the error response. `path` must exclude the query, which may contain a secret.
 pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTime) -> LocalReply {
     let (status, error, code) = status(refusal);
     let (content_type, body) = match format {
@@ -125,7 +125,8 @@ pub fn refusal(refusal: &Refusal, path: &str, format: Format, now: OffsetDateTim
     LocalReply { status, headers, body }
 }
 
-/// Sends a client to the folder that it has named like a file, with its query, so that relative links lead below it.
+/// Redirects to the same path with a trailing slash, keeping the query, so that relative links resolve below
+/// it.
 pub fn moved(prefix: &str, query: &[u8]) -> LocalReply {
     let query = std::str::from_utf8(query).unwrap_or_default();
     let location = format!("{prefix}/{query}");
@@ -161,7 +162,7 @@ fn page(refusal: &Refusal, status: u16, error: &str) -> String {
     document(&format!("{status} {error}"), &format!("<p>{message}</p><p>{help}</p>"))
 }
 
-/// A page of our own. `body` is HTML.
+/// Builds an HTML response. `body` is inserted without escaping.
 pub fn html(status: u16, title: &str, body: &str) -> LocalReply {
     let page = document(title, body).into_bytes();
     let headers = vec![

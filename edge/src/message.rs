@@ -15,7 +15,7 @@ pub mod validation;
 pub struct Request {
     pub method: Method,
     pub version: Version,
-    /// As on the wire.
+    /// The raw request target.
     pub target: Vec<u8>,
     /// The `:authority` of HTTP/2.
     pub authority: Option<String>,
@@ -23,18 +23,18 @@ pub struct Request {
 }
 
 impl Request {
-    /// Without the query.
+    /// Returns the path without the query.
     pub fn path(&self) -> String {
         let target = target::origin_form(&self.target).unwrap_or(Cow::Borrowed(&self.target));
         String::from_utf8_lossy(target::split_query(&target).0).into_owned()
     }
 
-    /// Any other upgrade is forwarded as a plain request.
+    /// Returns whether this is a WebSocket upgrade. Any other upgrade is forwarded as a plain request.
     pub fn opens_web_socket(&self) -> bool {
         self.fields.says(Name::Upgrade, "websocket") && self.version == Version::HTTP_11
     }
 
-    /// As HTTP/1.1, and for another target than its own.
+    /// Encodes the head as HTTP/1.1, with `target` in place of the original target.
     pub fn write(&self, target: &[u8], to: &mut Vec<u8>) {
         to.extend_from_slice(self.method.as_str().as_bytes());
         to.push(b' ');
@@ -56,7 +56,7 @@ impl Response {
         Response { status, reason: status.canonical_reason().unwrap_or_default().into(), fields }
     }
 
-    /// As HTTP/1.1.
+    /// Encodes the head as HTTP/1.1.
     pub fn write(&self, to: &mut Vec<u8>) {
         to.extend_from_slice(b"HTTP/1.1 ");
         to.extend_from_slice(self.status.as_str().as_bytes());
@@ -69,7 +69,7 @@ impl Response {
 
 #[cfg(test)]
 impl Request {
-    /// For `/`. Of fields with one name the last counts.
+    /// Builds a request for `/`. If a header is repeated, the last value wins.
     pub fn of(method: &str, pairs: &[(&'static str, &str)]) -> Request {
         let mut fields = Fields::default();
         for (name, value) in pairs {

@@ -36,11 +36,11 @@ pub mod h2_budget;
 pub mod h2_unsent;
 mod upstream;
 
-/// A refused upload is read to its end within these bounds, so that the client gets to read the response.
+/// A rejected upload is drained within these limits, so that the client can read the response.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// One per thread, because each keeps its own connections to the API.
+/// The Pingora proxy. Each thread has its own, with separate connections to the API.
 pub struct EdgeProxy {
     pub body_timeout: Duration,
     pub send_timeout: Duration,
@@ -50,7 +50,7 @@ pub struct EdgeProxy {
 
 /// The context of one request.
 pub struct RequestContext {
-    /// As the client sent it.
+    /// The original request, before rewriting.
     pub request: Request,
     pub info: RequestInfo,
     pub route: UpstreamRoute,
@@ -60,7 +60,7 @@ pub struct RequestContext {
 
 /// Where the request is forwarded to.
 pub enum UpstreamRoute {
-    /// Not routed, or answered by the edge itself.
+    /// The request is not routed yet, or gets a local reply.
     Local,
     ToApi(Box<HttpPeer>),
     ToSandbox(Box<Destination>, Box<HttpPeer>),
@@ -103,7 +103,8 @@ impl EdgeProxy {
     }
 
     fn admit_stream(&self, session: &mut Session, ctx: &mut RequestContext) -> bool {
-        // The kernel's timer does not see a client that takes every packet and opens no window.
+        // The kernel's TCP timeout does not catch a client that acknowledges packets but never opens its
+        // HTTP/2 window.
         session.as_downstream_mut().set_write_timeout(Some(self.send_timeout));
         let connection = ConnectionState::of(session.as_downstream());
         let requests = connection.map_or(1, |its| its.timer.requests() + its.unsent.count());
@@ -111,7 +112,8 @@ impl EdgeProxy {
         ctx.reservation.is_some()
     }
 
-    /// Finds out where the request goes, and connects to there. Returns a response if the edge answers by itself.
+    /// Routes the request and connects to the upstream. Returns a reply if the edge handles the request
+    /// itself.
     async fn prepare(
         &self,
         session: &Session,
@@ -197,7 +199,7 @@ impl ProxyHttp for EdgeProxy {
 
     async fn request_filter(&self, session: &mut Session, ctx: &mut RequestContext) -> pingora::Result<bool> {
         if session.as_downstream().is_http2() && !self.admit_stream(session, ctx) {
-            // A body would wait for the client's window, too.
+            // Omit the body, which would also block on the client's flow-control window.
             let reply = self.gateway.refusal(&ctx.request, &ctx.info, &Refusal::Full).without_body();
             return self.send(session, ctx, reply).await.map(|()| true);
         }
@@ -236,14 +238,15 @@ impl ProxyHttp for EdgeProxy {
         if let UpstreamRoute::ToSandbox(to, _) = &ctx.route {
             convert::change_fields(upstream_request, |fields| to.rewrite_request(fields, &ctx.info))?;
             upstream_request.set_raw_path(&to.target)?;
-            // Pingora takes it for its own.
+            // Restore `Proxy-Authorization`, which Pingora strips as a hop-by-hop header.
             if let (Audience::UserCode { .. }, Some(own)) =
                 (to.audience, session.req_header().headers.get(header::PROXY_AUTHORIZATION))
             {
                 upstream_request.insert_header(header::PROXY_AUTHORIZATION, own.clone())?;
             }
             if !upstream_request.headers.contains_key(header::UPGRADE) {
-                // Each stream serves one request: the program may close it at once, and Pingora does not keep it.
+                // Each stream serves one request, so the server may close it immediately and Pingora must not
+                // pool it.
                 upstream_request.insert_header(header::CONNECTION, "close")?;
             }
             return Ok(());
@@ -355,7 +358,7 @@ impl ProxyHttp for EdgeProxy {
         }
     }
 
-    /// Operators need no error log for clients that disconnect and programs that fail; `logging` records them.
+    /// Client disconnects and upstream failures are not operator errors. `logging` records them.
     fn suppress_error_log(&self, _session: &Session, _ctx: &RequestContext, _error: &Error) -> bool {
         true
     }
@@ -371,7 +374,7 @@ impl ProxyHttp for EdgeProxy {
     }
 }
 
-/// Leaves the hop-by-hop fields of a response as the fast path does. Pingora replaces `Connection` itself.
+/// Normalizes a response's hop-by-hop headers to match the fast path. Pingora replaces `Connection` itself.
 fn normalize_hop_by_hop(response: &mut Fields) {
     response.remove(Name::KeepAlive);
     response.remove(Name::ProxyConnection);
@@ -380,12 +383,12 @@ fn normalize_hop_by_hop(response: &mut Fields) {
     }
 }
 
-/// An error that [`failure`] reports as 502.
+/// Creates an error that [`classify_error`] reports as 502.
 fn invalid_response(reason: &'static str) -> Box<Error> {
     Error::explain(ErrorType::InvalidHTTPHeader, reason).into_up()
 }
 
-/// What to report to the client, or `None` if the client itself is gone.
+/// Maps a proxy error to a refusal, or to `None` if the client has disconnected.
 fn failure(error: &Error, route: &UpstreamRoute) -> Option<Refusal> {
     let timed_out = matches!(error.etype(), ErrorType::ReadTimedout | ErrorType::WriteTimedout);
     match (error.esource(), route) {

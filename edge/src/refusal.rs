@@ -3,7 +3,7 @@
 use atoll_api::access::Denied;
 use atoll_mesh::dial::{DialError, DirectoryError};
 
-/// Grouped by who must act.
+/// The reason for rejecting a request. Variants are grouped by who must act.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     // The client must act.
@@ -38,7 +38,7 @@ pub enum Refusal {
     // The sandbox's owner must act.
     #[error("sandbox is {state}. Is the Sandbox started?")]
     NotRunning { state: String },
-    /// The same, as the v2 interface has it.
+    /// The API v2 form of `NotRunning`.
     #[error("the sandbox is {state}: start it first")]
     Stopped { state: String },
     #[error("nothing listens on port {port} in the sandbox")]
@@ -46,7 +46,7 @@ pub enum Refusal {
     #[error("the program in the sandbox closed the connection without a valid response")]
     InvalidResponse,
 
-    // Nobody must act: the client can retry later.
+    // Transient errors: the client can retry later.
     #[error("the sandbox cannot be reached now, try again")]
     Unreachable,
     #[error("too many connections to this sandbox, try again")]
@@ -58,7 +58,7 @@ pub enum Refusal {
     #[error("the API of this node is not responding, try again")]
     ApiUnavailable,
 
-    // We must act.
+    // Internal errors.
     /// The request may have been carried out, so it is not retried, and the client is not asked to retry it.
     #[error("the API of this node closed the connection without a valid response")]
     ApiBroken,
@@ -67,12 +67,12 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Whether the client must give its connection up, as others need the place.
+    /// Returns whether to close the client's connection to free capacity.
     pub fn closes(&self) -> bool {
         matches!(self, Refusal::Overloaded | Refusal::Full)
     }
 
-    /// What it is for a client of the v2 interface.
+    /// Converts the refusal to its API v2 form.
     pub fn for_v2(&self) -> Refusal {
         match self {
             Refusal::NotRunning { state } => Refusal::Stopped { state: state.clone() },

@@ -49,9 +49,9 @@ const OUT_OF_FILES_PAUSE: Duration = Duration::from_millis(50);
 const API_CONNECTIONS_KEPT: usize = 64;
 /// Attempts per request: the API may have closed a kept-alive connection meanwhile.
 const API_TRIES: usize = 2;
-/// Of each answer, while its client's connection takes nothing.
+/// The per-stream send buffer, which fills while the client is not reading.
 const H2_SEND_BUFFER_BYTES: usize = 64 * 1024;
-/// For a connection without a place to send its request and take the refusal.
+/// How long a connection over the limit has to send its request and read the 503.
 const REJECT_DEADLINE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
@@ -60,56 +60,57 @@ pub struct EdgeConfig {
     pub http: SocketAddr,
     /// Where HTTPS is served; needs a TLS configuration.
     pub https: Option<SocketAddr>,
-    /// Hosts below it are previews, e.g. `preview.localhost`. Without a port.
+    /// The parent domain of preview hosts, without a port, such as `preview.localhost`.
     pub preview_domain: String,
-    /// Whether people see a page of ours before a preview.
+    /// Whether browsers see a warning page before a preview.
     pub preview_warning: bool,
-    /// Whether a signed link also opens its port to other protocols than HTTP, by TLS.
+    /// Whether a signed link also allows non-HTTP traffic to its port over TLS.
     pub preview_tcp: bool,
-    /// Where browsers are sent that come to a private preview without a credential. `None`: they are refused.
+    /// The page that unauthenticated browsers are redirected to from a private preview. If `None`, they are
+    /// rejected.
     pub login_page: Option<String>,
     pub trusted_proxies: TrustedProxies,
     /// The Unix socket of this node's API, which gets every request that is not for a sandbox.
     pub api_socket: PathBuf,
-    /// Signs preview cookies. The same on every node, so that a browser may continue at another one.
+    /// Signs preview cookies. Shared by all nodes, so that any node accepts them.
     pub cookie_key: CookieKey,
     /// Verifies signed links to files. The same on every node.
     pub signing_secret: SigningSecret,
-    /// `None`: one per core.
+    /// The number of worker threads. Defaults to one per core.
     pub threads: Option<usize>,
     pub limits: EdgeLimits,
-    /// Where requests are counted.
+    /// Request metrics.
     pub traffic: Traffic,
-    /// How their spans are related to others; `()` if nothing is traced.
+    /// Trace context propagation. Use `()` to disable it.
     pub traces: Arc<dyn Traces>,
-    /// Where changes through toolboxes are noted; `()` if nowhere.
+    /// Receives mutating toolbox calls. Use `()` to disable auditing.
     pub ledger: Arc<dyn Ledger>,
-    /// Where every request is noted.
+    /// Receives a record of every request.
     pub access_log: Option<Arc<dyn AccessLog>>,
 }
 
 #[derive(Debug, Clone)]
 pub struct EdgeLimits {
-    /// Maximum open client connections, over all threads. Idle ones are closed for further ones. Also the
-    /// most requests to sandboxes in progress, of which nobody gets all.
+    /// Maximum open client connections across all threads. At the limit, idle connections are evicted. This
+    /// is also the capacity for concurrent sandbox requests, which tenants share fairly.
     pub connections_max: usize,
-    /// A connection that has found no place after this is answered with 503.
+    /// How long a connection may wait for a permit before it gets a 503.
     pub queue_timeout: Duration,
-    /// A TLS handshake that takes longer is cut.
+    /// The time limit for the TLS handshake.
     pub handshake_timeout: Duration,
     /// A new connection is closed if the head of its first request is not complete after this, even if bytes keep
     /// arriving.
     pub head_timeout: Duration,
     /// A client that sends no part of its body for this long is considered gone.
     pub body_timeout: Duration,
-    /// The same for one that takes nothing of what is sent to it.
+    /// A client that reads nothing for this long is disconnected.
     pub send_timeout: Duration,
     /// An HTTP/1 connection is closed if the head of its next request is not complete this long after the last
     /// response.
     pub idle_timeout: Duration,
     /// Maximum concurrent requests on one HTTP/2 connection.
     pub h2_streams_max: u32,
-    /// What the requests of all HTTP/2 connections may hold: see `pingora_path::h2_budget`.
+    /// The memory budget for all HTTP/2 requests. See `pingora_path::h2_budget`.
     pub h2_request_bytes_max: usize,
     /// An HTTP/2 connection without a request is closed after this.
     pub h2_idle_timeout: Duration,
@@ -136,7 +137,7 @@ impl Default for EdgeLimits {
     }
 }
 
-/// The HTTP door; see [`Edge::start`].
+/// The HTTP reverse proxy. See [`Edge::start`].
 pub struct Edge;
 
 /// A running edge. Dropping it without [`EdgeHandle::shutdown`] stops it at once.
@@ -270,13 +271,13 @@ impl Edge {
             handle.threads.push((end, thread));
             begun.recv().context("an edge thread ended while starting")??;
         }
-        tracing::info!(http = %local_addrs.http, https = ?local_addrs.https, threads = count, "edge serves");
+        tracing::info!(http = %local_addrs.http, https = ?local_addrs.https, threads = count, "edge listening");
         Ok(handle)
     }
 }
 
 impl EdgeHandle {
-    /// To replace them while the edge serves.
+    /// Returns a handle for rotating the keys at runtime.
     pub fn keys(&self) -> EdgeKeys {
         self.keys.clone()
     }
@@ -285,8 +286,8 @@ impl EdgeHandle {
         self.local_addrs
     }
 
-    /// Accepts no more connections, lets requests finish for up to `deadline`, cuts the rest, and returns when every
-    /// thread has ended.
+    /// Stops accepting connections, drains requests for up to `deadline`, aborts the rest and joins all
+    /// threads.
     pub async fn shutdown(mut self, deadline: Duration) {
         self.deadline.send_replace(Some(Instant::now() + deadline));
         self.stop.send_replace(true);
@@ -304,7 +305,7 @@ fn local_address(listeners: &[std::net::TcpListener]) -> anyhow::Result<SocketAd
     listeners.first().context("no listener")?.local_addr().context("read the listening address")
 }
 
-/// Bound, but not yet on a runtime.
+/// Listeners that are bound but not yet registered with a runtime.
 struct Listeners {
     http: std::net::TcpListener,
     https: Option<(std::net::TcpListener, Arc<Tls>)>,
@@ -325,7 +326,7 @@ struct Port {
     tls: Option<Arc<Tls>>,
 }
 
-/// What serves the connections that have a place, and what turns the others away.
+/// The handlers for admitted connections and for connections over the limit.
 struct HandlerSets {
     admitted: Handlers,
     rejected: Handlers,
@@ -333,7 +334,7 @@ struct HandlerSets {
 
 /// The state of one thread.
 struct Worker {
-    /// How many there are.
+    /// The total number of worker threads.
     threads: usize,
     gateway: Arc<Gateway>,
     limiter: Arc<ConnectionLimiter>,
@@ -382,7 +383,7 @@ impl Worker {
             () = handlers.admitted.forwarder.tidy() => {}
         }
 
-        // Wakes connections that wait for their next request; those in a request go on until the deadline.
+        // Wake idle connections. Requests in flight continue until the deadline.
         handlers.admitted.proxy.http_cleanup().await;
         handlers.rejected.proxy.http_cleanup().await;
         connections.close();
@@ -393,7 +394,7 @@ impl Worker {
                 "closing connections that remain after the drain timeout"
             );
         }
-        // Dropping the runtime ends what is left.
+        // Dropping the runtime aborts the remaining connections.
     }
 
     fn handlers(&self, gateway: Arc<Gateway>) -> Handlers {
@@ -465,7 +466,7 @@ impl Worker {
         handlers: &HandlerSets,
         connections: &TaskTracker,
     ) {
-        // The kernel's timer holds for every protocol, and costs a request nothing.
+        // `TCP_USER_TIMEOUT` covers every protocol and adds no per-request cost.
         let send_timeout_ms = u32::try_from(self.limits.send_timeout.as_millis()).unwrap_or(u32::MAX);
         let _ = rustix::net::sockopt::set_tcp_user_timeout(&tcp, send_timeout_ms);
         let mut accepted = AcceptedConnection {
@@ -482,7 +483,8 @@ impl Worker {
         connections.spawn(async move {
             let permit = match ticket {
                 Some(ticket) => {
-                    // A copy, as the connection's own must not have been marked as seen.
+                    // Clone the receiver, because the connection's own receiver must not mark the value as
+                    // seen.
                     let mut stopping = accepted.stopping.clone();
                     tokio::select! {
                         biased;

@@ -33,32 +33,33 @@ use crate::telemetry::metrics::Endpoint;
 use crate::telemetry::request_info::{Outcome, RequestInfo};
 
 const LABEL_PREFIX: &str = "tcp-";
-/// Browsers offer it. They get a preview, with its warning page and its rules for cookies.
+/// Clients that offer this protocol are rejected. Browsers must use a preview, with its warning page and
+/// cookie rules.
 const BROWSERS: &[u8] = b"http/1.1";
-/// A connection may be silent for hours, so only probes show that its client has gone.
+/// A connection may be idle for hours, so only keepalive probes detect a dead client.
 const PROBES: TcpKeepalive = TcpKeepalive {
     idle: Duration::from_secs(60),
     interval: Duration::from_secs(15),
     count: 4,
     user_timeout: Duration::ZERO,
 };
-/// How long nothing may pass when one side has closed its half.
+/// The idle timeout for a half-closed connection.
 const LINGER: Duration = Duration::from_secs(60);
 const LOOK_AT_LINK_EVERY: Duration = Duration::from_secs(2);
-/// A fatal alert of TLS, without its last byte, which says why.
+/// A fatal TLS alert record, without the final description byte.
 const ALERT: [u8; 6] = [21, 3, 3, 0, 2, 2];
 const ACCESS_DENIED: u8 = 49;
 const INTERNAL_ERROR: u8 = 80;
 
-/// What a client has asked for in its hello.
+/// A proxy request parsed from a ClientHello.
 pub struct TcpRequest {
-    /// `None`: it is a browser.
+    /// `None` if the client appears to be a browser.
     preview: Option<PreviewHost>,
-    /// The one that it likes best. The program must speak it.
+    /// The client's preferred ALPN protocol, which the upstream must support.
     protocol: Option<Vec<u8>>,
 }
 
-/// A port, and the link that has opened it.
+/// An upstream connection and the signed link that authorized it.
 struct OpenPort {
     program: ByteStream,
     token: SignedPreviewToken,
@@ -66,7 +67,8 @@ struct OpenPort {
     _permit: RequestPermit,
 }
 
-/// Reads the hello of TLS and puts it back. `None`: it is for HTTP, or no hello, which the handshake will find.
+/// Reads the ClientHello and rewinds the stream. Returns `None` if it is for HTTP, or if it is malformed,
+/// which the handshake then reports.
 pub async fn peek_hello(stream: &mut L4Stream, preview_domain: &str) -> io::Result<Option<TcpRequest>> {
     let (mut acceptor, mut read) = (rustls::server::Acceptor::default(), Vec::with_capacity(2048));
     let mut given = 0;
@@ -95,7 +97,7 @@ pub async fn peek_hello(stream: &mut L4Stream, preview_domain: &str) -> io::Resu
 }
 
 impl Gateway {
-    /// Returns when both sides have closed the connection, one has broken it, or its link has ended.
+    /// Proxies the connection until both sides close, an error occurs, or the link expires or is revoked.
     pub(crate) async fn proxy_tcp(
         &self,
         mut stream: L4Stream,
@@ -104,7 +106,7 @@ impl Gateway {
         peer: Peer,
         handshake_timeout: Duration,
     ) {
-        // For the access log and the counters, which know requests.
+        // The access log and metrics expect a request, so synthesize one.
         let request = Request { method: Method::CONNECT, ..Request::default() };
         let mut info = RequestInfo::new();
         info.begin(self, &request, peer.client_info(&request.fields));
@@ -120,7 +122,7 @@ impl Gateway {
                         let mut client = ClientStream::new(Box::new(stream));
                         client.set_read_limit(ReadLimit::Unlimited);
                         tokio::select! {
-                                                    // An error is the ordinary end of a connection.
+                                                    // Connections commonly end with an error, so ignore it.
                                                     _ = relay_lingering(&mut client, &mut program, LINGER) => {}
                                                     () = self.until_revoked(&token) => {}
                         () = sleep(Duration::from_millis(expires_at_ms).saturating_sub(unix_now())) => {}
@@ -150,7 +152,7 @@ impl Gateway {
             Err(DirectoryError::NotFound) => return Err(Refusal::Expired),
             grant => grant?,
         };
-        // The rules would admit a link for any port to a public sandbox.
+        // Check the port here, because `admit` accepts any link for a public sandbox.
         if is_ours(port) || grant.port != port {
             return Err(Refusal::Unauthorized);
         }
@@ -164,7 +166,7 @@ impl Gateway {
         Ok(OpenPort { program, token, expires_at_ms, _permit: admitted.permit })
     }
 
-    /// A region that cannot be reached ends nothing.
+    /// Resolves when the link is revoked. An unreachable region does not count as revocation.
     async fn until_revoked(&self, token: &SignedPreviewToken) {
         loop {
             sleep(LOOK_AT_LINK_EVERY).await;

@@ -24,9 +24,9 @@ use crate::listener::head_timer::HeadTimer;
 use crate::pingora_path::EdgeProxy;
 use crate::policy::client_info::Peer;
 
-/// A client that has sent a request before it could see that we stop is still served.
+/// Grace period for requests that a client sent before it could notice the shutdown.
 const LAST_CALL: Duration = Duration::from_millis(100);
-/// Only counts for connections that Pingora keeps. Ours have the `HeadTimer`.
+/// Applies only to connections that Pingora takes over. The others use the `HeadTimer`.
 const PINGORA_KEEPALIVE_S: u64 = 60;
 
 pub struct Connection {
@@ -39,10 +39,11 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Returns when the connection is closed.
+    /// Serves requests until the connection closes.
     pub async fn serve(self, stream: Stream) {
         let mut client = ClientStream::new(stream);
-        // Both serve all of its requests: setting one up for each would take locks and timers.
+        // All requests share these futures, because creating them per request would take locks and register
+        // timers.
         let (mut last_call, mut alarm) = (pin!(self.last_call()), pin!(sleep(Duration::ZERO)));
         while let Some(request) = self.next_request(&mut client, last_call.as_mut()).await {
             let keep_alive = match request {
@@ -72,13 +73,13 @@ impl Connection {
         client.close().await;
     }
 
-    /// Unlike a look at the value, this writes to nothing that threads share.
+    /// Returns whether shutdown has begun. Unlike `borrow`, `has_changed` does not write to shared memory.
     fn stops(&self) -> bool {
         // An error means that the edge is gone.
         self.stopping.has_changed().unwrap_or(true)
     }
 
-    /// Returns a little after we have begun to stop. Must be polled by one task only.
+    /// Resolves `SHUTDOWN_GRACE` after shutdown begins. Must be polled by one task only.
     async fn last_call(&self) {
         let mut stopping = self.stopping.clone();
         let mut stopped = pin!(unconstrained(stopping.changed()));
@@ -93,7 +94,7 @@ impl Connection {
         sleep(LAST_CALL).await;
     }
 
-    /// `None`: the client has gone, or we stop.
+    /// Waits for the next request. Returns `None` on client disconnect or shutdown.
     async fn next_request(
         &self,
         client: &mut ClientStream,
@@ -119,7 +120,7 @@ impl Connection {
         }
     }
 
-    /// Returns the connection if there may be another request.
+    /// Passes the request to Pingora. Returns the connection if it can be reused.
     async fn proxy(&self, mut client: ClientStream, limit: ReadLimit) -> Option<ClientStream> {
         client.set_read_limit(limit);
         if limit == ReadLimit::Unlimited {

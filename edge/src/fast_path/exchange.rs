@@ -20,23 +20,24 @@ use crate::message::fields::Name;
 use crate::policy::destination::Destination;
 use crate::refusal::Refusal;
 
-/// How soon to look why a connection that was kept brings no answer.
+/// How often to check that the sandbox is still running while a pooled connection has not responded.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Of a request's first line, without its target.
+/// Buffer space reserved for the request line, excluding the target.
 const REQUEST_LINE_BYTES: usize = 32;
 /// Request fields that Pingora removes, too. Requests with other hop-by-hop fields do not take the fast path.
 const HOP_BY_HOP: [Name; 4] = [Name::Connection, Name::Http2Settings, Name::ProxyAuthenticate, Name::Trailer];
 
-/// Why a program gave no answer.
+/// The reason why no response head was received.
 enum NoResponse {
-    /// Not a single byte came.
+    /// No bytes were received.
     Silence,
     Malformed,
     ClientGone,
 }
 
 impl Forwarder {
-    /// On a connection that was kept under this key, or on a new one. `to`: `None` is the API.
+    /// Sends the request on a connection pooled under `key`, or on a new connection. A `destination` of
+    /// `None` means the API.
     pub(super) async fn send_request(
         &self,
         in_flight: &mut InFlight<'_>,
@@ -54,7 +55,7 @@ impl Forwarder {
         if let Some(upstream) = kept {
             let rests = self.until_sandbox_stops(to, info.started.into(), alarm.as_mut());
             match read_response_head(client, upstream, &wire, request, rests).await {
-                // The connection was closed while the request was on its way.
+                // The pooled connection closed while the request was in flight, so retry.
                 Err(NoResponse::Silence) if request.method.is_idempotent() => {}
                 response => return response.map_err(failure),
             }
@@ -73,7 +74,7 @@ impl Forwarder {
         read_response_head(client, Upstream::new(dialed), &wire, request, pending()).await.map_err(failure)
     }
 
-    /// From here on the request's fields are its receiver's.
+    /// Rewrites the request's headers in place for the upstream, then encodes the request.
     fn encode_request(
         &self,
         in_flight: &mut InFlight<'_>,
@@ -104,8 +105,8 @@ impl Forwarder {
         wire
     }
 
-    /// Returns when a sandbox no longer runs. What was sent to it waits there until somebody starts it, which dialing does.
-    /// `alarm` may still be set for an earlier request.
+    /// Resolves when the sandbox is no longer running. A request on a pooled connection would then hang until
+    /// the sandbox starts, whereas dialing starts it. `timer` may still hold an earlier request's deadline.
     async fn until_sandbox_stops(
         &self,
         to: Option<&Destination>,
@@ -128,7 +129,8 @@ impl Forwarder {
     }
 }
 
-/// Under which its connection is kept. `None`: it has one of its own, as a program may close a kept one at any time. The API does not.
+/// Returns the request's pool key, or `None` if it needs a dedicated connection. Unlike the API, a sandbox
+/// server may close a pooled connection at any time, so only retryable requests use one.
 pub(super) fn key_of(in_flight: &InFlight<'_>, to: Option<&Destination>) -> Option<PoolKey> {
     let may_be_repeated =
         matches!(in_flight.request.method, Method::GET | Method::HEAD) && in_flight.body.is_empty();
@@ -139,7 +141,8 @@ pub(super) fn key_of(in_flight: &InFlight<'_>, to: Option<&Destination>) -> Opti
     }
 }
 
-/// Passes on what is said before the answer. `abandon`: returns when nothing more can come.
+/// Sends the request and reads the final response head, forwarding informational responses. `abandon`
+/// resolves when a response can no longer arrive.
 async fn read_response_head(
     client: &mut ClientStream,
     mut upstream: Upstream,
@@ -150,7 +153,8 @@ async fn read_response_head(
     let mut abandon = pin!(abandon);
     tokio::select! {
         biased;
-        // An error shows when reading, too, and there may be an answer although not all was taken.
+        // Ignore write errors: they also surface on read, and the upstream may respond without reading the
+        // whole request.
         _ = upstream.send(wire) => {}
         () = client.gone() => return Err(NoResponse::ClientGone),
     }
@@ -162,7 +166,7 @@ async fn read_response_head(
             match response.head.status.as_u16() {
                 101 if request.opens_web_socket() => return Ok((upstream, response)),
                 101 => return Err(NoResponse::Malformed),
-                // Nobody has asked whether to go on.
+                // The client did not send `Expect: 100-continue`.
                 100 => {}
                 102..200 => {
                     let mut early = Vec::new();

@@ -19,23 +19,25 @@ use tokio::time::{Instant, sleep};
 
 use crate::policy::destination::Destination;
 
-/// Long enough for a page with all its parts. A small server may serve one connection at a time, and others then wait for this one.
+/// Long enough to load a page and its subresources, but short because an idle connection blocks a server that
+/// handles one connection at a time.
 const KEPT_FOR: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// To one port, by all threads together. Each counts against what its sandbox may have.
+/// The maximum number of idle connections per port across all threads. Each counts against the sandbox's
+/// connection limit.
 const KEPT_MAX: usize = 256;
-/// What a thread may keep, however many there are.
+/// The lower bound on each thread's share of `MAX_IDLE_PER_PORT`.
 const KEPT_BY_THREAD: usize = 32;
-/// Its answers come in batches.
+/// The limit is high because API responses complete in batches.
 const KEPT_OF_API_MAX: usize = 256;
 const FIRST_READ_BYTES: usize = 16 * 1024;
 const READ_BYTES: usize = 64 * 1024;
 
-/// A connection to a program, and what was read from it.
+/// An upstream connection and its read buffer.
 pub struct Upstream {
     stream: ByteStream,
     pub read: BytesMut,
-    /// What has followed that.
+    /// A read error that is deferred until the buffered data has been delivered.
     failed: Option<io::Error>,
 }
 
@@ -44,7 +46,7 @@ impl Upstream {
         Upstream { stream, read: BytesMut::new(), failed: None }
     }
 
-    /// With what was read from it and not yet taken.
+    /// Returns the stream and any unconsumed buffered bytes.
     pub fn into_parts(self) -> (ByteStream, BytesMut) {
         (self.stream, self.read)
     }
@@ -54,7 +56,7 @@ impl Upstream {
         self.stream.flush().await
     }
 
-    /// Returns whether there is more to come. Can be dropped without losing anything.
+    /// Reads more data into the buffer. Returns `false` on EOF. Cancel safe.
     pub async fn fill(&mut self) -> io::Result<bool> {
         if let Some(error) = self.failed.take() {
             return Err(error);
@@ -66,7 +68,8 @@ impl Upstream {
         poll_fn(|cx| self.poll_first(cx)).await
     }
 
-    /// Most answers are small and come at once. By way of the stack they take no more memory than they are long.
+    /// Does the first read into a stack buffer. Most responses are small and arrive in one read, so they need
+    /// only an exact-size allocation.
     fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
         let mut bytes = [MaybeUninit::uninit(); FIRST_READ_BYTES];
         let mut read = ReadBuf::uninit(&mut bytes);
@@ -76,7 +79,8 @@ impl Upstream {
         }
         self.read.extend_from_slice(read.filled());
         if read.remaining() == 0 {
-            // What has come with it is sent on with it. The end shows again at the next read.
+            // Read any further available data so that it is forwarded in the same write. An EOF shows up
+            // again on the next read.
             if let Poll::Ready(Err(error)) = pin!(self.stream.read_buf(&mut self.read)).poll(cx) {
                 self.failed = Some(error);
             }
@@ -84,7 +88,7 @@ impl Upstream {
         Poll::Ready(Ok(!read.filled().is_empty()))
     }
 
-    /// Whether the program has neither closed the connection nor said something unasked.
+    /// Returns whether the upstream has neither closed the connection nor sent unsolicited data.
     fn is_quiet(&mut self) -> bool {
         let mut byte = [0];
         let mut buffer = ReadBuf::new(&mut byte);
@@ -94,7 +98,7 @@ impl Upstream {
     }
 }
 
-/// No two of these share a connection. A sandbox that was moved or has begun anew has another generation.
+/// Identifies interchangeable connections. A sandbox gets a new generation when it moves or restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PoolKey {
     Api,
@@ -102,7 +106,7 @@ pub enum PoolKey {
         sandbox_id: SandboxId,
         generation: Generation,
         target: Target,
-        /// The owner counts a connection's traffic as use, or not.
+        /// Whether the owner node counts the connection's traffic as sandbox activity.
         counts_as_use: bool,
     },
 }
@@ -121,12 +125,12 @@ impl PoolKey {
 pub struct Pool {
     of_port_max: usize,
     idle: Mutex<HashMap<PoolKey, Vec<(Instant, Upstream)>>>,
-    /// The first one was kept.
+    /// Notified when a connection is added to an empty pool.
     begins: Notify,
 }
 
 impl Pool {
-    /// For one of so many threads.
+    /// Creates the pool for one of `threads` worker threads.
     pub fn new(threads: usize) -> Pool {
         Pool {
             of_port_max: KEPT_BY_THREAD.max(KEPT_MAX / threads),
@@ -135,7 +139,7 @@ impl Pool {
         }
     }
 
-    /// The one that was used last.
+    /// Takes the most recently used connection for `key`.
     pub fn take(&self, key: &PoolKey) -> Option<Upstream> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let of_key = idle.get_mut(key)?;
@@ -162,7 +166,7 @@ impl Pool {
         }
     }
 
-    /// Closes those that are idle for too long, or whose program or sandbox has gone. Never returns.
+    /// Closes connections that have timed out or that the upstream has closed. Never returns.
     pub async fn tidy(&self) {
         loop {
             self.begins.notified().await;
@@ -172,7 +176,7 @@ impl Pool {
         }
     }
 
-    /// Returns whether some are left.
+    /// Closes stale connections and returns whether any connections remain.
     fn close_old(&self) -> bool {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         idle.retain(|_, of_key| {
@@ -230,7 +234,7 @@ mod tests {
             assert!(pool.take(&other).is_none(), "{other:?}");
         }
         assert!(pool.take(&key(1, 1, 80, true)).is_some());
-        assert!(pool.take(&key(1, 1, 80, true)).is_none(), "it serves one request at a time");
+        assert!(pool.take(&key(1, 1, 80, true)).is_none(), "a connection serves one request at a time");
     }
 
     #[tokio::test(start_paused = true)]
@@ -241,17 +245,17 @@ mod tests {
         let (upstream, closed) = connected();
         pool.put(key, upstream);
         drop(closed);
-        assert!(pool.take(&key).is_none(), "closed by the program");
+        assert!(pool.take(&key).is_none(), "closed by the upstream");
 
         let (upstream, mut speaks) = connected();
         pool.put(key, upstream);
         speaks.write_all(b"HTTP/1.1 200 OK\r\n").await.unwrap();
-        assert!(pool.take(&key).is_none(), "an answer to nobody's question");
+        assert!(pool.take(&key).is_none(), "unsolicited response");
 
         let (upstream, _far) = connected();
         pool.put(key, upstream);
         tokio::time::advance(KEPT_FOR).await;
-        assert!(pool.take(&key).is_none(), "old");
+        assert!(pool.take(&key).is_none(), "idle timeout elapsed");
     }
 
     #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use crate::listener::client_stream::ClientStream;
 use crate::message::Response;
 use crate::message::fields::Name;
 
-/// Returns when one side has closed it.
+/// Sends the 101 response, then relays data until either side closes.
 pub(super) async fn tunnel(
     client: &mut ClientStream,
     upstream: Upstream,

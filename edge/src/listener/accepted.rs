@@ -28,10 +28,10 @@ use crate::policy::client_info::Peer;
 use crate::policy::cookie::Transport;
 use crate::tcp_proxy;
 
-/// For a client of HTTP/2 that was told to go, to take the rest of its answers.
+/// How long an HTTP/2 client has to read its remaining responses after a `GOAWAY`.
 const GOAWAY_GRACE: Duration = Duration::from_secs(2);
 
-/// What serves the connections of one thread.
+/// The proxies that serve one thread's connections.
 #[derive(Clone)]
 pub struct Handlers {
     pub proxy: Arc<HttpProxy<EdgeProxy>>,
@@ -64,7 +64,8 @@ pub struct AcceptedConnection {
 }
 
 impl AcceptedConnection {
-    /// Returns when the connection is closed. A task is as large as the most that it ever holds, so the handshake and Pingora are boxed.
+    /// Serves the connection until it closes. The handshake and Pingora futures are boxed to keep the task
+    /// small.
     pub async fn serve(self, tcp: TcpStream) {
         let (from, stream) = (self.from, self.described(tcp));
         let stream: Stream = match &self.tls {
@@ -85,19 +86,20 @@ impl AcceptedConnection {
         let requests = Connection { proxy, forwarder, timer: timer.clone(), peer, stopping }.serve(stream);
         tokio::select! {
             biased;
-            // First: a client that never pauses leaves nothing of the task's turn.
-            () = timer.run_out() => tracing::debug!(%from, "no whole request came in time"),
+            // Poll the timer first, because a client that never pauses exhausts the task's cooperative
+            // budget.
+            () = timer.run_out() => tracing::debug!(%from, "timed out waiting for a request head"),
             () = requests => {}
         }
     }
 
-    /// `None`: it was not for HTTP, and is over.
+    /// Performs the TLS handshake. Returns `None` if the TCP proxy served the connection instead.
     async fn shake_hands(&self, mut stream: L4Stream, tls: &Tls) -> anyhow::Result<Option<Stream>> {
         let (gateway, deadline) = (&self.handlers.forwarder.gateway, Instant::now() + self.handshake_timeout);
         if gateway.preview_tcp {
             let hello =
                 timeout_at(deadline, tcp_proxy::peek_hello(&mut stream, &gateway.preview_domain)).await;
-            if let Some(requested) = hello.context("no hello in time")?? {
+            if let Some(requested) = hello.context("timed out waiting for the ClientHello")?? {
                 Box::pin(gateway.proxy_tcp(
                     stream,
                     requested,
@@ -110,7 +112,7 @@ impl AcceptedConnection {
             }
         }
         let shaken = timeout_at(deadline, tls.for_http.tls_handshake(stream)).await;
-        Ok(Some(Box::new(shaken.context("not over in time")??)))
+        Ok(Some(Box::new(shaken.context("handshake timed out")??)))
     }
 
     fn peer(&self) -> Peer {
@@ -118,7 +120,7 @@ impl AcceptedConnection {
         Peer::new(Some(self.from.ip()), transport, &self.handlers.forwarder.gateway.trusted_proxies)
     }
 
-    /// Attaches the client's address, which Pingora would not know otherwise, and what each request must find.
+    /// Wraps the socket for Pingora, attaching the client address and the per-connection state.
     fn described(&self, tcp: TcpStream) -> L4Stream {
         let _ = tcp.set_nodelay(true);
         let digest = SocketDigest::from_raw_fd(tcp.as_raw_fd());
@@ -132,7 +134,8 @@ impl AcceptedConnection {
     }
 }
 
-/// Ends with a `GOAWAY`, by which the client knows which of its requests it may send again.
+/// Serves an HTTP/2 connection. Closes it with a `GOAWAY`, which tells the client which requests it can
+/// retry.
 async fn serve_h2(
     proxy: &Arc<HttpProxy<EdgeProxy>>,
     stream: Stream,
@@ -150,6 +153,6 @@ async fn serve_h2(
         _ = stopping.changed() => false,
     };
     go_away.send_replace(true);
-    // Who stops has a deadline of its own.
+    // During shutdown, the caller enforces its own deadline.
     while timeout(GOAWAY_GRACE, served.as_mut()).await.is_err() && (!is_unwanted || timer.requests() > 0) {}
 }

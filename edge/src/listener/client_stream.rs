@@ -25,22 +25,24 @@ use crate::local_reply::ENDLESS_HEAD;
 use crate::message::validation;
 use crate::pingora_path::h2_unsent::UnsentResponses;
 
-/// A client may send this much before it has its answer. After that we notice only when writing that it has gone.
+/// How much pipelined data to buffer while a response is pending. Beyond this, a disconnect is detected only
+/// on write.
 const EARLY_BYTES_MAX: usize = 64 * 1024;
 /// Most heads are shorter.
 const READ_BYTES: usize = 4 * 1024;
-/// Pingora would hold a mebibyte of each unfinished head. Those that are a little too long get a proper refusal.
+/// Pingora would buffer up to 1 MiB per incomplete head. The slack lets slightly oversized heads get a
+/// regular error response.
 const UNFINISHED_HEAD_BYTES_MAX: usize = validation::HEAD_BYTES_MAX + 2 * validation::TARGET_BYTES_MAX;
 
 #[derive(Debug)]
 pub struct ClientStream {
     stream: Stream,
-    /// Read from the connection, and not yet by anybody.
+    /// Bytes read from the connection but not yet consumed.
     unread: BytesMut,
     limit: ReadLimit,
-    /// Says whether its reader is in a head. Without it, heads are not limited.
+    /// Tracks whether a request head is being read. If `None`, the head size is not limited.
     timer: Option<Arc<HeadTimer>>,
-    /// Is told whether writing has to wait.
+    /// Notified of whether writes are blocked.
     unsent: Option<Arc<UnsentResponses>>,
     written_bytes: usize,
 }
@@ -69,17 +71,17 @@ impl ClientStream {
         &mut self.unread
     }
 
-    /// Leaves behind what was understood.
+    /// Discards `bytes` parsed bytes from the buffer.
     pub fn skip(&mut self, bytes: usize) {
         self.unread.advance(bytes);
     }
 
-    /// Returns whether there is more to come. Can be dropped without losing anything.
+    /// Reads more data into the buffer. Returns `false` on EOF. Cancel safe.
     pub async fn fill(&mut self) -> io::Result<bool> {
         poll_fn(|cx| self.poll_fill(cx)).await
     }
 
-    /// Reads by way of the stack, so that a connection that waits holds no memory for what may come.
+    /// Reads through a stack buffer, so a waiting connection needs no heap buffer.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
         let mut bytes = [MaybeUninit::uninit(); READ_BYTES];
         let mut read = ReadBuf::uninit(&mut bytes);
@@ -88,14 +90,14 @@ impl ClientStream {
         Poll::Ready(Ok(!read.filled().is_empty()))
     }
 
-    /// An idle connection holds no memory for what it may send.
+    /// Frees the buffer if it is empty, to keep idle connections small.
     pub fn rest(&mut self) {
         if self.unread.is_empty() {
             self.unread = BytesMut::new();
         }
     }
 
-    /// Resolves when the client has gone. Can be dropped without losing anything.
+    /// Resolves when the client disconnects. Cancel safe.
     pub async fn gone(&mut self) {
         while self.unread.len() < EARLY_BYTES_MAX {
             if !matches!(self.fill().await, Ok(true)) {
@@ -110,7 +112,7 @@ impl ClientStream {
         self.stream.flush().await
     }
 
-    /// The same for two parts, without joining them.
+    /// Sends two buffers without concatenating them.
     pub async fn send_both(&mut self, first: &[u8], second: &[u8]) -> io::Result<()> {
         if second.is_empty() {
             return self.send(first).await;
@@ -119,7 +121,7 @@ impl ClientStream {
         self.stream.flush().await
     }
 
-    /// By those who have it as a stream.
+    /// Returns the number of bytes written through `poll_write`.
     pub fn written_bytes(&self) -> usize {
         self.written_bytes
     }
@@ -128,7 +130,7 @@ impl ClientStream {
         let _ = self.stream.shutdown().await;
     }
 
-    /// Sets how much the next reader gets.
+    /// Limits how many bytes the next reader may consume.
     pub fn set_read_limit(&mut self, limit: ReadLimit) {
         self.limit = limit;
     }
@@ -149,12 +151,11 @@ impl ClientStream {
         written
     }
 
-    /// Whether a reader has taken all of its share.
     pub fn is_limit_reached(&self) -> bool {
         self.limit == ReadLimit::Bytes(0)
     }
 
-    /// Only the end of the connection is news for a reader that has had its share.
+    /// Waits for EOF, which is all that a reader can observe after reaching its limit.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.unread.len() < EARLY_BYTES_MAX {
             if !ready!(self.poll_fill(cx))? {
@@ -177,7 +178,7 @@ impl AsyncRead for ClientStream {
             ReadLimit::Unlimited => usize::MAX,
         };
         if self.count_head(0) > UNFINISHED_HEAD_BYTES_MAX {
-            // As far as it goes without waiting.
+            // Send the error on a best-effort basis, without blocking.
             let _ = Pin::new(&mut self.stream).poll_write(cx, ENDLESS_HEAD);
             let _ = Pin::new(&mut self.stream).poll_flush(cx);
             return Poll::Ready(Err(io::Error::other("the request head is too large")));
@@ -198,7 +199,7 @@ impl AsyncRead for ClientStream {
             let taken = limit.min(self.unread.len()).min(buf.remaining());
             buf.put_slice(&self.unread[..taken]);
             self.unread.advance(taken);
-            // Its reader has a copy now.
+            // The reader has its own copy now.
             self.rest();
             taken
         };
@@ -238,7 +239,7 @@ impl AsyncWrite for ClientStream {
     }
 }
 
-// What Pingora asks of a connection, answered by the one beneath.
+// Pingora's connection traits, delegated to the inner stream.
 
 #[async_trait]
 impl Shutdown for ClientStream {
@@ -309,7 +310,7 @@ mod tests {
         assert!(client.fill().now_or_never().is_none());
         assert_eq!(client.unread(), b"o");
         drop(far);
-        assert_eq!(client.read(&mut got).await.unwrap(), 0, "the end is news");
+        assert_eq!(client.read(&mut got).await.unwrap(), 0, "EOF is reported after the limit");
     }
 
     #[tokio::test]

@@ -11,18 +11,18 @@ use tokio::time::{Instant, timeout};
 
 use crate::listener::head_timer::HeadTimer;
 
-/// Connections that queue or are being turned away. More wait in the kernel's queue.
+/// The maximum number of connections that are queued or being rejected. The rest wait in the listen backlog.
 const QUEUED_MAX: usize = 256;
-/// A client that has been idle for less is likely to be sending its next request.
+/// A client that has been idle for less than this is probably about to send another request.
 const IDLE_AT_LEAST: Duration = Duration::from_secs(1);
-/// Each time, all connections are looked at.
+/// Rate-limits eviction, which scans all connections.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One per edge, shared by its threads.
+/// The connection limit, shared by all of the edge's threads.
 pub struct ConnectionLimiter {
     free: Arc<Semaphore>,
     queue: Arc<Semaphore>,
-    /// Each that queues holds a clone.
+    /// The reference count tracks the number of queued connections.
     waiters: Arc<()>,
     active: Mutex<Active>,
 }
@@ -33,20 +33,20 @@ struct Active {
     next_eviction_at: Instant,
 }
 
-/// What a connection needs to have a task.
+/// A permit or queue slot, which a connection needs before its task is spawned.
 pub enum Ticket {
     Free(OwnedSemaphorePermit),
     Queued(OwnedSemaphorePermit),
 }
 
-/// Of one connection, until it is dropped.
+/// Counts one connection against the limit until dropped.
 pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
     number: u64,
     _permit: OwnedSemaphorePermit,
 }
 
-/// Keeps its spot in the queue until it is dropped.
+/// A rejected connection. Holds its queue slot until dropped.
 pub struct Rejected {
     _spot: OwnedSemaphorePermit,
 }
@@ -61,7 +61,7 @@ impl ConnectionLimiter {
         })
     }
 
-    /// Waits while the queue is full, too.
+    /// Waits for a permit or a queue slot.
     pub async fn ticket(&self) -> Option<Ticket> {
         tokio::select! {
             biased;
@@ -70,7 +70,8 @@ impl ConnectionLimiter {
         }
     }
 
-    /// `timer` is the connection's, by which it is closed when it is idle and others need its place.
+    /// Exchanges a ticket for a permit. The connection's `timer` is used to evict it when it is idle and
+    /// other connections are waiting.
     pub async fn take(
         self: Arc<ConnectionLimiter>,
         ticket: Ticket,
@@ -105,7 +106,7 @@ impl ConnectionLimiter {
         }
     }
 
-    /// For as many as there are in the queue.
+    /// Evicts up to one idle connection per waiter, longest idle first.
     fn evict_idle(&self) {
         let (now, mut active) = (Instant::now(), self.active());
         if now < active.next_eviction_at {

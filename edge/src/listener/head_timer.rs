@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-/// One per connection. It runs while we wait for the head of a request, and is stopped during the request.
+/// A per-connection timer that runs while waiting for a request head and pauses during the request.
 #[derive(Debug)]
 pub struct HeadTimer {
     head_timeout: Duration,
     idle_timeout: Duration,
     state: Mutex<State>,
-    /// Changed only while the state is locked, and read without that at each turn of the connection's task.
+    /// Written only with `state` locked, but read without the lock on every poll of the connection's task.
     is_dismissed: AtomicBool,
 }
 
@@ -27,15 +27,15 @@ struct State {
     due: Option<Instant>,
     /// `None` while a request is served.
     idle_since: Option<Instant>,
-    /// HTTP/2 has many at once.
+    /// The number of requests in flight, which can exceed one with HTTP/2.
     requests: usize,
-    /// Of the head that Pingora is reading.
+    /// The size so far of the head that Pingora is reading.
     head_bytes: Option<usize>,
     task: Option<Waker>,
 }
 
 impl HeadTimer {
-    /// Stopped until [`HeadTimer::connected`].
+    /// Creates a timer that is stopped until [`HeadTimer::connected`] is called.
     pub fn new(head_timeout: Duration, idle_timeout: Duration) -> HeadTimer {
         HeadTimer {
             head_timeout,
@@ -58,31 +58,31 @@ impl HeadTimer {
         self.is_dismissed.store(false, Ordering::Relaxed);
     }
 
-    /// Starts the wait for the next request of HTTP/1.
+    /// Starts the wait for the next HTTP/1 request.
     pub fn responded(&self) {
         self.wait(self.idle_timeout);
     }
 
-    /// One of HTTP/2, which has an idle timeout of its own.
+    /// Records the end of an HTTP/2 request. Sets no deadline, because HTTP/2 has its own idle timeout.
     pub fn stream_responded(&self) {
         let mut state = self.state();
         state.requests = state.requests.saturating_sub(1);
         state.idle_since = (state.requests == 0).then(Instant::now);
     }
 
-    /// What is read from now until [`HeadTimer::received`] counts as one head.
+    /// Counts the bytes read from now until [`HeadTimer::received`] as one head.
     pub fn expect_head(&self) {
         self.state().head_bytes = Some(0);
     }
 
-    /// Returns how long the head is with these bytes: 0 if they are of none.
+    /// Adds `bytes` to the current head and returns its size, or 0 if no head is being read.
     pub fn count_head(&self, bytes: usize) -> usize {
         let mut state = self.state();
         state.head_bytes = state.head_bytes.map(|before| before + bytes);
         state.head_bytes.unwrap_or(0)
     }
 
-    /// In progress.
+    /// Returns the number of requests in flight.
     pub fn requests(&self) -> usize {
         self.state().requests
     }
@@ -91,7 +91,7 @@ impl HeadTimer {
         self.state().idle_since
     }
 
-    /// Lets it run out now, unless a request has come since `idle_since`.
+    /// Expires the timer now, unless a request has arrived since `idle_since`.
     pub fn dismiss(&self, idle_since: Instant) {
         let mut state = self.state();
         if state.idle_since.take_if(|since| *since == idle_since).is_some() {
@@ -102,7 +102,7 @@ impl HeadTimer {
         }
     }
 
-    /// Returns when a head is overdue. Must be polled by one task only.
+    /// Resolves when a head is overdue or the connection is evicted. Must be polled by one task only.
     pub async fn run_out(&self) {
         let (mut overdue, mut will_wake, mut was_dismissed) = (pin!(self.overdue()), false, false);
         poll_fn(|cx| {
@@ -112,7 +112,7 @@ impl HeadTimer {
             let is_dismissed = self.is_dismissed.load(Ordering::Relaxed);
             match (std::mem::replace(&mut was_dismissed, is_dismissed), is_dismissed) {
                 (_, false) => overdue.as_mut().poll(cx),
-                // One more turn, for a request that has just come.
+                // Yield once in case a request has just arrived.
                 (false, true) => {
                     cx.waker().wake_by_ref();
                     Poll::Pending
@@ -129,7 +129,7 @@ impl HeadTimer {
             if due.is_some_and(|due| due <= now) {
                 return;
             }
-            // A deadline that is set from now on is no earlier than that.
+            // Any deadline set from now on is at least this late.
             let look_again = now + self.idle_timeout;
             sleep_until(due.map_or(look_again, |due| due.min(look_again))).await;
         }

@@ -7,10 +7,12 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 const BACKLOG: i32 = 1024;
 
-/// `count` listeners on one address, over which the kernel spreads connections. Port 0 picks one port for all.
+/// Binds `count` listeners to one address, and the kernel balances connections across them. With port 0, all
+/// listeners share one ephemeral port.
 ///
 /// # Errors
-/// The port is in use, by this user or another, or may not be bound.
+///
+/// Fails if the port is in use by any user, or if binding it is not permitted.
 pub fn listeners(address: SocketAddr, count: usize) -> anyhow::Result<Vec<TcpListener>> {
     // With SO_REUSEPORT, binding succeeds even if another process of this user shares the port, and takes half of its
     // connections. So the port is first bound without it.
@@ -32,7 +34,7 @@ fn bind(address: SocketAddr, sharing: Sharing) -> anyhow::Result<TcpListener> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
-    // Connections of the last process may still be in TIME_WAIT.
+    // Connections from the previous process may still be in TIME_WAIT.
     sockopt::set_socket_reuseaddr(&socket, true)?;
     sockopt::set_socket_reuseport(&socket, sharing == Sharing::Shared)?;
     rustix::net::bind(&socket, &address)?;

@@ -10,20 +10,20 @@ pub use name::Name;
 
 const SEPARATOR: &[u8] = b": ";
 const LINE_END: &[u8] = b"\r\n";
-/// For what the edge adds.
+/// Spare capacity for the headers that the edge adds.
 const SPARE_BYTES: usize = 320;
 const SPARE_LINES: usize = 8;
 
 #[derive(Debug, Default)]
 pub struct Fields {
-    /// Whole lines of HTTP/1, also those that were removed.
+    /// Complete HTTP/1 header lines, including lines that have been removed.
     text: Vec<u8>,
     lines: Vec<Line>,
-    /// The bits of the names in `lines`.
+    /// A bitset of the known names in `lines`.
     present: u64,
 }
 
-/// Places in the text.
+/// The offsets of one header line in `Fields::text`.
 #[derive(Debug, Clone, Copy)]
 struct Line {
     start: usize,
@@ -43,7 +43,7 @@ impl Line {
 }
 
 impl Fields {
-    /// `head_bytes`: of the head that they were parsed from.
+    /// Copies parsed headers. `head_bytes` is the size of the head that they came from.
     pub fn parsed(headers: &[httparse::Header<'_>], head_bytes: usize) -> Fields {
         let mut fields = Fields::with_capacity(headers.len(), head_bytes);
         for header in headers {
@@ -61,7 +61,7 @@ impl Fields {
         self.lines.len()
     }
 
-    /// No fewer than they take on the wire.
+    /// Returns an upper bound on the encoded size.
     pub fn bytes(&self) -> usize {
         self.text.len()
     }
@@ -70,7 +70,7 @@ impl Fields {
         self.present & name.bit() != 0
     }
 
-    /// The first one's value.
+    /// Returns the first value of `name`.
     #[inline]
     pub fn get(&self, name: Name) -> Option<&[u8]> {
         if self.has(name) { self.first(name) } else { None }
@@ -81,13 +81,13 @@ impl Fields {
         self.all(name).next()
     }
 
-    /// The first one's value, if it is ASCII.
+    /// Returns the first value of `name`, if it is ASCII.
     #[inline]
     pub fn text(&self, name: Name) -> Option<&str> {
         self.get(name).and_then(ascii)
     }
 
-    /// Whether the first one has this value, in whatever case.
+    /// Returns whether the first value of `name` equals `value`, ignoring case.
     pub fn says(&self, name: Name, value: &str) -> bool {
         self.get(name).is_some_and(|said| said.eq_ignore_ascii_case(value.as_bytes()))
     }
@@ -97,7 +97,7 @@ impl Fields {
         lines.iter().filter(move |line| line.known == Some(name)).map(|line| line.value(&self.text))
     }
 
-    /// Names and values.
+    /// Iterates over name-value pairs.
     pub fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.lines.iter().map(|line| (line.name(&self.text), line.value(&self.text)))
     }
@@ -107,13 +107,13 @@ impl Fields {
         self.lines.push(line);
     }
 
-    /// `name` is a token: a parser has found it, or it is ours.
+    /// Appends a field. `name` must be a valid token, from a parser or a constant.
     pub fn append_named(&mut self, name: &[u8], value: &[u8]) {
         let line = self.line(name, Name::of(name), value);
         self.lines.push(line);
     }
 
-    /// In the place of the first one of this name, and instead of all.
+    /// Replaces all fields named `name`, keeping the position of the first.
     pub fn set(&mut self, name: Name, value: impl AsRef<[u8]>) {
         let position = self.has(name).then(|| self.lines.iter().position(|line| line.known == Some(name)));
         self.remove(name);
@@ -133,14 +133,14 @@ impl Fields {
         }
     }
 
-    /// `goes` is asked with each name, as it was written.
+    /// Removes the fields whose name, in its original case, matches `predicate`.
     pub fn remove_if(&mut self, goes: impl Fn(&[u8]) -> bool) {
         self.lines.retain(|line| !goes(line.name(&self.text)));
         self.present =
             self.lines.iter().filter_map(|line| line.known).fold(0, |bits, name| bits | name.bit());
     }
 
-    /// With the empty line that ends a head.
+    /// Encodes the fields and the empty line that terminates a head.
     pub fn write(&self, to: &mut Vec<u8>) {
         for line in &self.lines {
             to.extend_from_slice(&self.text[line.start..line.end]);
@@ -148,7 +148,8 @@ impl Fields {
         to.extend_from_slice(LINE_END);
     }
 
-    /// The only way into the text: whatever could end a line, as in a value that a program has folded, becomes a space.
+    /// Appends a line to `text`. All writes go through here, so control characters, such as the line breaks
+    /// in a folded value, are always replaced with spaces.
     fn line(&mut self, name: &[u8], known: Option<Name>, value: &[u8]) -> Line {
         let start = self.text.len();
         self.text.extend_from_slice(name);
@@ -165,7 +166,7 @@ pub fn ascii(value: &[u8]) -> Option<&str> {
     std::str::from_utf8(value).ok().filter(|text| text.is_ascii())
 }
 
-/// Digits and nothing else.
+/// Parses a decimal number that consists only of digits.
 pub fn number(value: &[u8]) -> Option<u64> {
     let digit = |byte: &u8| byte.is_ascii_digit().then(|| u64::from(byte - b'0'));
     let (first, rest) = value.split_first()?;
@@ -182,7 +183,7 @@ impl Fields {
         fields
     }
 
-    /// Each as `name: value`.
+    /// Formats each field as `name: value`.
     pub fn as_lines(&self) -> Vec<String> {
         let text = |bytes| String::from_utf8_lossy(bytes);
         self.iter().map(|(name, value)| format!("{}: {}", text(name), text(value))).collect()

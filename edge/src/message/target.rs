@@ -3,8 +3,8 @@
 
 use std::borrow::Cow;
 
-/// The path and query of a request target, also when the client sent the absolute form. `None` for anything else
-/// (`*`, an authority, nothing).
+/// Returns the path and query of a target in origin or absolute form. Returns `None` for `*`, an authority or
+/// an empty target.
 pub fn origin_form(raw_target: &[u8]) -> Option<Cow<'_, [u8]>> {
     if raw_target.first() == Some(&b'/') {
         return Some(Cow::Borrowed(raw_target));
@@ -20,7 +20,7 @@ pub fn origin_form(raw_target: &[u8]) -> Option<Cow<'_, [u8]>> {
     }
 }
 
-/// Splits at the first `?`; the query is without it.
+/// Splits at the first `?`, which is not included in either part.
 pub fn split_query(target: &[u8]) -> (&[u8], Option<&[u8]>) {
     match target.iter().position(|b| *b == b'?') {
         Some(at) => (&target[..at], Some(&target[at + 1..])),
@@ -28,13 +28,13 @@ pub fn split_query(target: &[u8]) -> (&[u8], Option<&[u8]>) {
     }
 }
 
-/// Removes every parameter called `name` from the query. Returns the target without it, all else byte for byte, and the
-/// decoded value of the first one.
+/// Removes every query parameter called `name`. Returns the otherwise unchanged target and the first decoded
+/// value.
 pub fn take_query_parameter<'a>(target: &'a [u8], name: &str) -> (Cow<'a, [u8]>, Option<String>) {
     take_query_parameter_like(target, name, |_| true)
 }
 
-/// Only those whose decoded value is `wanted`.
+/// Like [`take_query_parameter`], but only for parameters whose decoded value matches `predicate`.
 pub fn take_query_parameter_like<'a>(
     target: &'a [u8],
     name: &str,
@@ -72,7 +72,7 @@ pub enum ToolboxPath {
     Own,
     /// `/api/toolbox/{id}/toolbox/…`, which SDKs up to 0.110 use.
     OfTheApi,
-    /// `/api/v2/toolbox/{id}/…`, for what the daemon serves below `/v2`.
+    /// `/api/v2/toolbox/{id}/…`, which maps to the daemon's `/v2` routes.
     V2,
 }
 
@@ -122,12 +122,14 @@ pub fn split_toolbox(target: &[u8]) -> Option<ToolboxTarget<'_>> {
     Some(ToolboxTarget { path, segment, rest })
 }
 
-/// A preview for clients whose resolver does not know the preview domain: `/preview/{sandbox id or token}/{port}/…`
+/// A path-based preview, for clients that cannot resolve the preview domain: `/preview/{sandbox id or
+/// token}/{port}/…`
 #[derive(Debug, PartialEq, Eq)]
 pub struct PreviewPath<'a> {
     pub subject: &'a [u8],
     pub port: &'a [u8],
-    /// Begins with `/`, unless the client must first be sent to where the links of a page are right.
+    /// The rest of the target. If it does not begin with `/`, the client must be redirected so that relative
+    /// links work.
     pub rest: &'a [u8],
 }
 
@@ -161,7 +163,7 @@ pub fn is_internal_path(target: &[u8]) -> bool {
     segments.first().is_some_and(|first| first.eq_ignore_ascii_case(b"atoll"))
 }
 
-/// Malformed escapes stay as they are.
+/// Decodes percent escapes, leaving malformed escapes unchanged.
 fn percent_decode(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len());
     let mut rest = bytes;

@@ -16,13 +16,14 @@ pub const HOST_BYTES_MAX: usize = 255;
 /// The requested host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Host {
-    /// As the client wrote it, port included.
+    /// The host as the client sent it, including the port.
     pub text: String,
     /// Lower case, without port and trailing dot. Routing uses this.
     pub name: String,
 }
 
-/// `raw_head`: as on the wire, if Pingora has read it as HTTP/1. It repairs some heads that must be refused.
+/// Validates the request and returns its host. `raw_head` is the original HTTP/1 head if Pingora parsed it,
+/// because Pingora repairs some heads that must be rejected.
 pub fn check(request: &Request, raw_head: Option<&[u8]>) -> Result<Host, Refusal> {
     if request.method == Method::CONNECT || request.method == Method::TRACE {
         return Err(Refusal::MethodNotAllowed);
@@ -71,7 +72,8 @@ pub fn has_unsupported_coding(response: &Fields) -> bool {
     response.all(Name::TransferEncoding).any(|coding| !coding.eq_ignore_ascii_case(b"chunked"))
 }
 
-/// Whether it is worth parsing `bytes` as a head, of which `seen` were tried before. What drips in would otherwise be read again for each byte.
+/// Returns whether `bytes` may now hold a complete head, given that the first `seen` bytes did not. This
+/// avoids reparsing a long head after every small read.
 pub fn may_be_whole(bytes: &[u8], seen: usize) -> bool {
     const ALWAYS_TRIED: usize = 4 * 1024;
     let mut ends = (seen..bytes.len()).filter(|at| bytes[*at] == b'\n');
@@ -128,7 +130,7 @@ pub fn parse_host(text: &str) -> Option<Host> {
 
 fn is_name(name: &[u8]) -> bool {
     let is_allowed = |b: &u8| b.is_ascii_alphanumeric() | matches!(b, b'-' | b'_' | b'.');
-    // Without a way out, so that many bytes are looked at at once.
+    // Avoid short-circuiting so that the loop can be vectorized.
     name.iter().fold(true, |all, b| all & is_allowed(b))
         && name.split(|b| *b == b'.').all(|label| (1..=63).contains(&label.len()))
 }

@@ -6,14 +6,14 @@ use pingora::http::{HeaderNameVariant, RequestHeader, ResponseHeader};
 use crate::message::fields::Fields;
 use crate::message::{Request, Response};
 
-/// Of a usual field.
+/// The typical size of a header line.
 const LINE_BYTES: usize = 48;
 
-/// Pingora's two kinds of head have the same methods, and no trait for them.
+/// This is a macro because Pingora's request and response headers have the same methods but no common trait.
 macro_rules! fields_of {
     ($header:expr) => {{
         let mut fields = Fields::with_capacity($header.headers.len(), $header.headers.len() * LINE_BYTES);
-        // It fails only if the closure does.
+        // `map` fails only if the closure does.
         let _ = $header.map(|name, value| {
             match name {
                 HeaderNameVariant::Case(name) => fields.append_named(name.as_slice(), value.as_bytes()),

@@ -10,24 +10,24 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::message::Request;
 
-/// Pingora's state and buffers, as measured for a request whose small answer waits.
+/// The measured size of Pingora's state and buffers for a request with a small pending response.
 const REQUEST_BYTES: usize = 64 * 1024;
-/// The client's, ours, and the one that is sent on.
+/// The received head, the edge's copy and the upstream request.
 const COPIES_OF_HEAD: usize = 3;
 const BYTES_PER_FIELD: usize = 128;
-/// An answer that comes in pieces of this size may fill the queues on its way through Pingora.
+/// A response with chunks of this size may fill Pingora's internal queues.
 const LARGE_PIECE_BYTES: usize = 16 * 1024;
 const QUEUED_BYTES: usize = 512 * 1024;
-/// A few more than browsers have connections of HTTP/1 to a host.
+/// Slightly more than the number of HTTP/1 connections that browsers open per host.
 const FEW: usize = 8;
 
-/// One per edge, shared by its threads.
+/// The memory budget, shared by all of the edge's threads.
 pub struct H2Budget {
     bytes_max: usize,
     held_bytes: AtomicUsize,
 }
 
-/// Of one request, until it is dropped.
+/// One request's share of the budget, released on drop.
 pub struct Reservation {
     budget: Arc<H2Budget>,
     bytes: usize,
@@ -39,7 +39,8 @@ impl H2Budget {
         Arc::new(H2Budget { bytes_max, held_bytes: AtomicUsize::new(0) })
     }
 
-    /// `others`: requests that its connection has already. `None`: that has its share.
+    /// Reserves memory for a request on a connection that already has `in_flight` requests. Returns `None` if
+    /// the connection has used up its share.
     pub fn take(self: &Arc<H2Budget>, request: &Request, others: usize) -> Option<Reservation> {
         let mut reservation = Reservation { budget: self.clone(), bytes: 0, may_grow: others > 0 };
         if others == 0 {
@@ -63,7 +64,7 @@ impl Reservation {
         }
     }
 
-    /// Returns what all hold now.
+    /// Grows the reservation and returns the total reserved by all requests.
     fn add(&mut self, bytes: usize) -> usize {
         self.bytes += bytes;
         self.budget.held_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes

@@ -9,9 +9,9 @@ use std::task::Waker;
 
 use crate::pingora_path::h2_budget::Reservation;
 
-/// One per connection.
+/// The unsent responses of one connection.
 pub struct UnsentResponses {
-    /// It has no more streams than that, so any older answer is gone.
+    /// The connection's stream limit. Any older response must already have been sent.
     responses_max: usize,
     state: Mutex<State>,
 }
@@ -43,12 +43,13 @@ impl UnsentResponses {
         }
     }
 
-    /// Whether the last attempt to write to the connection had to wait.
+    /// Records whether the last write to the connection was blocked.
     pub fn note_write(&self, is_blocked: bool) {
         self.state().is_blocked = is_blocked;
     }
 
-    /// Runs the connection. In each turn it writes all that it has, unless it is blocked. Must be polled by one task only.
+    /// Drives `connection`, and releases the reservations after each poll unless writes are blocked, because
+    /// a poll writes all pending data. Must be polled by one task only.
     pub async fn follow<T>(&self, connection: impl Future<Output = T>) -> T {
         let mut connection = pin!(connection);
         poll_fn(|cx| {

@@ -27,21 +27,22 @@ const API_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A peer never outlives its request, so its connection must not be kept.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_millis(1);
 
-/// Whether the request asks to become another protocol.
+/// Whether the request is a protocol upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exchange {
     Plain,
     Upgrade,
 }
 
-/// A peer that uses the given stream, once.
+/// Returns a single-use peer backed by `stream`.
 pub fn sandbox_peer(sandbox: &AuthorizedSandbox, stream: ByteStream, exchange: Exchange) -> HttpPeer {
     let mut peer = stream_peer(stream, exchange);
     peer.group_key = group_key(sandbox);
     peer
 }
 
-/// Pingora's pool key ignores the connector, so this must differ between sandboxes: a program may ask to keep a connection that we said we close.
+/// Pingora's pool key ignores the connector, so this key must differ between sandboxes. A server may ask for
+/// keep-alive despite our `Connection: close`.
 fn group_key(sandbox: &AuthorizedSandbox) -> u64 {
     let mut hasher = DefaultHasher::new();
     (sandbox.sandbox_id(), sandbox.target(), sandbox.generation()).hash(&mut hasher);
@@ -49,10 +50,11 @@ fn group_key(sandbox: &AuthorizedSandbox) -> u64 {
     hasher.finish().max(1)
 }
 
-/// The local API, with connections kept alive between requests.
+/// Returns a keep-alive peer for the local API.
 ///
 /// # Errors
-/// The path is longer than a Unix socket address can hold.
+///
+/// Fails if the path is too long for a Unix socket address.
 pub fn api_peer(socket: &Path) -> pingora::Result<HttpPeer> {
     let path = socket.to_str().ok_or_else(|| Error::explain(ErrorType::InternalError, "API socket path"))?;
     let mut peer = HttpPeer::new_uds(path, false, String::new())?;
@@ -61,7 +63,7 @@ pub fn api_peer(socket: &Path) -> pingora::Result<HttpPeer> {
     Ok(peer)
 }
 
-/// A separate connection to the API, for an upgrade.
+/// Returns a peer with a dedicated API connection, for an upgrade.
 pub fn api_upgrade_peer(stream: ByteStream) -> HttpPeer {
     stream_peer(stream, Exchange::Upgrade)
 }

@@ -40,10 +40,11 @@ impl Gateway {
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
         let (mut denial, mut is_key_unknown) = (Refusal::Unauthorized, false);
         for presented in presented {
-            // Where nothing is needed nothing is judged, and it may be closed tomorrow.
+            // Credentials are not validated on a public port, so issue no cookie: the port may become private
+            // later.
             let wins_cookie = matches!(presented, Presented::TokenInQuery(_) | Presented::SignedLabel(_))
                 && !facts.is_open(target);
-            // Where nothing is needed it may be wrong, and nobody asks.
+            // Likewise, a credential proves nothing on a public port.
             let is_proven =
                 !matches!(presented, Presented::Cookie(_) | Presented::Nothing) && !facts.is_open(target);
             let key = if let Presented::ApiKey(key) = &presented { Some(key.hash()) } else { None };
@@ -193,13 +194,13 @@ pub struct Admitted {
     pub permit: RequestPermit,
     pub revocation: Option<Revocation>,
     pub is_running: bool,
-    /// Whether the client itself has put something into the request that opens what is closed to others.
+    /// Whether the client explicitly presented a valid credential, other than a cookie, for a private target.
     pub is_proven: bool,
-    /// Whether it has shown an API key that the cluster does not have.
+    /// Whether the client presented an API key that the cluster does not recognize.
     pub is_key_unknown: bool,
-    /// Earned by what the client has shown.
+    /// The session cookie to issue in exchange for the credential.
     pub set_cookie: Option<String>,
-    /// Who uses the toolbox.
+    /// The caller to audit, for toolbox requests.
     pub caller: Option<Caller>,
 }
 

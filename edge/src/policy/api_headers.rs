@@ -17,7 +17,8 @@ impl Gateway {
     }
 
     pub(crate) fn rewrite_api_response(&self, response: &mut Fields, method: &Method, info: &RequestInfo) {
-        // Images and uploads are somebody's, too. Only the dashboard says that it is a page.
+        // The API also serves user content, such as images and uploads. Only the dashboard sets its own
+        // policy.
         if !response.has(Name::ContentSecurityPolicy) {
             response.append(Name::ContentSecurityPolicy, "sandbox");
         }

@@ -10,15 +10,15 @@ use crate::message::fields::{Fields, Name};
 use crate::message::validation::parse_host;
 use crate::policy::cookie::Transport;
 
-/// A longer list of addresses is cut off: each proxy adds one, and nobody has that many.
+/// A longer address list is discarded, because no real proxy chain is that long.
 const ADDRESSES_BYTES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientInfo {
     pub transport: Transport,
-    /// For `X-Forwarded-For`: the client, then the proxies on its way to us.
+    /// The `X-Forwarded-For` value: the client, followed by each proxy.
     pub addresses: Option<HeaderValue>,
-    /// What a proxy in front of us was asked for, if it may say so.
+    /// The original host, if a trusted proxy reported it.
     pub host: Option<String>,
 }
 
@@ -28,11 +28,12 @@ impl Default for ClientInfo {
     }
 }
 
-/// Proxies in front of this node, whose `X-Forwarded-For` and `-Proto` are believed.
+/// Proxies in front of this node whose `X-Forwarded-For` and `X-Forwarded-Proto` headers are trusted.
 #[derive(Debug, Clone, Default)]
 pub struct TrustedProxies {
     pub networks: Vec<IpNet>,
-    /// Whether their `X-Forwarded-Host` is, too. Many pass on that of their client, with which a page could pose as a program's own.
+    /// Whether to also trust `X-Forwarded-Host`. Many proxies pass the client's value through, which would
+    /// let a page pose as same-origin.
     pub tell_host: bool,
 }
 
@@ -45,7 +46,7 @@ pub struct Peer {
 
 impl Peer {
     pub fn new(address: Option<IpAddr>, transport: Transport, proxies: &TrustedProxies) -> Peer {
-        // A listener for both families sees IPv4 clients by their mapped addresses.
+        // A dual-stack listener reports IPv4 clients as IPv4-mapped addresses.
         let address = address.map(|address| address.to_canonical());
         let addresses = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
         let is_trusted = |address| proxies.networks.iter().any(|network| network.contains(&address));
@@ -56,7 +57,7 @@ impl Peer {
         }
     }
 
-    /// Of its request with these fields.
+    /// Returns the client info for a request from this peer.
     pub fn client_info(&self, fields: &Fields) -> ClientInfo {
         if self.is_trusted { self.own.told_by_proxy(fields, self.tells_host) } else { self.own.clone() }
     }
@@ -64,7 +65,7 @@ impl Peer {
 
 impl ClientInfo {
     fn told_by_proxy(&self, fields: &Fields, tells_host: bool) -> ClientInfo {
-        // Of several proxies, the first one wrote the first value.
+        // In a proxy chain, the first value comes from the proxy closest to the client.
         let first = |name| fields.text(name).and_then(|values| values.split(',').next()).map(str::trim);
         let host = first(Name::ForwardedHost).filter(|_| tells_host).and_then(parse_host);
         let transport = match first(Name::ForwardedProto) {

@@ -1,10 +1,9 @@
-//! The cookie that keeps a browser's access to a preview after a key in the URL or a signed link has admitted it.
+//! The session cookie that a browser receives after opening a preview with a query token or a signed link.
 //!
-//! Name: `daytona-sandbox-auth-{sandbox id or signed token}`, as in the host label.
-//! Value: `{sandbox id}.{port}.{expiry, Unix seconds}.{base64url HMAC-SHA-256}`. The MAC also covers the label, so a
-//! value is valid for one label, one sandbox and one port. It is valid for an hour even if the link expires sooner,
-//! because a page must be able to load its parts. No server stores it, so every node of the cluster must have the same
-//! key.
+//! The name is `daytona-sandbox-auth-{sandbox id or signed token}`, as in the host label. The value is
+//! `{sandbox id}.{port}.{expiry, Unix seconds}.{base64url HMAC-SHA-256}`. The MAC also covers the label, so a
+//! value is valid for one label, sandbox and port. The cookie lasts an hour even if the link expires sooner,
+//! so that a page can load its subresources. It is stateless, so all nodes must share the key.
 
 use atoll_api::ids::SandboxId;
 use base64::Engine;
@@ -18,7 +17,7 @@ use crate::policy::warning;
 pub const PREFIX: &str = "daytona-sandbox-auth-";
 pub const MAX_AGE_S: u64 = 3600;
 
-/// Signs cookies. The same on every node of a cluster.
+/// The cookie signing key, shared by all nodes.
 #[derive(Clone)]
 pub struct CookieKey([u8; 32]);
 
@@ -43,7 +42,7 @@ impl CookieKey {
         mac
     }
 
-    /// See [`warning`].
+    /// Signs the scope of an accepted [`warning`] page.
     pub fn sign_scope(&self, scope: &str) -> String {
         URL_SAFE_NO_PAD.encode(self.mac_of_scope(scope).finalize().into_bytes())
     }
@@ -90,7 +89,7 @@ impl Transport {
     }
 }
 
-/// The whole `Set-Cookie` value.
+/// Returns the `Set-Cookie` value for `claim`.
 pub fn issue(key: &CookieKey, label: &str, claim: &Claim, transport: Transport) -> String {
     let signature = URL_SAFE_NO_PAD.encode(key.mac(label, claim).finalize().into_bytes());
     let secure = match transport {
@@ -103,7 +102,7 @@ pub fn issue(key: &CookieKey, label: &str, claim: &Claim, transport: Transport) 
     )
 }
 
-/// The claim of the client's cookie for this label and port, if we signed it and it has not expired.
+/// Returns the claim in the client's cookie for this label and port, if it is validly signed and unexpired.
 pub fn verified(key: &CookieKey, fields: &Fields, label: &str, port: u16, now_s: u64) -> Option<Claim> {
     let name = format!("{PREFIX}{label}");
     cookies(fields)
@@ -124,7 +123,7 @@ fn verify(key: &CookieKey, label: &str, value: &str) -> Option<Claim> {
     key.mac(label, &claim).verify_slice(&signature).is_ok().then_some(claim)
 }
 
-/// The `Cookie` header that user code may see: everything but ours. `None` when nothing is left.
+/// Returns the `Cookie` header without the edge's cookies, or `None` if no cookies remain.
 pub fn without_ours(fields: &Fields) -> Option<Vec<u8>> {
     let kept: Vec<&[u8]> = cookies(fields)
         .map(<[u8]>::trim_ascii)
@@ -134,7 +133,7 @@ pub fn without_ours(fields: &Fields) -> Option<Vec<u8>> {
 }
 
 fn is_ours(cookie: &[u8]) -> bool {
-    // Servers differ in how they treat quotes and case in names, so every such variant of our name is ours.
+    // Servers differ in how they treat quotes and case in names, so match all such variants.
     let name = cookie.split(|b| *b == b'=').next().unwrap_or_default();
     let name: Vec<u8> = name.iter().filter(|b| !b.is_ascii_whitespace() && **b != b'"').copied().collect();
     name.get(..PREFIX.len()).is_some_and(|head| head.eq_ignore_ascii_case(PREFIX.as_bytes()))

@@ -11,7 +11,8 @@ use crate::policy::initiator::Initiator;
 const METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS";
 const PREFLIGHT_COUNTS_S: &str = "86400";
 
-/// For the toolbox and refusals. They accept no cookies, so a page must know a credential.
+/// Wildcard CORS headers for the toolbox and error responses. These accept no cookies, so a page needs an
+/// explicit credential.
 pub const OPEN: [(&str, &str); 2] = [
     ("access-control-allow-origin", "*"),
     ("access-control-expose-headers", "X-Request-Id, Content-Disposition, Location"),
@@ -19,17 +20,18 @@ pub const OPEN: [(&str, &str); 2] = [
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Cors {
-    /// What the program in the sandbox says.
+    /// Leaves CORS to the upstream.
     Untouched,
     Open,
-    /// No page of another origin asks. Caches must not show the answer to one that does.
+    /// The request has no `Origin`. Adds `Vary` so that caches do not reuse the response for cross-origin
+    /// requests.
     Closed,
-    /// The page that asks may read the answer, unless the program says who may.
+    /// Allows the requesting origin, unless the upstream sets its own policy.
     Reflected {
         origin: Vec<u8>,
         with_cookies: bool,
     },
-    /// The same for the question that comes before.
+    /// Like `Reflected`, for a preflight request.
     Preflight(Vec<(&'static str, String)>),
 }
 
@@ -66,7 +68,8 @@ impl Cors {
                 fields.append(Name::Vary, "Origin");
             }
             Cors::Preflight(headers) => {
-                // Browsers take no refusal for an answer, such as that of a program that knows no OPTIONS.
+                // Browsers require a successful preflight status, even if the upstream does not support
+                // OPTIONS.
                 response.status = StatusCode::OK;
                 for (name, value) in headers {
                     fields.set_named(name, value);
@@ -76,7 +79,7 @@ impl Cors {
     }
 }
 
-/// Whether the client asks us to leave CORS to the program.
+/// Returns whether the client asked the edge to leave CORS to the upstream.
 pub fn is_left_to_program(fields: &Fields) -> bool {
     fields.get(Name::DisableCors) == Some(b"true")
 }
@@ -91,12 +94,14 @@ fn is_preflight(request: &Request) -> bool {
         && request.fields.has(Name::AccessControlRequestMethod)
 }
 
-/// For the toolbox, and for a preview that does not admit what comes without a credential, as browsers ask.
+/// Builds a local preflight response for the toolbox or a private preview, since browsers send preflights
+/// without credentials.
 pub fn preflight_reply(fields: &Fields, with_cookies: bool) -> LocalReply {
     LocalReply { status: 204, headers: preflight(fields, with_cookies), body: Vec::new() }
 }
 
-/// `with_cookies`: the page may send them. Otherwise it must know a credential.
+/// Returns the preflight response headers. Without `allow_credentials`, the page cannot send cookies and
+/// needs an explicit credential.
 fn preflight(fields: &Fields, with_cookies: bool) -> Vec<(&'static str, String)> {
     let origin = fields.text(Name::Origin).filter(|_| with_cookies).unwrap_or("*");
     let requested = fields.text(Name::AccessControlRequestHeaders).unwrap_or("Authorization, Content-Type");

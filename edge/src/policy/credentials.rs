@@ -10,7 +10,7 @@ use crate::message::fields::{self, Fields, Name};
 use crate::policy::cookie::Claim;
 
 pub const QUERY_KEY: &str = "DAYTONA_SANDBOX_AUTH_KEY";
-/// For WebSockets of browsers, which cannot send headers.
+/// The token parameter for browser WebSockets, which cannot set headers.
 pub const QUERY_TOKEN: &str = "daytona_token";
 const KEY_BYTES: usize = "dtn_".len() + 64;
 
@@ -18,16 +18,17 @@ const KEY_BYTES: usize = "dtn_".len() + 64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Presented {
     ApiKey(ApiKey),
-    /// Somebody who has logged in. Opens the toolbox only: programs have such tokens of their own visitors, and must not see ours.
+    /// A user's login token. Valid only for the toolbox, because previewed applications use similar tokens
+    /// for their own users and must not see ours.
     Login(Login),
     SandboxToken(SandboxToken),
     TokenInHeader(TokenHash),
-    /// Earns a cookie, because the browser's next request will not have the key in its URL.
+    /// Exchanged for a cookie, because the browser's next request will not have the key in its URL.
     TokenInQuery(TokenHash),
     Cookie(Claim),
-    /// The host label itself. Earns a cookie, because a page may be in use for longer than its link is valid.
+    /// The signed host label. Exchanged for a cookie, because a page may stay open after its link expires.
     SignedLabel(SignedPreviewToken),
-    /// Signed with the sandbox's signing key; admits to the daemon for that file only.
+    /// A link signed with the sandbox's signing key. Grants daemon access to one file.
     FileLink(FileLink),
     /// Always tried last, as the sandbox may be public.
     Nothing,
@@ -45,7 +46,7 @@ pub fn presented(
 ) -> Vec<Presented> {
     let mut all = Vec::with_capacity(2);
     let of_sandbox = |text: &str| text.parse().ok().map(Presented::SandboxToken);
-    // For which somebody acts who has logged in.
+    // The organization that a logged-in user is acting for.
     let organization = fields.text(Name::OrganizationId).and_then(|text| text.parse().ok());
     let login = |text: &str| {
         let login = Login::parse(text, organization.map(OrganizationId)).filter(|_| subject.is_none());
@@ -70,11 +71,11 @@ pub fn presented(
     all
 }
 
-/// Whether an `Authorization` header may hold a valid API key, or a token that opens this sandbox or another. `is_key_unknown`: the first
-/// was tried as a key, and the cluster has no such one.
+/// Returns whether an `Authorization` header may contain a valid API key or a token for any sandbox. If
+/// `is_key_unknown` is set, the first header is skipped because it already failed the API key lookup.
 pub fn are_ours(fields: &Fields, is_key_unknown: bool) -> bool {
     let is_ours = |text: &str| {
-        // Also with something behind it, which a careless script has added.
+        // Also match a key with trailing characters, which a script may have appended by mistake.
         text.get(..KEY_BYTES).is_some_and(|key| key.parse::<ApiKey>().is_ok()) || SandboxToken::begins(text)
     };
     fields.all(Name::Authorization).skip(is_key_unknown.into()).filter_map(bearer).any(is_ours)

@@ -12,10 +12,11 @@ use crate::policy::redirect;
 use crate::policy::revocation::Revocation;
 use crate::telemetry::request_info::RequestInfo;
 
-/// What a sandbox says below a path has the origin of the dashboard and its keys. As a page it gets an origin of its own.
+/// Sandbox content served under a path would share an origin with the dashboard and its keys. This policy
+/// gives it an opaque origin.
 const GUEST_POLICY: &str = "sandbox allow-scripts allow-forms allow-popups allow-modals allow-downloads";
 
-/// They would count for all of that origin.
+/// Response headers that would affect the whole shared origin.
 const OF_THE_ORIGIN: [&str; 12] = [
     "set-cookie",
     "clear-site-data",
@@ -35,20 +36,20 @@ pub struct Destination {
     pub sandbox: AuthorizedSandbox,
     pub _permit: RequestPermit,
     pub revocation: Option<Revocation>,
-    /// As the directory said when the request was admitted.
+    /// Whether the sandbox was running when the request was admitted.
     pub is_running: bool,
     pub audience: Audience,
     /// The request target for the sandbox.
     pub target: Vec<u8>,
     pub idle_timer: IdleTimer,
-    /// The path below which the client sees this place, if it used one.
+    /// The path prefix that the client used to reach the sandbox, if any.
     pub prefix: Option<String>,
     pub cors: Cors,
     pub set_cookie: Option<String>,
 }
 
 impl Destination {
-    /// Makes the fields of the client's request those that the sandbox gets.
+    /// Rewrites the request headers for the sandbox.
     pub fn rewrite_request(&self, request: &mut Fields, info: &RequestInfo) {
         let has = |name: &[u8]| self.target.windows(name.len()).any(|part| part.eq_ignore_ascii_case(name));
         let is_signed = has(b"x-amz-signature=")
@@ -56,20 +57,21 @@ impl Destination {
         headers::change(request, self.audience, &Forwarded::of(info, is_signed));
         if let (Some(prefix), Audience::UserCode { .. }) = (&self.prefix, self.audience) {
             request.set(Name::ForwardedPrefix, prefix);
-            // What browsers add by themselves for the dashboard's origin, and for programs on other ports of its host.
+            // Strip ambient credentials that browsers attach for the dashboard's origin and for other ports
+            // on its host.
             request.remove(Name::Cookie);
             let authorization = request.get(Name::Authorization);
             if authorization.is_some_and(|value| !value.to_ascii_lowercase().starts_with(b"bearer ")) {
                 request.remove(Name::Authorization);
             }
-            // The path may have a token.
+            // The prefix may contain a token.
             if let Some(page) = request.text(Name::Referer).filter(|page| page.contains(prefix.as_str())) {
                 request.set(Name::Referer, page.replacen(prefix.as_str(), "", 1));
             }
         }
     }
 
-    /// Makes the sandbox's answer the one that the client gets.
+    /// Rewrites the sandbox's response head for the client.
     pub fn rewrite_response(&mut self, response: &mut Response, info: &RequestInfo) {
         self.cors.add_to(response);
         let fields = &mut response.fields;
@@ -85,7 +87,7 @@ impl Destination {
         }
     }
 
-    /// Also what is said before the answer itself.
+    /// Removes origin-wide headers under a path prefix. Also applies to informational responses.
     pub fn strip_origin_headers(&self, response: &mut Fields) {
         if self.prefix.is_some() {
             response
@@ -93,7 +95,7 @@ impl Destination {
         }
     }
 
-    /// Where a redirect leads, as the client must be told.
+    /// Returns the client-facing `Location`, or `None` if it needs no rewriting.
     fn moved(&self, location: &[u8], info: &RequestInfo) -> Option<Vec<u8>> {
         let (scheme, host) = (info.client_info.transport.scheme(), info.public_host());
         match (&self.prefix, self.sandbox.target()) {

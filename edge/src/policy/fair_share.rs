@@ -9,11 +9,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use atoll_api::ids::{OrganizationId, SandboxId};
 
-/// An organization that is alone gets some four fifths.
+/// With this multiplier, a single organization can use about four fifths of the capacity.
 const TIMES_FREE: usize = 4;
-/// For each organization, whatever the others have.
+/// The number of requests that each organization can make regardless of load.
 const GUARANTEED: usize = 8;
-/// While less than this part is in use, nobody asks whose requests they are, which spares the threads a lock.
+/// While usage is below `capacity / LOW_LOAD_DIVISOR`, requests are not attributed to tenants, which avoids
+/// the lock.
 const CALM_BELOW_ONE_IN: usize = 32;
 
 pub struct FairShare {
@@ -28,7 +29,7 @@ struct Counts {
     sandboxes: HashMap<SandboxId, usize>,
 }
 
-/// Of one request, until it is dropped.
+/// Counts one request against the capacity until dropped.
 pub struct RequestPermit {
     fair_share: Arc<FairShare>,
     counted_for: Option<(OrganizationId, SandboxId)>,
@@ -39,7 +40,7 @@ impl FairShare {
         Arc::new(FairShare { capacity, in_progress: AtomicUsize::new(0), counts: Mutex::default() })
     }
 
-    /// `None`: they have their share.
+    /// Returns a permit, or `None` if the organization or sandbox has used up its share.
     pub fn take(
         self: &Arc<FairShare>,
         organization_id: OrganizationId,
@@ -53,7 +54,7 @@ impl FairShare {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         let of_organization = counts.organizations.get(&organization_id).copied().unwrap_or(0);
         let of_sandbox = counts.sandboxes.get(&sandbox_id).copied().unwrap_or(0);
-        // A sandbox's requests count twice, so that it leaves room for the others of its organization.
+        // A sandbox's own requests count twice, which leaves capacity for the organization's other sandboxes.
         let share = self.capacity.saturating_sub(others).saturating_mul(TIMES_FREE);
         if of_organization >= GUARANTEED && of_organization + of_sandbox >= share {
             return None;

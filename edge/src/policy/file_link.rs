@@ -8,7 +8,7 @@ use http::Method;
 
 use crate::message::target;
 
-/// Where clients of either interface put their links.
+/// The paths that v1 and v2 clients use for signed links.
 const LINK_PATHS: [(&str, FileOperation); 4] = [
     ("/files/download", FileOperation::Download),
     ("/files/upload-v2", FileOperation::Upload),
@@ -16,8 +16,8 @@ const LINK_PATHS: [(&str, FileOperation); 4] = [
     ("/v2/files/upload", FileOperation::Upload),
 ];
 
-/// `None` if there is no signed link. `target` is the target within the toolbox. A link that repeats a parameter does
-/// not count, because two parsers could read different values.
+/// Returns the signed link in `target`, which is relative to the toolbox. A link that repeats a parameter is
+/// ignored, because two parsers could read different values.
 pub fn find(method: &Method, target: &[u8]) -> Option<FileLink> {
     let (path, query) = target::split_query(target);
     let (_, operation) = LINK_PATHS
@@ -37,7 +37,7 @@ pub fn find(method: &Method, target: &[u8]) -> Option<FileLink> {
     })
 }
 
-/// The target to forward, with nothing in it but what was signed.
+/// Returns the upstream target, which contains only the signed parts.
 pub fn target_of(link: &FileLink) -> Vec<u8> {
     let query = form_urlencoded::Serializer::new(String::new()).append_pair("path", &link.path).finish();
     format!("{}?{query}", link.operation.path()).into_bytes()

@@ -11,10 +11,10 @@ use crate::policy::cookie;
 use crate::policy::credentials;
 use crate::telemetry::request_info::RequestInfo;
 
-/// Who receives the request.
+/// The kind of upstream that receives the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Audience {
-    /// A program in a sandbox that somebody else may have written, and that listens on this port.
+    /// An untrusted server listening on this sandbox port.
     UserCode { port: u16 },
     /// Our daemon, which runs inside the user's sandbox.
     Daemon,
@@ -22,15 +22,15 @@ pub enum Audience {
     Api,
 }
 
-/// What we know of the client and report upstream.
+/// The client details that are reported to the upstream.
 #[derive(Debug, Clone)]
 pub struct Forwarded<'a> {
-    /// A signature of the request is for the host that the client asked.
+    /// Whether the request has a signature that covers the original `Host` header.
     pub is_signed: bool,
-    /// See [`credentials::are_ours`].
+    /// See [`credentials::has_atoll_credential`].
     pub is_key_unknown: bool,
     pub client_info: &'a ClientInfo,
-    /// What the client calls us.
+    /// The public host that the client requested.
     pub host: &'a str,
     pub request_id: &'a RequestId,
 }
@@ -76,7 +76,8 @@ fn change_for_program(fields: &mut Fields, port: u16, forwarded: &Forwarded<'_>)
         fields.set(Name::Referer, referer(page, local.as_ref().map(home), forwarded.host));
     }
     if let Some(local) = &local {
-        // Programs compare the page that writes to them with this host, or with the forwarded one: no origin is right for all.
+        // Servers compare `Origin` with either `Host` or `X-Forwarded-Host`, so no single value satisfies all
+        // of them.
         if is_of_own_page(fields, forwarded.host) {
             if fields.has(Name::Upgrade) {
                 fields.set(Name::Origin, home(local));
@@ -88,7 +89,7 @@ fn change_for_program(fields: &mut Fields, port: u16, forwarded: &Forwarded<'_>)
     }
 }
 
-/// The page that a request is for: by the name that its program has, and without the key that has opened it.
+/// Removes credentials from a `Referer`, and replaces the public origin with `local_origin`.
 fn referer(given: &[u8], home: Option<String>, public_host: &str) -> Vec<u8> {
     let (page, _) = target::take_query_parameter(given, credentials::QUERY_KEY);
     let (page, _) = target::take_query_parameter(&page, credentials::QUERY_TOKEN);
@@ -104,19 +105,20 @@ fn referer(given: &[u8], home: Option<String>, public_host: &str) -> Vec<u8> {
     }
 }
 
-/// Whether a page of the very host that is asked has sent this, which browsers say of all that writes or opens a WebSocket.
+/// Returns whether `Origin` matches `host`. Browsers send `Origin` with unsafe methods and WebSocket
+/// upgrades.
 fn is_of_own_page(fields: &Fields, host: &str) -> bool {
     let origin = fields.text(Name::Origin).and_then(|origin| origin.split_once("://"));
     origin.is_some_and(|(_, page)| page.eq_ignore_ascii_case(host))
 }
 
-/// What a program in a sandbox is called by whom it runs beside.
+/// Returns the server's host as seen from inside the sandbox.
 pub fn local_host(port: u16) -> String {
     format!("localhost:{port}")
 }
 
 fn is_withheld(name: &[u8], audience: Audience, has_our_key: bool) -> bool {
-    // Longer than any name below, so that the beginning of a longer one is none of them.
+    // The buffer is longer than any name below, so a truncated name cannot match exactly.
     let mut room = [0; 32];
     for (plain, byte) in room.iter_mut().zip(name) {
         // CGI-like servers read `_` as `-`, so a header with either is the same header.

@@ -9,30 +9,31 @@ use crate::message::validation::parse_host;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Initiator {
-    /// No browser, or a person who has typed the address or followed a link.
+    /// A non-browser client, or a top-level navigation by the user.
     User,
-    /// A page of the very host that is asked.
+    /// A page on the requested host.
     Own,
     /// Another port of the same sandbox.
     SameSandbox,
-    /// No preview at all. Browsers send it only those cookies that a program has marked as meant for other sites.
+    /// A page that is not a preview. Browsers attach only cookies that are marked for cross-site use.
     Elsewhere,
-    /// Of another sandbox, or one that does not say whose it is.
+    /// A page from another sandbox, or of unknown origin.
     Foreign,
 }
 
 impl Initiator {
-    /// `public_host`: what the client calls us.
+    /// Classifies a request. `public_host` is the host that the client requested.
     pub fn of(fields: &Fields, public_host: &str, preview: &PreviewHost, domain: &str) -> Initiator {
         let site = fields.text(Name::FetchSite);
-        // No page can write that. A page may hide its name, also from its own host.
+        // Pages cannot forge this header. Check it first, because a page may hide its origin even from its
+        // own host.
         if site == Some("same-origin") {
             return Initiator::Own;
         }
         let source = match (fields.text(Name::Origin), fields.text(Name::Referer)) {
             (Some(origin), _) => origin,
             (None, _) if is_opened_by_a_person(fields) => return Initiator::User,
-            // Scripts, pictures and frames are asked for without an origin.
+            // Requests for scripts, images and frames have no `Origin`.
             (None, Some(referer)) => referer,
             (None, None) if matches!(site, Some("same-site" | "cross-site")) => return Initiator::Foreign,
             (None, None) => return Initiator::User,
@@ -50,13 +51,14 @@ impl Initiator {
         }
     }
 
-    /// Whether it may read what was asked for with the visitor's cookies.
+    /// Returns whether the initiator may read responses to requests that carry the user's cookies.
     pub fn may_send_cookies(self) -> bool {
         matches!(self, Initiator::Own | Initiator::SameSandbox | Initiator::Elsewhere)
     }
 }
 
-/// Browsers say so, but older ones, and all of them on plain HTTP, only as far as they ask for a document.
+/// Detects a top-level navigation from the fetch metadata. Older browsers, and all browsers on plain HTTP,
+/// only indicate that they want a document.
 pub fn is_opened_by_a_person(fields: &Fields) -> bool {
     match fields.get(Name::FetchMode) {
         Some(mode) => {

@@ -16,7 +16,7 @@ impl EdgeKeys {
         EdgeKeys(Arc::new(ArcSwap::from_pointee((cookie_key, signing_secret))))
     }
 
-    /// Cookies and links that were signed before are refused from here on.
+    /// Rotates the keys, which invalidates all existing cookies and links.
     pub fn replace(&self, cookie_key: CookieKey, signing_secret: SigningSecret) {
         self.0.store(Arc::new((cookie_key, signing_secret)));
     }

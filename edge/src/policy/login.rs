@@ -27,7 +27,7 @@ use crate::telemetry::request_info::RequestInfo;
 const RETURN_PATH: &[u8] = b"/.atoll/login";
 
 impl Gateway {
-    /// `None`: this is nobody who could log in.
+    /// Returns a redirect to the login page, or `None` if the request cannot use the login flow.
     pub(crate) fn send_to_login(
         &self,
         request: &Request,

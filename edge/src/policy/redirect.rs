@@ -4,9 +4,10 @@ use url::{Position, Url};
 
 use crate::policy::headers::local_host;
 
-/// For those who see a preview at `public`: programs believe to be on localhost. `None` if it can stay as it is.
+/// Rewrites a redirect to localhost so that it points at the preview host `public`. Returns `None` if no
+/// change is needed.
 pub fn of_preview(location: &[u8], port: u16, scheme: &str, public: &str) -> Option<Vec<u8>> {
-    // Some believe that they are asked by https, as the visitor is.
+    // Some servers redirect to HTTPS because the client used it.
     let (rest, usual_port) = match location.strip_prefix(b"http://") {
         Some(rest) => (rest, 80),
         None => (location.strip_prefix(b"https://")?, 443),
@@ -19,11 +20,12 @@ pub fn of_preview(location: &[u8], port: u16, scheme: &str, public: &str) -> Opt
     Some([scheme.as_bytes(), b"://", public.as_bytes(), rest].concat())
 }
 
-/// For those who see a sandbox below the path `prefix`, with a key that opens more on the same host. `request_url`: the request's address, but for the prefix.
-/// `None` if it leads to another host.
+/// Confines a same-host redirect to `prefix`, because the client's key may grant access to other paths on
+/// that host. `request_url` is the request's URL without the prefix. Returns `None` for a redirect to another
+/// host.
 pub fn below(location: &[u8], prefix: &str, request_url: &str) -> Option<Vec<u8>> {
     let location = String::from_utf8_lossy(location);
-    // Read as clients do, who understand more than is proper.
+    // Parse leniently, as clients do.
     let read =
         Url::parse(request_url).and_then(|request_url| Ok((request_url.join(&location)?, request_url)));
     let Ok((to, request_url)) = read else { return Some(format!("{prefix}/").into_bytes()) };
@@ -33,7 +35,7 @@ pub fn below(location: &[u8], prefix: &str, request_url: &str) -> Option<Vec<u8>
         Ok(_) => format!("{}://{}", to.scheme(), &to[Position::BeforeHost..Position::AfterPort]),
         Err(_) => String::new(),
     };
-    // Some programs know by `X-Forwarded-Prefix` where they are.
+    // Some servers already add the prefix from `X-Forwarded-Prefix`.
     let path = &to[Position::BeforePath..];
     let has_it =
         path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#']));

@@ -41,14 +41,14 @@ const DIAL_TIMEOUT: Duration = Duration::from_millis(DIAL_DEADLINE_MS + 2_000);
 
 #[expect(clippy::large_enum_variant, reason = "boxing would add an allocation to every request")]
 pub enum Resolution {
-    /// The edge answers by itself.
+    /// The edge responds locally.
     Reply(LocalReply),
     Api,
     Sandbox(Destination),
 }
 
 impl Gateway {
-    /// `raw_head`: see [`validation::check`].
+    /// Validates, routes and authorizes a request. See [`validation::check`] for `raw_head`.
     pub(crate) async fn resolve(
         &self,
         request: &Request,
@@ -63,7 +63,7 @@ impl Gateway {
             .ok_or(Refusal::BadRequest("the request target must be a path"))?;
 
         let route = match route::route(host, &origin_form, &self.preview_domain) {
-            // No custom domain is below that of previews.
+            // A custom domain is never under the preview domain.
             Ok(preview @ Route::Preview(_)) => preview,
             route => match self.directory.domain(&host.name) {
                 Some((sandbox_id, port)) => route::of_custom_domain(sandbox_id, port, &origin_form),
@@ -93,7 +93,8 @@ impl Gateway {
                     return Ok(Resolution::Reply(reply));
                 }
                 match self.resolve_preview(request, &preview, &origin_form, page, info).await {
-                    // Browsers ask without a credential, and bring it after that.
+                    // Browsers send the preflight without credentials, and include them in the actual
+                    // request.
                     Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
                         let reply = cors::preflight_reply(&request.fields, page.may_send_cookies());
                         return Ok(Resolution::Reply(reply));
@@ -124,7 +125,7 @@ impl Gateway {
                 if let Some(reply) = warning.accepted(request, rest, page, info.client_info.transport) {
                     return Ok(Resolution::Reply(reply));
                 }
-                // Its pages have an origin of their own, and no cookies.
+                // Path-based previews have an opaque origin and no cookies.
                 match self.resolve_preview(request, &preview, rest, Initiator::Foreign, info).await {
                     Err(Refusal::Unauthorized) if cors::is_preflight_for_us(request) => {
                         return Ok(Resolution::Reply(cors::preflight_reply(&request.fields, false)));
@@ -178,7 +179,7 @@ impl Gateway {
         };
         let cookies_count = match (dialed, page) {
             (_, Initiator::Elsewhere | Initiator::Foreign) => false,
-            // It runs commands, and is no program of the user's.
+            // The daemon runs commands, so even the sandbox's own pages may not reach it with cookies.
             (Target::Daemon, Initiator::SameSandbox) => false,
             _ => true,
         };
@@ -319,7 +320,8 @@ impl Gateway {
         timeout(DIAL_TIMEOUT, dialing).await.map_err(|_| Refusal::TimedOut)?
     }
 
-    /// For all but Pingora's plain requests. Its upgrades pass the same `Gate` as those to a sandbox.
+    /// Opens a connection to the API. Pingora uses this only for upgrades, which pass through the same `Gate`
+    /// as sandbox upgrades.
     pub(crate) async fn connect_api(&self) -> Result<ByteStream, Refusal> {
         let stream = UnixStream::connect(&self.api_socket).await.map_err(|error| {
             tracing::warn!(%error, socket = %self.api_socket.display(), "the API socket is not responding");
@@ -329,18 +331,18 @@ impl Gateway {
     }
 }
 
-/// A parameter of this name that holds something else is for the program in the sandbox.
+/// Removes a sandbox token from the query. Other values of the same parameter are left for the upstream.
 fn take_token(target: &[u8]) -> (Cow<'_, [u8]>, Option<String>) {
     let is_token = |value: &str| value.parse::<SandboxToken>().is_ok();
     target::take_query_parameter_like(target, credentials::QUERY_TOKEN, is_token)
 }
 
-/// Clients that only watch a sandbox send a header, so that they do not keep it from being idle.
+/// Monitoring clients send a header so that their requests do not reset the sandbox's idle timer.
 fn idle_timer(fields: &Fields) -> IdleTimer {
     if fields.says(Name::SkipActivityUpdate, "true") { IdleTimer::Ignore } else { IdleTimer::Reset }
 }
 
-/// By a client's own proxy, which tells the program what it was asked for.
+/// Returns the original host, if the client's own proxy reports it and asks for it to be trusted.
 fn told_host(fields: &Fields) -> Option<String> {
     let host = fields.text(Name::ForwardedHost).filter(|_| fields.says(Name::TrustForwardedHost, "true"))?;
     parse_host(host).map(|host| host.text)

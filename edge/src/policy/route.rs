@@ -13,8 +13,8 @@ use crate::refusal::Refusal;
 pub enum Route<'a> {
     /// A user's program, or the daemon through its own port.
     Preview(PreviewHost),
-    /// A user's program, for clients that cannot use the host. `rest` is the request target for it; without a `/` at its beginning, the
-    /// client has left it out.
+    /// A path-based preview, for clients that cannot use the preview host. `rest` is the upstream target, and
+    /// lacks a leading `/` if the client omitted it.
     PreviewPath { preview: PreviewHost, prefix: String, rest: &'a [u8] },
     /// The daemon of a sandbox; `target` is the request target for it.
     Toolbox { sandbox_id: SandboxId, path: ToolboxPath, target: Cow<'a, [u8]> },
@@ -22,7 +22,7 @@ pub enum Route<'a> {
     Api,
 }
 
-/// Everything there is the program's, but for the proofs by which the cluster gets the domain's certificate.
+/// Routes a custom domain. All paths go to the sandbox, except ACME HTTP-01 challenges.
 pub fn of_custom_domain(sandbox_id: SandboxId, port: u16, target: &[u8]) -> Route<'static> {
     let is_token = |rest: &[u8]| rest.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_'));
     match target.strip_prefix(b"/.well-known/acme-challenge/").is_some_and(is_token) {

@@ -17,17 +17,17 @@ const ACCEPT_PATH: &str = "/accept-daytona-preview-warning";
 const RETURN_TO: &str = "redirect";
 const DAY_S: u32 = 24 * 3600;
 
-/// The place that people go to.
+/// The warning page for one preview.
 pub struct Warning<'a> {
-    /// As the client calls it.
+    /// The public host that the client requested.
     pub host: &'a str,
-    /// The path that leads to the preview; empty where the host does.
+    /// The preview's path prefix. Empty for host-based previews.
     pub prefix: &'a str,
     pub keys: &'a EdgeKeys,
 }
 
 impl Warning<'_> {
-    /// Instead of what the program would answer.
+    /// Returns the warning page if it should be shown instead of forwarding the request.
     pub fn before(&self, request: &Request, target: &[u8]) -> Option<LocalReply> {
         let fields = &request.fields;
         let opens = fields.text(Name::FetchMode) == Some("navigate")
@@ -37,12 +37,12 @@ impl Warning<'_> {
             && fields.text(Name::UserAgent).is_some_and(|agent| agent.contains("Mozilla"))
             && fields.text(Name::FetchDest).is_none_or(|dest| dest == "document")
             && !fields.has(Name::Upgrade);
-        // For programs that say they are browsers, and for proxies that show a page of their own.
+        // An opt-out for tools with a browser user agent, and for proxies that show their own warning.
         let skips = fields.get(Name::SkipPreviewWarning) == Some(b"true");
         (is_page && !skips && !self.was_read(fields)).then(|| self.page(target))
     }
 
-    /// Other previews may set cookies for this one, too.
+    /// Checks for the acceptance cookie. It is signed because other previews can set cookies for this host.
     fn was_read(&self, fields: &Fields) -> bool {
         let key = self.keys.cookie_key();
         let cookies = fields.all(Name::Cookie).filter_map(fields::ascii);
@@ -69,7 +69,8 @@ impl Warning<'_> {
         )
     }
 
-    /// Whoever has read the page goes on. `None`: this request is for the program. `page`: who asks.
+    /// Handles the warning form by setting the cookie and redirecting back. Returns `None` for any other
+    /// request.
     pub fn accepted(
         &self,
         request: &Request,
@@ -97,7 +98,7 @@ impl Warning<'_> {
     }
 }
 
-/// A path that leads to a page of the same host, however browsers read it.
+/// Returns `return_to` if every browser treats it as a same-host path, and `/` otherwise.
 pub fn page_here(back: Option<String>) -> String {
     let is_here = |back: &String| {
         let is_plain = back.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
@@ -142,7 +143,7 @@ mod tests {
         }
         assert_eq!(warning.before(&Request::of("POST", &BROWSER), b"/"), None);
         let form = Request::of("POST", &[&BROWSER[..], &[("sec-fetch-mode", "navigate")]].concat());
-        assert!(warning.before(&form, b"/").is_some(), "a form of another page opens this one");
+        assert!(warning.before(&form, b"/").is_some(), "a form submission is a navigation");
 
         let accept = format!("{ACCEPT_PATH}?redirect=%2F");
         let accepted = |warning: &Warning<'_>| {
@@ -182,6 +183,6 @@ mod tests {
         }
         assert_eq!(by(Initiator::Own, ACCEPT_PATH).as_deref(), Some("/preview/x/3000/"));
         assert_eq!(by(Initiator::Own, "/other"), None);
-        assert_eq!(by(Initiator::Foreign, ACCEPT_PATH), None, "another page says it for them");
+        assert_eq!(by(Initiator::Foreign, ACCEPT_PATH), None, "a foreign page must not accept for the user");
     }
 }

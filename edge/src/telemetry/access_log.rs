@@ -10,29 +10,29 @@ use serde::Serialize;
 use crate::telemetry::metrics::Endpoint;
 use crate::telemetry::request_info::{Outcome, RequestInfo};
 
-/// A request that is over.
+/// The access log record of a completed request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Access {
     pub request_id: String,
-    /// The client's, then those of the proxies on its way here.
+    /// The client address, followed by each proxy's address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub addresses: Option<String>,
-    /// `api`, `toolbox` or `preview`; `none` if it was refused before that was known.
+    /// `api`, `toolbox` or `preview`, or `none` if the request was rejected before routing.
     pub door: &'static str,
     pub method: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sandbox_id: Option<SandboxId>,
-    /// Absent if the client has gone before there was an answer.
+    /// Absent if the client disconnected before the response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
     pub sent_bytes: u64,
     pub took_ms: u64,
 }
 
-/// Must not block.
+/// A sink for access records. Implementations must not block.
 pub trait AccessLog: fmt::Debug + Send + Sync + 'static {
     fn note(&self, access: Access);
 }
@@ -57,14 +57,14 @@ pub(crate) fn access(info: &RequestInfo, outcome: &Outcome<'_>, took_ms: u64) ->
     }
 }
 
-/// A toolbox also leads to the sandbox's programs, at `…/proxy/PORT/…`.
+/// Truncates a toolbox path after `…/proxy/PORT`, because the rest belongs to the user's application.
 fn without_programs_path(path: &str) -> &str {
     let Some((_, of_program)) = path.split_once("/proxy/") else { return path };
     let port_end = of_program.find('/').unwrap_or(of_program.len());
     &path[..path.len() - of_program.len() + port_end]
 }
 
-/// Some routes of the API have one.
+/// Masks the tokens that some API routes have in their path.
 fn without_tokens(path: &str) -> String {
     let is_token =
         |word: &str| word.parse::<SignedPreviewToken>().is_ok() || word.parse::<SshToken>().is_ok();
@@ -72,7 +72,7 @@ fn without_tokens(path: &str) -> String {
     short(&words.collect::<Vec<_>>().join("/"))
 }
 
-/// Clients choose these words.
+/// Limits the length of client-controlled text.
 fn short(text: &str) -> String {
     text.chars().take(TEXT_CHARS_MAX).collect()
 }

@@ -10,29 +10,29 @@ use crate::message::Request;
 use crate::message::fields::Name;
 use crate::telemetry::request_info::RequestInfo;
 
-/// A call that may change something, as it is passed on.
+/// A potentially mutating toolbox call, recorded when it is forwarded.
 #[derive(Debug, Clone)]
 pub struct ToolboxCall {
     pub caller: Caller,
     pub sandbox_id: SandboxId,
-    /// Below the toolbox, without its query.
+    /// The path within the toolbox, without the query.
     pub path: String,
-    /// As `X-Forwarded-For` has them.
+    /// The addresses in `X-Forwarded-For` format.
     pub addresses: Option<String>,
     pub user_agent: Option<String>,
 }
 
-/// Must not block.
+/// A sink for audited toolbox calls. Implementations must not block.
 pub trait Ledger: fmt::Debug + Send + Sync + 'static {
     fn note(&self, call: ToolboxCall);
 }
 
-/// Nothing is noted.
+/// Discards all calls.
 impl Ledger for () {
     fn note(&self, _: ToolboxCall) {}
 }
 
-/// Whoever shows no key is known by what they show instead.
+/// Returns the caller to audit. A client without an identity is named after its type of credential.
 pub(crate) fn by(credential: Credential, sandbox: &SandboxFacts) -> Caller {
     let presented = match credential {
         Credential::Caller(caller) => return caller,
@@ -48,7 +48,8 @@ pub(crate) fn by(credential: Credential, sandbox: &SandboxFacts) -> Caller {
     Caller { organization_id: sandbox.organization_id, key_name: presented.to_owned(), ..nobody }
 }
 
-/// Whether it may change something. A terminal begins with a GET, too.
+/// Returns whether the request may modify the sandbox. This includes upgrades, because a terminal starts with
+/// a GET.
 pub(crate) fn is_change(request: &Request) -> bool {
     !matches!(request.method, Method::GET | Method::HEAD) || request.fields.has(Name::Upgrade)
 }

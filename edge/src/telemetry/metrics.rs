@@ -15,7 +15,7 @@ use crate::gateway::ProxyPath;
 /// Upper bounds in seconds.
 const BUCKETS: [f64; 13] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0];
 
-/// Clones count together.
+/// Request metrics. Clones share the same counters.
 #[derive(Debug, Clone)]
 pub struct Traffic {
     requests: Family<RequestLabels, Counter>,
@@ -26,7 +26,7 @@ pub struct Traffic {
     started: Arc<[AtomicU64; 2]>,
 }
 
-/// One door's members of the families, each from its first use on. Looking them up would take locks that all threads share.
+/// One endpoint's time series, cached on first use because a lookup in the family takes a shared lock.
 #[derive(Debug, Default)]
 struct Series {
     /// In the order of [`CODES`].
@@ -35,17 +35,17 @@ struct Series {
 }
 
 const ENDPOINTS: [Endpoint; 4] = [Endpoint::PREVIEW, Endpoint::TOOLBOX, Endpoint::API, Endpoint::NONE];
-/// The first: the client has gone before there was a status.
+/// Status classes. `none` means that the client disconnected before the response.
 const CODES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
 
-/// A program in a sandbox may answer any status, so only the status's class is a label.
+/// Only the status class is a label, because a sandbox can respond with any status.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RequestLabels {
     door: &'static str,
     code: &'static str,
 }
 
-/// What a request was for, as its host and path say.
+/// The endpoint that a request was routed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub(crate) struct Endpoint {
     door: &'static str,
@@ -55,14 +55,14 @@ impl Endpoint {
     pub(crate) const API: Endpoint = Endpoint { door: "api" };
     pub(crate) const TOOLBOX: Endpoint = Endpoint { door: "toolbox" };
     pub(crate) const PREVIEW: Endpoint = Endpoint { door: "preview" };
-    /// Refused before that was known.
+    /// The request was rejected before routing.
     pub(crate) const NONE: Endpoint = Endpoint { door: "none" };
 
     pub(crate) fn name(self) -> &'static str {
         self.door
     }
 
-    /// Whether its paths are ours, and not those of users' programs.
+    /// Returns whether this endpoint's paths may be logged. Preview paths belong to users' applications.
     pub(crate) fn shows_paths(self) -> bool {
         self == Endpoint::API || self == Endpoint::TOOLBOX
     }
@@ -103,7 +103,7 @@ impl Traffic {
         self.started[path as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// `took` is `None` for a connection that became something else than an answer.
+    /// Records a completed request. `duration` is `None` for an upgraded connection.
     pub(crate) fn count(&self, endpoint: Endpoint, status: u16, took: Option<Duration>) {
         let Some((_, series)) = ENDPOINTS.iter().zip(&*self.series).find(|(its, _)| **its == endpoint) else {
             return;

@@ -19,21 +19,22 @@ pub struct RequestInfo {
     pub started: Instant,
     pub request_id: RequestId,
     pub client_info: ClientInfo,
-    /// Known when the head has been checked.
+    /// Set once the head has been validated.
     pub host: Option<Host>,
     pub endpoint: Endpoint,
-    /// Whose program or daemon it is for, once it may go there.
+    /// The target sandbox, set once the request is authorized.
     pub sandbox_id: Option<SandboxId>,
-    /// What looks like an API key is none of this cluster, and so the program's own.
+    /// Whether the request has an API key that the cluster does not recognize, and that is therefore
+    /// forwarded.
     pub is_key_unknown: bool,
-    /// For the operator's collector. Disabled if there is none.
+    /// The exported trace span. Disabled if no collector is configured.
     pub traced: Span,
 }
 
 /// How a request ended.
 pub struct Outcome<'a> {
     pub request: &'a Request,
-    /// 0 if there was no answer.
+    /// 0 if no response was sent.
     pub status: u16,
     pub sent_bytes: usize,
     pub error: Option<&'a dyn std::fmt::Display>,
@@ -61,7 +62,7 @@ impl RequestInfo {
         self.client_info = client_info;
     }
 
-    /// What the client calls us: the host that a trusted proxy was asked for, or the request's own.
+    /// Returns the host that the client requested, as reported by a trusted proxy or by the request itself.
     pub fn public_host(&self) -> &str {
         let own = self.host.as_ref().map_or("", |host| host.text.as_str());
         self.client_info.host.as_deref().unwrap_or(own)

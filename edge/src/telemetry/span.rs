@@ -13,21 +13,21 @@ use crate::message::Request;
 use crate::message::fields::Name;
 use crate::policy::cookie::Transport;
 
-/// In answers of the API to the edge: the route that has served, such as `/api/sandbox/{sandboxId}`.
+/// The response header in which the API reports the matched route, such as `/api/sandbox/{sandboxId}`.
 pub const ROUTE_HEADER: &str = Name::Route.as_str();
-/// The daemon has the routes, so all its requests have one name here.
+/// The route name for all toolbox requests, since only the daemon knows its routes.
 pub const TOOLBOX_ROUTE: &str = "/toolbox/{sandboxId}/{path}";
 
-/// Relates spans to those of other processes. Only the node knows how they are sent, and whether they are.
+/// Propagates trace context between processes. Implemented by the node, which owns span export.
 pub trait Traces: fmt::Debug + Send + Sync + 'static {
-    /// Makes a span that nothing has happened in yet part of its client's trace.
+    /// Sets the remote parent of a span that has not been used yet.
     fn continue_from(&self, span: &Span, parent: TraceParent);
-    /// What another process needs in order to continue the span's trace.
+    /// Returns the context that another process needs to continue the span's trace.
     fn parent(&self, span: &Span) -> Option<TraceParent>;
     fn rename(&self, span: &Span, name: String);
 }
 
-/// Nothing is traced.
+/// Disables trace propagation.
 impl Traces for () {
     fn continue_from(&self, _span: &Span, _parent: TraceParent) {}
 
@@ -71,7 +71,7 @@ pub fn routed(traces: &dyn Traces, span: &Span, request: &Method, route: &str) {
     }
 }
 
-/// Ends the span. `status` is 0 if there was no answer.
+/// Ends the span. `status` is 0 if no response was sent.
 pub fn end(span: &mut Span, status: u16) {
     if status > 0 {
         span.record("http.response.status_code", i64::from(status));
@@ -80,12 +80,12 @@ pub fn end(span: &mut Span, status: u16) {
         span.record("error.type", display(status));
         span.record("otel.status_code", "error");
     }
-    // It counts as ended when it was last left.
+    // The span's end time is the time of its last exit.
     span.in_scope(|| ());
     *span = Span::none();
 }
 
-/// Clients can invent methods, but not names for our spans.
+/// Maps unknown methods to `_OTHER`, so that clients cannot choose span names.
 fn method(method: &Method) -> &'static str {
     const KNOWN: [&str; 9] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS", "CONNECT", "TRACE"];
     KNOWN.into_iter().find(|known| *known == method.as_str()).unwrap_or("_OTHER")

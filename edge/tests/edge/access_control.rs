@@ -242,7 +242,7 @@ async fn the_daemons_port_is_never_public_and_its_channel_never_reachable(via: P
     assert_eq!(world.dial.dialed.lock().unwrap()[..], [(sandbox_id(PUBLIC), Target::Daemon)]);
 }
 
-/// Both ways to a toolbox: today's, and that of SDKs up to 0.110. What holds for one holds for the other.
+/// Returns the current toolbox path and the legacy path of SDKs up to 0.110. Both must behave the same.
 fn toolbox_paths(id: impl std::fmt::Display) -> [String; 2] {
     [format!("/toolbox/{id}"), format!("/api/toolbox/{id}/toolbox")]
 }
@@ -320,7 +320,7 @@ async fn a_signed_link_opens_its_file_and_nothing_else(via: ProxyPath) {
 
         let read = world.send(get(PRIVATE, &right)).await;
         let written = world.send(get(PRIVATE, &upload).method("POST")).await;
-        // Of what is not signed nothing arrives.
+        // Unsigned parameters are not forwarded.
         let more = world.send(get(PRIVATE, &format!("{right}&user=root"))).await;
         assert_eq!((read.status, written.status), (200, 200), "{read:?} {written:?}");
         assert_eq!(read.json()["target"], "/files/download?path=%2Ftmp%2Fx");
@@ -330,11 +330,11 @@ async fn a_signed_link_opens_its_file_and_nothing_else(via: ProxyPath) {
         for (what, target) in [
             ("another file", right.replace("/tmp/x", "/tmp/y")),
             ("two files", format!("{right}&path=/tmp/y")),
-            ("a later end", right.replace("expires=0", "expires=99999999999")),
-            ("ended", link(0, FileOperation::Download, "/tmp/x", "1")),
+            ("a later expiry", right.replace("expires=0", "expires=99999999999")),
+            ("expired", link(0, FileOperation::Download, "/tmp/x", "1")),
             ("an upload's signature", upload.replace("upload-v2", "download")),
             ("another operation", right.replace("/files/download", "/files/info")),
-            ("a key of the future", link(1, FileOperation::Download, "/tmp/x", "0")),
+            ("a future key version", link(1, FileOperation::Download, "/tmp/x", "0")),
         ] {
             let response = world.send(get(PRIVATE, &target)).await;
             assert_eq!(response.status, 401, "{what}: {response:?}");
@@ -343,7 +343,7 @@ async fn a_signed_link_opens_its_file_and_nothing_else(via: ProxyPath) {
         let another_sandbox = world.send(get(PUBLIC, &right)).await;
         assert_eq!((deleted.status, another_sandbox.status), (401, 401));
         assert_eq!(another_sandbox.json()["code"], "WRONG_SIGNATURE");
-        // Whoever shows a key needs no signature.
+        // A request with an API key needs no valid signature.
         let spoilt =
             get(PRIVATE, &right.replace("/tmp/x", "/tmp/y")).header("authorization", bearer(&key_of(1)));
         assert_eq!(world.send(spoilt).await.status, 200);
@@ -386,7 +386,7 @@ async fn a_sandbox_token_opens_what_it_was_made_for_and_nothing_else(via: ProxyP
     for wrong in [token(1, u64::MAX), token(0, 1), format!("{right}A")] {
         assert_eq!(status("localhost", &format!("{toolbox}/files"), &wrong).await, 401, "{wrong}");
     }
-    // However often it stands there, user code sees none.
+    // Every occurrence of the token is stripped.
     let target = format!("/x?daytona_token=theirs&daytona_token={right}&a=b&daytona_token={right}");
     let seen = world.send(get_from(&preview(3000, PRIVATE), &target)).await;
     assert_eq!(seen.json()["target"], "/x?daytona_token=theirs&a=b");
@@ -407,7 +407,7 @@ async fn a_link_ends_with_its_signing_key(via: ProxyPath) {
     assert_eq!(
         world.send(get(1)).await.status,
         200,
-        "signed with a key that this node's replica has not heard of"
+        "signed with a key that the local replica has not seen yet"
     );
 
     world.directory.stale_signing_key_version.store(1, Ordering::SeqCst);
@@ -447,7 +447,7 @@ async fn nothing_that_a_sandbox_says_is_a_page_of_the_dashboards_origin(via: Pro
         );
     }
     let preview = world.send(get_from(&preview(3000, PUBLIC), "/")).await;
-    assert_eq!(policy(&preview), "", "it has an origin of its own");
+    assert_eq!(policy(&preview), "", "a preview host has its own origin");
 }
 
 on_both_paths!(people_read_whose_preview_it_is_before_they_see_it);
@@ -500,7 +500,7 @@ async fn a_preview_by_path_is_a_guest_of_the_dashboards_origin(via: ProxyPath) {
     assert_eq!(
         world.send(person).await.status,
         403,
-        "people are told whose page it is, whatever the setting"
+        "path-based previews always show the warning"
     );
 
     let open = get(format!("{by_id}/")).header("authorization", bearer(&key_of(1)));
@@ -579,7 +579,7 @@ async fn pages_of_any_origin_may_use_a_preview_but_not_by_somebodys_cookie(via: 
     let left = world.send(preflight(PUBLIC, ELSEWHERE).header("x-daytona-disable-cors", "true")).await;
     assert_eq!((left.json()["method"].as_str(), allowed(&left)), (Some("OPTIONS"), (None, false)));
     let own_words = world.send(preflight(PUBLIC, ELSEWHERE).uri("/cors")).await;
-    assert_eq!(allowed(&own_words), (Some("https://theirs".to_owned()), false), "the program answers itself");
+    assert_eq!(allowed(&own_words), (Some("https://theirs".to_owned()), false), "the upstream's CORS header takes precedence");
 
     let token =
         world.send(request(3000, PRIVATE, ELSEWHERE).header("x-daytona-preview-token", PREVIEW_TOKEN)).await;
@@ -660,7 +660,7 @@ async fn of_what_looks_like_our_credentials_only_what_may_be_valid_is_kept_from_
         response.saw("authorization")
     };
 
-    // The second is Pingora's.
+    // `PROPFIND` takes the Pingora path.
     for method in ["GET", "PROPFIND"] {
         for own in [&*unknown, "Bearer dtn_test", "Bearer sbx_a.b"] {
             assert_eq!(seen(method, &[own]).await.as_deref(), Some(own));
@@ -683,7 +683,7 @@ async fn a_programs_own_credentials_arrive_by_a_signed_link_whoever_forwards_the
     let own =
         [("authorization", "Bearer its own"), ("proxy-authorization", "Basic cHJveHk="), ("cookie", "a=1")];
 
-    // The second is Pingora's.
+    // `PROPFIND` takes the Pingora path.
     for method in ["GET", "PROPFIND"] {
         let request = get_from(&format!("3000-{SIGNED}.{DOMAIN}"), "/").method(method);
         let response = world
@@ -741,7 +741,7 @@ async fn two_sandboxes_never_share_a_connection(via: ProxyPath) {
     for app in [two, three] {
         let connections = app.connections.load(Ordering::SeqCst);
         match via {
-            ProxyPath::Fast => assert!(connections < 10, "each has its own, which is kept: {connections}"),
+            ProxyPath::Fast => assert!(connections < 10, "connections are pooled per sandbox: {connections}"),
             ProxyPath::Pingora => assert_eq!(connections, 50, "only the fast path pools connections"),
         }
     }

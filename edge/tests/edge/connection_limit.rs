@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::tls::{h2, send_h2, server};
 use crate::world::*;
 
-/// Nobody is turned away.
+/// Returns limits with a queue timeout so long that no connection is rejected.
 pub fn with_connection_limit(connections_max: usize) -> EdgeLimits {
     EdgeLimits { connections_max, queue_timeout: TIMEOUT, ..EdgeLimits::default() }
 }
@@ -67,7 +67,7 @@ async fn without_an_idle_one_the_newcomer_is_told_to_try_again_and_nothing_is_cu
 
     let newcomers = async {
         world.app.held.notified().await;
-        // That one of its requests is over does not make it idle.
+        // An HTTP/2 connection is not idle just because one of its requests has completed.
         let (held, _) = busy_h2.clone().send_request(by_h2("/held"), true).unwrap();
         world.app.held.notified().await;
         assert_eq!(send_h2(&busy_h2, by_h2("/")).await.0.status, 200);

@@ -10,7 +10,7 @@ use crate::connection_limit::with_connection_limit;
 use crate::world::*;
 
 fn status(response: &str) -> &str {
-    response.split(' ').nth(1).unwrap_or("no answer")
+    response.split(' ').nth(1).unwrap_or("no response")
 }
 
 on_both_paths!(ambiguous_heads_are_refused_and_never_forwarded);
@@ -70,7 +70,7 @@ async fn ambiguous_heads_are_refused_and_never_forwarded(via: ProxyPath) {
         ("not http", "hello\r\n\r\n".to_owned(), "400"),
     ];
     for (what, request, expected) in cases {
-        // `Connection: close` ends those which the edge could answer and keep.
+        // Add `Connection: close`, because the edge keeps the connection open after some of these errors.
         let request = request.replacen("\r\n\r\n", "\r\nConnection: close\r\n\r\n", 1);
 
         let response = raw(world.http, request.as_bytes()).await;
@@ -180,12 +180,12 @@ async fn a_refused_upload_still_gets_its_answer(via: ProxyPath) {
     assert_eq!(status(&String::from_utf8_lossy(&response)), "401");
 }
 
-/// Whether the edge closes the connection, while the client sends one more byte of a header now and then.
+/// Trickles header bytes and asserts that the edge closes the connection.
 async fn dripping_is_cut(tcp: &mut (impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin)) {
     let cut = async {
         loop {
             tokio::select! {
-                read = tcp.read_u8() => return assert!(read.is_err(), "nothing was asked"),
+                read = tcp.read_u8() => return assert!(read.is_err(), "unexpected response"),
                 () = tokio::time::sleep(HEAD_TIMEOUT / 10) => {}
             }
             if tcp.write_all(b"x").await.is_err() {
@@ -193,7 +193,7 @@ async fn dripping_is_cut(tcp: &mut (impl tokio::io::AsyncRead + tokio::io::Async
             }
         }
     };
-    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is cut");
+    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is closed");
 }
 
 on_both_paths!(a_head_without_end_is_not_read_far_beyond_the_limit);
@@ -202,7 +202,7 @@ async fn a_head_without_end_is_not_read_far_beyond_the_limit(via: ProxyPath) {
         World::with(via, None, EdgeLimits { head_timeout: 2 * TIMEOUT, ..EdgeLimits::default() }).await;
     let host = preview(3000, PUBLIC);
     let endless = format!("GET / HTTP/1.1\r\nHost: {host}\r\nX: {}", "y".repeat(200_000));
-    // After this one the connection is Pingora's. Its body counts for no head.
+    // This request hands the connection to Pingora. Its body must not count toward the head limit.
     let chunked = format!(
         "POST /upload HTTP/1.1\r\nHost: {host}\r\nTransfer-Encoding: chunked\r\n\r\n40000\r\n{}\r\n0\r\n\r\n",
         "x".repeat(0x40000)
@@ -217,8 +217,8 @@ async fn a_head_without_end_is_not_read_far_beyond_the_limit(via: ProxyPath) {
             assert_eq!(tcp.read_u8().await.unwrap(), b'2');
         }
         let _ = tcp.write_all(endless.as_bytes()).await;
-        // What is left unread makes the end a reset.
-        let _ = tokio::time::timeout(TIMEOUT, tcp.read_to_end(&mut responses)).await.expect("it is cut");
+        // The edge closes with unread data, which causes a reset.
+        let _ = tokio::time::timeout(TIMEOUT, tcp.read_to_end(&mut responses)).await.expect("the connection is closed");
 
         let responses = String::from_utf8_lossy(&responses);
         assert!(responses.contains("HTTP/1.1 431"), "{responses}");
@@ -247,7 +247,7 @@ async fn empty_lines_without_a_pause_are_no_request(via: ProxyPath) {
 
     let cut = async { while tcp.write_all(lines.as_bytes()).await.is_ok() {} };
 
-    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is cut");
+    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is closed");
 }
 
 on_both_paths!(a_kept_connection_is_cut_when_its_next_head_is_not_whole_in_time);
@@ -351,7 +351,7 @@ async fn a_client_that_takes_nothing_of_its_answer_gives_its_place_up(via: Proxy
     let world = World::with(via, None, limits).await;
     let host = preview(3000, PUBLIC);
 
-    // The second is Pingora's.
+    // HTTP/1.0 takes the Pingora path.
     for version in ["1.1", "1.0"] {
         let mut deaf = TcpStream::connect(world.http).await.unwrap();
         deaf.write_all(format!("GET /flood HTTP/{version}\r\nHost: {host}\r\n\r\n").as_bytes())

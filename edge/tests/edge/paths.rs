@@ -1,4 +1,4 @@
-//! Which path serves a request, and that clients and upstreams cannot tell the paths apart.
+//! Tests which path serves each request, and that clients and upstreams cannot tell the paths apart.
 
 use bytes::Bytes;
 use http_body_util::BodyExt;

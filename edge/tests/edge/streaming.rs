@@ -24,7 +24,7 @@ async fn web_socket(world: &World, host: &str, path: &str) -> WebSocketStream<Tc
     let tcp = TcpStream::connect(world.http).await.unwrap();
     tcp.set_nodelay(true).unwrap();
     let upgraded = tokio::time::timeout(TIMEOUT, tokio_tungstenite::client_async(request, tcp)).await;
-    upgraded.expect("an answer to the upgrade").expect("the upgrade succeeds").0
+    upgraded.expect("a response to the upgrade").expect("the upgrade succeeds").0
 }
 
 async fn echo(socket: &mut WebSocketStream<TcpStream>, message: Message) {
@@ -70,14 +70,14 @@ async fn a_client_that_does_not_read_stops_the_program_that_sends(via: ProxyPath
     let mut client = world.client().await;
 
     let unread = client.open(get_from(&host, "/flood"), Bytes::new()).await;
-    // Time enough for an edge without back pressure to fetch far more.
+    // This takes long enough for an edge without backpressure to buffer far more than the limit below.
     let mut other = world.client().await;
     for _ in 0..300 {
         assert_eq!(other.send(get_from(&host, "/")).await.status, 200);
     }
 
     let bytes = world.app.flooded_bytes.load(Ordering::SeqCst);
-    assert!(bytes < 64 * MIB, "{bytes} bytes were taken from the program");
+    assert!(bytes < 64 * MIB, "{bytes} bytes were read from the upstream");
     drop(unread);
 }
 
@@ -174,7 +174,7 @@ fn upgrade_of(host: &str, path: &str) -> String {
 }
 
 on_both_paths!(two_thousand_upgrades_all_hold);
-/// cloudflare/pingora#946: an upgrade answered at once used to lose its tunnel now and then.
+/// Regression test for cloudflare/pingora#946: an immediate 101 response occasionally lost its tunnel.
 async fn two_thousand_upgrades_all_hold(via: ProxyPath) {
     const UPGRADES: usize = 2_000;
     const AT_ONCE: usize = 20;
@@ -182,7 +182,7 @@ async fn two_thousand_upgrades_all_hold(via: ProxyPath) {
     let mut workers = JoinSet::new();
     for worker in 0..AT_ONCE {
         let world = world.clone();
-        // The toolbox's are Pingora's.
+        // Toolbox upgrades take the Pingora path.
         let (host, path) = match worker % 2 {
             0 => (preview(3000, PUBLIC), "/ws".to_owned()),
             _ => ("localhost".to_owned(), format!("/toolbox/{}/ws", sandbox_id(PRIVATE))),

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::tls::{offer, server};
 use crate::world::*;
 
-/// Speaks first, as MySQL does, and says how much it was sent when its client has no more.
+/// Starts a server that sends a greeting first, like MySQL, and reports the number of bytes received at EOF.
 async fn counts() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -71,7 +71,7 @@ async fn nothing_else_opens_a_port_to_other_protocols(via: ProxyPath) {
         ("another port", format!("3001-{SIGNED}"), &[]),
         ("another port of a public sandbox", format!("3001-{SIGNED_FOR_PUBLIC}"), &[]),
         ("an expired link", format!("3000-{SIGNED_EXPIRED}"), &[]),
-        ("an invented link", "3000-00eeeeeeeeeeeeee".to_owned(), &[]),
+        ("an unknown link", "3000-00eeeeeeeeeeeeee".to_owned(), &[]),
         ("the daemon", format!("2280-{SIGNED_FOR_DAEMON}"), &[]),
         ("a browser", format!("3000-{SIGNED}"), &["h2", "http/1.1"]),
     ] {

@@ -158,7 +158,7 @@ async fn an_http2_connection_that_asks_for_nothing_is_cut_and_one_that_has_asked
     let used = h2(&world, &host).await;
     assert_eq!(send_h2(&used, request()).await.0.status, 200);
     let mut silent = connect(&world, &host, "h2").await;
-    // The server's settings come, and then the end.
+    // The server sends its SETTINGS and then closes.
     let ended = tokio::time::timeout(TIMEOUT, silent.read_to_end(&mut Vec::new())).await;
 
     assert!(ended.is_ok(), "the silent connection stays open");
@@ -177,7 +177,7 @@ async fn an_http2_connection_has_so_many_requests_at_once_and_is_closed_when_it_
     assert_eq!(send_h2(&sender, request).await.0.status, 200);
 
     assert_eq!(sender.current_max_send_streams(), 7);
-    assert!(tokio::time::timeout(TIMEOUT, connection).await.is_ok(), "it stays open");
+    assert!(tokio::time::timeout(TIMEOUT, connection).await.is_ok(), "the idle connection was not closed");
 }
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -187,7 +187,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// Opens no window for the bodies of its answers.
+/// Connects with a flow-control window of zero, so response bodies cannot be sent.
 async fn deaf_h2(world: &World, host: &str) -> h2::client::SendRequest<Bytes> {
     let tls = connect(world, host, "h2").await;
     let (sender, connection) =
@@ -218,7 +218,7 @@ async fn http2_requests_whose_answers_nobody_takes_hold_a_share_of_a_budget(via:
                 piece.unwrap();
             }
         };
-        tokio::time::timeout(TIMEOUT, body).await.expect("it waits for no window");
+        tokio::time::timeout(TIMEOUT, body).await.expect("the 503 does not wait for a window");
     }
     let neighbour = h2(&world, &host).await;
     let asked = futures_util::future::join_all((0..8).map(|_| send_h2(&neighbour, request("/")))).await;
@@ -226,7 +226,8 @@ async fn http2_requests_whose_answers_nobody_takes_hold_a_share_of_a_budget(via:
 }
 
 on_both_paths!(http2_answers_count_until_their_connection_has_taken_them);
-/// Its windows are wide open, so each answer ends at once for Pingora, and stays in the connection's buffers.
+/// With large windows, Pingora completes each response immediately, but the data stays in the connection's
+/// buffers.
 async fn http2_answers_count_until_their_connection_has_taken_them(via: ProxyPath) {
     use tokio::io::AsyncWriteExt;
     let limits = EdgeLimits { h2_request_bytes_max: 1 << 20, h2_streams_max: 1_000, ..EdgeLimits::default() };
@@ -239,10 +240,11 @@ async fn http2_answers_count_until_their_connection_has_taken_them(via: ProxyPat
     let literal = |name: u8, value: &str| [&[name, value.len() as u8], value.as_bytes()].concat();
     let head = [&[0x82, 0x87][..], &literal(4, "/download/60000"), &literal(1, &host)].concat();
 
-    // One after the other, so that only those can count that have ended. The kernel takes some megabytes first.
+    // Send requests sequentially, so that only completed responses use the budget. The kernel buffers the
+    // first few megabytes.
     let mut statuses = Vec::new();
     while statuses.last() != Some(&503) {
-        assert!(statuses.len() < 900, "none is refused");
+        assert!(statuses.len() < 900, "no request was rejected");
         deaf.write_all(&frame(1, 5, 2 * statuses.len() as u32 + 1, &head)).await.unwrap();
         deaf.flush().await.unwrap();
         statuses.push(world.accesses.all(statuses.len() + 1).await.last().unwrap().status.unwrap());
@@ -256,21 +258,21 @@ async fn an_http2_answer_that_gets_no_window_is_cut(via: ProxyPath) {
     let limits = EdgeLimits { send_timeout: Duration::from_secs(1), ..EdgeLimits::default() };
     let world = World::with(via, Some(server()), limits).await;
 
-    // The second is the edge's own refusal.
+    // The private sandbox produces a local error response.
     for sandbox in [PUBLIC, PRIVATE] {
         let host = preview(3000, sandbox);
         let request = http::Request::builder().uri(format!("https://{host}/")).body(()).unwrap();
         let mut deaf = deaf_h2(&world, &host).await;
         let mut body = deaf.send_request(request, true).unwrap().0.await.unwrap().into_body();
 
-        let cut = tokio::time::timeout(TIMEOUT, body.data()).await.expect("it is cut");
+        let cut = tokio::time::timeout(TIMEOUT, body.data()).await.expect("the stream is reset");
 
         assert!(cut.unwrap().unwrap_err().is_reset());
     }
 }
 
 on_both_paths!(a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on);
-/// A field that was sent once costs a byte each time after that.
+/// With HPACK indexing, each repetition of a field costs one byte.
 async fn a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on(via: ProxyPath) {
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let host = preview(3000, PUBLIC);
@@ -280,7 +282,7 @@ async fn a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on(via: Pro
 
     let (response, _) = h2(&world, &host).await.send_request(bomb, true).unwrap();
 
-    // The edge may end the connection instead.
+    // The edge may close the connection instead.
     let status =
         tokio::time::timeout(TIMEOUT, response).await.unwrap().map(|response| response.status().as_u16());
     assert!(matches!(status, Ok(431) | Err(_)), "{status:?}");
@@ -289,7 +291,7 @@ async fn a_small_http2_head_that_unpacks_to_a_huge_one_is_not_passed_on(via: Pro
 }
 
 on_both_paths!(a_flood_of_requests_that_are_taken_back_hurts_nobody_else);
-/// Whoever begins requests and takes them back keeps below every limit of open ones.
+/// Resetting streams immediately evades the concurrent stream limit.
 async fn a_flood_of_requests_that_are_taken_back_hurts_nobody_else(via: ProxyPath) {
     const REQUESTS: usize = 5_000;
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
@@ -299,7 +301,7 @@ async fn a_flood_of_requests_that_are_taken_back_hurts_nobody_else(via: ProxyPat
     let neighbour = h2(&world, &host).await;
 
     for _ in 0..REQUESTS {
-        // The edge may end the connection.
+        // The edge may close the connection.
         let Ok(ready) = flooding.ready().await else { break };
         flooding = ready;
         let Ok((_, mut stream)) = flooding.send_request(request("/held"), false) else { break };
@@ -316,7 +318,7 @@ async fn a_head_without_end_is_cut_on_http2_too(via: ProxyPath) {
     let world = World::with(via, Some(server()), EdgeLimits::default()).await;
     let host = preview(3000, PUBLIC);
     let (mut responses, mut writer) = tokio::io::split(connect(&world, &host, "h2").await);
-    // GET / by https, and then `x: aaa…` again and again, but never the end of the head.
+    // Send HEADERS for `GET /`, then endless CONTINUATION frames with `x: aaa…`.
     let begin = [PREFACE, &frame(4, 0, 0, &[]), &frame(1, 0, 1, &[0x82, 0x84, 0x87])];
     let field = [&[0, 1, b'x', 0x7f, 0x81, 0x7c][..], &[b'a'; 16_000]].concat();
     let more = frame(9, 0, 1, &field);
@@ -326,7 +328,7 @@ async fn a_head_without_end_is_cut_on_http2_too(via: ProxyPath) {
         let _ = writer.write_all(&begin.concat()).await;
         while writer.write_all(&more).await.is_ok() && writer.flush().await.is_ok() {
             sent += more.len();
-            assert!(sent < SENT_BYTES_MAX, "nobody cuts it");
+            assert!(sent < SENT_BYTES_MAX, "the connection was not closed");
         }
     };
     let ended = async { responses.read_to_end(&mut Vec::new()).await };
@@ -336,5 +338,5 @@ async fn a_head_without_end_is_cut_on_http2_too(via: ProxyPath) {
             _ = ended => {}
         }
     };
-    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is cut");
+    tokio::time::timeout(TIMEOUT, cut).await.expect("the connection is closed");
 }

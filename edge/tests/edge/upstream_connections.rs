@@ -18,7 +18,7 @@ async fn connections_after(via: ProxyPath, methods: &[&str]) -> usize {
             let response = client.send(get_from(&preview(3000, PUBLIC), "/").method(*method)).await;
             assert_eq!(response.status, 200);
         }
-        // On a machine that stood still meanwhile, some were closed as idle.
+        // If the machine stalled, pooled connections may have timed out, so retry.
         if begun.elapsed() < Duration::from_secs(1) {
             return world.app.connections.load(Ordering::SeqCst);
         }
@@ -37,7 +37,8 @@ async fn what_must_not_be_sent_twice_has_a_connection_of_its_own(via: ProxyPath)
     }
 }
 
-/// Answers each connection's first request. On its second one it hangs up, or says nothing more, as in a sandbox that was paused.
+/// Starts a server that responds to the first request on each connection. On the second, it closes the
+/// connection or hangs like a paused sandbox.
 async fn tires(hangs_up: bool) -> std::net::SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -129,7 +130,7 @@ async fn a_program_hears_that_its_visitor_has_gone(via: ProxyPath) {
         }
         drop(client);
 
-        let ended = tokio::time::timeout(TIMEOUT, program.read(&mut head)).await.expect("it is told");
+        let ended = tokio::time::timeout(TIMEOUT, program.read(&mut head)).await.expect("the upstream connection is closed");
         assert!(matches!(ended, Ok(0) | Err(_)));
     }
 }
@@ -158,6 +159,6 @@ async fn an_answer_that_ends_early_ends_early_for_the_visitor(via: ProxyPath) {
         assert_eq!(response.status(), 200);
         let body = http_body_util::BodyExt::collect(response.into_body()).await;
 
-        assert!(body.is_err(), "a part must not pass for the whole");
+        assert!(body.is_err(), "a truncated body must not look complete");
     }
 }

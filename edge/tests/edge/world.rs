@@ -39,7 +39,7 @@ pub const SIGNED: &str = "00aaaaaaaaaaaaaa";
 pub const SIGNED_EXPIRED: &str = "00bbbbbbbbbbbbbb";
 pub const SIGNED_FOR_PUBLIC: &str = "00ffffffffffffff";
 pub const SIGNED_FOR_DAEMON: &str = "00dddddddddddddd";
-/// A wait that only ever runs out when a test fails.
+/// A generous timeout that expires only when a test fails.
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Declares the tests `NAME::fast_path` and `NAME::pingora_path` for `async fn NAME(via: ProxyPath)`.
@@ -68,11 +68,11 @@ pub fn key_of(organization: u8) -> ApiKey {
     ApiKey::from_random([organization; 32])
 }
 
-/// Private, of organization 1. [`PUBLIC`] is the same, but public.
+/// A private sandbox in organization 1. [`PUBLIC`] is its public counterpart.
 pub const PRIVATE: u8 = 1;
 pub const PUBLIC: u8 = 2;
 
-/// What the access log would have.
+/// An in-memory access log.
 #[derive(Debug, Clone, Default)]
 pub struct Accesses(Arc<Mutex<Vec<Access>>>);
 
@@ -83,7 +83,7 @@ impl AccessLog for Accesses {
 }
 
 impl Accesses {
-    /// A request is noted after its client has the answer.
+    /// Waits for `count` records, because a request is logged after its response is sent.
     pub async fn all(&self, count: usize) -> Vec<Access> {
         let noted = async {
             loop {
@@ -94,7 +94,7 @@ impl Accesses {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, noted).await.expect("all are noted")
+        tokio::time::timeout(TIMEOUT, noted).await.expect("all requests are logged")
     }
 }
 
@@ -180,7 +180,7 @@ impl World {
         Client::connect(self.http).await
     }
 
-    /// One request on a connection of its own.
+    /// Sends one request on a new connection.
     pub async fn send(&self, request: http::request::Builder) -> FullResponse {
         self.client().await.send(request).await
     }
@@ -223,7 +223,7 @@ impl Client {
         FullResponse::read(self.open(request, body).await).await
     }
 
-    /// The answer's head, while the body is still to come.
+    /// Sends a request and returns as soon as the response head arrives.
     pub async fn open(&mut self, request: http::request::Builder, body: Bytes) -> http::Response<Incoming> {
         self.try_open(request, body).await.unwrap()
     }
@@ -266,13 +266,13 @@ impl FullResponse {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
 
-    /// What the program behind the edge saw of a header.
+    /// Returns a request header as the upstream received it.
     pub fn saw(&self, name: &str) -> Option<String> {
         self.json()["headers"][name].as_str().map(str::to_owned)
     }
 }
 
-/// Sends bytes as they are and reads until the server closes.
+/// Sends raw bytes and reads until the server closes.
 pub async fn raw(address: SocketAddr, bytes: &[u8]) -> String {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut tcp = TcpStream::connect(address).await.unwrap();
@@ -290,7 +290,7 @@ pub struct FakeDirectory {
     pub paused: AtomicBool,
     pub previews_revoked_at_ms: AtomicU64,
     pub signing_key_version: AtomicU32,
-    /// What a replica that has not heard of the newest still says.
+    /// The version that a lagging replica reports.
     pub stale_signing_key_version: AtomicU32,
 }
 
@@ -385,16 +385,16 @@ impl Dial for FakeDial {
     }
 }
 
-/// A program that listens.
+/// A test upstream server.
 #[derive(Clone, Default)]
 pub struct App {
     pub name: String,
-    /// Lets a held answer go on.
+    /// Releases a held response.
     pub release: Arc<Notify>,
-    /// Requests that arrived at a held answer.
+    /// Notified when a request reaches `/held`.
     pub held: Arc<Notify>,
     pub connections: Arc<AtomicUsize>,
-    /// What `/flood` has been asked for.
+    /// The number of bytes that `/flood` has produced.
     pub flooded_bytes: Arc<AtomicUsize>,
 }
 
@@ -433,12 +433,12 @@ impl App {
     }
 }
 
-/// As programs do that know no other name of theirs than the one they were asked by.
+/// Redirects to an absolute URL built from the `Host` header.
 async fn to_itself(headers: HeaderMap) -> Redirect {
     Redirect::temporary(&format!("http://{}/there", headers["host"].to_str().unwrap()))
 }
 
-/// Says what it was asked.
+/// Echoes the request as JSON.
 async fn mirror(State(app): State<App>, request: Request) -> Response {
     let headers: serde_json::Map<String, Value> = request
         .headers()
@@ -496,7 +496,7 @@ async fn download(Path(bytes): Path<usize>) -> Body {
     Body::from_stream(chunks)
 }
 
-/// Never ends.
+/// Streams an endless body.
 async fn flood(State(app): State<App>) -> Body {
     let chunk = Bytes::from(vec![0; 64 * 1024]);
     Body::from_stream(futures_util::stream::repeat_with(move || {

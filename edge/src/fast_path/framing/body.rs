@@ -7,26 +7,26 @@ use httparse::{EMPTY_HEADER, Status};
 use crate::fast_path::framing::response::{BodyLength, Malformed};
 
 const SIZE_LINE_BYTES_MAX: usize = 1024;
-/// Less is copied: that costs less than a write of two parts.
+/// Smaller amounts are copied, which is cheaper than a vectored write.
 const UNCOPIED_BYTES_MIN: usize = 4 * 1024;
 const TRAILERS_MAX: usize = 64;
 const TRAILERS_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum BodyReframer {
-    /// So many bytes are to come.
+    /// The number of body bytes remaining.
     Counted(u64),
     Chunks(ChunkPart),
     UntilClose,
     Done,
 }
 
-/// What of a chunked body is to come next.
+/// The next element expected in a chunked body.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ChunkPart {
     Size,
     Data(u64),
-    /// The line's end after a chunk.
+    /// The CRLF after the chunk data.
     End,
     Trailers,
 }
@@ -41,7 +41,8 @@ impl BodyReframer {
         }
     }
 
-    /// What has come, if it is much and the client gets it as it is. Nothing of this body is left in `from` then.
+    /// Splits off the buffered body bytes without copying, if they are large enough and need no reframing. In
+    /// that case no bytes of this body remain in `src`.
     pub fn uncopied(&mut self, from: &mut BytesMut) -> BytesMut {
         match *self {
             BodyReframer::Counted(left) if from.len() >= UNCOPIED_BYTES_MIN => {
@@ -53,7 +54,8 @@ impl BodyReframer {
         }
     }
 
-    /// Moves what has come from `from` to the end of `to`. What is left in `from` is incomplete, or not of this body.
+    /// Reframes buffered bytes from `src` and appends them to `dst`. Any bytes left in `src` are incomplete
+    /// or follow this body.
     pub fn advance(&mut self, from: &mut BytesMut, to: &mut Vec<u8>) -> Result<(), Malformed> {
         loop {
             let part = match self {
@@ -117,7 +119,7 @@ impl BodyReframer {
         }
     }
 
-    /// The program has closed the connection.
+    /// Handles EOF from the upstream.
     pub fn close(&mut self, to: &mut Vec<u8>) -> Result<(), Malformed> {
         match self {
             BodyReframer::Done => Ok(()),
@@ -156,7 +158,8 @@ mod tests {
 
     use super::*;
 
-    /// Gives the body to the client in pieces of at most `piece` bytes. Returns what the client gets, and what is left over.
+    /// Feeds `wire` to a reframer in reads of at most `read_size` bytes. Returns the output and the leftover
+    /// input.
     fn passed(length: BodyLength, wire: &[u8], piece: usize) -> Result<(Vec<u8>, Vec<u8>), Malformed> {
         let (mut body, mut from, mut to) = (BodyReframer::new(length), BytesMut::new(), Vec::new());
         for bytes in wire.chunks(piece) {
@@ -167,7 +170,7 @@ mod tests {
         Ok((to, from.to_vec()))
     }
 
-    /// Reads chunks as simply as can be.
+    /// A minimal reference decoder for chunked encoding.
     fn content(mut chunked: &[u8]) -> Vec<u8> {
         let mut content = Vec::new();
         loop {

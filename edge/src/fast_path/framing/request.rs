@@ -11,12 +11,12 @@ use crate::message::Request;
 use crate::message::fields::{self, Fields, Name};
 use crate::message::target::split_toolbox;
 
-/// More are unusual.
+/// Requests with more headers are rare and go to Pingora.
 const HEADERS_MAX: usize = 64;
 pub const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 pub enum Dispatch {
-    /// For a preview or the API, and all of it has come. One for a preview may open a WebSocket.
+    /// A fully buffered preview or API request. A preview request may be a WebSocket upgrade.
     FastPath {
         request: Request,
         head_bytes: usize,
@@ -25,7 +25,7 @@ pub enum Dispatch {
     Pingora(ReadLimit),
 }
 
-/// What stands at the beginning of `bytes`. `None`: its head is not complete.
+/// Classifies the request at the start of `bytes`. Returns `None` if its head is incomplete.
 pub fn classify(bytes: &[u8], preview_domain: &str) -> Option<Dispatch> {
     let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut []);
@@ -49,7 +49,7 @@ pub fn classify(bytes: &[u8], preview_domain: &str) -> Option<Dispatch> {
     Some(Dispatch::Pingora(whole.map_or(ReadLimit::Unlimited, ReadLimit::Bytes)))
 }
 
-/// Of the body. `None` if only whoever reads it finds its end, or could find another one than we do.
+/// Returns the body length, or `None` if the body has a transfer coding or an ambiguous length.
 fn length(fields: &Fields) -> Option<u64> {
     let mut lengths = fields.all(Name::ContentLength);
     let length = lengths.next().map_or(Some(0), fields::number)?;
@@ -85,18 +85,18 @@ fn fast_path_request(
     })
 }
 
-/// A path without anything that Pingora would refuse, or leave out.
+/// Returns whether `target` is a path that Pingora would neither reject nor truncate.
 fn is_plain(target: &[u8]) -> bool {
     let is_usual = |byte: &u8| byte.is_ascii_graphic() && !matches!(byte, b'#' | b'"' | b'<' | b'>' | b'`');
     target.starts_with(b"/") && target.iter().all(is_usual)
 }
 
-/// Nothing but an answer, or a WebSocket.
+/// Returns whether the connection options ask only for a plain response or a WebSocket upgrade.
 fn has_only_supported_options(method: &Method, fields: &Fields) -> bool {
     let mut says_upgrade = false;
     for option in fields.all(Name::Connection) {
         let is = |text: &[u8]| option.eq_ignore_ascii_case(text);
-        // The second is Firefox's.
+        // Firefox sends the second form.
         if is(b"upgrade") || is(b"keep-alive, upgrade") {
             says_upgrade = true;
         } else if !is(b"keep-alive") && !is(b"close") {
@@ -112,7 +112,7 @@ fn has_only_supported_options(method: &Method, fields: &Fields) -> bool {
     upgrades_as_said && !unusual.into_iter().any(|name| fields.has(name))
 }
 
-/// Whether it could be a preview's. The route is found later.
+/// Returns whether `host` is a subdomain of `domain`. Routing happens later.
 fn is_below(host: &[u8], domain: &[u8]) -> bool {
     let name = match host.iter().rposition(|b| *b == b':') {
         Some(at) => &host[..at],

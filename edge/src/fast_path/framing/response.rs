@@ -9,20 +9,20 @@ use crate::message::Response;
 use crate::message::fields::{self, Fields, Name};
 use crate::message::validation::has_unsupported_coding;
 
-/// As many as Pingora takes.
+/// Matches Pingora's limit.
 const HEADERS_MAX: usize = 256;
 pub const HEAD_BYTES_MAX: usize = 1024 * 1024;
-/// They are about the connection between us and the program.
+/// Headers that apply only to the upstream connection.
 const HOP_BY_HOP: [Name; 4] =
     [Name::Connection, Name::KeepAlive, Name::ProxyConnection, Name::TransferEncoding];
 
 #[derive(Debug)]
 pub struct ResponseHead {
-    /// Without what is only for us.
+    /// The head without hop-by-hop headers.
     pub head: Response,
     pub head_bytes: usize,
     pub length: BodyLength,
-    /// Whether the program says that it takes another request on this connection.
+    /// Whether the upstream allows the connection to be reused.
     pub stays_open: bool,
 }
 
@@ -33,12 +33,12 @@ pub enum BodyLength {
     UntilClose,
 }
 
-/// The program does not speak HTTP/1, or says two things about the length of its answer.
+/// The response is not valid HTTP/1, or has conflicting body lengths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Malformed;
 
 impl ResponseHead {
-    /// `None`: the head is not complete.
+    /// Parses a response head. Returns `None` if it is incomplete.
     pub fn parse(bytes: &[u8], method: &Method) -> Result<Option<ResponseHead>, Malformed> {
         let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
         let mut parsed = httparse::Response::new(&mut []);
@@ -70,7 +70,7 @@ impl ResponseHead {
     }
 }
 
-/// Of fields whose values are lists.
+/// Returns the items of a comma-separated header.
 fn options(fields: &Fields, name: Name) -> impl Iterator<Item = &[u8]> {
     fields.all(name).flat_map(|value| value.split(|b| *b == b',')).map(<[u8]>::trim_ascii)
 }

@@ -1,6 +1,6 @@
 //! The names of the header fields that the edge reads or writes.
 
-/// Declares each name with the spelling in which we write it.
+/// Declares each name with the spelling that the edge sends.
 macro_rules! names {
     ($($name:ident $text:literal,)*) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +60,7 @@ names! {
     Vary "vary",
 }
 
-/// For each length, the bits of the names that have it.
+/// Bitsets of names, indexed by name length.
 static OF_LENGTH: [u64; 36] = {
     let mut names = [0; 36];
     let mut index = 0;
@@ -72,7 +72,7 @@ static OF_LENGTH: [u64; 36] = {
 };
 
 impl Name {
-    /// In whatever case it is written.
+    /// Looks up a name, ignoring case.
     pub fn of(text: &[u8]) -> Option<Name> {
         let mut candidates = *OF_LENGTH.get(text.len())?;
         while candidates != 0 {
