@@ -1,4 +1,4 @@
-//! What a program hears from us where its host says nothing.
+//! The error response that the proxy sends when it cannot get one from the upstream.
 
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;

@@ -1,4 +1,4 @@
-//! A body that is rewritten while it passes, without waiting for more of it than there is a need to.
+//! Streaming body rewriting with minimal buffering.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -11,19 +11,19 @@ use hyper::body::{Body, Frame, SizeHint};
 pub(crate) type AnyBody = UnsyncBoxBody<Bytes, hyper::Error>;
 
 pub(crate) trait Rewrite: Send + Unpin + 'static {
-    /// May keep the end until it has seen what follows.
+    /// Rewrites a chunk. May buffer a suffix until more input arrives.
     fn next(&mut self, chunk: Bytes) -> Bytes;
-    /// What it has kept.
+    /// Returns the remaining buffered bytes at the end of the body.
     fn rest(&mut self) -> Bytes;
     fn trailers(&self, _trailers: &mut HeaderMap) {}
-    /// How much it keeps. `None` if what comes out is not as long as what went in.
+    /// Returns the number of buffered bytes, or `None` if rewriting changes the length.
     fn kept_bytes(&self) -> Option<u64>;
 }
 
 pub(crate) struct Rewritten<B, R> {
     body: B,
     rewrite: R,
-    /// Trailers wait here until the last data has gone.
+    /// Trailers, held back until the last data frame has been sent.
     after: Option<Frame<Bytes>>,
     has_ended: bool,
 }

@@ -1,4 +1,4 @@
-//! Reads what a client says first, as far as it takes to see whom it wants. Nothing of it is lost.
+//! Peeks at a connection's TLS ClientHello to find the server name, and replays the bytes afterwards.
 
 use std::io;
 use std::pin::Pin;
@@ -9,26 +9,27 @@ use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// A hello with keys for post-quantum exchange takes about 2 KiB.
+/// A ClientHello with post-quantum key shares is about 2 KiB.
 const HELLO_BYTES_MAX: usize = 64 << 10;
 /// The first byte of every TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// What the client's hello in TLS says.
+/// The relevant fields of a ClientHello.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     pub(crate) host: String,
-    /// The protocols that it offers, in its order.
+    /// The offered ALPN protocols, in order of preference.
     pub(crate) protocols: Vec<Vec<u8>>,
 }
 
-/// A connection whose first bytes have been read already. They are read again.
+/// A connection that replays the bytes that were already read from it.
 pub(crate) struct Rewound {
     said: Bytes,
     stream: TcpStream,
 }
 
-/// `None` if the client speaks no TLS or names no host, or if the server speaks first.
+/// Reads the ClientHello. It is `None` if the client does not use TLS or SNI, or if the server sends data
+/// first.
 pub(crate) async fn listen(
     mut client: TcpStream,
     server: Option<&TcpStream>,
@@ -44,14 +45,14 @@ pub(crate) async fn listen(
         if read == 0 || said[0] != TLS_HANDSHAKE || said.len() > HELLO_BYTES_MAX {
             break None;
         }
-        // It takes a part at a time.
+        // `read_tls` may consume only part of its input.
         let mut unread = &said[before..];
         while !unread.is_empty() {
             acceptor.read_tls(&mut unread)?;
         }
         match acceptor.accept() {
             Ok(None) => {}
-            // Whoever is at the other end may understand it.
+            // Pass the connection through, because the server may still understand it.
             Err(_) => break None,
             Ok(Some(accepted)) => {
                 let hello = accepted.client_hello();
@@ -66,14 +67,14 @@ pub(crate) async fn listen(
 
 async fn speaks(server: Option<&TcpStream>) {
     match server {
-        // An error shows when the connection is used.
+        // Any error surfaces when the connection is used.
         Some(server) => drop(server.readable().await),
         None => std::future::pending().await,
     }
 }
 
 impl Rewound {
-    /// Closes the connection as a host does that refuses it.
+    /// Closes the connection with a TCP reset.
     pub(crate) fn refuse(self) {
         let _ = self.stream.set_zero_linger();
     }

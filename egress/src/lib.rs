@@ -1,14 +1,15 @@
-//! The way out of a sandbox that has secrets. Its programs know placeholders only; the values are put in here.
+//! The outbound proxy that injects secrets. Programs in a sandbox see only placeholders, which this proxy
+//! replaces with the real values.
 //!
 //! ```text
-//!   program ──TLS, signed by the sandbox's own authority──▶ Proxy ──TLS, verified──▶ the host of a secret
-//!            ◀──────────────── values masked ─────────────        ◀──
-//!   program ───────────────── bytes, untouched ────────────────────────────────────▶ any other host
+//!   program ──TLS, signed by the sandbox's CA──▶ Proxy ──TLS, verified──▶ a secret's allowed host
+//!           ◀────────── values masked ──────────       ◀──
+//!   program ─────────────────── passthrough ────────────────────────────▶ any other host
 //! ```
 //!
-//! [`Proxy::serve`] takes one connection that a sandbox has opened, and connects to where the sandbox wanted to go. The name
-//! that the client gives in TLS decides whether the connection is opened here. The real host has to prove that name, so a
-//! sandbox cannot have a value sent to a server of its own.
+//! [`Proxy::serve`] takes a connection from a sandbox and connects to its original destination. The TLS
+//! server name (SNI) decides whether the connection is intercepted. The upstream must present a valid
+//! certificate for that name, so a sandbox cannot send a secret to its own server.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
@@ -33,18 +34,18 @@ pub use proxy::Proxy;
 /// The sandbox whose connection is served.
 pub trait Guest: Send + Sync + 'static {
     fn authority(&self) -> Arc<SandboxAuthority>;
-    /// As they are now: asked again for every request, so that a change holds for connections that are open.
+    /// Returns the current secrets. Called for every request, so changes also apply to open connections.
     fn secrets(&self) -> Vec<Secret>;
 }
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
-    /// What the sandbox knows of it.
+    /// The string that the sandbox sees instead of the value.
     pub placeholder: String,
     pub value: String,
-    /// Empty: any host that can prove its name, on port 443.
+    /// The allowed hosts. If empty, any host with a valid certificate on port 443 is allowed.
     pub hosts: Vec<SecretHost>,
-    /// Also put into the query and the body of requests, not only into headers.
+    /// Whether to also substitute the secret in the URI and body, rather than only in headers.
     pub everywhere: bool,
 }
 

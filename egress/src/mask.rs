@@ -1,5 +1,5 @@
-//! Overwrites the values of secrets in what comes back from a host that repeats them, so that they reach no log of the
-//! sandbox. What is masked keeps its length.
+//! Masks secret values that an upstream echoes in its responses, which keeps them out of the sandbox's logs.
+//! Masking preserves the length.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderValue};
 use crate::body::Rewrite;
 use crate::needles::Needles;
 
-/// Shorter values would be found in texts that have nothing to do with them.
+/// Shorter values would match unrelated text.
 const MASKED_BYTES_MIN: usize = 8;
 
 #[derive(Clone)]
@@ -45,9 +45,9 @@ impl Masks {
 
 pub(crate) struct MaskedStream {
     masks: Masks,
-    /// As it came: what follows may make it a value.
+    /// An unmasked suffix of the input that may be the start of a value.
     kept: BytesMut,
-    /// How much of `kept` ends a value that has begun before.
+    /// The number of leading bytes in `buffered` that belong to an earlier match.
     covered: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Finds given texts in a stream that comes in pieces.
+//! Multi-pattern search in a chunked stream.
 
 use std::ops::Range;
 
@@ -8,18 +8,18 @@ pub(crate) struct Needles(Vec<Needle>);
 
 struct Needle {
     finder: Finder<'static>,
-    /// For each beginning of the text, how much of the text its end repeats: the table of Knuth, Morris and Pratt.
+    /// The Knuth-Morris-Pratt prefix table.
     repeats: Vec<usize>,
 }
 
 pub(crate) struct Match {
-    /// Which of the texts.
+    /// The index of the matched needle.
     pub(crate) needle: usize,
     pub(crate) at: Range<usize>,
 }
 
 impl Needles {
-    /// None may be empty.
+    /// Creates a searcher. The patterns must not be empty.
     pub(crate) fn new(texts: impl IntoIterator<Item = Vec<u8>>) -> Needles {
         Needles(texts.into_iter().map(|text| Needle::new(&text)).collect())
     }
@@ -28,7 +28,7 @@ impl Needles {
         self.0.is_empty()
     }
 
-    /// In order. Matches of one text do not overlap each other, but may overlap those of another.
+    /// Returns all matches in order. Only matches of different needles can overlap.
     pub(crate) fn find(&self, bytes: &[u8]) -> Vec<Match> {
         let mut found: Vec<Match> = Vec::new();
         for (needle, Needle { finder, repeats }) in self.0.iter().enumerate() {
@@ -39,7 +39,7 @@ impl Needles {
         found
     }
 
-    /// How many bytes at the end may be the beginning of one of the texts.
+    /// Returns the length of the longest suffix of `bytes` that is a proper prefix of a needle.
     pub(crate) fn open_end(&self, bytes: &[u8]) -> usize {
         self.0.iter().map(|needle| needle.open_end(bytes)).max().unwrap_or(0)
     }
@@ -61,7 +61,7 @@ impl Needle {
     }
 }
 
-/// How much of the text's beginning matches after one more byte.
+/// Returns the length of the matched prefix after one more byte.
 fn step(text: &[u8], repeats: &[usize], mut matched: usize, byte: u8) -> usize {
     while matched > 0 && text[matched] != byte {
         matched = repeats[matched - 1];

@@ -1,4 +1,4 @@
-//! Puts values in the place of their placeholders.
+//! Substitutes secret values for their placeholders.
 
 use std::fmt::Write as _;
 
@@ -13,13 +13,13 @@ use crate::Secret;
 use crate::body::Rewrite;
 use crate::needles::Needles;
 
-/// How a value has to be written where it is put.
+/// How a value is escaped for its context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Form {
     Plain,
-    /// In a JSON string.
+    /// JSON string escaping.
     Json,
-    /// In a URL or a form.
+    /// Percent-encoding, for URLs and forms.
     Url,
 }
 
@@ -46,19 +46,20 @@ impl Form {
                 }
                 (_, char) => write!(written, "{char}"),
             };
-            added.expect("a string takes everything");
+            added.expect("writing to a string cannot fail");
         }
         written
     }
 }
 
-/// The value cannot be sent in a header.
+/// The secret is not a valid header value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NoHeaderValue {
     pub(crate) header: HeaderName,
 }
 
-/// Returns what has been put in that does not show the value as it is, as the host may repeat it.
+/// Substitutes secrets in `headers`, and returns `None` if there were no placeholders. Otherwise returns the
+/// base64-encoded credentials it produced, which must also be masked in the response.
 pub(crate) fn fill_headers(
     headers: &mut HeaderMap,
     secrets: &[Secret],
@@ -83,7 +84,7 @@ pub(crate) fn fill_headers(
     Ok(filled.then_some(disguised))
 }
 
-/// User and password, as `curl -u` and git send them.
+/// Decodes HTTP Basic credentials, as sent by `curl -u` and git.
 fn basic_credentials(value: &[u8]) -> Option<Vec<u8>> {
     let (scheme, encoded) = value.split_at_checked(6)?;
     let encoded = encoded.trim_ascii();
@@ -91,7 +92,7 @@ fn basic_credentials(value: &[u8]) -> Option<Vec<u8>> {
     scheme.eq_ignore_ascii_case(b"basic ").then(decoded)?
 }
 
-/// Whether anything was put into path or query.
+/// Substitutes secrets in the path and query. Returns whether the URI changed.
 pub(crate) fn fill_uri(uri: &mut Uri, secrets: &[Secret]) -> bool {
     let Some(path) = uri.path_and_query() else { return false };
     let Some(filled) = fill(path.as_str().as_bytes(), secrets, Form::Url) else { return false };
@@ -102,7 +103,7 @@ pub(crate) fn fill_uri(uri: &mut Uri, secrets: &[Secret]) -> bool {
     new.map(|new| *uri = new).is_ok()
 }
 
-/// `None` if there is no placeholder in it.
+/// Substitutes secrets in `text`. Returns `None` if it has no placeholders.
 fn fill(text: &[u8], secrets: &[Secret], form: Form) -> Option<Vec<u8>> {
     let mut stream = FilledStream::new(secrets, form);
     let found = stream.placeholders.find(text);
@@ -145,7 +146,7 @@ impl Rewrite for FilledStream {
             return bytes;
         }
         let (mut filled, mut from) = (BytesMut::with_capacity(bytes.len()), 0);
-        // One may begin with the end of the one before, which has been taken.
+        // Skip a match that overlaps the one just replaced.
         for found in found {
             if found.at.start < from {
                 continue;

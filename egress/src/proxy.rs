@@ -1,4 +1,4 @@
-//! Decides for each connection whether it is opened, and connects the two sides.
+//! Decides whether to intercept each connection or pass it through.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,12 +25,12 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// `roots` are the authorities that the hosts of secrets have to be certified by.
+    /// Creates a proxy that verifies upstream certificates against `roots`.
     pub fn new(roots: Arc<RootCertStore>) -> Proxy {
         Proxy { tls: Tls::new(roots) }
     }
 
-    /// Carries a connection that the sandbox has opened to `to`, until it ends.
+    /// Proxies a sandbox's connection to `destination` until it closes.
     pub async fn serve(&self, guest: Arc<dyn Guest>, to: SocketAddr, client: TcpStream) -> io::Result<()> {
         let server = in_time(CONNECT_DEADLINE, TcpStream::connect(to)).await;
         for stream in [Some(&client), server.as_ref().ok()].into_iter().flatten() {
@@ -91,7 +91,7 @@ impl Proxy {
         }
     }
 
-    /// The host has to prove its name before anything is sent to it.
+    /// Performs the upstream TLS handshake, which verifies the host before any request is sent.
     async fn greet(
         &self,
         server: TcpStream,
@@ -104,7 +104,7 @@ impl Proxy {
     }
 }
 
-/// A client that names no protocol means HTTP/1.1.
+/// Returns whether the client uses HTTP. A client without ALPN is assumed to use HTTP/1.1.
 fn speaks_http(hello: &Hello) -> bool {
     hello.protocols.is_empty() || hello.protocols.iter().any(|name| is_http(name))
 }
@@ -117,7 +117,8 @@ async fn pass(mut client: Rewound, mut server: TcpStream) -> io::Result<()> {
     tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
 }
 
-/// The program's own probes reach only this node, which has to notice itself that the other end is gone.
+/// Enables TCP keepalive. The program's own probes only reach this node, so the proxy must detect dead peers
+/// itself.
 fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     set_socket_keepalive(stream, true)?;
     set_tcp_keepidle(stream, Duration::from_secs(60))?;

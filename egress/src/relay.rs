@@ -1,4 +1,5 @@
-//! HTTP over one connection of the sandbox and one to the host. Both speak the same version, so nothing has to be translated.
+//! Relays HTTP between one sandbox connection and one upstream connection. Both use the same HTTP version, so
+//! no translation is needed.
 
 use std::io;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::mask::Masks;
 use crate::placeholders::{FilledStream, Form, NoHeaderValue, fill_headers, fill_uri};
 use crate::{Guest, Secret};
 
-/// Longer bodies that may hold a placeholder are sent on in pieces, without saying how long they are.
+/// Larger bodies that may contain a placeholder are streamed without a `Content-Length`.
 const WHOLE_BODY_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +37,7 @@ pub(crate) enum Version {
 
 pub(crate) struct Whom {
     pub(crate) guest: Arc<dyn Guest>,
-    /// The name that the host has proved.
+    /// The hostname verified by the upstream's certificate.
     pub(crate) host: String,
     pub(crate) port: u16,
 }
@@ -44,7 +45,7 @@ pub(crate) struct Whom {
 struct Relay {
     whom: Whom,
     host: ToHost,
-    /// WebSockets and the like, which go on after HTTP has ended.
+    /// Upgraded connections, such as WebSockets, which outlive the HTTP connection.
     tunnels: TaskTracker,
     may_become_tunnel: AtomicBool,
 }
@@ -54,7 +55,7 @@ enum ToHost {
     Http2(to_http2::SendRequest<AnyBody>),
 }
 
-/// Serves until one of the two closes its connection.
+/// Relays requests until either side closes its connection.
 pub(crate) async fn serve<C, S>(whom: Whom, version: Version, client: C, host: S) -> io::Result<()>
 where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -104,7 +105,7 @@ where
             tokio::select! {
                 served = &mut served => served,
                 _ = &mut host_gone => {
-                    // The client must not send its next request here. One that has become a tunnel ends by itself.
+                    // Stop the client from reusing this connection. An upgraded connection closes by itself.
                     if !relay.may_become_tunnel.load(Ordering::Acquire) {
                         served.as_mut().graceful_shutdown();
                     }
@@ -130,7 +131,7 @@ where
     served.map_err(io::Error::other)
 }
 
-/// Says what is wrong with the host, and closes the connection.
+/// Responds with a 502 that contains `message`, then closes the connection.
 pub(crate) async fn refuse<C>(version: Version, client: C, words: &str) -> io::Result<()>
 where
     C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -152,7 +153,8 @@ where
             let mut served = std::pin::pin!(served);
             tokio::select! {
                 served = &mut served => served,
-                // The host may be back for the next request, which comes by another connection.
+                // Make the client reconnect for its next request, since the upstream may have recovered by
+                // then.
                 () = answered.notified() => {
                     served.as_mut().graceful_shutdown();
                     served.await
@@ -164,7 +166,8 @@ where
 }
 
 impl Relay {
-    /// An error means that the host has not seen the request, as it has closed its connection: clients then try again by themselves.
+    /// Forwards one request. An error means that the upstream closed its connection before receiving the
+    /// request, so the client can retry.
     async fn carry(&self, mut request: Request<Incoming>) -> Result<Response<AnyBody>, NotSent> {
         let secrets = self.secrets_for(&request);
         let is_connect = request.method() == Method::CONNECT;
@@ -186,7 +189,7 @@ impl Relay {
             Err(error) if error.is_canceled() || error.is_closed() => {
                 return Err(NotSent::new());
             }
-            Err(error) => return Ok(bad_gateway(&format!("{} broke off: {error}", self.whom.host))),
+            Err(error) => return Ok(bad_gateway(&format!("request to {} failed: {error}", self.whom.host))),
         };
         let is_tunnel = match is_connect {
             true => response.status().is_success(),
@@ -203,7 +206,8 @@ impl Relay {
         Ok(response.map(|body| Rewritten::new(body, masks.of_body()).boxed_unsync()))
     }
 
-    /// None if the request is for another name than the host has proved: who else may be behind that is unknown.
+    /// Returns the secrets allowed for this request. There are none if it names a host other than the
+    /// verified one, which prevents domain fronting.
     fn secrets_for<B>(&self, request: &Request<B>) -> Vec<Secret> {
         let Whom { guest, host, port } = &self.whom;
         let headers = request.headers().get_all(HOST).iter();
@@ -222,7 +226,7 @@ impl Relay {
     }
 }
 
-/// The host has not seen the request. In HTTP/2 the client hears that as a reason.
+/// The upstream did not receive the request. HTTP/2 clients see `REFUSED_STREAM`.
 #[derive(Debug, thiserror::Error)]
 #[error("the host has closed its connection")]
 struct NotSent(#[source] h2::Error);
@@ -251,7 +255,8 @@ impl ToHost {
     }
 }
 
-/// In HTTP/2 a request may name its host in a header only. Ours has to name it in its URI.
+/// Copies `Host` into the URI. An incoming HTTP/2 request may omit the authority, but the outgoing request
+/// needs it.
 fn name_host(request: &mut Request<AnyBody>) {
     if request.uri().authority().is_some() {
         return;
@@ -267,14 +272,14 @@ fn name_host(request: &mut Request<AnyBody>) {
 
 enum Unfilled {
     Impossible(NoHeaderValue),
-    /// The client has gone.
+    /// The client disconnected.
     Broken,
 }
 
-/// Puts the values in, and returns what to mask in the answer.
+/// Injects the secrets into the request, and returns it with the values to mask in the response.
 async fn fill(request: Request<Incoming>, secrets: &[Secret]) -> Result<(Request<AnyBody>, Masks), Unfilled> {
     let (mut head, body) = request.into_parts();
-    // It would have to be answered before the body comes. We begin with the body at once.
+    // The body is forwarded immediately, without waiting for `100 Continue`.
     head.headers.remove(EXPECT);
     let (disguised, mut filled) =
         match fill_headers(&mut head.headers, secrets).map_err(Unfilled::Impossible)? {
@@ -293,7 +298,7 @@ async fn fill(request: Request<Incoming>, secrets: &[Secret]) -> Result<(Request
         }
     };
     if filled {
-        // What comes back compressed could not be masked.
+        // A compressed response could not be masked.
         head.headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     }
     let forms = [Form::Plain, Form::Json, Form::Url];
@@ -304,7 +309,7 @@ async fn fill(request: Request<Incoming>, secrets: &[Secret]) -> Result<(Request
     Ok((Request::from_parts(head, body), Masks::of(values.into_iter())))
 }
 
-/// Many servers want to know how much will come, and the values are not as long as their placeholders.
+/// Recomputes `Content-Length`, which many servers require and which substitution changes.
 async fn with_its_length(
     headers: &mut HeaderMap,
     body: Rewritten<Incoming, FilledStream>,
@@ -324,6 +329,6 @@ async fn tunnel(client: OnUpgrade, host: OnUpgrade) {
     let (Ok(client), Ok(host)) = tokio::join!(client, host) else { return };
     let (mut client, mut host) = (TokioIo::new(client), TokioIo::new(host));
     if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut host).await {
-        tracing::debug!(%error, "a tunnel broke off");
+        tracing::debug!(%error, "tunnel failed");
     }
 }

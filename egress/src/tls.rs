@@ -1,4 +1,4 @@
-//! Both sides of a connection that is opened: we are the host towards the sandbox, and a client towards the host.
+//! TLS configs for an intercepted connection. The proxy is the sandbox's server and the upstream's client.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,9 +14,9 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 pub(crate) const HTTP_1: &[u8] = b"http/1.1";
 pub(crate) const HTTP_2: &[u8] = b"h2";
 
-/// Certificates that are kept, so that a client that connects again and again does not cost a signature each time.
+/// The capacity of the leaf certificate cache, which avoids signing on every connection.
 const LEAVES_MAX: usize = 1024;
-/// Shorter than a certificate is valid.
+/// Must be shorter than a leaf certificate's validity.
 const LEAF_KEPT: Duration = Duration::from_secs(86_400);
 
 pub(crate) struct Tls {
@@ -36,18 +36,18 @@ impl Tls {
         Tls { provider: Arc::new(ring::default_provider()), roots, leaves: Mutex::default() }
     }
 
-    /// For the connection to the real host, which has to prove its name.
+    /// Builds the config for connecting to the upstream and verifying its certificate.
     pub(crate) fn to_host(&self, protocols: Vec<Vec<u8>>) -> Arc<ClientConfig> {
         let config = ClientConfig::builder_with_provider(self.provider.clone())
             .with_safe_default_protocol_versions()
-            .expect("ring knows the versions of TLS")
+            .expect("ring supports the default TLS versions")
             .with_root_certificates(self.roots.clone());
         let mut config = config.with_no_client_auth();
         config.alpn_protocols = protocols;
         Arc::new(config)
     }
 
-    /// For the sandbox's connection, as `host`.
+    /// Builds the config for accepting the sandbox's connection as `host`.
     pub(crate) fn as_host(
         &self,
         authority: &SandboxAuthority,
@@ -56,7 +56,7 @@ impl Tls {
     ) -> io::Result<Arc<ServerConfig>> {
         let mut config = ServerConfig::builder_with_provider(self.provider.clone())
             .with_safe_default_protocol_versions()
-            .expect("ring knows the versions of TLS")
+            .expect("ring supports the default TLS versions")
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(Only(self.leaf(authority, host)?)));
         config.alpn_protocols = protocol.iter().map(|name| name.to_vec()).collect();

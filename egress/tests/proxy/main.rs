@@ -1,4 +1,4 @@
-//! The proxy between real clients and a real host, over TLS on loopback.
+//! Tests the proxy with real clients and a real upstream, over TLS on loopback.
 
 mod world;
 
@@ -34,7 +34,7 @@ async fn the_host_gets_the_value_and_the_sandbox_never_does() {
 
     let seen = world.seen.recv().await.unwrap();
     assert_eq!(seen.headers[AUTHORIZATION], format!("Bearer {VALUE}"));
-    // Only a secret that asks for it is put anywhere else.
+    // Substitution outside headers is opt-in.
     assert_eq!((seen.path, seen.body), (format!("/?{PLACEHOLDER}"), PLACEHOLDER.to_owned()));
     let masked = "*".repeat(VALUE.len());
     assert_eq!(response.headers()["x-repeated"], format!("Bearer {masked}"));
@@ -158,7 +158,7 @@ async fn other_hosts_are_not_opened() {
     client.send_request(request(&world, "/", "")).await.unwrap();
 
     assert_eq!(world.seen.recv().await.unwrap().headers[AUTHORIZATION], format!("Bearer {PLACEHOLDER}"));
-    // And who pins the certificate of a host with a secret hears so from its own TLS.
+    // A client that does not trust the sandbox's CA gets a TLS error for an intercepted host.
     let refused = world.tls_with_real_roots(HOST).await.unwrap_err();
     assert!(refused.to_string().contains("UnknownIssuer"), "{refused}");
 }

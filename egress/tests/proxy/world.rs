@@ -1,4 +1,4 @@
-//! A host that repeats what it is asked, a sandbox with a secret for it, and a client between which the proxy stands.
+//! The test harness: an echo server, a sandbox with a secret for that server, and the proxy between them.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ pub const VALUE: &str = "sk-the/real \"one\"";
 
 pub type Body = UnsyncBoxBody<Bytes, hyper::Error>;
 
-/// What the host has received.
+/// A request as the upstream received it.
 #[derive(Debug)]
 pub struct Seen {
     pub path: String,
@@ -43,7 +43,7 @@ pub struct World {
     pub proxy: Arc<Proxy>,
     pub guest: Arc<Sandbox>,
     pub seen: mpsc::UnboundedReceiver<Seen>,
-    /// Of the host.
+    /// The upstream's address.
     pub address: SocketAddr,
     real_ca: CertificateDer<'static>,
 }
@@ -64,7 +64,7 @@ impl Guest for Sandbox {
 }
 
 impl World {
-    /// The host can prove `names`.
+    /// Starts an upstream whose certificate covers `names`.
     pub async fn new(names: &[&str]) -> World {
         let ca = ClusterCa::generate(Default::default(), SystemTime::now());
         let names: Vec<_> = names.iter().map(|name| name.parse().unwrap()).collect();
@@ -101,7 +101,7 @@ impl World {
         }
     }
 
-    /// A connection of the sandbox, with the proxy at its other end.
+    /// Opens a connection through the proxy, as a sandbox would.
     pub async fn connect_to(&self, to: SocketAddr) -> TcpStream {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let connected = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -111,13 +111,13 @@ impl World {
         connected
     }
 
-    /// As a program that trusts the sandbox's authority only.
+    /// Connects as a client that trusts only the sandbox's CA.
     pub async fn tls(&self, name: &str, protocols: &[&str]) -> std::io::Result<TlsStream<TcpStream>> {
         let stream = self.connect_to(self.address).await;
         handshake(stream, name, roots(self.guest.authority.certificate()), protocols).await
     }
 
-    /// As a program that has never heard of the sandbox's authority.
+    /// Connects as a client that trusts only the upstream's real CA.
     pub async fn tls_with_real_roots(&self, name: &str) -> std::io::Result<TlsStream<TcpStream>> {
         let stream = self.connect_to(self.address).await;
         handshake(stream, name, roots(&self.real_ca), &["http/1.1"]).await
@@ -194,7 +194,7 @@ async fn serve_host(listener: TcpListener, acceptor: TlsAcceptor, tell: mpsc::Un
     }
 }
 
-/// Repeats the headers and the body. `/events` says more only when its body goes on; with `Upgrade`, bytes come back.
+/// Echoes the headers and body. `/events` streams the request body back, and an upgrade echoes raw bytes.
 async fn answer(
     mut request: Request<Incoming>,
     tell: mpsc::UnboundedSender<Seen>,
@@ -235,7 +235,7 @@ async fn answer(
     Ok(response)
 }
 
-/// A body that the test writes as it goes.
+/// Returns a streaming body and a sender for its chunks.
 pub fn written() -> (mpsc::UnboundedSender<&'static str>, Body) {
     let (write, mut written) = mpsc::unbounded_channel::<&'static str>();
     let frames = futures_util::stream::poll_fn(move |cx| {
