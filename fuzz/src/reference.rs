@@ -22,7 +22,7 @@ impl<'a> Head<'a> {
             assert!(!line.contains(&b'\r') && !line.contains(&0), "a bare CR or a NUL in {line:?}");
             head.lines.push(line);
         }
-        panic!("the request head is too large");
+        panic!("the head is not terminated");
     }
 
     /// Parses a head that the edge has written, which must be in the form that all parsers agree on.

@@ -1,4 +1,4 @@
-//! Any Host header: refused, or one port and subject that written down again mean the same.
+//! Checks that any `Host` header is either rejected or parses to a port and subject that round-trip.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Any bytes at the front of a stream between nodes: refused, or a header that written down again reads the same.
+//! Checks that any mesh stream header is either rejected or round-trips.
 
 #![no_main]
 
@@ -9,8 +9,8 @@ fuzz_target!(|bytes: &[u8]| {
     let Ok((header, taken)) = decode_header(bytes) else { return };
     assert!(taken <= bytes.len());
     let _ = header.class();
-    // What was read may have been written longer than we write it, never shorter than fits.
+    // The input may use a longer encoding than ours, so compare the decoded values.
     let Ok(written) = encode_header(&header) else { return };
-    let (again, all) = decode_header(&written).expect("we read what we write");
+    let (again, all) = decode_header(&written).expect("an encoded header decodes");
     assert_eq!((again, all), (header, written.len()));
 });

@@ -1,4 +1,5 @@
-//! Any text as a token or id: refused, or taken as exactly this text, with a region that can be read and a secret that isn't printed.
+//! Checks that any token or ID is either rejected or round-trips, that its region can be read, and that
+//! `Debug` does not print its secret.
 
 #![no_main]
 
