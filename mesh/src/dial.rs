@@ -1,5 +1,5 @@
-//! The seams of the doors: [`Directory`] finds what a credential or id means, [`Dial`] reaches into a sandbox.
-//! Edge and SSH know nothing else of the cluster.
+//! The only interfaces through which the edge and the SSH gateway use the cluster. [`Directory`] resolves
+//! credentials and IDs, and [`Dial`] connects to a sandbox.
 
 use async_trait::async_trait;
 use atoll_api::access::{AuthorizedSandbox, Caller, Issuer, PreviewGrant, SandboxFacts, SshGrant};
@@ -9,14 +9,14 @@ use atoll_api::tokens::{ApiKey, Login, SignedPreviewToken, SshToken};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Bytes both ways. Shutdown of the write half is an end-of-file for the other side.
+/// A bidirectional byte stream. Shutting down the write half sends EOF to the peer.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 pub type ByteStream = Box<dyn Duplex>;
 
 #[async_trait]
 pub trait Dial: Send + Sync + 'static {
-    /// Connects to the proof's target, here or through one tunnel. Bounded: it answers within [`DIAL_DEADLINE_MS`].
+    /// Connects to the authorized target, locally or through one tunnel. Returns within [`DIAL_DEADLINE_MS`].
     async fn dial(
         &self,
         sandbox: &AuthorizedSandbox,
@@ -25,8 +25,8 @@ pub trait Dial: Send + Sync + 'static {
     ) -> Result<ByteStream, DialError>;
 }
 
-/// Judges what was signed with a version of the sandbox's key. The nearest replica may not know yet that the key was replaced, so a mismatch is
-/// checked against the current version, if the signature could be anybody's.
+/// Verifies a signature made with the sandbox's versioned key. The nearest replica may not have seen a key
+/// rotation yet, so a mismatch is retried with the current version if `is_plausible` is set.
 pub async fn signed<T>(
     directory: &dyn Directory,
     facts: &SandboxFacts,
@@ -43,7 +43,7 @@ pub async fn signed<T>(
     Ok(if version == facts.signing_key_version { None } else { verify(version) })
 }
 
-/// What bytes on a connection do to the time after which its sandbox is stopped as idle. The sandbox's owner keeps that time.
+/// Whether traffic on a connection resets the sandbox's idle timer, which the owner node maintains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum IdleTimer {
     #[default]
@@ -51,21 +51,21 @@ pub enum IdleTimer {
     Ignore,
 }
 
-/// Longer than a region takes to give a dead node's sandbox another one, also when that node was its leader: 8 to 10 s.
+/// Longer than a failover, which takes 8 to 10 s even if the failed node was the region's leader.
 pub const DIAL_DEADLINE_MS: u64 = 15_000;
 
-/// Named by what the visitor can do about it.
+/// An error from connecting to a sandbox, classified by how the client can react.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DialError {
     #[error("sandbox not found")]
     NotFound,
-    /// It exists and is not running. The words are what integrators match to start it again.
+    /// The sandbox is not running. Integrators match this message to restart it.
     #[error("sandbox is {state}. Is the Sandbox started?")]
     NotRunning { state: String },
-    /// It runs, but nothing listens on that port.
+    /// The sandbox is running, but nothing listens on the port.
     #[error("nothing listens on port {port} in the sandbox")]
     PortClosed { port: u16 },
-    /// Its node, or its region, cannot be reached now.
+    /// The sandbox's node or region is currently unreachable.
     #[error("the sandbox's node cannot be reached: {0}")]
     Unreachable(String),
     #[error("too many connections to this sandbox")]
@@ -79,16 +79,17 @@ pub enum DialError {
 #[async_trait]
 pub trait Directory: Send + Sync + 'static {
     async fn sandbox(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError>;
-    /// The same, if it is known without waiting. Spares most requests a future and its deadline.
+    /// Like `sandbox`, but only if the result is available without waiting. Saves most requests a future and
+    /// a timer.
     fn sandbox_at_hand(&self, _: SandboxId) -> Option<SandboxFacts> {
         None
     }
-    /// The same, not from a replica that may lag behind.
+    /// Like `sandbox`, but never reads from a stale replica.
     async fn sandbox_now(&self, sandbox_id: SandboxId) -> Result<SandboxFacts, DirectoryError>;
     async fn signed_preview(&self, token: &SignedPreviewToken) -> Result<PreviewGrant, DirectoryError>;
     async fn ssh_token(&self, token: &SshToken) -> Result<SshGrant, DirectoryError>;
     async fn api_key(&self, key: &ApiKey) -> Result<Caller, DirectoryError>;
-    /// Only where the cluster has a provider of logins.
+    /// Authenticates a login token. Fails unless the cluster has an identity provider.
     async fn login(&self, _: &Login) -> Result<Caller, DirectoryError> {
         Err(no_logins())
     }
@@ -96,15 +97,16 @@ pub trait Directory: Send + Sync + 'static {
     async fn issuer_may(&self, _: Issuer, _: Permission) -> bool {
         true
     }
-    /// The sandbox and port that a custom domain leads to.
+    /// Resolves a custom domain to its sandbox and port.
     fn domain(&self, _name: &str) -> Option<(SandboxId, u16)> {
         None
     }
-    /// Whether certificates that this public key has signed open the organization's sandboxes.
+    /// Returns whether the organization trusts this public key as an SSH CA.
     fn is_ssh_authority(&self, _: OrganizationId, _key: &str) -> bool {
         false
     }
-    /// Resolves when the SSH token has been revoked, has expired, or its sandbox is gone: cut its sessions.
+    /// Resolves when the SSH token is revoked or expires, or its sandbox is deleted. The caller must then
+    /// close the token's sessions.
     async fn ssh_token_ended(&self, grant: &SshGrant);
 }
 
@@ -112,13 +114,13 @@ pub trait Directory: Send + Sync + 'static {
 pub enum DirectoryError {
     #[error("not found")]
     NotFound,
-    /// A login that says nothing, or nothing any more.
+    /// The login token is invalid or expired.
     #[error("{0}")]
     Refused(String),
-    /// It says who somebody is, and they may not do this.
+    /// The user is authenticated but not authorized.
     #[error("{0}")]
     Forbidden(String),
-    /// The region that would know cannot be reached now.
+    /// The region that holds the record is currently unreachable.
     #[error("region unreachable: {0}")]
     Unreachable(String),
 }

@@ -1,10 +1,11 @@
-//! The one QUIC endpoint of a node: it dials members, admits members, and lets strangers do nothing but join.
+//! A node's QUIC endpoint. It dials and accepts cluster members. Other peers may only request to join.
 //!
-//! Connections are driven on the runtime that calls [`MeshEndpoint::bind`]; handlers run on the one that calls
-//! [`MeshEndpoint::serve`]. So Raft's traffic can be kept apart from what busy sandboxes do to a runtime.
+//! Connections are driven on the runtime that calls [`MeshEndpoint::bind`], and handlers run on the runtime
+//! that calls [`MeshEndpoint::serve`]. This can isolate Raft traffic from load caused by busy sandboxes.
 //!
-//!   open(peer, header) ──▶ dialer: one connection per (peer, class), shared, redialed ──▶ admitted by the peer ──▶ stream
-//!   accepted connection ──▶ certificate? member? ──▶ welcome ──▶ stream ──header──▶ handler, a task for each
+//! Outbound streams share one connection per peer and class, which is redialed when it fails. An inbound
+//! connection gets a welcome message after its certificate and membership are checked. Each stream starts
+//! with a header and is handled in its own task.
 
 mod accept;
 mod dial;
@@ -38,26 +39,27 @@ use crate::quic::transport::{self, Role};
 use crate::quic::{ALPN_BULK, ALPN_JOIN, ALPN_RAFT, CloseCode, link_error};
 use crate::stream::{StreamClass, StreamHeader, write_header};
 
-/// How many streams to this node itself may wait for [`MeshEndpoint::serve`] to take them.
+/// The maximum number of loopback streams queued for [`MeshEndpoint::serve`].
 const LOCAL_STREAMS_WAITING_MAX: usize = 64;
-/// What a stream to this node itself holds unread, each way.
+/// The buffer size of a loopback stream in each direction.
 const LOCAL_STREAM_BYTES: usize = 256 * 1024;
-/// How long a node that stops waits for its peers to hear of it.
+/// How long shutdown waits for peers to be notified.
 const FAREWELL_DEADLINE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone)]
 pub struct MeshConfig {
-    /// UDP. Port 0 takes any; see [`MeshEndpoint::local_address`].
+    /// The UDP address. Port 0 picks a free port; see [`MeshEndpoint::local_address`].
     pub listen: SocketAddr,
-    /// After this much silence a connection is dead and its streams break. Default 5 s.
+    /// A connection that receives nothing for this long is closed, and its streams fail. Default 5 s.
     pub idle_timeout: Duration,
-    /// Quiet connections say something this often; well below `idle_timeout`. Default 1 s.
+    /// How often idle connections send a keep-alive. Must be well below `idle_timeout`. Default 1 s.
     pub keep_alive_interval: Duration,
-    /// How many streams a peer may have open on one of its connections. One more waits. Default 16,384.
+    /// The maximum number of concurrent streams per connection. Further streams wait. Default 16,384.
     pub streams_per_connection_max: u32,
-    /// How many streams to and from sandboxes may wait for their readers, each with up to 2 MiB. More are cut. Default 256.
+    /// The maximum number of sandbox streams with slow readers, each buffering up to 2 MiB. Further streams
+    /// are aborted. Default 256.
     pub streams_behind_max: usize,
-    /// Off for network cards and virtual machines that answer EIO to it. Default on.
+    /// Disable this for network cards and virtual machines where it fails with `EIO`. Default on.
     pub segmentation_offload: SegmentationOffload,
 }
 
@@ -80,11 +82,12 @@ impl MeshConfig {
     }
 }
 
-/// Who belongs to the cluster, as this node knows it now. Asked often; answers from memory, and asks the mesh nothing.
+/// This node's current view of cluster membership. It is queried often, so implementations must respond from
+/// memory and must not use the mesh.
 pub trait Members: Send + Sync + 'static {
     /// `host:port` of the peer's mesh endpoint.
     fn address(&self, peer: NodeId) -> Option<String>;
-    /// Asked for every connection, when it is made and again on [`MeshEndpoint::recheck`].
+    /// Returns whether `peer` may connect. Called for each new connection and on [`MeshEndpoint::recheck`].
     fn admits(&self, peer: NodeId) -> bool;
 }
 
@@ -98,14 +101,14 @@ pub struct PeerConnection {
     pub round_trip: Duration,
 }
 
-/// Which side made the connection, and so opens its streams.
+/// Which side initiated the connection. That side opens its streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
     Dialed,
     Accepted,
 }
 
-/// The operator: the endpoint can't be had.
+/// The endpoint could not be created. The operator must fix the cause.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     #[error("cannot listen on udp {listen}: {source}")]
@@ -131,7 +134,7 @@ pub(crate) struct Shared {
     dialer: Dialer,
     accepted: Accepted,
     backlog: Backlog,
-    /// As many streams to this node itself as a peer may have on one connection.
+    /// Applies the per-connection stream limit to loopback streams.
     local_places: Arc<Semaphore>,
     local_streams: mpsc::Sender<LocalStream>,
     local_streams_inbox: Mutex<Option<mpsc::Receiver<LocalStream>>>,
@@ -140,12 +143,12 @@ pub(crate) struct Shared {
 struct LocalStream {
     header: StreamHeader,
     stream: ByteStream,
-    /// Given back when the handler is done.
+    /// Released when the handler returns.
     place: OwnedSemaphorePermit,
 }
 
 impl MeshEndpoint {
-    /// Call it on the runtime that shall drive the connections.
+    /// Binds the endpoint. Connections are driven on the calling runtime.
     pub fn bind(
         config: MeshConfig,
         identity: NodeIdentity,
@@ -186,8 +189,8 @@ impl MeshEndpoint {
         self.shared.endpoint.local_addr()
     }
 
-    /// Serves peers, this node itself, and those who want to join, until `cancel`; then closes every connection.
-    /// Call it once.
+    /// Serves peer streams, loopback streams and join requests until cancelled, then closes all connections.
+    /// Must be called only once.
     pub async fn serve(
         &self,
         handler: Arc<dyn StreamHandler>,
@@ -200,22 +203,22 @@ impl MeshEndpoint {
         self.close().await;
     }
 
-    /// Closes every connection and waits, briefly, until the peers have been told. Opening fails from here on.
+    /// Closes all connections and briefly waits for peers to be notified. Opening a stream fails afterwards.
     pub async fn close(&self) {
         self.shared.dialer.stop();
         self.shared.endpoint.close(CloseCode::Stopping.into(), b"the node is stopping");
         let _ = timeout(FAREWELL_DEADLINE, self.shared.endpoint.wait_idle()).await;
     }
 
-    /// Membership has changed: closes the connections of those who are no longer members, and lets the others be dialed
-    /// at once, whatever came of it before.
+    /// Applies a membership change: closes connections to removed nodes and resets the dial backoff for the
+    /// rest.
     pub fn recheck(&self) {
         let admits = |peer| self.shared.members.admits(peer);
         self.shared.accepted.close_unless(admits);
         self.shared.dialer.recheck(admits);
     }
 
-    /// The connections of now, dialed ones first.
+    /// Returns the live connections, outbound first.
     pub fn connections(&self) -> Vec<PeerConnection> {
         let connection = |direction| {
             move |(peer, class, c): (NodeId, StreamClass, quinn::Connection)| PeerConnection {
@@ -230,7 +233,7 @@ impl MeshEndpoint {
         dialed.chain(self.shared.accepted.live().into_iter().map(connection(Direction::Accepted))).collect()
     }
 
-    /// A renewed certificate of the same key holds for every connection made from here on.
+    /// Installs a renewed certificate for the same key. It applies to new connections.
     pub fn renew(&self, identity: NodeIdentity) -> Result<(), TlsError> {
         assert_eq!(
             identity.node_id(),
@@ -280,7 +283,8 @@ impl MeshEndpoint {
     async fn open_there(&self, peer: NodeId, header: StreamHeader) -> Result<ByteStream, LinkError> {
         let connection = Dialer::connection(&self.shared, peer, header.class()).await?;
         match open_on(&connection, peer, &header, &self.shared.backlog).await {
-            // It died since it was last used; the peer may be back already. Once more, on a new one.
+            // The connection closed since its last use, but the peer may be back. Retry once on a new
+            // connection.
             Err(_) if connection.close_reason().is_some() => {
                 let connection = Dialer::connection(&self.shared, peer, header.class()).await?;
                 open_on(&connection, peer, &header, &self.shared.backlog).await
@@ -318,13 +322,13 @@ fn not_a_member(node: NodeId) -> String {
     format!("node {node} is not a member of this cluster")
 }
 
-/// Closes a connection because `node`, at one of its ends, is not a member.
+/// Closes a connection because `node`, which may be either end, is not a member.
 fn expel(connection: &quinn::Connection, node: NodeId) {
     info!(node_id = %node, "closed the connection of a node that is not a member");
     connection.close(CloseCode::NotAMember.into(), not_a_member(node).as_bytes());
 }
 
-/// Locks survive a panic of their holder: what they guard is a table that is right after each statement.
+/// Locks `mutex`, ignoring poisoning. The guarded tables are consistent after every statement.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

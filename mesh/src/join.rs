@@ -1,6 +1,7 @@
-//! Joining: a machine with a token, and no certificate yet, asks any node to sign its key.
+//! The join protocol, in which a new machine uses a token to ask any node for a certificate.
 //!
-//! One connection of its own protocol, one stream, one message each way. The token's CA fingerprint says whom to believe.
+//! A join is one request and one response on a dedicated connection. The token's CA fingerprint authenticates
+//! the server.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -29,15 +30,15 @@ use crate::stream::{StreamError, answer, read_message};
 
 const REQUEST_BYTES_MAX: usize = 64 * 1024;
 const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// One address must answer a handshake within this.
+/// The handshake time limit for each address.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
-/// A joining node must have sent its request within this.
+/// How long the server waits for the request.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
-/// The cluster must have decided within this…
+/// How long the server waits for the cluster's decision.
 const DECISION_DEADLINE: Duration = Duration::from_secs(20);
-/// … and the answer must be here within this.
+/// How long the client waits for the response. Longer than `DECISION_DEADLINE`.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(25);
-/// How long a side waits for the other to hear the end of the conversation.
+/// How long each side waits for the connection to close cleanly.
 const FAREWELL_DEADLINE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,15 +52,15 @@ pub struct JoinRequest {
     pub zone: String,
     pub addresses: NodeAddresses,
     pub capacity: NodeCapacity,
-    /// The newest kind of state command this node knows.
+    /// The highest state command version that this node supports.
     pub command_version: u32,
     pub software_version: String,
-    /// Set if the node brings its region back from a backup of the cluster with this id.
+    /// Set if the node is restoring its region from a backup of the cluster with this ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<Uuid>,
 }
 
-/// `host:port` each, as other machines reach them.
+/// The addresses at which other machines reach the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddresses {
     pub mesh: String,
@@ -81,7 +82,7 @@ pub struct JoinResponse {
     pub ca_pem: String,
     pub cluster_secret: ClusterSecret,
     pub cluster_id: Uuid,
-    /// Members at the moment of joining: whom to dial first.
+    /// The current members, which the new node dials first.
     pub peers: Vec<JoinPeer>,
     /// Whether the node is the first one of its region. Earlier releases omit it.
     #[serde(default)]
@@ -99,7 +100,8 @@ pub struct JoinPeer {
 }
 
 impl JoinResponse {
-    /// The joined node. The response came over a connection that the token's pin vouches for.
+    /// Builds the new node's identity. The response is trusted because the connection was verified against
+    /// the token's pinned CA.
     pub fn identity(&self, key: NodeKey, now: SystemTime) -> Result<NodeIdentity, IdentityError> {
         let identity = key.certify(&self.node_chain_pem, now)?;
         let same_ca = CaCertificate::from_pem(&self.ca_pem).is_ok_and(|ca| ca == *identity.ca());
@@ -111,7 +113,7 @@ impl JoinResponse {
     }
 }
 
-/// Why a cluster did not take a node. The operator of the joining machine reads it.
+/// The reason why the cluster rejected a node. Shown to the operator of the joining machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum JoinRefusal {
     #[error("the cluster does not know this join token")]
@@ -120,15 +122,16 @@ pub enum JoinRefusal {
     TokenExpired,
     #[error("the join token has been used up; make a new one with `atoll cluster token create`")]
     TokenUsedUp,
-    /// The request itself: a name that is taken, an unknown region, an unacceptable key.
+    /// The request is invalid, for example because of a duplicate name, an unknown region or an unsupported
+    /// key.
     #[error("the node cannot join: {0}")]
     Unacceptable(String),
-    /// Nothing is wrong with the request: the same one may succeed later.
+    /// A transient failure. The same request may succeed later.
     #[error("the cluster cannot take a node now: {0}")]
     NotNow(String),
 }
 
-/// Decides about a node that wants to join, and admits it before it answers.
+/// Handles join requests. An accepted node must be admitted before the response is returned.
 #[async_trait]
 pub trait JoinHandler: Send + Sync + 'static {
     async fn join(&self, request: JoinRequest) -> Result<JoinResponse, JoinRefusal>;
@@ -136,10 +139,10 @@ pub trait JoinHandler: Send + Sync + 'static {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// The operator: a wrong address, or a node that is down or behind a firewall.
+    /// The address is wrong, or the node is down or behind a firewall.
     #[error("{peer} cannot be reached over QUIC (UDP): {cause}")]
     Unreachable { peer: String, cause: String },
-    /// The operator: an address of another cluster, a stale token, or somebody in between.
+    /// The address belongs to another cluster, the token is stale, or the connection was intercepted.
     #[error("{peer} does not belong to the cluster of this join token (CA fingerprint {pinned})")]
     PinMismatch { peer: String, pinned: CaFingerprint },
     #[error(transparent)]
@@ -147,7 +150,7 @@ pub enum JoinError {
     /// The cluster took too long. It may have admitted the node: joining again with the same key is safe.
     #[error("{peer} did not respond in time")]
     TimedOut { peer: String },
-    /// A bug, or versions too far apart.
+    /// A bug, or incompatible versions.
     #[error("unexpected response from {peer}: {cause}")]
     Protocol { peer: String, cause: String },
 }
@@ -158,7 +161,7 @@ enum Answer {
     Refused(JoinRefusal),
 }
 
-/// Asks the node at `peer` (`host:port`) to take this one into its cluster.
+/// Requests to join the cluster through the node at `peer` (`host:port`).
 pub async fn join(peer: &str, token: &JoinToken, request: &JoinRequest) -> Result<JoinResponse, JoinError> {
     let unreachable = |cause: String| JoinError::Unreachable { peer: peer.into(), cause };
     let addresses = tokio::net::lookup_host(peer).await.map_err(|e| unreachable(e.to_string()))?;
@@ -184,7 +187,7 @@ pub async fn join(peer: &str, token: &JoinToken, request: &JoinRequest) -> Resul
     Err(last)
 }
 
-/// A node of the right cluster would not name another CA; a confused one must not lead us astray.
+/// Checks that the CA in the response matches the token's pin, in case the peer is faulty.
 fn pinned(peer: &str, token: &JoinToken, response: JoinResponse) -> Result<JoinResponse, JoinError> {
     let ca = CaCertificate::from_pem(&response.ca_pem)
         .map_err(|e| JoinError::Protocol { peer: peer.into(), cause: e.to_string() })?;
@@ -214,7 +217,7 @@ async fn connect(
     match timeout(CONNECT_DEADLINE, connecting).await {
         Ok(Ok(connection)) => Ok((endpoint, connection)),
         Ok(Err(error)) => Err(connect_error(peer, pin, &error)),
-        Err(_) => Err(unreachable("no answer".into())),
+        Err(_) => Err(unreachable("no response".into())),
     }
 }
 
@@ -251,7 +254,7 @@ async fn ask(
     }
 }
 
-/// The other end of [`ask`]: one stream, one request, one answer, and the connection is over.
+/// The server side of [`send_request`]: handles one request, then closes the connection.
 pub(crate) async fn serve(connection: quinn::Connection, handler: &dyn JoinHandler) {
     let from = connection.remote_address();
     let request = async {
@@ -263,7 +266,7 @@ pub(crate) async fn serve(connection: quinn::Connection, handler: &dyn JoinHandl
     let (mut stream, request) = match timeout(REQUEST_DEADLINE, request).await {
         Ok(Ok(received)) => received,
         Ok(Err(cause)) => {
-            debug!(%from, %cause, "no join request came");
+            debug!(%from, %cause, "cannot read the join request");
             return connection.close(CloseCode::Unfit.into(), b"the join request was not understood");
         }
         Err(_) => return connection.close(CloseCode::Unfit.into(), b"no join request came in time"),
@@ -278,9 +281,9 @@ pub(crate) async fn serve(connection: quinn::Connection, handler: &dyn JoinHandl
         Answer::Refused(refusal) => info!(%from, %refusal, "rejected a joining node"),
     }
     if let Err(error) = answer(&mut stream, &decision).await {
-        debug!(%from, %error, "the joining node left before its answer");
+        debug!(%from, %error, "the joining node disconnected before the response");
     }
-    // The joining node closes when it has read the answer.
+    // The joining node closes the connection once it has read the response.
     let _ = timeout(FAREWELL_DEADLINE, connection.closed()).await;
     connection.close(CloseCode::Done.into(), b"");
 }

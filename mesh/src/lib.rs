@@ -1,4 +1,5 @@
-//! The one way between nodes: a QUIC endpoint with mutual TLS, typed streams over it, and the seams that the doors use.
+//! All communication between nodes: a QUIC endpoint with mutual TLS, typed streams, and the traits that the
+//! edge and the SSH gateway use.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 

@@ -1,4 +1,4 @@
-//! The seam between nodes, implemented by the QUIC endpoint and by the simulated network of the tests.
+//! The transport interface between nodes, implemented by the QUIC endpoint and by the simulated test network.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::stream::StreamHeader;
 pub trait Link: Send + Sync + 'static {
     fn local_node(&self) -> NodeId;
 
-    /// Opens a stream to a peer and sends its header. Connecting is bounded by `deadline`.
-    /// A stream to this node itself reaches its own handler without the network.
+    /// Opens a stream to a peer and sends its header, within `deadline`. A stream to the local node bypasses
+    /// the network.
     ///
-    /// Shutting a stream down finishes its write half, and what was written still arrives. Dropping it without that
-    /// resets it: the other side reads an error, not an end, and may miss what was written last.
+    /// Shutting a stream down finishes its write half and delivers all written data. Dropping it without a
+    /// shutdown resets it: the peer reads an error instead of EOF and may miss the last writes.
     async fn open(
         &self,
         peer: NodeId,
@@ -25,8 +25,8 @@ pub trait Link: Send + Sync + 'static {
     ) -> Result<ByteStream, LinkError>;
 }
 
-/// Serves the streams that peers open. Called on a task of its own for each stream.
-/// End a conversation with [`crate::stream::answer`] or a shutdown; a dropped stream is a reset one.
+/// Handles inbound streams, each in its own task. Finish a stream with [`crate::stream::respond`] or a
+/// shutdown, because dropping it resets it.
 #[async_trait]
 pub trait StreamHandler: Send + Sync + 'static {
     async fn handle(&self, peer: NodeId, header: StreamHeader, stream: ByteStream);
@@ -37,10 +37,10 @@ pub enum LinkError {
     /// No address is known for the peer.
     #[error("no address known for node {0}")]
     UnknownPeer(NodeId),
-    /// Nobody answered, or the connection was refused: back off.
+    /// The peer did not respond or refused the connection. Retry with backoff.
     #[error("node {peer} cannot be reached: {cause}")]
     Unreachable { peer: NodeId, cause: String },
-    /// The other side, or this one, is not (any longer) a member.
+    /// The peer or this node is not a cluster member.
     #[error("refused by node {peer}: {cause}")]
     Refused { peer: NodeId, cause: String },
     #[error("node {0} did not respond in time")]

@@ -1,4 +1,4 @@
-//! A stream inside one process that behaves as one over the network: it finishes, resets and pushes back the same way.
+//! An in-process stream with the same EOF, reset and backpressure behaviour as a QUIC stream.
 
 use std::io;
 use std::pin::Pin;
@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 
 use crate::dial::ByteStream;
 
-/// Two ends. A writer waits once `capacity_bytes` are unread.
+/// Creates a connected pair of streams. A writer blocks once `capacity_bytes` are unread.
 pub fn pair(capacity_bytes: usize) -> (ByteStream, ByteStream) {
     let (one, two) = tokio::io::duplex(capacity_bytes);
     let (cut_by_one, cut_by_two) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
@@ -27,7 +27,7 @@ pub fn pair(capacity_bytes: usize) -> (ByteStream, ByteStream) {
 struct MemoryStream {
     inner: DuplexStream,
     finished: bool,
-    /// Set when an end is dropped without having been shut down: the other must not take it for an end of file.
+    /// Set when this end is dropped without a shutdown, so that the peer reads a reset instead of EOF.
     cut_here: Arc<AtomicBool>,
     cut_there: Arc<AtomicBool>,
 }
@@ -68,7 +68,7 @@ impl AsyncWrite for MemoryStream {
 
 impl Drop for MemoryStream {
     fn drop(&mut self) {
-        // Before `inner` closes: the other end looks at the mark when it reads the end.
+        // Set the flag before `inner` closes, because the peer checks it on EOF.
         if !self.finished {
             self.cut_here.store(true, Ordering::Release);
         }

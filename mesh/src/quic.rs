@@ -1,4 +1,4 @@
-//! QUIC as nodes speak it: protocol names, close codes, transport settings, and what its errors mean to a caller.
+//! The mesh's use of QUIC: ALPN names, close codes, transport settings and error mapping.
 
 pub(crate) mod allowance;
 pub(crate) mod backlog;
@@ -23,20 +23,20 @@ pub(crate) fn alpn(class: StreamClass) -> &'static [u8] {
     }
 }
 
-/// Why one side closed a connection. A promise between versions: numbers are never used again.
+/// The reason for closing a connection. These numbers are part of the wire format and must never be reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CloseCode {
-    /// Nothing is wrong: the conversation is over.
+    /// A normal close.
     Done = 0,
     /// The node at the other end is not, or no longer, a member.
     NotAMember = 1,
     /// This node is going down.
     Stopping = 2,
-    /// A protocol or a certificate was missing.
+    /// The peer violated the protocol or presented no certificate.
     Unfit = 3,
     /// The peer has opened newer connections than this one.
     Superseded = 4,
-    /// Too many of these at once: come again.
+    /// Too many concurrent connections of this kind. The peer should retry.
     Busy = 5,
 }
 
@@ -46,10 +46,10 @@ impl From<CloseCode> for VarInt {
     }
 }
 
-/// What a stream is reset with: its side went away, or never understood what it was for.
+/// The reset code for a stream that was dropped or whose header was not understood.
 pub(crate) const STREAM_DROPPED: VarInt = VarInt::from_u32(1);
 
-/// What the end of a connection to `peer` means to whoever wanted a stream on it.
+/// Maps the failure of a connection to `peer` to a [`LinkError`].
 pub(crate) fn link_error(peer: NodeId, error: &ConnectionError) -> LinkError {
     let refused = |cause: String| LinkError::Refused { peer, cause };
     let unreachable = |cause: String| LinkError::Unreachable { peer, cause };
@@ -65,7 +65,7 @@ pub(crate) fn link_error(peer: NodeId, error: &ConnectionError) -> LinkError {
         ConnectionError::ConnectionClosed(close) if is_tls_alert(close.error_code) => {
             refused(format!("it refused our certificate: {}", reason_text(&close.reason)))
         }
-        ConnectionError::TimedOut => unreachable("no answer".into()),
+        ConnectionError::TimedOut => unreachable("no response".into()),
         ConnectionError::Reset => unreachable("it has restarted".into()),
         other => unreachable(other.to_string()),
     }
@@ -75,7 +75,7 @@ pub(crate) fn is_tls_alert(code: quinn::TransportErrorCode) -> bool {
     (0x100..0x200).contains(&u64::from(code))
 }
 
-/// The peer chose these bytes: short, and printable, before they reach a log.
+/// Sanitizes a peer-controlled close reason for logging.
 pub(crate) fn reason_text(reason: &[u8]) -> String {
     const CHARS_MAX: usize = 300;
     let text = String::from_utf8_lossy(reason);

@@ -1,4 +1,4 @@
-//! Copies bytes both ways between two streams, in large pieces, and holds no memory for them while nothing comes.
+//! Bidirectional copying between two streams, in large chunks and without holding buffers while idle.
 
 use std::future::poll_fn;
 use std::io;
@@ -14,20 +14,21 @@ use tokio::time::{Instant, sleep};
 use crate::dial::Duplex;
 
 const PIECE_BYTES: usize = 64 * 1024;
-/// After so many, others get the thread.
+/// The task yields after copying this many bytes.
 const TURN_BYTES: u64 = 128 * 1024;
 
-/// Until both have ended, or one fails. The end of one way is passed on, and the other stays open.
+/// Relays until both directions reach EOF or an error occurs. Half-closes are propagated.
 pub async fn relay(one: &mut impl Duplex, other: &mut impl Duplex) -> io::Result<()> {
     relay_until(|_, there, back| there.has_ended() && back.has_ended(), one, other).await
 }
 
-/// Until one has ended: for protocols in which a stream that is half closed means nothing.
+/// Relays until either direction reaches EOF, for protocols that do not use half-close.
 pub async fn relay_until_one_ends(one: &mut impl Duplex, other: &mut impl Duplex) -> io::Result<()> {
     relay_until(|_, there, back| there.has_ended() || back.has_ended(), one, other).await
 }
 
-/// As [`relay`], but when one way has ended, the other may stand still only so long: for strangers, who may never close theirs.
+/// Like [`relay`], but a half-closed connection times out after being idle for `linger`. Use this for
+/// untrusted peers, which may never close.
 pub async fn relay_lingering(
     one: &mut impl Duplex,
     other: &mut impl Duplex,
@@ -64,10 +65,10 @@ async fn relay_until(
 
 #[derive(Default)]
 struct Way {
-    /// What the receiver did not take at once.
+    /// Data that the writer has not accepted yet.
     waiting: Vec<u8>,
     stage: Stage,
-    /// How many the receiver has taken.
+    /// The total number of bytes written.
     bytes: u64,
 }
 
@@ -102,7 +103,7 @@ impl Way {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            // Nor must streams keep it that always have a little.
+            // Consume cooperative budget, so that a steady trickle of small reads also yields.
             let turn = ready!(poll_proceed(cx));
             let mut read = ReadBuf::uninit(piece);
             if Pin::new(&mut *from).poll_read(cx, &mut read)?.is_pending() {
@@ -123,7 +124,8 @@ impl Way {
     }
 }
 
-/// As many as are taken now. If that is not all, the task is woken when more are.
+/// Writes as much as possible without blocking and returns the count. After a short write, the task is woken
+/// when `writer` is ready.
 fn write(cx: &mut Context<'_>, to: &mut impl Duplex, bytes: &[u8], total: &mut u64) -> io::Result<usize> {
     let mut written = 0;
     while written < bytes.len() {

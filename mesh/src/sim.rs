@@ -1,9 +1,9 @@
-//! A network of nodes in one process, with delays, losses, partitions and crashes drawn from one seed.
+//! An in-process simulated network with seeded delays, packet loss, partitions and crashes.
 //!
-//! On tokio's paused clock and a current-thread runtime a run is a function of its seed. The failures are those of QUIC:
-//! bytes arrive in order or not at all, a lost packet costs a retransmission, a cut path first looks like a slow one and
-//! breaks its streams only after [`BREAKS_AFTER`]; a node that was killed says nothing until it is up again.
-//! Beyond that, messages can be [repeated](SimNetwork::repeat), as by a sender that tries again.
+//! With Tokio's paused clock and a current-thread runtime, a run is determined by its seed. Failures behave
+//! as in QUIC: bytes arrive in order or not at all, and a lost packet costs a retransmission. A partitioned
+//! path looks slow until its streams fail after [`PATH_TIMEOUT`], and a crashed node is silent until it
+//! restarts. Messages can also be [duplicated](SimNetwork::set_duplication) to simulate retries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -22,35 +22,35 @@ use crate::link::{Link, LinkError, StreamHandler};
 use crate::memory;
 use crate::stream::StreamHeader;
 
-/// How long a path may be cut before the streams over it break, like a connection's idle timeout.
+/// How long a path can be partitioned before its streams fail, like a connection's idle timeout.
 pub const BREAKS_AFTER: Duration = Duration::from_secs(5);
 const STREAM_BYTES: usize = 256 * 1024;
 const PACKET_BYTES: usize = 64 * 1024;
-/// Longer than a lease, and than an election takes.
+/// The maximum delay of a duplicate. Longer than both a lease and an election.
 const REPEATED_WITHIN_MS: u64 = 8_000;
 
-/// What every packet goes through.
+/// The latency and loss applied to every packet.
 #[derive(Debug, Clone)]
 pub struct Weather {
     pub delay_ms: RangeInclusive<u64>,
-    /// Of a thousand packets, how many are lost and sent again.
+    /// The number of packets per thousand that are lost and retransmitted.
     pub lost_per_mille: u64,
     pub retransmit_ms: RangeInclusive<u64>,
 }
 
 impl Weather {
-    /// A data centre.
+    /// Low latency and no loss, as in a data centre.
     pub fn fair() -> Weather {
         Weather { delay_ms: 0..=2, lost_per_mille: 0, retransmit_ms: 0..=0 }
     }
 
-    /// A line that loses one packet in ten.
+    /// A link that loses one packet in ten.
     pub fn lossy() -> Weather {
         Weather { delay_ms: 1..=10, lost_per_mille: 100, retransmit_ms: 20..=200 }
     }
 }
 
-/// Clones are the same network.
+/// A handle to a simulated network. Clones share the same network.
 #[derive(Clone)]
 pub struct SimNetwork {
     shared: Arc<Shared>,
@@ -58,7 +58,7 @@ pub struct SimNetwork {
 
 struct Shared {
     state: Mutex<State>,
-    /// Told when paths or nodes change. Not a `watch`, which wakes those that wait in random order.
+    /// Notified when paths or nodes change. A `watch` would wake waiters in a nondeterministic order.
     changed: Notify,
 }
 
@@ -66,7 +66,7 @@ struct State {
     random: SplitMix,
     weather: Weather,
     nodes: BTreeMap<NodeId, Up>,
-    /// From, to.
+    /// The partitioned paths, as `(from, to)`.
     cut: BTreeSet<(NodeId, NodeId)>,
     repeated_per_mille: u64,
 }
@@ -75,7 +75,7 @@ struct State {
 #[derive(Clone)]
 struct Up {
     handler: Arc<dyn StreamHandler>,
-    /// Cancelled by the crash.
+    /// Cancelled when the node crashes.
     life: CancellationToken,
 }
 
@@ -91,12 +91,12 @@ impl SimNetwork {
         SimNetwork { shared: Arc::new(Shared { state: Mutex::new(state), changed: Notify::new() }) }
     }
 
-    /// The node's way to the others. It works while the node is up.
+    /// Returns the node's link to its peers, which works while the node is up.
     pub fn link(&self, node: NodeId) -> Arc<dyn Link> {
         Arc::new(SimLink { network: self.clone(), node })
     }
 
-    /// The node is up from now on, and serves its peers' streams.
+    /// Starts the node, with `handler` serving its inbound streams.
     pub fn start(&self, node: NodeId, handler: Arc<dyn StreamHandler>) {
         self.change(|state| {
             let up = Up { handler, life: CancellationToken::new() };
@@ -106,7 +106,7 @@ impl SimNetwork {
         });
     }
 
-    /// The node is gone without a word. Its own ends of streams break; its peers find out in time.
+    /// Crashes the node without notifying its peers, which detect the failure later.
     pub fn crash(&self, node: NodeId) {
         self.change(|state| {
             if let Some(up) = state.nodes.remove(&node) {
@@ -115,7 +115,7 @@ impl SimNetwork {
         });
     }
 
-    /// Nothing gets from one to the other any more. The other way is another path.
+    /// Drops all packets from `from` to `to`. The reverse direction is unaffected.
     pub fn cut_one_way(&self, from: NodeId, to: NodeId) {
         self.change(|state| {
             state.cut.insert((from, to));
@@ -144,13 +144,14 @@ impl SimNetwork {
         self.change(|state| state.weather = weather);
     }
 
-    /// So many of a thousand packets that ask something arrive a second time, up to seconds later, on a stream of their own. Proposals are
-    /// left out: nobody sends one twice that may have arrived.
+    /// Duplicates `per_mille` of every thousand request packets, delivering each on a new stream up to
+    /// several seconds later. Proposals are exempt, because a proposal that may have arrived is never
+    /// retried.
     pub fn repeat(&self, per_mille: u64) {
         self.state().repeated_per_mille = per_mille;
     }
 
-    /// A number below `bound`, from the network's seed.
+    /// Returns a seeded random number below `bound`.
     pub fn random_below(&self, bound: u64) -> u64 {
         self.state().random.below(bound)
     }
@@ -246,7 +247,7 @@ impl Link for SimLink {
     }
 }
 
-/// Carries the bytes of one stream, until both sides are done, or it breaks.
+/// Carries the bytes of one stream until both sides finish or the stream fails.
 struct Wire {
     network: SimNetwork,
     from: NodeId,
@@ -267,7 +268,7 @@ impl Wire {
         let there = self.carry_one_way(near_read, far_write, self.from, self.to);
         let back = self.carry_one_way(far_read, near_write, self.to, self.from);
         let both = async { tokio::try_join!(there, back) };
-        // Who has crashed is silent at first; the other side finds out when the path breaks, or when the node is up again.
+        // A crashed node is silent. Its peer notices when the path times out or the node restarts.
         tokio::select! {
             biased;
             () = near_life.cancelled() => self.silence_of(self.from).await,
@@ -331,7 +332,7 @@ impl Wire {
 
 struct Broken;
 
-/// A small generator whose sequence never changes with a library.
+/// A small PRNG, implemented here so that library upgrades cannot change its sequence.
 struct SplitMix(u64);
 
 impl SplitMix {
@@ -360,7 +361,7 @@ mod tests {
     const TWO: NodeId = NodeId(2);
     const SOON: Duration = Duration::from_millis(200);
 
-    /// Sends back what it gets.
+    /// Echoes its input.
     struct Echo;
 
     #[async_trait]
@@ -398,7 +399,7 @@ mod tests {
         assert!(echoed(&mut stream).await);
     }
 
-    /// Counts the messages that it gets.
+    /// Counts received messages.
     struct Count(Mutex<usize>);
 
     #[async_trait]

@@ -1,7 +1,9 @@
-//! What a stream between nodes is for: the header that opens it, and length-prefixed messages on it.
+//! Framing for streams between nodes: a header that identifies the stream's purpose, then length-prefixed
+//! messages.
 //!
-//! A header is `len: u16 big endian` and `len` bytes of [`atoll_api::wire`]; at most [`HEADER_BYTES_MAX`].
-//! A message is `len: u32 big endian` and `len` bytes; the reader names the most it takes.
+//! A header is a big-endian `u16` length followed by at most [`HEADER_BYTES_MAX`] bytes in the
+//! [`atoll_api::wire`] format. A message has a big-endian `u32` length, and each reader sets its own size
+//! limit.
 
 use std::io;
 use std::time::Duration;
@@ -18,10 +20,10 @@ use crate::dial::IdleTimer;
 use crate::link::{Link, LinkError};
 
 pub const HEADER_BYTES_MAX: usize = 1024;
-/// The most that [`call`] takes as an answer. What may be longer is streamed in several messages.
+/// The maximum size of a response to [`call`]. Larger payloads are streamed as several messages.
 pub const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Which Raft group. One `cluster`, one per region.
+/// Identifies a Raft group: the `cluster` group or a region's group.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum GroupName {
     Cluster,
@@ -37,61 +39,65 @@ pub enum StreamClass {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StreamHeader {
-    /// Raft RPCs of one group: request and answer messages, owned by `consensus`.
+    /// Raft RPCs for one group. Handled by `consensus`.
     Raft { group: GroupName },
-    /// One snapshot of a group's state on its way to a replica that lags, owned by `consensus`.
+    /// A snapshot of a group's state for a lagging replica. Handled by `consensus`.
     RaftSnapshot { group: GroupName },
-    /// Proposals and read-index questions for a group's leader: request and answer messages, owned by `consensus`.
+    /// Proposals and read-index requests for a group's leader. Handled by `consensus`.
     Propose { group: GroupName },
-    /// Bytes to and from a sandbox that the receiver owns. One answer message (`TunnelAnswer`), then raw bytes.
+    /// A tunnel to a sandbox that the receiver owns. The receiver sends one `TunnelResponse`, then raw bytes
+    /// follow.
     Tunnel {
         sandbox_id: SandboxId,
         generation: Generation,
         target: Target,
         request_id: RequestId,
-        /// Absent from older nodes.
+        /// Older nodes omit this field.
         #[serde(default)]
         idle_timer: IdleTimer,
-        /// Of the request, if it is traced. Absent from older nodes, which also ignore it.
+        /// The request's trace context, if any. Older nodes omit and ignore this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         trace: Option<TraceParent>,
     },
-    /// A control verb to be carried out in the receiver's region, owned by `node`.
+    /// A control operation to execute in the receiver's region. This and all following variants are handled
+    /// by `node`.
     Forward {
         request_id: RequestId,
         /// As in `Tunnel`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         trace: Option<TraceParent>,
     },
-    /// What the receiver's region knows of a sandbox or token, owned by `node`.
+    /// Looks up a sandbox or token in the receiver's region.
     Locate,
-    /// Liveness and load, owned by `node`.
+    /// Reports liveness and load.
     Heartbeat,
-    /// How the receiver's region is, owned by `node`.
+    /// Requests the status of the receiver's region.
     Status,
-    /// Blobs of images that the receiver has, and what names stand for there, owned by `node`.
+    /// Fetches image blobs from the receiver, or resolves image names there.
     Blob,
-    /// An image that the receiver shall have a copy of, owned by `node`.
+    /// Asks the receiver to store a replica of an image.
     Hold,
-    /// The log of a build that the receiver has done or is doing, owned by `node`.
+    /// Streams the log of a running or finished build on the receiver.
     BuildLog,
-    /// Whether a sandbox of the receiver's is by now what it was claimed as, owned by `node`.
+    /// Asks whether a claim has taken effect on one of the receiver's sandboxes.
     Claim,
-    /// Which sandboxes the sender has seen in use, owned by `node`. Only to nodes that know it.
+    /// Reports the sandboxes that the sender has seen in use. Sent only to nodes that support it.
     Activity,
-    /// A sandbox whose disk the receiver shall save now, owned by `node`. Only to nodes that know it.
+    /// Asks the receiver to checkpoint a sandbox's disk now. Sent only to nodes that support it.
     Checkpoint,
-    /// All that the receiver's region knows, owned by `node`. Only to nodes that know it.
+    /// Requests the full state of the receiver's region. Sent only to nodes that support it.
     Backup,
-    /// The next sandbox that the receiver shall hand to another node, owned by `node`. Only to nodes that know it.
+    /// Asks the receiver to move its next sandbox to another node. Sent only to nodes that support it.
     Drain,
-    /// The traced request that the receiver will soon make a sandbox for, owned by `node`. Only to nodes that know it.
+    /// Passes the trace context for a sandbox that the receiver is about to create. Sent only to nodes that
+    /// support it.
     Cause,
-    /// What happens to sandboxes of the receiver's region, owned by `node`. Only to nodes that know it.
+    /// Subscribes to sandbox events in the receiver's region. Sent only to nodes that support it.
     Events,
-    /// When the receiver knows the sandboxes of its region to have been used, owned by `node`. Only to nodes that know it.
+    /// Requests the last-use times of sandboxes in the receiver's region. Sent only to nodes that support it.
     LastUses,
-    /// When the receiver has seen some API keys in use, owned by `node`. Only to nodes that know it.
+    /// Requests the times at which the receiver last saw certain API keys. Sent only to nodes that support
+    /// it.
     KeyUses,
     /// A request to count the replicas in the receiver's region. Sent only to nodes that support it.
     Replication,
@@ -125,16 +131,16 @@ impl StreamHeader {
     }
 }
 
-/// Why nothing could be read from, or written to, a stream.
+/// An error from reading or writing a stream.
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
-    /// The other side finished before this message: the usual end of a conversation.
+    /// The peer finished the stream before this message. This is the normal end of an exchange.
     #[error("the stream ended")]
     Ended,
-    /// The peer, or a newer version of it: this is not what was expected.
+    /// The message could not be decoded, possibly because the peer runs a newer version.
     #[error("{0}")]
     Malformed(#[from] WireError),
-    /// The peer, or a bug: more than the reader or the framing takes.
+    /// The message exceeds the limit of the reader or the framing.
     #[error("{bytes} bytes are more than the {bytes_max} allowed")]
     TooLong { bytes: usize, bytes_max: usize },
     /// The stream or its connection broke.
@@ -142,7 +148,7 @@ pub enum StreamError {
     Io(#[from] io::Error),
 }
 
-/// The header as it stands at the front of a stream.
+/// Encodes a header with its length prefix.
 pub fn encode_header(header: &StreamHeader) -> Result<Vec<u8>, StreamError> {
     let body = wire::encode(header)?;
     if body.len() > HEADER_BYTES_MAX {
@@ -152,7 +158,8 @@ pub fn encode_header(header: &StreamHeader) -> Result<Vec<u8>, StreamError> {
     Ok([&length.to_be_bytes()[..], &body].concat())
 }
 
-/// Reads the header at the front of `bytes`, and says how many bytes it took. Any bytes at all may come in here.
+/// Decodes the header at the start of `bytes` and returns it with its encoded length. Safe for untrusted
+/// input.
 pub fn decode_header(bytes: &[u8]) -> Result<(StreamHeader, usize), StreamError> {
     let (length, rest) = bytes.split_first_chunk::<2>().ok_or(StreamError::Ended)?;
     let length = header_length(*length)?;
@@ -211,7 +218,7 @@ where
     if bytes > bytes_max {
         return Err(StreamError::TooLong { bytes, bytes_max });
     }
-    // Room grows with what has come, not with what was announced.
+    // Grow the buffer as data arrives instead of trusting the announced length.
     let mut body = Vec::with_capacity(bytes.min(64 * 1024));
     stream.take(u64::from(length)).read_to_end(&mut body).await?;
     if body.len() < bytes {
@@ -224,7 +231,7 @@ fn ended(e: io::Error) -> StreamError {
     if e.kind() == io::ErrorKind::UnexpectedEof { StreamError::Ended } else { StreamError::Io(e) }
 }
 
-/// Asks a peer one question on a stream of its own: one message there, one back, within `deadline` in all.
+/// Sends one request on a new stream and reads one response, all within `deadline`.
 pub async fn call<Question, Answer>(
     link: &dyn Link,
     peer: NodeId,
@@ -246,8 +253,8 @@ where
     tokio::time::timeout(deadline, conversation).await.unwrap_or(Err(LinkError::TimedOut(peer)))
 }
 
-/// The last message of a conversation: writes it and finishes this side. A stream that is dropped without this is
-/// reset, and what was written last may never arrive.
+/// Writes a final message and finishes the stream. A stream that is dropped unfinished is reset, and its last
+/// writes may be lost.
 pub async fn answer<S, T>(stream: &mut S, message: &T) -> Result<(), StreamError>
 where
     S: AsyncWrite + Unpin + ?Sized,
@@ -305,7 +312,7 @@ mod tests {
             Tunnel { sandbox_id: SandboxId, generation: Generation, target: Target, request_id: RequestId },
         }
         let StreamHeader::Tunnel { sandbox_id, generation, target, request_id, .. } = tunnel() else {
-            unreachable!("it is one")
+            unreachable!("`tunnel` returns a tunnel header")
         };
         let bytes = wire::encode(&Older::Tunnel { sandbox_id, generation, target, request_id }).unwrap();
 

@@ -1,25 +1,27 @@
-//! What the owner of a sandbox answers before the bytes of a tunnel flow.
+//! The response that a sandbox's owner sends before tunnel data flows.
 
 use atoll_api::sandbox::Placement;
 use serde::{Deserialize, Serialize};
 
 use crate::dial::DialError;
 
-/// Room for one [`TunnelResponse`].
+/// The maximum encoded size of a [`TunnelResponse`].
 pub const TUNNEL_ANSWER_BYTES_MAX: usize = 16 * 1024;
 
-/// The one message of a `Tunnel` stream, from its receiver. Raw bytes follow `Connected`, nothing follows the others.
+/// The receiver's only message on a `Tunnel` stream. Raw bytes follow `Connected`; the other variants end the
+/// stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TunnelResponse {
     Connected,
     Refused(DialFault),
-    /// The receiver does not own this generation. Where it believes the sandbox is, if it knows: look again, dial once more.
+    /// The receiver does not own this generation. Includes the current placement if known. The caller should
+    /// look the sandbox up again and retry once.
     Moved {
         current: Option<Placement>,
     },
 }
 
-/// [`DialError`] as it travels: a promise to older and newer nodes, so it only grows.
+/// The wire form of [`DialError`]. For compatibility between versions, variants may only be added.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DialFault {
     NotFound,

@@ -1,5 +1,5 @@
-//! Connections from peers: a certificate of ours, a member, then a welcome; after that, a task for each stream.
-//! Who shows no certificate may only join.
+//! Accepts inbound connections. A member with a valid certificate gets a welcome message, and each of its
+//! streams gets a task. A peer without a certificate may only join.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -24,22 +24,22 @@ use crate::quic::bytes::QuicStream;
 use crate::quic::{ALPN_BULK, ALPN_JOIN, ALPN_RAFT, CloseCode};
 use crate::stream::{StreamClass, StreamError, read_header};
 
-/// Handshakes in progress; one more is refused.
+/// The maximum number of concurrent handshakes. Further attempts are refused.
 const HANDSHAKES_MAX: usize = 256;
-/// With so many in progress, a stranger must first prove that its address is its own.
+/// Above this many concurrent handshakes, peers must validate their address with a QUIC Retry.
 const HANDSHAKES_UNPROVEN_MAX: usize = 64;
 const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
-/// A stream's header must follow its first byte within this.
+/// The time limit for reading a stream's header.
 const HEADER_DEADLINE: Duration = Duration::from_secs(5);
-/// Connections of one peer and class; a newer one closes the oldest. More than one, because a peer that lost its network
-/// comes back before the old connection has died.
+/// The maximum number of connections per peer and class, beyond which the oldest is closed. A peer may
+/// reconnect after a network failure before its old connection times out.
 const CONNECTIONS_PER_PEER_MAX: usize = 4;
-/// Nodes that join at the same moment; one more is told to come again.
+/// The maximum number of concurrent joins. Further nodes are asked to retry.
 const JOINS_AT_ONCE_MAX: usize = 16;
-/// How long a handler may still run after the endpoint was told to stop.
+/// How long shutdown waits for handlers.
 const HANDLERS_STOP_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The connections that peers have made and that were admitted.
+/// The registry of inbound peer connections.
 #[derive(Default)]
 pub(super) struct Accepted {
     connections: Mutex<Vec<(NodeId, StreamClass, quinn::Connection)>>,
@@ -74,7 +74,7 @@ impl Accepted {
     }
 }
 
-/// What every accepted connection needs.
+/// State shared by all inbound connections.
 #[derive(Clone)]
 struct Acceptor {
     shared: Arc<Shared>,
@@ -82,7 +82,7 @@ struct Acceptor {
     joins: Arc<dyn JoinHandler>,
     handshakes: Arc<Semaphore>,
     joining: Arc<Semaphore>,
-    /// Every connection and every stream. They end with `cancel`.
+    /// Tracks all connection and stream tasks, which `cancel` stops.
     tasks: TaskTracker,
     cancel: CancellationToken,
 }
@@ -123,7 +123,7 @@ pub(super) async fn serve(
 }
 
 impl Acceptor {
-    /// The only way a task starts here: owned by `tasks`, ended by `cancel`.
+    /// Spawns a tracked, cancellable task. All tasks in this module must be spawned this way.
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let cancel = self.cancel.clone();
         self.tasks.spawn(async move {
@@ -196,14 +196,14 @@ impl Acceptor {
             Ok(peer) => peer,
             Err(cause) => return connection.close(CloseCode::Unfit.into(), cause.as_bytes()),
         };
-        // Entered first and judged then: a `recheck` in between would have missed it.
+        // Register before checking membership, so that a concurrent `recheck` cannot miss the connection.
         self.shared.accepted.enter(peer, class, &connection);
         let _leave = Leave { accepted: &self.shared.accepted, connection: &connection };
         if !self.shared.members.admits(peer) {
             return expel(&connection, peer);
         }
         if let Err(error) = welcome(&connection).await {
-            return debug!(%peer, %error, "left before it was welcomed");
+            return debug!(%peer, %error, "peer disconnected before the welcome message");
         }
         info!(%peer, ?class, "peer connected");
         self.shared.dialer.forgive(peer);
@@ -219,7 +219,7 @@ impl Acceptor {
     ) -> quinn::ConnectionError {
         let max = self.shared.config.streams_per_connection_max;
         let mut allowance = Allowance::new(connection, max);
-        // QUIC counts a stream until both sides have finished it; a handler may go on after that.
+        // Limit handlers separately, because a handler can keep running after QUIC stops counting its stream.
         let handlers = Arc::new(Semaphore::new(max as usize));
         loop {
             let permit = tokio::select! {
@@ -250,7 +250,7 @@ impl Drop for Leave<'_> {
     }
 }
 
-/// A header that is late, malformed or of the other class ends its stream and nothing else.
+/// Reads the header and runs the handler. A late, malformed or wrong-class header fails only this stream.
 async fn stream(
     mut stream: QuicStream,
     peer: NodeId,
@@ -264,9 +264,9 @@ async fn stream(
             handler.handle(peer, header, Box::new(stream)).await;
         }
         Ok(Ok(header)) => warn!(%peer, ?header, ?class, "stream on a connection of the other class: dropped"),
-        // A peer that gave up a question before it was asked.
+        // The peer cancelled the request before sending the header.
         Ok(Err(error @ (StreamError::Io(_) | StreamError::Ended))) => {
-            debug!(%peer, %error, "stream broken off")
+            debug!(%peer, %error, "stream closed before its header")
         }
         Ok(Err(error)) => warn!(%peer, %error, "stream with a malformed header: dropped"),
         Err(_) => debug!(%peer, "stream without a header: dropped"),

@@ -1,8 +1,10 @@
-//! Connections to peers: one for each (peer, class), made once however many ask at the same time, and made again when it
-//! has died. An attempt belongs to nobody who waits for it: it goes on when a waiter's deadline passes.
+//! Outbound connections, one per peer and class. Concurrent callers share a single connection attempt, which
+//! continues even if they time out. A closed connection is redialed on its next use.
 //!
-//!   (none) ──open──▶ Connecting ──welcome──▶ Connected ──dies──▶ Connecting …
-//!                        └──────fails──────▶ Failed ──back-off over, open──▶ Connecting …
+//! ```text
+//! Idle ──open──▶ Connecting ──welcome──▶ Connected ──closed, open──▶ Connecting …
+//!                    └───────error─────▶ Failed ──backoff elapsed, open──▶ Connecting …
+//! ```
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -24,18 +26,17 @@ use crate::quic::transport::{Role, transport};
 use crate::quic::{CloseCode, allowance, alpn, link_error};
 use crate::stream::StreamClass;
 
-/// A peer that has not answered an attempt for this long is unreachable to those who wait. The attempt goes on.
-/// One with which another connection is up is slow and not gone: for it they wait to the attempt's end.
+/// After this long, callers treat the peer as unreachable while the attempt continues. If another connection
+/// to the peer is up, the peer is only slow, so callers wait for the whole attempt.
 const PATIENCE: Duration = Duration::from_millis(900);
-/// An attempt ends after this, all addresses together.
+/// The time limit for one attempt across all addresses.
 const ATTEMPT_DEADLINE: Duration = Duration::from_secs(3);
-/// After a failed attempt there is no other one for this long, doubled with each failure…
+/// The initial backoff after a failed attempt. It doubles with each failure.
 const BACK_OFF_MIN: Duration = Duration::from_millis(50);
-/// … up to this.
 const BACK_OFF_MAX: Duration = Duration::from_secs(1);
-/// Of the addresses a name resolves to, so many are tried.
+/// The maximum number of resolved addresses to try.
 const ADDRESSES_MAX: usize = 4;
-/// What an accepting node says when it has admitted us: the version of this conversation.
+/// The message by which the accepting node confirms admission. It contains the protocol version.
 pub(super) const WELCOME: &[u8] = &[1];
 
 type Outcome = Result<quinn::Connection, LinkError>;
@@ -49,7 +50,7 @@ pub(super) struct Dialer {
 #[derive(Default)]
 struct Slot {
     state: State,
-    /// Attempts in a row that failed.
+    /// The number of consecutive failed attempts.
     failures: u32,
 }
 
@@ -78,13 +79,13 @@ impl Dialer {
         let patience = if shared.dialer.reaches(peer) { ATTEMPT_DEADLINE } else { PATIENCE };
         let decided = tokio::time::timeout_at(since + patience, outcome.wait_for(Option::is_some)).await;
         match decided {
-            Ok(Ok(outcome)) => outcome.clone().expect("waited until it was there"),
+            Ok(Ok(outcome)) => outcome.clone().expect("`wait_for` returned a set outcome"),
             Ok(Err(_)) => Err(unreachable("this node is stopping")),
             Err(_) => Err(unreachable("no response yet")),
         }
     }
 
-    /// What is known of the connection now; starts an attempt if one is due.
+    /// Returns the connection's current state, starting an attempt if one is due.
     fn look(shared: &Arc<Shared>, peer: NodeId, class: StreamClass) -> Look {
         let mut slots = lock(&shared.dialer.slots);
         let slot = slots.entry((peer, class)).or_default();
@@ -101,7 +102,7 @@ impl Dialer {
             State::Idle | State::Connected(_) | State::Failed { .. } => {}
         }
         if shared.members.address(peer).is_none() {
-            // Nothing was tried, so nothing is remembered: the address may come with the next entry of the log.
+            // Do not back off, because the address may arrive with the next log entry.
             slots.remove(&(peer, class));
             return Look::Known(Err(LinkError::UnknownPeer(peer)));
         }
@@ -110,12 +111,12 @@ impl Dialer {
         slot.state = State::Connecting { since, outcome: outcome.clone() };
         let (attempt, stopped) =
             (attempt(shared.clone(), peer, class, decide), shared.dialer.stopped.clone());
-        // Bounded by its deadline and by `stopped`; its outcome comes back through the slot.
+        // The task is bounded by its deadline and by `stopped`, and reports its outcome through the slot.
         shared.drivers.spawn(async move { stopped.run_until_cancelled(attempt).await });
         Look::Wait { since, outcome }
     }
 
-    /// Whether some connection to the peer is up, of any class.
+    /// Returns whether a connection of any class to the peer is up.
     fn reaches(&self, peer: NodeId) -> bool {
         lock(&self.slots).iter().any(|((p, _), slot)| {
             *p == peer
@@ -137,7 +138,7 @@ impl Dialer {
         }
     }
 
-    /// Membership has changed. An attempt in flight finds out by itself: it asks again before it is used.
+    /// Applies a membership change. In-flight attempts check membership again before they complete.
     pub(super) fn recheck(&self, admits: impl Fn(NodeId) -> bool) {
         lock(&self.slots).retain(|(peer, _), slot| match &slot.state {
             State::Connecting { .. } => true,
@@ -152,7 +153,8 @@ impl Dialer {
         });
     }
 
-    /// The peer has just shown that it lives and takes us for a member: what failed before says nothing any more.
+    /// Clears the backoff for a peer that just connected to us, since it is evidently up and accepts us as a
+    /// member.
     pub(super) fn forgive(&self, peer: NodeId) {
         lock(&self.slots).retain(|(p, _), slot| *p != peer || !matches!(slot.state, State::Failed { .. }));
     }
@@ -190,7 +192,7 @@ async fn attempt(
 ) {
     let outcome = match timeout(ATTEMPT_DEADLINE, connect(&shared, peer, class)).await {
         Ok(outcome) => outcome,
-        Err(_) => Err(LinkError::Unreachable { peer, cause: "no answer".into() }),
+        Err(_) => Err(LinkError::Unreachable { peer, cause: "no response".into() }),
     };
     match &outcome {
         Ok(connection) => info!(%peer, ?class, address = %connection.remote_address(), "connected"),
@@ -260,8 +262,8 @@ fn client_config(
     Ok(config)
 }
 
-/// TLS lets a client believe it is connected before the server has looked at its certificate, and membership is looked
-/// at later still. So a connection counts only when the peer has said that it admitted us.
+/// Connects and waits for the welcome message. The client's TLS handshake completes before the server has
+/// checked its certificate and membership, so only the welcome confirms the connection.
 async fn connect_to(
     shared: &Shared,
     peer: NodeId,

@@ -1,10 +1,12 @@
-//! How many streams a peer may open on a connection: a few times as many as it uses.
+//! Adapts a connection's concurrent stream limit to a small multiple of the peer's actual usage.
 //!
-//! quinn keeps a slot for each stream that is allowed, takes them in turn, and leaves each as large as its largest transfer has made it: up to
-//! some 100 KiB. A generous allowance would therefore grow for days, however few streams are open at a time.
+//! quinn keeps a slot for each allowed stream and uses the slots in rotation. Each slot retains the memory of
+//! its largest transfer, up to about 100 KiB. With a high limit, memory would grow for days even if few
+//! streams are open at once.
 //!
-//! QUIC counts a stream until both sides have ended it, so only the peer knows for sure that it has none left. quinn does not send
-//! `STREAMS_BLOCKED`; an empty one-way stream says it instead. The first of those only says that the peer knows how to.
+//! QUIC counts a stream until both sides have finished it, so only the peer knows when it is blocked. quinn
+//! does not send `STREAMS_BLOCKED`, so the peer opens an empty unidirectional stream instead. The first such
+//! stream only announces support for this signal.
 
 use std::time::Duration;
 
@@ -14,11 +16,12 @@ use tokio::time::Instant;
 
 const AT_FIRST: u32 = 512;
 const AT_LEAST: u32 = 32;
-/// A slot is free again a round trip after its stream has ended. If a lap takes less than this many, the peer needs the slots for that.
+/// A slot is reusable one round trip after its stream ends. If a cycle takes fewer round trips than this, the
+/// peer needs its slots, so the limit is not lowered.
 const LAP_ROUND_TRIPS_MIN: u32 = 8;
 const LAP_MIN: Duration = Duration::from_millis(100);
 
-/// Of the side that takes streams.
+/// The stream limit on the accepting side of a connection.
 pub(crate) struct Allowance<'a> {
     connection: &'a Connection,
     allowed: u32,
@@ -27,7 +30,7 @@ pub(crate) struct Allowance<'a> {
     lap: Lap,
 }
 
-/// As many streams as are allowed.
+/// A measurement period, which lasts until the peer has opened as many streams as the limit.
 struct Lap {
     began: Instant,
     streams: u32,
@@ -49,7 +52,7 @@ impl Allowance<'_> {
         Allowance { connection, allowed: Allowance::at_first(max), max, can_ask: false, lap: Lap::begin() }
     }
 
-    /// `handled`: streams that have a handler now.
+    /// Accepts the next stream. `active` is the number of running handlers.
     pub(crate) async fn accept(&mut self, handled: u32) -> Result<(SendStream, RecvStream), ConnectionError> {
         self.follow(handled);
         loop {
@@ -58,7 +61,7 @@ impl Allowance<'_> {
                 biased;
                 accepted = self.connection.accept_bi() => return accepted,
                 Ok(mut plea) = self.connection.accept_uni(), if listens => {
-                    // Reading its end lets the peer send the next at once.
+                    // Reading to EOF lets the peer send its next signal immediately.
                     let _ = plea.read(&mut [0]).now_or_never();
                     if std::mem::replace(&mut self.can_ask, true) {
                         self.allow(self.allowed.saturating_mul(2));
@@ -70,9 +73,9 @@ impl Allowance<'_> {
 
     fn follow(&mut self, handled: u32) {
         self.lap.streams += 1;
-        // A peer that cannot ask may be keeping every stream that it has opened.
+        // A peer that cannot signal may still hold every stream that it has opened.
         let used = if self.can_ask { handled } else { handled.max(self.lap.streams) };
-        // Before it has to ask, which costs a round trip.
+        // Raise the limit before the peer blocks, which would cost a round trip.
         if used >= self.allowed / 2 {
             return self.allow(self.allowed.saturating_mul(2));
         }
@@ -87,7 +90,7 @@ impl Allowance<'_> {
         }
     }
 
-    /// What was allowed before stays so until it has been used.
+    /// Sets the limit. Stream credit that was already granted remains valid.
     fn allow(&mut self, streams: u32) {
         let streams = streams.min(self.max);
         if streams != self.allowed {
@@ -97,12 +100,13 @@ impl Allowance<'_> {
     }
 }
 
-/// Tells a peer that it may keep the allowance small. One of an earlier release takes no such stream.
+/// Tells the peer that this node signals when it is blocked, so the limit can stay low. Earlier releases do
+/// not accept this stream.
 pub(crate) fn announce(connection: &Connection) {
     drop(connection.open_uni().now_or_never());
 }
 
-/// Opens a stream, and asks for more while none is left. The peer takes one plea at a time.
+/// Opens a stream, signalling the peer while blocked on the limit. The peer accepts one signal at a time.
 pub(crate) async fn open(connection: &Connection) -> Result<(SendStream, RecvStream), ConnectionError> {
     loop {
         tokio::select! {

@@ -1,6 +1,8 @@
-//! Bounds what waits in a node for readers that are slow, or read nothing. QUIC takes a window's worth for each stream whether or not it is
-//! read, so a tenant's deaf clients could fill the node's memory and the connection's window, and with that stop every other stream.
-//! Above a number of such streams, those of the sandbox with the most are cut.
+//! Bounds the data that a node buffers for slow or stalled readers.
+//!
+//! QUIC buffers a full window for each stream whether or not it is read. One tenant's stalled clients could
+//! therefore exhaust the node's memory and the connection window, blocking all other streams. Above a limit,
+//! backlogged streams are aborted, starting with the sandbox that has the most.
 
 use std::collections::{BinaryHeap, HashMap};
 use std::sync::{Arc, Mutex, Weak};
@@ -14,7 +16,7 @@ use crate::endpoint::lock;
 
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
 
-/// One per endpoint, for the streams to and from sandboxes.
+/// Tracks one endpoint's sandbox streams.
 #[derive(Default)]
 pub(crate) struct Backlog {
     streams: Mutex<Vec<(SandboxId, Weak<Inbox>)>>,
@@ -25,7 +27,7 @@ impl Backlog {
         lock(&self.streams).push((sandbox_id, Arc::downgrade(inbox)));
     }
 
-    /// Never returns.
+    /// Periodically aborts backlogged streams in excess of `backlogged_max`. Never returns.
     pub(crate) async fn keep_below(&self, behind_max: usize) {
         loop {
             tokio::time::sleep(SWEEP_EVERY).await;
@@ -51,7 +53,8 @@ impl Backlog {
             }
         }
         let too_many = behind.values().map(Vec::len).sum::<usize>().saturating_sub(behind_max);
-        // Each sandbox's streams get ranks, the highest for the one that has been unread longest. The highest of all go.
+        // Rank each sandbox's streams by how long they have been unread, then abort the highest ranks
+        // overall.
         let mut ranked = BinaryHeap::new();
         for (sandbox_id, streams) in &mut behind {
             streams.sort_unstable_by_key(|(unread_for, _)| *unread_for);

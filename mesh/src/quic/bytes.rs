@@ -24,7 +24,7 @@ impl QuicStream {
         QuicStream { send, inbox: Arc::new(Inbox::new(recv)), finished: false }
     }
 
-    /// Lets it count against its sandbox, if it leads to one.
+    /// Registers the stream with `backlog` if it is a sandbox tunnel.
     pub(crate) fn enter(&self, backlog: &Backlog, header: &StreamHeader) {
         if let StreamHeader::Tunnel { sandbox_id, .. } = header {
             backlog.watch(*sandbox_id, &self.inbox);
@@ -57,18 +57,18 @@ impl AsyncWrite for QuicStream {
 
 impl Drop for QuicStream {
     fn drop(&mut self) {
-        // Left alone, quinn would finish the stream, and a reader could not tell a cut answer from a whole one.
+        // By default quinn finishes a dropped stream, which would make a truncated response look complete.
         if !self.finished {
             let _ = self.send.reset(STREAM_DROPPED);
         }
-        // The receiving half tells the peer by itself to stop sending.
+        // Dropping the receive half sends `STOP_SENDING` automatically.
     }
 }
 
 fn write_error(error: WriteError) -> io::Error {
     match error {
         WriteError::ConnectionLost(closed) => connection_lost(&closed),
-        // The other side will read no more, as a socket says it.
+        // Report this the way a TCP socket would.
         WriteError::Stopped(_) => io::Error::new(io::ErrorKind::BrokenPipe, "the peer stopped reading"),
         other => other.into(),
     }

@@ -1,4 +1,4 @@
-//! The receiving half of a stream, which `backlog` can look into and cut while its reader is busy elsewhere.
+//! The receive half of a stream, which `backlog` can inspect and abort independently of its reader.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -12,21 +12,21 @@ use tokio::io::ReadBuf;
 use super::bytes::connection_lost;
 use crate::endpoint::lock;
 
-/// A reader for which less is waiting is not behind.
+/// A stream counts as backlogged once this much data is unread.
 const BEHIND_BYTES: usize = 64 * 1024;
 
 pub(crate) struct Inbox(Mutex<State>);
 
 struct State {
-    /// `Err`: what the reader is told after `ahead`. quinn says it only once.
+    /// The stream, or the error to return once `buffer` is drained. quinn reports an error only once.
     recv: Result<RecvStream, Ended>,
-    /// Taken from QUIC to see how much is waiting, which it does not tell.
+    /// Data read ahead to measure the backlog, which quinn does not expose.
     ahead: VecDeque<u8>,
-    /// Of the last reader that has found nothing.
+    /// The waker from the last read that returned `Pending`.
     waiting: Option<Waker>,
-    /// Whether it has found nothing since the last look.
+    /// Whether a read has returned `Pending` since the last sweep.
     has_caught_up: bool,
-    /// Looks since it has last read.
+    /// The number of sweeps since the last read.
     unread_for: u32,
 }
 
@@ -75,7 +75,8 @@ impl Inbox {
         read
     }
 
-    /// If much is waiting, and the reader has not caught up since the last look: for how many looks it has read nothing.
+    /// If the stream is backlogged and its reader has not caught up since the last sweep, returns the number
+    /// of sweeps since the last read.
     pub(crate) fn behind(&self) -> Option<u32> {
         let state = &mut *lock(&self.0);
         state.unread_for = state.unread_for.saturating_add(1);
@@ -86,7 +87,7 @@ impl Inbox {
         (state.recv.is_ok() && state.ahead.len() >= BEHIND_BYTES).then_some(state.unread_for)
     }
 
-    /// Frees what is waiting, and tells the sender to stop.
+    /// Discards the buffered data and tells the sender to stop.
     pub(crate) fn cut(&self) {
         let state = &mut *lock(&self.0);
         (state.recv, state.ahead) = (Err(Ended::Cut), VecDeque::new());
@@ -120,7 +121,7 @@ impl State {
     }
 }
 
-/// quinn says only that the connection was lost; why, is what the reader of a log wants to know.
+/// Converts a read error, adding the cause that quinn's "connection lost" message omits.
 fn read_error(error: ReadError) -> io::Error {
     match error {
         ReadError::ConnectionLost(closed) => connection_lost(&closed),

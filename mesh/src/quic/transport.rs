@@ -1,4 +1,4 @@
-//! How connections between nodes are tuned, and why.
+//! QUIC transport tuning for connections between nodes.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -14,23 +14,25 @@ use quinn::{
 use crate::endpoint::{MeshConfig, SegmentationOffload};
 use crate::quic::allowance::Allowance;
 
-/// What one stream may have in flight: 20 MB/s at a round trip of 100 ms.
+/// The per-stream receive window, which allows 20 MB/s at a 100 ms round trip.
 const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-/// What one connection may hold unread. It is twice what `backlog` lets wait, as all streams stand still when it is used up.
+/// The per-connection receive window. It is twice what `backlog` allows, because all streams stall when it is
+/// exhausted.
 const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024 * 1024;
-/// What one connection may have sent and not yet acknowledged.
+/// The maximum unacknowledged data per connection.
 const SEND_WINDOW_BYTES: u64 = 64 * 1024 * 1024;
-/// Used where probes show that the path carries it, as networks with jumbo frames do. quinn hands the kernel ten at a time, which must fit in 64 KiB.
+/// The upper bound for MTU discovery, reached on networks with jumbo frames. quinn sends batches of ten
+/// datagrams, which must fit in 64 KiB.
 const DATAGRAM_BYTES_MAX: u16 = 6_400;
-/// First guess of a round trip: a lost first packet is sent again after three times this.
+/// The initial RTT estimate. A lost first packet is retransmitted after three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
-/// What the kernel should hold between two turns of ours; it gives what `net.core.rmem_max` allows.
+/// The requested socket buffer size. The kernel may cap it at `net.core.rmem_max`.
 const SOCKET_BUFFER_BYTES: usize = 8 * 1024 * 1024;
 
 pub(crate) enum Role {
-    /// Opens streams, and takes one from the peer: the welcome.
+    /// Opens streams, and accepts only the welcome stream.
     Dialing,
-    /// Takes streams, and pleas for more of them.
+    /// Accepts streams and requests to raise the stream limit.
     Accepting,
 }
 
@@ -60,8 +62,8 @@ pub(crate) fn transport(config: &MeshConfig, role: Role) -> Arc<TransportConfig>
     Arc::new(transport)
 }
 
-/// A node that comes back tells its peers at once that their old connections are gone, instead of letting them wait for
-/// silence: the key it proves this with survives the restart, and its connection ids carry no key at all.
+/// Builds a config that lets a restarted node send stateless resets, so peers need not wait for the idle
+/// timeout. The reset key survives restarts, and connection IDs do not depend on any key.
 pub(crate) fn endpoint_config(identity: &NodeIdentity) -> EndpointConfig {
     let reset_key = identity.derive_secret("quic stateless reset");
     let mut config = EndpointConfig::new(Arc::new(ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &reset_key)));
@@ -89,7 +91,7 @@ impl ConnectionIdGenerator for RandomIds {
 pub(crate) fn socket(listen: SocketAddr) -> io::Result<UdpSocket> {
     use rustix::net::sockopt;
     let socket = UdpSocket::bind(listen)?;
-    // As much as we may have; less is slower under load and nothing else.
+    // Best effort: smaller buffers only reduce throughput under load.
     if sockopt::set_socket_recv_buffer_size_force(&socket, SOCKET_BUFFER_BYTES).is_err() {
         let _ = sockopt::set_socket_recv_buffer_size(&socket, SOCKET_BUFFER_BYTES);
     }

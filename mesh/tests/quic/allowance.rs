@@ -1,4 +1,4 @@
-//! How many streams a peer may open follows how many it uses.
+//! Tests that the stream limit adapts to the peer's usage.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use tokio::time::sleep;
 
 use crate::world::*;
 
-/// Enough to halve the first allowance down to the least, and to use up what was allowed before.
+/// Enough streams to shrink the initial limit to the minimum and use up the credit already granted.
 const CALM_STREAMS: usize = 1_200;
 const CALM_PAUSE: Duration = Duration::from_millis(3);
 
-/// How many streams a peer can open without waiting, after it has used them one by one for a while.
+/// Returns how many streams a peer can open without blocking after a period of sequential use.
 async fn left_after_a_calm(can_ask: bool) -> usize {
     let world = World::new();
     let (a, b) = (world.node(), world.node());

@@ -1,4 +1,4 @@
-//! Streams to and from sandboxes whose readers do not read.
+//! Tests for sandbox streams with stalled readers.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::world::*;
 
-/// More than QUIC takes of a stream that is not read.
+/// Larger than a stream's receive window.
 const LARGE: u64 = 3 << 20;
 const SMALL: u64 = 50_000;
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -21,7 +21,7 @@ fn bearing(world: &World, streams_behind_max: usize) -> Node {
     })
 }
 
-/// Else it must end with an error.
+/// Returns whether the stream delivers all `bytes`. A truncated stream must end with an error.
 async fn is_whole(stream: &mut ByteStream, bytes: u64) -> bool {
     let mut read = Vec::new();
     let is_whole = stream.read_to_end(&mut read).await.is_ok();
@@ -45,7 +45,7 @@ async fn the_sandbox_with_most_unread_downloads_loses_some_and_its_neighbours_no
             sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, cut).await.expect("five are too many");
+    timeout(PATIENCE, cut).await.expect("five streams are aborted");
 
     assert!(is_whole(&mut neighbour, LARGE).await);
     for stream in &mut small {
@@ -68,7 +68,7 @@ async fn uploads_that_nobody_reads_are_cut_as_well() {
         ended = upload() => ended,
         ended = upload() => ended,
         ended = upload() => ended,
-        () = sleep(PATIENCE) => panic!("none is cut"),
+        () = sleep(PATIENCE) => panic!("no stream was aborted"),
     };
 
     assert_eq!(first.unwrap_err().kind(), std::io::ErrorKind::BrokenPipe);

@@ -1,4 +1,4 @@
-//! Peers that die, return, move or stop.
+//! Tests for peers that crash, restart, move or shut down.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant, SystemTime};
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::world::*;
 
-/// A node in a runtime of its own, which can be taken away without a word, as by kill -9.
+/// A node on its own runtime, so that it can be killed abruptly, as with `kill -9`.
 struct Mortal {
     runtime: Option<tokio::runtime::Runtime>,
     node: Option<Node>,
@@ -34,7 +34,7 @@ impl Mortal {
         self.node.as_ref().unwrap()
     }
 
-    /// The runtime goes first, so that nothing is left that could say goodbye.
+    /// Shuts down the runtime first, so that the node cannot notify its peers.
     fn kill(&mut self) {
         self.runtime.take().unwrap().shutdown_background();
         self.node.take();
@@ -69,18 +69,18 @@ async fn a_killed_peer_is_noticed_and_then_unreachable() {
 
     b.kill();
 
-    let end = timeout(SOON, stream.read(&mut [0])).await.expect("silence is noticed");
+    let end = timeout(SOON, stream.read(&mut [0])).await.expect("the idle timeout fires");
     assert!(end.is_err());
     assert!(
         matches!(a.ask(peer, "hello").await, Err(LinkError::Unreachable { .. })),
-        "not after its deadline"
+        "the call should fail before its deadline"
     );
 }
 
 #[tokio::test]
 async fn a_peer_that_was_restarted_is_found_again_before_its_silence_is_noticed() {
     let world = World::new();
-    // Silence alone would tell it much later.
+    // Make the idle timeout too long to detect the restart during this test.
     let patient = |config| MeshConfig { idle_timeout: 6 * SOON, ..config };
     let a = world.node_at(world.identity(), "127.0.0.1:0".parse().unwrap(), patient);
     let identity = world.identity();
@@ -94,8 +94,8 @@ async fn a_peer_that_was_restarted_is_found_again_before_its_silence_is_noticed(
 
     let _again = Mortal::born(&world, identity, address);
 
-    // The new process has answered a keep-alive: it knows nothing.
-    let end = timeout(2 * SOON, stream.read(&mut [0])).await.expect("told by a stateless reset");
+    // The restarted node responds to the next keep-alive with a stateless reset.
+    let end = timeout(2 * SOON, stream.read(&mut [0])).await.expect("a stateless reset arrives");
     assert!(end.is_err());
     assert_eq!(a.ask(peer, "hello").await, Ok((a.id, "hello".into())));
 }
@@ -110,7 +110,7 @@ async fn nobody_at_an_address_fails_fast_and_is_found_when_it_appears() {
 
     for _ in 0..3 {
         let failed = a.ask(late.node_id(), "hello").await;
-        assert!(matches!(failed, Err(LinkError::Unreachable { .. })), "not after its deadline: {failed:?}");
+        assert!(matches!(failed, Err(LinkError::Unreachable { .. })), "the call should fail before its deadline: {failed:?}");
     }
 
     let late = world.node_at(late, free, |config| config);
@@ -119,7 +119,7 @@ async fn nobody_at_an_address_fails_fast_and_is_found_when_it_appears() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(SOON, found).await.expect("found once it is there");
+    timeout(SOON, found).await.expect("the peer is reachable once it starts");
 }
 
 #[tokio::test]
@@ -130,7 +130,7 @@ async fn a_deadline_shorter_than_the_handshake_does_not_hinder_the_connection() 
     let first = a.mesh.open(b.id, ECHO, Duration::from_micros(1)).await;
 
     assert_eq!(first.err(), Some(LinkError::TimedOut(b.id)));
-    eventually("the attempt went on", || a.dialed() == [StreamClass::Bulk]).await;
+    eventually("the connection attempt completes", || a.dialed() == [StreamClass::Bulk]).await;
 }
 
 #[tokio::test]
@@ -151,8 +151,8 @@ async fn a_node_that_stops_says_so() {
 
     b.cancel.cancel();
 
-    timeout(SOON, b.serving).await.expect("it stops").unwrap();
-    let end = timeout(SOON / 2, stream.read(&mut [0])).await.expect("told before its silence is noticed");
+    timeout(SOON, b.serving).await.expect("the node stops").unwrap();
+    let end = timeout(SOON / 2, stream.read(&mut [0])).await.expect("the stream fails before the idle timeout");
     assert!(end.is_err());
     assert!(matches!(b.mesh.open(a.id, ECHO, SOON).await, Err(LinkError::Unreachable { .. })));
     assert!(matches!(b.mesh.open(b.id, ECHO, SOON).await, Err(LinkError::Unreachable { .. })));

@@ -1,4 +1,4 @@
-//! How a machine with a token becomes a member.
+//! Tests for the join protocol.
 
 use std::time::SystemTime;
 

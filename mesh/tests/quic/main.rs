@@ -1,4 +1,4 @@
-//! Nodes that talk over real QUIC on the loopback interface: what works, who is refused, and what happens when they die.
+//! Integration tests over real QUIC on loopback, covering streams, authentication and peer failures.
 
 mod allowance;
 mod backlog;

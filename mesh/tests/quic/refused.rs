@@ -24,7 +24,7 @@ async fn our_certificate_refused_by_the_peer_is_said_clearly() {
     let world = World::new();
     let b = world.node();
     let stranger = identity(&world.foreign().ca);
-    // A stranger that believes our CA: only the server is left to refuse.
+    // Make the outsider trust our CA, so that the rejection has to come from the server.
     let mut roots = rustls::RootCertStore::empty();
     roots.add(world.ca.certificate().der().clone()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -61,9 +61,9 @@ async fn a_removed_node_is_cut_off_at_once_and_refused_when_it_returns() {
 
     b.expel(a.id);
 
-    let cut = timeout(Duration::from_secs(1), stream.read(&mut [0])).await.expect("cut at once");
+    let cut = timeout(Duration::from_secs(1), stream.read(&mut [0])).await.expect("the stream fails immediately");
     assert!(cut.unwrap_err().to_string().contains("not a member"));
-    // A resumed session would get past the certificate; asking again and again must not help.
+    // Retry several times, because a resumed session would bypass the certificate check.
     for _ in 0..3 {
         check_refused(a.ask(b.id, "hello").await, &format!("node {} is not a member of this cluster", a.id));
     }
@@ -78,7 +78,7 @@ async fn a_node_that_removed_another_does_not_dial_it() {
 
     a.expel(b.id);
 
-    let cut = timeout(Duration::from_secs(1), stream.read(&mut [0])).await.expect("cut at once");
+    let cut = timeout(Duration::from_secs(1), stream.read(&mut [0])).await.expect("the stream fails immediately");
     assert!(cut.is_err());
     check_refused(a.ask(b.id, "hello").await, &format!("node {} is not a member of this cluster", b.id));
 }

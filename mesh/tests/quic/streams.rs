@@ -1,4 +1,4 @@
-//! Streams between two nodes: order, ends, backpressure and bounds.
+//! Tests for streams between two nodes: ordering, half-close, backpressure and limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,7 +78,7 @@ async fn either_half_of_a_stream_may_end_first() {
     let world = World::new();
     let (a, b) = (world.node(), world.node());
 
-    // Here first: the echo comes after our end.
+    // The local side closes first and still receives the echo.
     let mut stream = a.open(b.id, ECHO).await.unwrap();
     stream.write_all(b"question").await.unwrap();
     stream.shutdown().await.unwrap();
@@ -87,14 +87,14 @@ async fn either_half_of_a_stream_may_end_first() {
     stream.read_to_string(&mut text).await.unwrap();
     assert_eq!(text, "question");
 
-    // There first: we go on writing after its end.
+    // The remote side closes first and still receives our writes.
     let mut stream = a.open(b.id, StreamHeader::Propose { group: GroupName::Cluster }).await.unwrap();
     text.clear();
     stream.read_to_string(&mut text).await.unwrap();
     assert_eq!(text, "that is all");
     stream.write_all(b"not for me").await.unwrap();
     stream.shutdown().await.unwrap();
-    eventually("the handler has read to our end", || *b.handler.told.lock().unwrap() == ["not for me"]).await;
+    eventually("the handler reads to EOF", || *b.handler.told.lock().unwrap() == ["not for me"]).await;
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Nodes on the loopback interface, and what they answer.
+//! The test harness: mesh nodes on loopback and their stream handlers.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ use uuid::Uuid;
 
 pub const SOON: Duration = Duration::from_secs(5);
 
-/// Where everybody listens, and whom one node takes for a member.
+/// One node's view of peer addresses and membership.
 #[derive(Clone, Default)]
 pub struct View {
     pub addresses: Arc<Mutex<HashMap<NodeId, String>>>,
@@ -129,7 +129,7 @@ impl Node {
         dialed.map(|c| c.class).collect()
     }
 
-    /// A connection that speaks QUIC and TLS rightly and may then misbehave.
+    /// Opens a bare QUIC connection with valid TLS, for sending malformed data.
     pub async fn raw(&self, peer: &Node, alpn: &[u8]) -> quinn::Connection {
         let tls = tls::mesh_client_config(&self.identity, peer.id, alpn).unwrap();
         raw(tls, peer.address).await
@@ -145,10 +145,10 @@ pub async fn raw(tls: rustls::ClientConfig, address: SocketAddr) -> quinn::Conne
 pub const ECHO: StreamHeader = StreamHeader::Locate;
 pub const DIGEST: StreamHeader = StreamHeader::RaftSnapshot { group: GroupName::Cluster };
 
-/// Each header is a behaviour to test against.
+/// A test handler whose behaviour is selected by the stream header.
 #[derive(Default)]
 pub struct Handler {
-    /// What `Propose` streams were told after they had finished their own half.
+    /// Records the data read from half-closed `Propose` streams, and failed downloads.
     pub told: Mutex<Vec<String>>,
 }
 
@@ -211,7 +211,7 @@ pub fn pattern(bytes: u64) -> Vec<u8> {
     all
 }
 
-/// Sends so much of the [`pattern`].
+/// Returns a header that makes the handler send `bytes` of [`pattern`].
 pub fn download(sandbox: u8, bytes: u64) -> StreamHeader {
     tunnel(sandbox, Generation(bytes), Target::port(80))
 }
@@ -231,7 +231,7 @@ fn tunnel(sandbox: u8, generation: Generation, target: Target) -> StreamHeader {
     }
 }
 
-/// Takes a node if its name is "welcome".
+/// Accepts a node only if its name is "welcome".
 pub struct Joins {
     pub ca: Arc<ClusterCa>,
 }
@@ -284,7 +284,7 @@ pub async fn eventually(what: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(SOON, holds).await.unwrap_or_else(|_| panic!("never: {what}"));
+    timeout(SOON, holds).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"));
 }
 
 pub fn check_refused<T>(result: Result<T, LinkError>, words: &str) {
