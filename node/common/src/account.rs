@@ -1,4 +1,4 @@
-//! A user of this host, by name or by number.
+//! A host user account, identified by name or UID.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use nix::unistd::User;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A user as written in the configuration. A number needs no entry in the host's list of users.
+/// A user as written in the configuration. A numeric UID needs no passwd entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Account(String);
 
@@ -22,7 +22,7 @@ impl Account {
         Account(uid.to_string())
     }
 
-    /// A number without an entry gets the group of the same number.
+    /// Resolves the user's IDs. A UID without a passwd entry gets the GID with the same number.
     pub fn ids(&self) -> Result<Ids> {
         if let Ok(uid) = self.0.parse::<u32>() {
             let entry = User::from_uid(uid.into()).with_context(|| format!("look for the user {uid}"))?;

@@ -30,7 +30,7 @@ pub use runtime::{
     CACHE_DIR, FURTHER_SNAPSHOTS, RuntimeConfig, RuntimeKind, UID_BASE, base_layout, default_image, layouts,
 };
 
-/// The resources of a snapshot that specifies none. A create without numbers gets its snapshot's.
+/// The resources of a snapshot that specifies none. Sandboxes default to their snapshot's resources.
 pub const DEFAULT_RESOURCES: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 3 };
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -81,7 +81,7 @@ pub struct Config {
     pub capacity: Capacity,
     #[serde(default)]
     pub timing: Timing,
-    // Left out when unset: an earlier release refuses what it does not know.
+    // Omitted when unset, because earlier releases reject unknown fields.
     #[serde(default, skip_serializing_if = "TracesConfig::is_unset")]
     pub traces: TracesConfig,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -150,7 +150,7 @@ pub struct Capacity {
 }
 
 impl Capacity {
-    /// Room for so many sandboxes of the default snapshot as it is made with a cluster.
+    /// Returns the capacity for `count` sandboxes with [`DEFAULT_RESOURCES`].
     pub fn for_default_sandboxes(count: u32) -> Capacity {
         let Resources { cpu, memory_gib, disk_gib } = DEFAULT_RESOURCES;
         Capacity {
@@ -205,7 +205,7 @@ impl WebhooksConfig {
     }
 }
 
-/// Addresses and networks as they are written.
+/// Parses a list of IP addresses and CIDR networks.
 fn networks(setting: &str, texts: &[String]) -> Result<Vec<IpNet>> {
     let parse = |text: &String| {
         let network = text.parse().or_else(|_| text.parse().map(|address: IpAddr| address.into()));
@@ -336,7 +336,7 @@ impl Config {
         ensure!(timing.region_round_trip_ms <= 10_000, "timing.region_round_trip_ms must be at most 10000");
         ensure!((0.0..=1.0).contains(&self.traces.sample_ratio), "traces.sample_ratio must be from 0 to 1");
         self.bucket.as_ref().map_or(Ok(()), BucketConfig::check).context("bucket")?;
-        // One from an authority is for all nodes, and any may have to ask for it.
+        // An ACME certificate is cluster-wide, so even a node without HTTPS may have to request it.
         let is_for_this_node = matches!(self.certificate_source()?, Some(CertificateSource::Files { .. }));
         ensure!(!is_for_this_node || self.listen.https.is_some(), "certificate files require listen.https");
         Ok(())
@@ -382,14 +382,14 @@ impl Config {
         }
     }
 
-    /// What the store of image blobs may take.
+    /// Returns the size budget of the image blob store.
     pub fn store_budget_bytes(&self) -> u64 {
         let quarter =
             || disk(&self.data_dir).map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize) / 4);
         self.runtime.store_budget_gib.map_or_else(quarter, |gib| u64::from(gib) << 30)
     }
 
-    /// What unpacked layers may take.
+    /// Returns the size budget for unpacked layers.
     pub fn layers_budget_bytes(&self) -> u64 {
         const MOST: u64 = 20 << 30;
         let fifth = || {
@@ -399,12 +399,12 @@ impl Config {
         self.runtime.layers_budget_gib.map_or_else(fifth, |gib| u64::from(gib) << 30)
     }
 
-    /// Where `data_dir` is, or will be.
+    /// Returns the free space on the file system of `data_dir`, which need not exist yet.
     pub fn free_disk_gib(&self) -> u32 {
         free_disk_gib(&self.data_dir)
     }
 
-    /// The runner's own folder.
+    /// Returns the runner's state directory.
     pub fn state_dir(&self) -> PathBuf {
         self.runtime.state_dir.clone().unwrap_or_else(|| {
             let mut name = self.data_dir.clone().into_os_string();
@@ -413,17 +413,17 @@ impl Config {
         })
     }
 
-    /// Where the runner listens for its node.
+    /// Returns the path of the runner's Unix socket.
     pub fn socket(&self) -> PathBuf {
         self.runtime.socket.clone().unwrap_or_else(|| self.state_dir().join("runner.sock"))
     }
 
-    /// Unpacked image layers.
+    /// Returns the directory for unpacked image layers.
     pub fn layers_dir(&self) -> PathBuf {
         self.runtime.layers_dir.clone().unwrap_or_else(|| self.state_dir().join("layers"))
     }
 
-    /// The addresses of this node's sandboxes.
+    /// Returns the IPv4 network of this node's sandboxes.
     pub fn sandbox_network(&self) -> Result<Ipv4Net> {
         let text = &self.runtime.network;
         text.parse().ok().filter(|network: &Ipv4Net| network.trunc() == *network).with_context(|| {
@@ -431,7 +431,7 @@ impl Config {
         })
     }
 
-    /// Sandboxes that run at once.
+    /// Returns the maximum number of running sandboxes.
     pub fn slots_max(&self) -> u16 {
         u16::try_from(self.capacity.sandboxes_max.unwrap_or(SANDBOXES_MAX)).unwrap_or(u16::MAX)
     }
@@ -446,7 +446,7 @@ const CPU_OVERCOMMIT: u32 = 256;
 const MEMORY_OVERCOMMIT: u32 = 32;
 const DISK_OVERCOMMIT: u32 = 16;
 
-/// Where things are inside `data_dir`.
+/// The paths inside `data_dir`.
 #[derive(Debug, Clone)]
 pub struct Layout {
     root: PathBuf,
@@ -462,11 +462,11 @@ impl Layout {
     pub fn cluster_secret(&self) -> PathBuf {
         self.root.join("identity/cluster.secret")
     }
-    /// What the founding node proposes at its first start; gone afterwards.
+    /// The initial state that the bootstrap node proposes on its first start. Deleted afterwards.
     pub fn bootstrap_file(&self) -> PathBuf {
         self.root.join("founding.bin")
     }
-    /// Whom to talk to before the first replica of the cluster state has arrived.
+    /// The seed peers to dial until the node has a replica of the cluster state.
     pub fn first_peers(&self) -> PathBuf {
         self.root.join("first-peers.json")
     }
@@ -476,15 +476,15 @@ impl Layout {
     pub fn runner_dir(&self) -> PathBuf {
         self.root.join("runner")
     }
-    /// Images: see `atoll_images::store`.
+    /// The image store. See `atoll_images::store`.
     pub fn store_dir(&self) -> PathBuf {
         self.root.join("store")
     }
-    /// Logs of builds.
+    /// Build logs.
     pub fn builds_dir(&self) -> PathBuf {
         self.root.join("builds")
     }
-    /// What builds' sandboxes see of the node, and what their steps have made before.
+    /// Files shared with build sandboxes, and the cached results of build steps.
     pub fn build_steps_dir(&self) -> PathBuf {
         self.root.join("build-steps")
     }
@@ -520,7 +520,7 @@ fn free_disk_gib(dir: &Path) -> u32 {
     disk(dir).map_or(0, |disk| (disk.f_bavail * disk.f_frsize / (1 << 30)) as u32)
 }
 
-/// That of a folder which may not be there yet.
+/// Returns file system statistics for `dir`, or for its nearest existing ancestor.
 fn disk(dir: &Path) -> Option<rustix::fs::StatVfs> {
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
     rustix::fs::statvfs(existing).ok()
@@ -554,7 +554,8 @@ mod tests {
         assert_eq!(config.addresses().http, "https://n1.example.org:9101");
     }
 
-    /// Defaults that were valid beside a setting stay so: a released file has only what its operator changed.
+    /// Existing files contain only the settings that the operator changed, so new defaults must stay
+    /// compatible with them.
     #[test]
     fn a_released_file_that_sets_one_timing_is_still_accepted() {
         for setting in ["election_min_ms = 599", "election_max_ms = 301", "no_leader_ms = 1200"] {

@@ -1,10 +1,10 @@
-//! Private folders, and private files that are written whole or not at all.
+//! Private directories and atomic file writes.
 
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 
-/// A folder that only this user may enter: the log inside holds sandboxes' environments.
+/// Creates a directory with mode 0700. The Raft log, for example, contains sandboxes' environment variables.
 pub fn private_dir(path: &Path) -> std::io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700))
@@ -15,12 +15,12 @@ pub fn write_private(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     replace(path, bytes, 0o600)
 }
 
-/// Writes a file that others may read, as far as the umask lets them.
+/// Writes a file that other users can read, subject to the umask.
 pub fn write_public(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     replace(path, bytes, 0o666)
 }
 
-/// It is synced before it replaces the old one. Several may write the same file at once, and the last one stays.
+/// Atomically replaces `path`, with an fsync before the rename. With concurrent writers, the last one wins.
 fn replace(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut file =

@@ -1,5 +1,6 @@
-//! The cluster's secret as this node knows it. It may be replaced while the node runs: the cluster's state has each new one, sealed with
-//! the one before, and a node that was removed no longer receives it.
+//! This node's copy of the cluster secret, which can be rotated at runtime. The cluster state stores each new
+//! secret sealed with its predecessor. Removed nodes no longer receive the state, so they cannot follow a
+//! rotation.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -7,7 +8,7 @@ use atoll_certs::seal::ClusterSecret;
 use atoll_consensus::ClusterGroup;
 use tracing::error;
 
-/// The purpose that a new secret is sealed for.
+/// The purpose label used to seal a rotated secret.
 pub const NEXT_SECRET: &str = "next cluster secret";
 
 pub struct Secrets {
@@ -17,17 +18,17 @@ pub struct Secrets {
 
 struct Known {
     secret: Arc<ClusterSecret>,
-    /// How many of the state's new secrets have been looked at.
+    /// The number of rotations in the cluster state that have been processed.
     seen: usize,
 }
 
 impl Secrets {
-    /// `secret` is the one that this node had when it last ran.
+    /// Starts from `secret`, the secret that this node had when it last ran.
     pub fn new(cluster: ClusterGroup, secret: ClusterSecret) -> Secrets {
         Secrets { cluster, known: Mutex::new(Known { secret: Arc::new(secret), seen: 0 }) }
     }
 
-    /// The newest one that the replica has.
+    /// Returns the latest secret in the local replica.
     pub fn now(&self) -> Arc<ClusterSecret> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let seen = known.seen;
@@ -42,7 +43,8 @@ impl Secrets {
     }
 }
 
-/// The last of `replaced` that can be reached from `known`, which may be any of them or the first one of all.
+/// Follows the chain of `rotations` from `known` and returns the latest secret. `known` may be the original
+/// secret or any later one.
 pub fn newest(known: &ClusterSecret, replaced: &[Vec<u8>]) -> ClusterSecret {
     replaced.iter().fold(known.clone(), |known, sealed| {
         let Ok(next) = known.unseal(NEXT_SECRET, sealed) else { return known };

@@ -1,7 +1,8 @@
-//! Traces for an operator's OpenTelemetry collector, by OTLP over HTTP. Only spans with the target [`SPANS`] are sent.
+//! Exports traces to an OpenTelemetry collector over OTLP/HTTP. Only spans with the target [`SPANS`] are
+//! exported.
 //!
-//!   span ends ──▶ queue ──▶ one task, in batches ──▶ collector
-//!                   └─ full: dropped and counted, so that no request ever waits for a collector
+//! Finished spans enter a bounded queue, which one task exports in batches. When the queue is full, spans are
+//! dropped and counted, so requests never wait for the collector.
 
 use std::fmt;
 use std::str::FromStr;
@@ -32,16 +33,17 @@ use tracing_subscriber::registry::LookupSpan;
 
 use crate::config::{Config, TracesConfig};
 
-/// Read when the configuration names no collector. The standard has it, so one variable is enough for `atoll dev`.
+/// The standard OpenTelemetry variable, used if the configuration names no collector. Setting it is enough
+/// for `atoll dev`.
 const ENDPOINT_VARIABLE: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
-/// Some 8 MB. Spans that end while the queue is full are dropped.
+/// About 8 MB of spans. Spans that finish while the queue is full are dropped.
 const QUEUED_MAX: usize = 8192;
 const BATCH_MAX: usize = 512;
 const SEND_EVERY: Duration = Duration::from_millis(500);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// What a stopping node waits at most for its last spans to be sent.
+/// How long shutdown waits for the final export.
 const LAST_WITHIN: Duration = Duration::from_secs(1);
-/// Between two lines in the log about dropped spans.
+/// The minimum interval between warnings about dropped spans.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(60);
 
 /// The base URL of a collector.
@@ -61,7 +63,7 @@ impl FromStr for Collector {
                 && url.query().is_none()
                 && url.fragment().is_none()
         });
-        // The text may hold a password.
+        // Do not echo the input, which may contain a password.
         url.map(Collector)
             .ok_or_else(|| "the collector must be a URL such as http://127.0.0.1:4318".to_owned())
     }
@@ -87,11 +89,11 @@ impl From<Collector> for String {
     }
 }
 
-/// The configured collector, or the one that the environment names.
+/// Returns the configured collector, falling back to the environment variable.
 fn collector(config: &TracesConfig, variable: Option<String>) -> Result<Option<Collector>> {
     match (&config.endpoint, variable) {
         (Some(collector), _) => Ok(Some(collector.clone())),
-        // The standard has an empty variable count as none.
+        // The OpenTelemetry specification treats an empty variable as unset.
         (None, Some(text)) if !text.is_empty() => {
             let collector = text.parse().map_err(anyhow::Error::msg);
             collector.map(Some).with_context(|| format!("environment variable {ENDPOINT_VARIABLE}"))
@@ -100,7 +102,7 @@ fn collector(config: &TracesConfig, variable: Option<String>) -> Result<Option<C
     }
 }
 
-/// What is traced, before anything is sent. Spans may end already.
+/// The tracing pipeline before export has started. Finished spans are queued in the meantime.
 pub struct Traces {
     collector: Collector,
     resource: Resource,
@@ -110,7 +112,7 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// `None` without a collector.
+    /// Builds the pipeline, or returns `None` if no collector is configured.
     pub fn of(config: &Config) -> Result<Option<Traces>> {
         let Some(collector) = collector(&config.traces, std::env::var(ENDPOINT_VARIABLE).ok())? else {
             return Ok(None);
@@ -145,7 +147,7 @@ impl Traces {
             .with_filter(filter_fn(|metadata| metadata.is_span() && metadata.target() == SPANS))
     }
 
-    /// Sends what ends from here on, and what has ended before.
+    /// Starts exporting spans, including those already queued.
     pub fn send(self) -> Result<Sending> {
         let http = reqwest::Client::builder().timeout(ANSWER_WITHIN).build().context("set up TLS")?;
         let mut exporter = SpanExporter::builder()
@@ -164,14 +166,14 @@ impl Traces {
     }
 }
 
-/// The task that sends spans.
+/// A handle to the export task.
 pub struct Sending {
     task: JoinHandle<()>,
     stop: CancellationToken,
 }
 
 impl Sending {
-    /// Sends what is left, if the collector is quick.
+    /// Flushes the remaining spans, waiting at most `FLUSH_TIMEOUT`.
     pub async fn finish(mut self) {
         self.stop.cancel();
         if tokio::time::timeout(LAST_WITHIN, &mut self.task).await.is_err() {
@@ -181,7 +183,8 @@ impl Sending {
     }
 }
 
-/// Only what others ask for begins a trace. What a node does of itself would be a trace of one span each time.
+/// Returns a sampler for which only incoming requests start a trace. Background work would produce many
+/// single-span traces.
 fn sampler(ratio: f64) -> Sampler {
     Sampler::ParentBased(Box::new(OfRequests(Sampler::TraceIdRatioBased(ratio))))
 }
@@ -210,7 +213,7 @@ impl ShouldSample for OfRequests {
     }
 }
 
-/// Takes spans as they end, on whatever thread that is.
+/// A span processor that enqueues finished spans from any thread.
 #[derive(Debug)]
 struct Queue {
     spans: mpsc::Sender<SpanData>,
@@ -226,7 +229,7 @@ impl SpanProcessor for Queue {
         }
     }
 
-    /// [`Sending::finish`] does this.
+    /// Does nothing. [`ExportHandle::finish`] flushes instead.
     fn force_flush(&self) -> OTelSdkResult {
         Ok(())
     }
@@ -265,7 +268,7 @@ impl Sender {
         }
     }
 
-    /// Reports dropped spans now and then, but not each time.
+    /// Logs a rate-limited warning about dropped spans.
     fn complain(&mut self, problem: Option<String>) {
         let is_due = self.complained_at.is_none_or(|at| at.elapsed() >= COMPLAIN_EVERY);
         if is_due && self.dropped.load(Ordering::Relaxed) > 0 {
@@ -276,17 +279,17 @@ impl Sender {
     }
 }
 
-/// Whether there is a collector.
+/// Returns whether spans are exported.
 pub fn are_sent() -> bool {
     tracing::span_enabled!(target: SPANS, tracing::Level::INFO)
 }
 
-/// The span that this task works in, for another node to continue. `None` if that is not collected.
+/// Returns the current span's context for propagation to another node, or `None` if the span is not sampled.
 pub fn current() -> Option<TraceParent> {
     parent_of(&opentelemetry::Context::current()).filter(|parent| parent.sampled)
 }
 
-/// A span that continues what another node has begun; disabled if that is not traced.
+/// Creates a child span of a remote `parent`, or a disabled span if there is no parent.
 pub fn continued(parent: Option<TraceParent>, span: impl FnOnce() -> Span) -> Span {
     let Some(parent) = parent else { return Span::none() };
     let span = span();
@@ -300,7 +303,7 @@ pub fn continue_from(span: &Span, parent: TraceParent) {
     let _ = span.set_parent(context_of(parent));
 }
 
-/// The context's span in the form that is sent to other processes.
+/// Returns the context's span in the form that is propagated to other processes.
 pub fn parent_of(context: &opentelemetry::Context) -> Option<TraceParent> {
     let span = context.span().span_context().clone();
     span.is_valid().then(|| TraceParent {
@@ -310,7 +313,7 @@ pub fn parent_of(context: &opentelemetry::Context) -> Option<TraceParent> {
     })
 }
 
-/// In which new spans are children of that of another process.
+/// Returns a context in which new spans are children of the given remote span.
 pub fn context_of(TraceParent { trace_id, span_id, sampled }: TraceParent) -> opentelemetry::Context {
     let flags = if sampled { TraceFlags::SAMPLED } else { TraceFlags::NOT_SAMPLED };
     let (trace_id, span_id) = (TraceId::from_bytes(trace_id), SpanId::from_bytes(span_id));
@@ -324,7 +327,7 @@ mod tests {
 
     use super::*;
 
-    /// The names of what is queued after spans of these kinds have ended, and how many were dropped.
+    /// Ends the given spans, then returns the names of the queued spans and the number dropped.
     fn queued(room: usize, ended: &[(&'static str, SpanKind)]) -> (Vec<String>, u64) {
         let (spans, mut queue) = mpsc::channel(room);
         let dropped = Arc::new(AtomicU64::new(0));

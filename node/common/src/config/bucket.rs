@@ -1,4 +1,4 @@
-//! Where copies of disks go besides other nodes.
+//! Settings for the S3 bucket that stores checkpoint replicas.
 
 use std::path::PathBuf;
 

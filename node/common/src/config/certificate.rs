@@ -1,4 +1,4 @@
-//! Where the certificate comes from that browsers trust.
+//! Settings for the publicly trusted TLS certificate.
 
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,7 @@ pub struct CertificateConfig {
     pub acme_ca_file: Option<PathBuf>,
 }
 
-/// The same, checked.
+/// The validated form of [`CertificateConfig`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CertificateSource {
     Files { chain: PathBuf, key: PathBuf },

@@ -1,4 +1,4 @@
-//! How people come to a cluster: by a provider of logins, and by invitations.
+//! Settings for single sign-on and invitation email.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! How much each organization may ask for.
+//! Settings for API rate limits.
 
 use std::num::NonZeroU32;
 

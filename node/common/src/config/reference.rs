@@ -16,15 +16,15 @@ use super::{
 /// Everything after this line of the page is generated.
 const BEGIN: &str = "<!-- Generated from node/common/src/config.rs: ATOLL_UPDATE_DOCS=1 cargo test -p atoll-common configuration_page -->\n";
 
-/// The page's sections in order: the table in TOML, its type, and the defaults of what need not be given.
+/// Returns the page's sections in order, each as its TOML table, type name and default values.
 fn sections() -> [(&'static str, &'static str, Value); 14] {
     let minimal =
         "name='n'\nregion='r'\ndata_dir='/d'\n[listen]\nhttp='0.0.0.0:1'\nssh='0.0.0.0:2'\nmesh='0.0.0.0:3'";
-    let config: Config = toml::from_str(minimal).expect("it is enough");
+    let config: Config = toml::from_str(minimal).expect("all required settings are present");
     let bucket: BucketConfig =
-        toml::from_str("name='n'\naccess_key_id='k'\nsecret_key_file='/f'").expect("it is enough");
-    let login: LoginConfig = toml::from_str("issuer='i'\nclient_id='c'").expect("it is enough");
-    let mail: MailConfig = toml::from_str("server='s'\nfrom='f'").expect("it is enough");
+        toml::from_str("name='n'\naccess_key_id='k'\nsecret_key_file='/f'").expect("all required settings are present");
+    let login: LoginConfig = toml::from_str("issuer='i'\nclient_id='c'").expect("all required settings are present");
+    let mail: MailConfig = toml::from_str("server='s'\nfrom='f'").expect("all required settings are present");
     let json = |value: serde_json::Result<Value>| value.expect("a configuration can be serialized");
     [
         ("", "Config", json(serde_json::to_value(config))),
@@ -53,7 +53,7 @@ fn page() -> String {
         include_str!("rate_limits.rs"),
         include_str!("runtime.rs"),
     ];
-    let sources = sources.map(|source| syn::parse_file(source).expect("it compiles"));
+    let sources = sources.map(|source| syn::parse_file(source).expect("the source is valid Rust"));
     let structs: BTreeMap<String, &ItemStruct> = sources
         .iter()
         .flat_map(|source| &source.items)
@@ -76,7 +76,7 @@ fn page() -> String {
         for field in &item.fields {
             let name = field.ident.as_ref().expect("fields have names").to_string();
             let kind = field.ty.to_token_stream().to_string();
-            // Tables of their own.
+            // Nested tables have their own sections.
             if tables.iter().any(|table| *table == kind)
                 || kind.contains("RegistryConfig")
                 || kind.contains("CertificateConfig")
@@ -114,7 +114,7 @@ fn has_serde_default(attributes: &[Attribute]) -> bool {
     })
 }
 
-/// Its documentation as one line.
+/// Returns the doc comment as one line.
 fn documentation(attributes: &[Attribute]) -> String {
     let line = |attribute: &Attribute| match &attribute.meta {
         Meta::NameValue(pair) if pair.path.is_ident("doc") => match &pair.value {
@@ -132,8 +132,8 @@ fn documentation(attributes: &[Attribute]) -> String {
 #[test]
 fn the_configuration_page_lists_every_setting() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/configuration.md");
-    let text = std::fs::read_to_string(&path).expect("the page is there");
-    let (written, generated) = text.split_once(BEGIN).expect("the page has its mark");
+    let text = std::fs::read_to_string(&path).expect("the page exists");
+    let (written, generated) = text.split_once(BEGIN).expect("the page contains the marker");
     if std::env::var_os("ATOLL_UPDATE_DOCS").is_some() {
         std::fs::write(&path, format!("{written}{BEGIN}{}", page())).expect("the page can be written");
         return;

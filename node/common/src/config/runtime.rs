@@ -1,4 +1,4 @@
-//! What runs the sandboxes, and where their images come from.
+//! Settings for the sandbox runtime and image sources.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -153,7 +153,7 @@ impl RuntimeConfig {
         networks("runtime.private_buckets", &self.private_buckets)
     }
 
-    /// `None`: this node has no gVisor.
+    /// Returns the gVisor configuration, or `None` if gVisor is unavailable on this node.
     pub fn gvisor(&self) -> Option<GvisorConfig> {
         let always = match self.kind {
             RuntimeKind::Docker => return None,
@@ -161,12 +161,12 @@ impl RuntimeConfig {
             RuntimeKind::Gvisor => true,
         };
         let runsc = self.runsc.clone().or_else(installed_runsc);
-        // Where it has to be, its absence is reported.
+        // If gVisor is required, fall back to the default path so that the missing binary is reported.
         let runsc = runsc.or_else(|| always.then(|| "/usr/local/bin/runsc".into()))?;
         Some(GvisorConfig { runsc, always })
     }
 
-    /// The most that a sandbox can have here.
+    /// Returns the strongest isolation that this node offers.
     pub fn isolation(&self) -> Isolation {
         match self.gvisor() {
             Some(_) => Isolation::Gvisor,
@@ -175,24 +175,25 @@ impl RuntimeConfig {
     }
 }
 
-/// Above the users of people, directories and other container engines.
+/// Above the UID ranges of local users, directory services and other container engines.
 pub const UID_BASE: u32 = 1 << 28;
 
-/// Where `deploy/base/build.sh` keeps what takes long to make, unless ATOLL_CACHE_DIR says otherwise.
+/// The cache directory of `deploy/base/build.sh`, unless `ATOLL_CACHE_DIR` overrides it.
 pub const CACHE_DIR: &str = "/var/cache/atoll";
 
-/// The OCI layout of the base snapshot within a cache folder.
+/// Returns the path of the base snapshot's OCI layout in `cache_dir`.
 pub fn base_layout(cache_dir: &Path) -> PathBuf {
     cache_dir.join("base/atoll-base.oci")
 }
 
-/// Where `deploy/base/build.sh` leaves its snapshots within a cache folder, those that were not made included.
+/// Returns the OCI layout paths of all snapshots from `deploy/base/build.sh`, whether or not they have been
+/// built.
 pub fn layouts(cache_dir: &Path) -> Vec<PathBuf> {
     let further = FURTHER_SNAPSHOTS.map(|name| cache_dir.join("base").join(format!("{name}.oci")));
     std::iter::once(base_layout(cache_dir)).chain(further).collect()
 }
 
-/// The snapshots for computer use and for Docker inside, and their images.
+/// The names of the snapshots and images for computer use and for Docker in a sandbox.
 pub const FURTHER_SNAPSHOTS: [&str; 2] = ["atoll-desktop", "atoll-docker"];
 
 pub fn default_image() -> String {
