@@ -1,4 +1,5 @@
-//! Ends a process when its parent has ended, even if that was killed. `atoll dev` starts its processes this way.
+//! Stops a process when its parent exits, even if the parent was killed. `atoll dev` starts its processes
+//! this way.
 
 use std::os::fd::OwnedFd;
 
@@ -8,7 +9,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio_util::sync::CancellationToken;
 
-/// Whether the parent's end was the reason to stop.
+/// Records whether the parent process has exited.
 #[derive(Debug, Clone, Default)]
 pub struct Parent {
     ended: CancellationToken,
@@ -20,7 +21,7 @@ impl Parent {
     }
 }
 
-/// Cancels `stop` when the process `pid`, which must be our parent, has ended. Does nothing without a pid.
+/// Cancels `stop` when the parent process `pid` exits. Does nothing if `pid` is `None`.
 pub fn follow(pid: Option<i32>, stop: &CancellationToken) -> Result<Parent> {
     let parent = Parent::default();
     let Some(pid) = pid else { return Ok(parent) };
@@ -50,7 +51,7 @@ pub fn follow(pid: Option<i32>, stop: &CancellationToken) -> Result<Parent> {
 fn open(pid: i32) -> Result<OwnedFd> {
     let parent = Pid::from_raw(pid).context("--parent must be a process id")?;
     let process = pidfd_open(parent, PidfdFlags::NONBLOCK).context("open the parent process")?;
-    // Checked after opening it: the pid may have been reused before.
+    // Check after opening the pidfd, because the PID may already have been reused.
     ensure!(getppid() == Some(parent), "process {pid} is not this one's parent (any more)");
     Ok(process)
 }

@@ -1,5 +1,5 @@
-//! Switches from root to the node's own user, before there is a second thread. What only root can do is done here: it
-//! gives the data folder to that user, and holds folders open that the user could not reach by name.
+//! Drops privileges from root to the node's user while the process is still single-threaded. It first changes
+//! the owner of the data directory, and opens directories that the user could not reach by path.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -16,17 +16,18 @@ use rustix::thread::{
     set_thread_groups, set_thread_res_gid, set_thread_res_uid,
 };
 
-/// A host's hard limit of open files is raised to this, where allowed: every connection uses descriptors.
+/// The target for `RLIMIT_NOFILE`, since every connection uses file descriptors.
 const FILES_MAX: u64 = 1 << 20;
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
-/// The node's own folders are never nested deeper.
+/// The node's directories are never nested deeper than this.
 const DEPTH_MAX: usize = 32;
-/// Stays owned by root: the runner follows this file, so the node's user must not be able to change it.
+/// Stays owned by root, because the runner trusts this file and the node's user must not modify it.
 const CONFIG_NAME: &str = "node.toml";
 
-/// Turns this process from root into the configured user, without any privilege except to listen on ports below 1024 if
-/// one is configured. If another user started it, only the limit of open files is raised. Paths in `config` may change
-/// afterwards, but lead to the same folders.
+/// Switches from root to the configured user. Keeps only `CAP_NET_BIND_SERVICE`, and only if a port below
+/// 1024 is configured. If the process is not root, this only raises the open file limit.
+///
+/// Paths in `config` may be rewritten, but they refer to the same directories.
 pub fn take_on_node_user(config: &mut Config) -> Result<()> {
     raise_file_limit();
     if !geteuid().is_root() {
@@ -59,7 +60,8 @@ pub fn take_on_node_user(config: &mut Config) -> Result<()> {
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let hard = limit.maximum.map(|hard| hard.max(FILES_MAX));
-    // Root may exceed the hard limit, though perhaps not in a container. Everybody may go up to it.
+    // Root can raise the hard limit, except perhaps in a container. Otherwise fall back to the current hard
+    // limit.
     for maximum in [hard, limit.maximum] {
         if setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_ok() {
             return;
@@ -68,7 +70,8 @@ fn raise_file_limit() {
     tracing::warn!("cannot raise the limit of open files");
 }
 
-/// The system calls that follow change only the calling thread. All other threads must be started from it later.
+/// Fails if other threads exist, because the system calls that drop privileges affect only the calling
+/// thread.
 fn ensure_single_thread() -> Result<()> {
     let threads = std::fs::read_dir("/proc/self/task").context("count the threads")?.count();
     ensure!(threads == 1, "{threads} threads run before the node has become its user: this is a bug");
@@ -81,7 +84,7 @@ fn wants_low_port(config: &Config) -> bool {
     all.into_iter().flatten().any(|address| (1..FIRST_UNPRIVILEGED_PORT).contains(&address.port()))
 }
 
-/// A mistyped `data_dir` must not give half of the host away.
+/// Checks that `data_dir` is new or holds a node, so that a typo cannot chown large parts of the host.
 fn ensure_a_nodes_folder(config: &Config) -> Result<()> {
     if config.layout().identity_dir().exists() {
         return Ok(());
@@ -99,8 +102,8 @@ fn ensure_a_nodes_folder(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Gives the folder and everything below it to the user, without following links or leaving the file system. Files with
-/// several hard links are skipped, as they may belong to somebody else.
+/// Recursively changes the owner of `dir`, without following symlinks or crossing file systems. Skips files
+/// with several hard links, which may belong to another user.
 pub fn give(folder: &Path, ids: Ids) -> Result<()> {
     let root = openat(CWD, folder, FOLDER, Mode::empty())?;
     let stat = fstat(&root)?;
@@ -125,7 +128,7 @@ fn give_folder(folder: BorrowedFd<'_>, of: &Stat, ids: Ids, depth: usize) -> Res
         {
             continue;
         }
-        // Opened first, so that the file that is checked is also the one that is given away.
+        // Open the file first to avoid a race between the check and the chown.
         let held =
             match openat(folder, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
                 Err(Errno::NOENT) => continue,
@@ -160,8 +163,8 @@ fn hold(folder: &Path) -> Result<OwnedFd> {
         .with_context(|| format!("open {}", folder.display()))
 }
 
-/// The folder's own path. If a parent folder is closed to this user, a path through the open descriptor instead, which
-/// then stays open as long as the process lives.
+/// Returns `dir` if this user can reach it. Otherwise returns a `/proc/self/fd` path and keeps the descriptor
+/// open for the life of the process.
 fn reachable(held: OwnedFd, folder: &Path) -> PathBuf {
     if hold(folder).is_ok() {
         return folder.to_owned();
@@ -177,22 +180,22 @@ fn drop_to(ids: Ids, keep_low_ports: bool) -> Result<()> {
     let kept = if keep_low_ports { CapabilitySet::NET_BIND_SERVICE } else { CapabilitySet::empty() };
     for capability in CapabilitySet::all().iter() {
         match remove_capability_from_bounding_set(capability) {
-            // The kernel does not know this capability yet.
+            // `EINVAL` means that the kernel does not support this capability.
             Ok(()) | Err(Errno::INVAL) => {}
-            Err(error) => return Err(error).context("give up capabilities for good"),
+            Err(error) => return Err(error).context("clear the capability bounding set"),
         }
     }
     set_keep_capabilities(keep_low_ports).context("keep capabilities")?;
     set_thread_groups(&[]).context("leave root's groups")?;
     set_thread_res_gid(gid, gid, gid).context("change the group")?;
     set_thread_res_uid(uid, uid, uid).context("change the user")?;
-    set_keep_capabilities(false).context("keep capabilities no longer")?;
+    set_keep_capabilities(false).context("clear PR_SET_KEEPCAPS")?;
     let sets = CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() };
-    set_capabilities(None, sets).context("give up capabilities")?;
-    clear_ambient_capability_set().context("give up ambient capabilities")?;
-    set_no_new_privs(true).context("refuse new privileges")?;
+    set_capabilities(None, sets).context("drop capabilities")?;
+    clear_ambient_capability_set().context("clear ambient capabilities")?;
+    set_no_new_privs(true).context("set no_new_privs")?;
 
-    let left = capabilities(None).context("look at the capabilities left")?;
+    let left = capabilities(None).context("read the remaining capabilities")?;
     if left.permitted != kept
         || left.effective != kept
         || set_thread_res_uid(Uid::ROOT, Uid::ROOT, Uid::ROOT).is_ok()

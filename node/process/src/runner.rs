@@ -1,6 +1,7 @@
-//! `atoll runner`: the small process that runs as root, owns this host's sandboxes and serves its one node.
+//! `atoll runner`: the small root process that manages this host's sandboxes for one node.
 //!
-//!   lock ─▶ the node's identity is there ─▶ adopt what runs ─▶ listen ─▶ READY … SIGTERM ─▶ sandboxes go on
+//! It takes a lock, waits for the node's identity, adopts running sandboxes, listens, and reports readiness.
+//! Sandboxes keep running after it exits on SIGTERM.
 
 use std::fs::{DirBuilder, File, Permissions};
 use std::os::fd::AsFd;
@@ -81,7 +82,8 @@ async fn serve_node(
 ) -> Result<()> {
     let Some(node_id) = identity_arrives(config, cancel).await? else { return Ok(()) };
     let runtime = runtimes::open(config, node_id, args.cgroup_parent.clone(), daemon)?;
-    // What runs already must be known before the node asks for it. The node reports a problem and tries again.
+    // Adopt running sandboxes before the node queries them. If this fails, the node reports the problem and
+    // retries.
     let prepared = cancel.run_until_cancelled(tokio::time::timeout(PREPARE_DEADLINE, runtime.prepare()));
     let Some(prepared) = prepared.await else { return end(&*runtime, parent, args).await };
     match prepared {
@@ -93,14 +95,14 @@ async fn serve_node(
     }
     let socket = Socket::open(config.socket(), node)?;
     let listener = socket.listen()?;
-    info!(socket = %socket.path.display(), %node_id, node_uid = node.uid, "runner serves");
+    info!(socket = %socket.path.display(), %node_id, node_uid = node.uid, "runner listening");
     service_manager::notify_ready();
 
     let serving = ServeConfig {
         lease_note: Some(config.state_dir().join("leased")),
         ..ServeConfig::new(config.data_dir.clone(), node.uid)
     };
-    // On a worker, which goes on with each connection that it accepts. This thread would have to wake one.
+    // Accept on a worker thread, which can handle each connection directly instead of waking another thread.
     let served = tokio::spawn(serve(listener, runtime.clone(), serving, cancel.clone()));
     served.await.context("serve the node")?;
 
@@ -122,7 +124,7 @@ pub async fn teardown(runtime: &dyn Runtime) -> Result<()> {
     Ok(removed.context("removing this node's sandboxes takes too long")??)
 }
 
-/// The user who may connect.
+/// Returns the IDs of the node's user, which may connect to the runner.
 fn node_ids(config: &Config) -> Result<Ids> {
     match &config.runtime.node_user {
         Some(account) => account.ids(),
@@ -132,7 +134,7 @@ fn node_ids(config: &Config) -> Result<Ids> {
 
 /// Root must own the configuration, or the node's user could choose where root writes.
 fn ensure_roots_own(config: &Path, node: Ids) -> Result<()> {
-    let metadata = std::fs::metadata(config).with_context(|| format!("look at {}", config.display()))?;
+    let metadata = std::fs::metadata(config).with_context(|| format!("stat {}", config.display()))?;
     ensure!(
         node.uid == 0 || metadata.uid() == 0 && metadata.mode() & 0o022 == 0,
         "{} must be owned by root and writable by root only, because it controls a root process (`chown root`, `chmod go-w`)",
@@ -141,7 +143,7 @@ fn ensure_roots_own(config: &Path, node: Ids) -> Result<()> {
     Ok(())
 }
 
-/// Belongs to root. The node's group may only pass through it, to the socket.
+/// Creates the state directory, owned by root. The node's group may only traverse it to reach the socket.
 pub fn make_state_dir(state_dir: &Path, node: Ids) -> Result<()> {
     let made = || -> Result<()> {
         DirBuilder::new().recursive(true).mode(0o710).create(state_dir)?;
@@ -154,7 +156,7 @@ pub fn make_state_dir(state_dir: &Path, node: Ids) -> Result<()> {
     made().with_context(|| format!("create the runner's directory {}", state_dir.display()))
 }
 
-/// Allows one process at a time: two would create everything twice.
+/// Takes an exclusive lock, because a second runner would create everything twice.
 fn lock(state_dir: &Path) -> Result<File> {
     let path = state_dir.join("runner.lock");
     let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
@@ -163,7 +165,7 @@ fn lock(state_dir: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// `None` if the runner is stopped first.
+/// Waits until the node's identity exists. Returns `None` if cancelled.
 async fn identity_arrives(config: &Config, cancel: &CancellationToken) -> Result<Option<NodeId>> {
     let folder = config.layout().identity_dir();
     let mut said = false;
@@ -189,15 +191,15 @@ struct Socket {
 }
 
 impl Socket {
-    /// Removes an old socket. As the lock is held, nobody uses it any more.
+    /// Removes any stale socket. This is safe because the runner holds the lock.
     fn open(path: PathBuf, node: Ids) -> Result<Socket> {
         let folder = path.parent().context("runtime.socket has no directory")?;
         DirBuilder::new()
             .recursive(true)
             .mode(0o710)
             .create(folder)
-            .with_context(|| format!("make {}", folder.display()))?;
-        let metadata = std::fs::metadata(folder).with_context(|| format!("look at {}", folder.display()))?;
+            .with_context(|| format!("create {}", folder.display()))?;
+        let metadata = std::fs::metadata(folder).with_context(|| format!("stat {}", folder.display()))?;
         ensure!(
             metadata.uid() == 0 && metadata.mode() & 0o022 == 0,
             "{} must be owned by root and writable by root only, or another user could impersonate the runner",
@@ -226,7 +228,7 @@ impl Drop for Socket {
     }
 }
 
-/// Starts a runner for one node. It ends when this process does, leaves the sandboxes running, and writes to our log.
+/// Spawns a runner that shares this process's log and exits with it, leaving sandboxes running.
 pub fn spawn_child(config: &Path) -> Result<()> {
     let program = std::env::current_exe().context("find this program")?;
     std::process::Command::new(program)
@@ -239,7 +241,7 @@ pub fn spawn_child(config: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The runtime through the runner's socket, which is how the node uses it.
+/// Returns a client for the runtime behind the runner's socket.
 pub fn remote(config: &Config) -> Arc<atoll_runtime::remote::RemoteRuntime> {
     Arc::new(atoll_runtime::remote::RemoteRuntime::new(atoll_runtime::remote::RemoteConfig {
         socket: config.socket(),

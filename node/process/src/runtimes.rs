@@ -16,13 +16,14 @@ use bytes::Bytes;
 
 /// The subcommand that makes this program the embedded runtime's zygote.
 pub const ZYGOTE: &str = "zygote";
-/// The same for what mounts buckets.
+/// The subcommand that runs the client for bucket mounts.
 pub const BUCKET_CLIENT: &str = "bucket-client";
 
 /// Returns the sandbox daemon. The binary crate supplies this function, so that no library depends on the assets.
 pub type LoadDaemon = fn() -> Result<&'static [u8]>;
 
-/// Blocks for some milliseconds. Creates nothing outside the runtime's own folder and control groups.
+/// Opens the configured runtime. Blocks for a few milliseconds, and creates nothing outside the runtime's
+/// directory and cgroups.
 pub fn open(
     config: &Config,
     node_id: NodeId,
@@ -33,7 +34,7 @@ pub fn open(
     open_in(state_dir, config.layers_dir(), config, node_id, cgroup_parent, daemon)
 }
 
-/// Like [`open`], with folders chosen by the caller.
+/// Like [`open`], with directories chosen by the caller.
 pub fn open_in(
     state_dir: PathBuf,
     layers_dir: PathBuf,

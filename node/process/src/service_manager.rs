@@ -6,7 +6,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Units that depend on this service may start now. Does nothing if systemd does not wait for it.
+/// Sends `READY=1` so that dependent units can start. Does nothing without `NOTIFY_SOCKET`.
 pub fn notify_ready() {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(socket.as_bytes(), b"READY=1") {

@@ -1,10 +1,10 @@
-//! SIGTERM and SIGINT as a cancellation.
+//! Converts SIGTERM and SIGINT into a cancellation token.
 
 use anyhow::{Context, Result};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-/// Cancelled at the first SIGTERM or SIGINT.
+/// Returns a token that is cancelled on the first SIGTERM or SIGINT.
 pub fn stop_requested() -> Result<CancellationToken> {
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
