@@ -1,4 +1,5 @@
-//! The provider's keys. They are fetched when a token names an unknown one, and kept while the provider does not answer.
+//! A cache of the provider's signing keys (JWKS). It is refreshed when a token names an unknown key, and
+//! stale keys stay in use while the provider is unreachable.
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -11,9 +12,9 @@ use tracing::{info, warn};
 
 use super::LoginError;
 
-/// Whoever sends tokens with invented keys does not make us ask more often.
+/// Rate-limits fetches, so that tokens with bogus key IDs cannot flood the provider.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(10);
-/// A key that the provider has withdrawn counts no longer than this.
+/// Keys are refreshed after this long, which bounds how long a withdrawn key is accepted.
 const VALID_FOR: Duration = Duration::from_secs(3_600);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
@@ -22,7 +23,7 @@ pub(super) struct Keys {
     issuer: String,
     http: reqwest::Client,
     known: Mutex<Known>,
-    /// Held by whoever asks the provider. Those who have to wait for it share its answer.
+    /// Held during a fetch, so that concurrent callers share one result.
     asking: tokio::sync::Mutex<()>,
 }
 
@@ -61,7 +62,7 @@ impl Keys {
         };
         let turn = match (is_there, is_fresh) {
             (true, true) => None,
-            // One looks for newer keys, and nobody else waits for that.
+            // One caller refreshes stale keys while the others use the cache.
             (true, false) => self.asking.try_lock().ok(),
             (false, _) => Some(self.asking.lock().await),
         };
@@ -81,7 +82,7 @@ impl Keys {
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().expect("no holder panics")
+        self.known.lock().expect("the lock is not poisoned")
     }
 
     async fn fetch(&self) -> Result<Vec<Jwk>, String> {
@@ -115,7 +116,7 @@ impl Keys {
     }
 }
 
-/// With its causes, which `reqwest` leaves out.
+/// Formats an error with its source chain, which `reqwest` omits.
 fn described(error: &reqwest::Error) -> String {
     let mut text = error.to_string();
     let mut source = std::error::Error::source(error);
@@ -144,7 +145,7 @@ impl Known {
         }
     }
 
-    /// A token without a key's id is right if the provider has one key of its kind only.
+    /// Finds the key for a token. Without a key ID, exactly one key must support the algorithm.
     fn matching(&self, kid: Option<&str>, algorithm: Algorithm) -> Option<&Jwk> {
         let mut fitting = self.keys.iter().filter(|key| fits(key, algorithm));
         match kid {
@@ -154,7 +155,7 @@ impl Known {
     }
 }
 
-/// A key is for the algorithms of its kind, and for one only if it says so.
+/// Returns whether `key` can verify `algorithm`, based on its type, its `use` and its optional `alg`.
 fn fits(key: &Jwk, algorithm: Algorithm) -> bool {
     let is_named =
         key.common.key_algorithm.is_none_or(|named| format!("{named:?}") == format!("{algorithm:?}"));

@@ -1,5 +1,5 @@
-//! Who somebody is, by the signed token of an OpenID Connect provider. Everything that a token claims is believed only after its signature
-//! was found right with one of the provider's own keys.
+//! Verifies OpenID Connect tokens. Claims are trusted only after the signature has been verified with one of
+//! the provider's keys.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 
@@ -15,10 +15,10 @@ use url::Url;
 
 use keys::Keys;
 
-/// The longest token that is looked at. Those of providers that list somebody's groups have some 10 KiB.
+/// The maximum token size. Tokens that list the user's groups can reach about 10 KiB.
 pub const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
-/// What is never accepted is whatever a secret is enough to sign.
+/// The accepted algorithms. Symmetric algorithms are never accepted.
 const ALGORITHMS: [Algorithm; 9] = [
     Algorithm::RS256,
     Algorithm::RS384,
@@ -39,7 +39,7 @@ pub struct Provider {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Person {
-    /// Unique at this provider, and never given to somebody else.
+    /// The `sub` claim, which is unique at the provider and never reassigned.
     pub subject: String,
     pub name: Option<String>,
     pub email: Option<String>,
@@ -48,7 +48,7 @@ pub struct Person {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoginError {
-    /// It is not for us, and says nothing about anybody.
+    /// The token has the wrong issuer or audience.
     #[error("the token is not from {issuer}, or not for this service")]
     Foreign { issuer: String },
     #[error("the login has expired; log in again")]
@@ -68,7 +68,7 @@ struct Claims {
     name: Option<String>,
     preferred_username: Option<String>,
     email: Option<String>,
-    /// Some providers say `"true"`.
+    /// Some providers send the string `"true"`.
     email_verified: Option<Truth>,
 }
 
@@ -87,7 +87,8 @@ enum Truth {
 }
 
 impl Provider {
-    /// `issuer` is exactly as the provider names itself. A token must be for one of the `audiences`.
+    /// Creates a verifier. `issuer` must match the provider's issuer exactly, and tokens must name one of the
+    /// `audiences`.
     pub fn new(
         issuer: &str,
         audiences: impl IntoIterator<Item = String>,
@@ -114,7 +115,7 @@ impl Provider {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(LoginError::Invalid(format!("it has more than {TOKEN_BYTES_MAX} bytes")));
         }
-        // Nobody asks the provider for a token that is for others.
+        // Check the unverified claims first, so that tokens for other services never trigger a key fetch.
         let claimed: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token).map_err(invalid)?;
         self.judge(&claimed)?;
         let header = decode_header(token).map_err(invalid)?;
@@ -156,7 +157,8 @@ impl Provider {
     }
 }
 
-/// In seconds since 1970. Only for a token that was believed before: this looks at no signature.
+/// Returns the token's expiry in Unix seconds. Does not check the signature, so the token must already be
+/// verified.
 pub fn expires_at(token: &str) -> Option<u64> {
     jsonwebtoken::dangerous::insecure_decode_claims::<Claims>(token).ok().map(|claims| claims.exp)
 }

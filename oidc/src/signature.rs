@@ -1,4 +1,4 @@
-//! Checks signatures with `ring`, which the rest of the program has already. Nothing is signed here.
+//! A verify-only JWT crypto provider based on `ring`, which is already a dependency.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{ErrorKind, Result};

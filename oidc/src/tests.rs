@@ -1,4 +1,4 @@
-//! A small provider on this machine, and tokens that it has signed or not.
+//! Tests token verification against a local fake provider.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -139,7 +139,7 @@ async fn invented_keys_do_not_make_us_ask_again_and_again() {
 async fn a_provider_that_is_away_or_another_one_is_named() {
     let world = World::new().await;
     let http = reqwest::Client::builder().no_proxy().build().unwrap();
-    // The same machine by another name, so that it calls itself otherwise.
+    // Reach the provider under another hostname, so that its issuer does not match.
     let issuer = world.issuer.replace("127.0.0.1", "localhost");
     let provider = Provider::new(&issuer, ["atoll".to_owned()], http.clone()).unwrap();
     let mut claims = world.claims();
