@@ -1,4 +1,5 @@
-//! What a login opens: one sandbox, judged anew for every channel, so that a move, a stop or an expiry counts at once.
+//! A login's access to one sandbox. It is authorized again for every channel, so a move, stop or expiry takes
+//! effect immediately.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -13,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use crate::certificate;
 use crate::refusal::Refusal;
 
-/// The two seams that this door stands on.
+/// The cluster services that the gateway depends on.
 #[derive(Clone)]
 pub(crate) struct Seams {
     pub(crate) directory: Arc<dyn Directory>,
@@ -22,7 +23,7 @@ pub(crate) struct Seams {
 
 const AUTHORITY_CHECKED_EVERY: Duration = Duration::from_secs(1);
 const DIRECTORY_DEADLINE_MS: u64 = 10_000;
-/// The dialer promises [`DIAL_DEADLINE_MS`]; this is for the case that it breaks its promise.
+/// A backstop in case the dialer exceeds [`DIAL_DEADLINE_MS`].
 const DIAL_PATIENCE_MS: u64 = DIAL_DEADLINE_MS + 2_000;
 
 /// Proof that a token or certificate was valid when the client logged in.
@@ -33,7 +34,8 @@ pub(crate) struct Access {
 
 enum Grant {
     Token(SshGrant),
-    /// As with OpenSSH, a session outlives its certificate, which often has minutes only. It ends with the trust in the authority.
+    /// As in OpenSSH, a session outlives its certificate, which is often short-lived. The session ends when
+    /// the CA is no longer trusted.
     Certificate {
         sandbox_id: SandboxId,
         organization_id: OrganizationId,
@@ -42,7 +44,8 @@ enum Grant {
 }
 
 impl Access {
-    /// Judges a user name: a token, perhaps after its sandbox's id and `#`. The answer is the same for a name that is no token and a token that nobody knows.
+    /// Authenticates a user name of the form `TOKEN` or `SANDBOX_ID#TOKEN`. Malformed and unknown tokens get
+    /// the same error.
     pub(crate) async fn judge(seams: Seams, user: &str) -> Result<Access, Refusal> {
         let (sandbox_id, token) = match user.split_once('#') {
             Some((id, token)) => (Some(id.parse::<SandboxId>().map_err(|_| Refusal::WrongToken)?), token),
@@ -78,7 +81,7 @@ impl Access {
         *sandbox_id
     }
 
-    /// Resolves when it no longer opens anything.
+    /// Resolves when the access is revoked or expires.
     pub(crate) async fn ended(&self) {
         match &self.grant {
             Grant::Token(grant) => self.seams.directory.ssh_token_ended(grant).await,

@@ -1,4 +1,4 @@
-//! Who may connect now: counts connections, in all and per client address. A [`Place`] gives its count back when dropped.
+//! Limits connections in total and per client address. A [`Permit`] releases its slot when dropped.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

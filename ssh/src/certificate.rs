@@ -1,4 +1,5 @@
-//! Certificates of users, which an organization's own authority has signed. That the client has the certificate's key, russh has checked.
+//! Validates user certificates signed by an organization's SSH CA. russh has already verified that the client
+//! holds the private key.
 
 use atoll_api::access::SandboxFacts;
 use russh::keys::{Certificate, HashAlg, PublicKey};
@@ -7,16 +8,17 @@ use crate::refusal::Refusal;
 
 /// Enough for RSA with 8192 bits.
 const KEY_BYTES_MAX: usize = 2048;
-/// A login may do all of this, so a certificate that forbids any of it opens nothing.
+/// The gateway cannot restrict these features, so it rejects certificates that lack any of them.
 const PERMITS: [&str; 3] = ["permit-agent-forwarding", "permit-port-forwarding", "permit-pty"];
 
-/// A public key in the one form in which authorities are compared.
+/// Normalizes a CA public key to the canonical form used for comparisons.
 pub fn authority(text: &str) -> Option<String> {
     let key = PublicKey::from_openssh(text.trim()).ok()?;
     PublicKey::from(key.key_data().clone()).to_openssh().ok().filter(|key| key.len() <= KEY_BYTES_MAX)
 }
 
-/// Returns the certificate's authority. Only who has one of a trusted authority learns what is wrong with it.
+/// Validates a certificate and returns its CA. Specific errors are revealed only for certificates from a
+/// trusted CA.
 pub(crate) fn judge(
     certificate: &Certificate,
     sandbox: &SandboxFacts,

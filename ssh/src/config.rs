@@ -1,4 +1,4 @@
-//! What the operator may choose about the SSH door, and the russh configuration that follows from it.
+//! The SSH gateway's settings, and the russh configuration derived from them.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use crate::input::WINDOW_BYTES;
 
 #[derive(Clone)]
 pub struct SshConfig {
-    /// Where to listen. Port 0 takes a free one; see [`crate::SshHandle::local_addr`].
+    /// The listen address. Port 0 picks a free port; see [`crate::SshHandle::local_addr`].
     pub listen: SocketAddr,
     /// Seed of the ed25519 host key. The same on every node, so that clients never see the host change.
     pub host_key_seed: [u8; 32],
@@ -26,25 +26,25 @@ impl SshConfig {
 
 #[derive(Debug, Clone)]
 pub struct SshLimits {
-    /// Open connections of everybody. The next one is turned away.
+    /// Maximum open connections in total. Further connections are rejected.
     pub connections_max: usize,
-    /// Open connections of one client address.
+    /// Maximum open connections per client address.
     pub connections_per_address_max: usize,
-    /// Open channels of one connection. Each may hold one window (2 MiB) of unread input.
+    /// Maximum open channels per connection. Each may buffer one window (2 MiB) of input.
     pub channels_per_connection_max: usize,
-    /// Ports and sockets in the sandbox that one connection forwards to its client.
+    /// Maximum remote port and socket forwards per connection.
     pub forwards_per_connection_max: usize,
-    /// Unread input of all channels of one connection. A client beyond it is cut.
+    /// Maximum buffered input per connection. A client that exceeds it is disconnected.
     pub input_bytes_per_connection_max: usize,
-    /// Unread input of all connections together. Whoever sends beyond it is cut.
+    /// Maximum buffered input across all connections. The client that exceeds it is disconnected.
     pub input_bytes_max: usize,
-    /// From accept to a valid token. Half-open clients are cut after it.
+    /// The time limit from accept to successful authentication.
     pub login_deadline_ms: u64,
-    /// How long a wrong token waits for its refusal, whatever was wrong with it. A login is one token per connection.
+    /// The constant delay before an invalid token is rejected. Each connection may try one token.
     pub refusal_delay_ms: u64,
-    /// How often a silent client is asked whether it is there. Three unanswered questions end the connection.
+    /// How often to probe an idle client. The connection closes after three missed probes.
     pub keepalive_interval_ms: u64,
-    /// How long the client may leave the TCP connection unread while we have something to write.
+    /// How long a write may block on a client that is not reading.
     pub write_stall_deadline_ms: u64,
 }
 
@@ -66,7 +66,8 @@ impl Default for SshLimits {
 }
 
 const KEEPALIVES_UNANSWERED_MAX: usize = 3;
-/// A wrong token ends the connection at once; this bounds bad signatures, and the keys that a client tries before its certificate.
+/// Limits bad signatures and the keys that a client tries before its certificate. An invalid token closes the
+/// connection immediately.
 const AUTH_ATTEMPTS_MAX: usize = 8;
 const SERVER_ID: &str = concat!("SSH-2.0-Atoll_", env!("CARGO_PKG_VERSION"));
 
@@ -87,7 +88,8 @@ pub(crate) fn russh_config(limits: &SshLimits, host_key: PrivateKey) -> russh::s
     russh::server::Config {
         server_id: SshId::Standard(Cow::Borrowed(SERVER_ID)),
         methods: MethodSet::server_supported(),
-        // The session answers a wrong token after its own constant delay; OpenSSH's first question must cost nothing.
+        // The session applies its own constant delay to invalid tokens. OpenSSH's initial `none` probe must
+        // not be delayed.
         auth_rejection_time: Duration::ZERO,
         auth_rejection_time_initial: Some(Duration::ZERO),
         max_auth_attempts: AUTH_ATTEMPTS_MAX,
@@ -100,7 +102,7 @@ pub(crate) fn russh_config(limits: &SshLimits, host_key: PrivateKey) -> russh::s
             key: Cow::Borrowed(&[Algorithm::Ed25519]),
             cipher: Cow::Borrowed(CIPHERS),
             mac: Cow::Borrowed(MACS),
-            // No decompression of what strangers send.
+            // Never decompress untrusted input.
             compression: Cow::Borrowed(&[compression::NONE]),
             ..Preferred::DEFAULT
         },

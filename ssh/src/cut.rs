@@ -1,5 +1,5 @@
-//! The client's TCP connection with two ends of patience: a token that cuts it whatever the session is doing,
-//! and a deadline for a client that stops reading. Needed because russh awaits its writes outside its timers.
+//! Wraps the client's TCP stream with an abort token and a write stall timeout. Both are needed because
+//! russh's own timers do not run while it awaits a write.
 
 use std::io;
 use std::pin::Pin;
@@ -29,7 +29,8 @@ impl<S> CuttableStream<S> {
         }
     }
 
-    /// Reader and writer live in one task, so the one waker that is kept here is the right one.
+    /// Returns whether the stream is aborted. One waker is enough, because reads and writes run in the same
+    /// task.
     fn poll_cut(&mut self, cx: &mut Context<'_>) -> bool {
         self.is_cut = self.is_cut || self.cut.as_mut().poll(cx).is_ready();
         self.is_cut

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::frames::{self, FRAME_HEADER_BYTES};
 use crate::refusal::Refusal;
 
-/// From a connected stream to `Opened`.
+/// The time limit for the upgrade and the `Opened` frame.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 const RESPONSE_HEAD_BYTES_MAX: usize = 8 * 1024;
 
@@ -26,7 +26,8 @@ pub(crate) struct FrameWriter {
     buffer: BytesMut,
 }
 
-/// Starts a program behind a stream that was dialled to the daemon. Returns also what the daemon said about it, mostly nothing.
+/// Starts a program over a stream to the daemon. Also returns the payload of the `Opened` frame, which is
+/// usually empty.
 pub(crate) async fn open(
     stream: ByteStream,
     request_id: &RequestId,
@@ -66,7 +67,8 @@ async fn upgrade_and_open(
     }
 }
 
-/// A sandbox keeps the daemon that it was started with.
+/// Maps the daemon's rejection. The daemon may be from an earlier release, because running sandboxes are not
+/// upgraded.
 fn refused(reason: &str) -> Refusal {
     if reason.starts_with("malformed open frame: unknown variant") {
         return Refusal::OlderDaemon;
@@ -75,7 +77,7 @@ fn refused(reason: &str) -> Refusal {
 }
 
 impl FrameReader {
-    /// The next frame, or `None` when the daemon has closed between two frames.
+    /// Returns the next frame, or `None` on EOF at a frame boundary.
     pub(crate) async fn next(&mut self) -> Result<Option<(FrameKind, Bytes)>, Refusal> {
         loop {
             let frame = frames::decode(&mut self.buffer);
@@ -115,7 +117,7 @@ impl FrameReader {
 }
 
 impl FrameWriter {
-    /// Resolves when the transport has taken the frame whole.
+    /// Writes and flushes one frame.
     pub(crate) async fn write(&mut self, kind: FrameKind, payload: &[u8]) -> Result<(), Refusal> {
         self.buffer.clear();
         frames::encode(kind, payload, &mut self.buffer)

@@ -1,5 +1,5 @@
-//! A channel that the client opens to somewhere (`-L`, `-W`, ProxyJump): a port of the sandbox itself, or by its daemon another host
-//! or a Unix socket.
+//! Local forwarding (`-L`, `-W`, ProxyJump) to a sandbox port, or through the daemon to another host or a
+//! Unix socket.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::reverse::socket_path;
 const CHUNK_BYTES: usize = 64 * 1024;
 const HOST_BYTES_MAX: usize = 255;
 
-/// Where a client wants to be connected to, as it wrote it.
+/// The destination that the client requested.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Destination {
     /// A port of the sandbox.
@@ -37,7 +37,7 @@ pub(crate) enum Destination {
 impl Destination {
     pub(crate) fn parse(host: &str, port: u32) -> Result<Destination, Refusal> {
         let number = u16::try_from(port).ok().filter(|port| *port != 0).ok_or(Refusal::BadPort(port))?;
-        // By whatever name: the daemon takes orders from its node only.
+        // Block the port for every hostname, because only the node may send commands to the daemon.
         if number == DAEMON_PORT {
             return Err(Refusal::DaemonPort);
         }
@@ -64,8 +64,8 @@ fn is_loopback(host: &str) -> bool {
         })
 }
 
-/// Dials, answers the client's open request, and moves bytes until both directions have ended.
-/// Cancelled by the caller when the client closes the channel.
+/// Connects, responds to the channel open request, and copies data until both directions reach EOF. The
+/// caller cancels this when the client closes the channel.
 pub(crate) async fn run(
     access: Arc<Access>,
     destination: Destination,
@@ -116,7 +116,7 @@ async fn connect(access: &Access, destination: &Destination) -> Result<Connectio
     Ok(Connection::Framed(reader, writer))
 }
 
-/// Either side may end its direction first and go on reading.
+/// Copies data in both directions, with support for half-close.
 async fn pump_plain(stream: ByteStream, client: &ClientEnd) {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let upward = async {
@@ -128,7 +128,7 @@ async fn pump_plain(stream: ByteStream, client: &ClientEnd) {
                     client.consumed(bytes.len());
                 }
                 InputEvent::Eof => return writer.shutdown().await,
-                // Requests of a session channel mean nothing here.
+                // Session channel requests do not apply to forwarding.
                 InputEvent::Resize(_) | InputEvent::Signal(_) => {}
             }
         }
@@ -145,9 +145,9 @@ async fn pump_plain(stream: ByteStream, client: &ClientEnd) {
         }
     };
     tokio::pin!(upward, downward);
-    // A broken connection ends both ways; an orderly end only its own.
+    // An error ends both directions, but EOF ends only one.
     let ended = tokio::select! {
-        // What the far side wrote before it stopped reading is still the client's.
+        // Still deliver the data that the upstream wrote before it stopped reading.
         _sent = &mut upward => downward.await,
         received = &mut downward => match received {
             Ok(()) => upward.await,
@@ -159,7 +159,7 @@ async fn pump_plain(stream: ByteStream, client: &ClientEnd) {
     }
 }
 
-/// As [`pump_plain`]. The daemon says when both directions have ended.
+/// Like [`pump_plain`], over daemon frames. The daemon reports when both directions have ended.
 pub(crate) async fn pump_framed(mut reader: FrameReader, writer: FrameWriter, client: &ClientEnd) {
     let downward = async {
         loop {

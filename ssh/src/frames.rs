@@ -1,4 +1,4 @@
-//! Frames of [`atoll_api::channel`] as bytes: kind, big-endian length, payload. Pure.
+//! The sans-I/O codec for [`atoll_api::channel`] frames: a kind, a big-endian length and a payload.
 
 use atoll_api::channel::{FRAME_BYTES_MAX, FrameKind};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -25,7 +25,7 @@ pub(crate) fn encode(kind: FrameKind, payload: &[u8], out: &mut BytesMut) -> Res
     Ok(())
 }
 
-/// Takes the first whole frame off the buffer. `None` means: read more.
+/// Removes the first complete frame from `buffer`. Returns `None` if more data is needed.
 pub(crate) fn decode(buffer: &mut BytesMut) -> Result<Option<(FrameKind, Bytes)>, FrameError> {
     let Some((&[kind, a, b, c, d], _)) = buffer.split_first_chunk::<FRAME_HEADER_BYTES>() else {
         return Ok(None);

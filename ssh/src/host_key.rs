@@ -1,4 +1,4 @@
-//! The key by which clients know the cluster's SSH doors. It may be replaced while they serve.
+//! The cluster's SSH host key, which can be rotated at runtime.
 
 use std::sync::Arc;
 
@@ -27,12 +27,12 @@ impl HostKey {
         Ok(HostKey { limits, known: Arc::new(ArcSwap::from_pointee(known)) })
     }
 
-    /// The public half as one line of OpenSSH, `ssh-ed25519 AAAA…`.
+    /// Returns the public key in OpenSSH format: `ssh-ed25519 AAAA…`.
     pub fn openssh(&self) -> String {
         self.known.load().openssh.clone()
     }
 
-    /// For connections that begin from here on.
+    /// Replaces the key for new connections.
     pub fn replace(&self, seed: &[u8; 32]) -> anyhow::Result<()> {
         self.known.store(Arc::new(Known::new(seed, &self.limits)?));
         Ok(())

@@ -1,5 +1,5 @@
-//! What a client has sent on one channel and nobody has taken yet. The session fills it without ever waiting; the
-//! channel's task empties it. The client may send a window's worth beyond what was consumed, so it never holds more.
+//! The buffer for a channel's client input. The session pushes to it without blocking, and the channel's task
+//! drains it. Flow control bounds it to one window.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,16 +13,18 @@ use crate::memory::{Exhausted, Memory};
 
 /// The receive window of a channel: how much a client may send before it is consumed.
 pub(crate) const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-/// Consumed bytes are granted again in steps, so that a keystroke does not cost a packet.
+/// Window adjustments are batched, so that each keystroke does not cost a packet.
 const GRANT_STEP_BYTES: u32 = WINDOW_BYTES / 4;
-/// Signals that wait for a program which doesn't take them. More are dropped, as a pending signal is by a kernel.
+/// The maximum number of queued signals. Further signals are dropped, much as a kernel coalesces pending
+/// signals.
 const SIGNALS_WAITING_MAX: usize = 16;
 
 pub(crate) struct Input {
     waiting: Mutex<Waiting>,
     changed: Notify,
     memory: Arc<Memory>,
-    /// The far side of a connection has sent everything, and the client may close the channel before we have passed on its own last bytes.
+    /// Set once the upstream has sent EOF. The client may then close the channel before its last bytes have
+    /// been forwarded.
     is_answered: AtomicBool,
 }
 
@@ -45,16 +47,16 @@ enum Eof {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum InputEvent {
-    /// Newest size only.
+    /// The latest terminal size. Earlier resizes are coalesced.
     Resize(PtySize),
-    /// A name without `SIG`.
+    /// A signal name without the `SIG` prefix.
     Signal(String),
     Bytes(Bytes),
-    /// Comes once, after the last bytes.
+    /// Delivered once, after the last bytes.
     Eof,
 }
 
-/// The client sent more than can be held for it.
+/// The client sent more than can be buffered.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Overflow {
     #[error("the client exceeded the channel's window")]
@@ -73,7 +75,7 @@ impl Input {
         }
     }
 
-    /// Said before the client hears of it.
+    /// Records upstream EOF. Must be called before the EOF is sent to the client.
     pub(crate) fn answered(&self) {
         self.is_answered.store(true, Ordering::Release);
     }
@@ -117,7 +119,8 @@ impl Input {
         self.changed.notify_one();
     }
 
-    /// The next event: resizes and signals overtake bytes. Only one task may wait. Dropping the future loses nothing.
+    /// Waits for the next event. Resizes and signals take priority over data. Only one task may wait. Cancel
+    /// safe.
     pub(crate) async fn next(&self, bytes_max: usize) -> InputEvent {
         loop {
             if let Some(event) = self.lock().take(bytes_max) {
@@ -130,7 +133,7 @@ impl Input {
         }
     }
 
-    /// Says that bytes have reached the far side. Returns what to grant to the client now, if it is worth a message.
+    /// Records that `bytes` were delivered upstream. Returns a window adjustment once enough has accumulated.
     #[must_use]
     pub(crate) fn consumed(&self, bytes: usize) -> Option<u32> {
         self.lock().window.consume(bytes)
@@ -168,12 +171,12 @@ impl Waiting {
     }
 }
 
-/// The ledger of one receive window. `0 ≤ consumed ≤ ungranted ≤ WINDOW_BYTES` holds always.
+/// Receive window accounting. Invariant: `0 ≤ consumed ≤ ungranted ≤ WINDOW_BYTES`.
 #[derive(Default)]
 struct Window {
-    /// Received and not granted again.
+    /// Bytes received but not yet credited back to the client.
     ungranted: u32,
-    /// The part of it that was consumed.
+    /// The part of `ungranted` that has been consumed.
     consumed: u32,
 }
 
@@ -261,7 +264,8 @@ mod tests {
     }
 
     proptest! {
-        /// A client that obeys its window is never refused, never waits for ever, and never has more than a window unread.
+        /// A client that respects its window is never rejected, never deadlocks, and never has more than one
+        /// window buffered.
         #[test]
         fn an_obedient_client_moves_any_amount(steps in prop::collection::vec((1usize..200_000, 1usize..200_000), 1..200)) {
             let (mut window, mut allowed, mut unread) = (Window::default(), WINDOW_BYTES as usize, 0usize);

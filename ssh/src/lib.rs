@@ -1,4 +1,5 @@
-//! The SSH door: russh in, a [`Dial`](atoll_mesh::dial::Dial) out. The user name is the token, and the token is the sandbox.
+//! The SSH gateway. It accepts connections with russh and reaches sandboxes through
+//! [`Dial`](atoll_mesh::dial::Dial). The user name is a token that identifies the sandbox.
 //!
 //! ```text
 //! ssh -p 2222 <token>@any-node
@@ -9,8 +10,8 @@
 //!   tcpip-forward, streamlocal-forward, agent ◀── Target::Daemon, a Listen program (see `reverse`)
 //! ```
 //!
-//! Bytes that a client sends are held until the far side takes them, and only then is it allowed to send more;
-//! so a channel costs at most one window of memory, and a stuck one never stops its neighbours.
+//! A channel's window is replenished only as the upstream consumes its input. Each channel therefore buffers
+//! at most one window, and a stalled channel never blocks the others.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::panic))]
 

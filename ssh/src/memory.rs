@@ -1,5 +1,5 @@
-//! How many bytes of unread input a connection, and the whole node, may hold. Windows bound each channel; this bounds
-//! a client that opens many and reads none.
+//! Per-connection and node-wide budgets for buffered input. Windows bound each channel, and these budgets
+//! bound a client that fills many channels.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub(crate) struct Memory {
     used_bytes: AtomicUsize,
     bytes_max: usize,
-    /// Counts the same bytes together with those of others.
+    /// The enclosing budget, which is charged for the same bytes.
     whole: Option<Arc<Memory>>,
 }
 
@@ -24,7 +24,7 @@ impl Memory {
         Arc::new(Memory { used_bytes: AtomicUsize::new(0), bytes_max, whole: Some(self.clone()) })
     }
 
-    /// Either all of it is taken, here and from the whole, or none.
+    /// Reserves `bytes` from both this budget and its parent, or from neither.
     pub(crate) fn take(&self, bytes: usize) -> Result<(), Exhausted> {
         let fits = |used: usize| used.checked_add(bytes).filter(|used| *used <= self.bytes_max);
         self.used_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).map_err(|_| Exhausted)?;
@@ -34,7 +34,7 @@ impl Memory {
         })
     }
 
-    /// Gives back what was taken before.
+    /// Releases a reservation.
     pub(crate) fn give_back(&self, bytes: usize) {
         self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
         if let Some(whole) = &self.whole {
@@ -58,7 +58,7 @@ mod tests {
         assert_eq!(other.take(2), Ok(()));
         one.give_back(8);
 
-        assert_eq!(other.take(6), Ok(()), "a refused take leaves nothing behind");
+        assert_eq!(other.take(6), Ok(()), "a failed reservation is rolled back");
         assert_eq!(whole.used_bytes.load(Ordering::Relaxed), 8);
     }
 }

@@ -1,5 +1,5 @@
-//! Channels that we open at the client. Its answer reaches the session, which hears what the client sends, and the task that carries
-//! the channel, in either order; both meet here.
+//! A rendezvous for server-initiated channels. The client's confirmation reaches the session handler and the
+//! channel's task in either order, and both need the same channel state.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,14 +13,14 @@ use crate::memory::Memory;
 pub(crate) struct Openings {
     memory: Arc<Memory>,
     connection_ended: CancellationToken,
-    /// Half met.
+    /// Channels that only one of the two sides has claimed so far.
     waiting: Mutex<HashMap<ChannelId, Opened>>,
 }
 
 #[derive(Clone)]
 pub(crate) struct Opened {
     pub(crate) input: Arc<Input>,
-    /// Cancelled by the client's close, and by the channel's task when it is done.
+    /// Cancelled when the client closes the channel or the channel's task finishes.
     pub(crate) ended: CancellationToken,
 }
 
@@ -29,7 +29,7 @@ impl Openings {
         Openings { memory, connection_ended, waiting: Mutex::default() }
     }
 
-    /// What both have of the channel. Each asks once.
+    /// Returns the channel's shared state. Each side calls this once.
     pub(crate) fn meet(&self, channel: ChannelId) -> Opened {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(opened) = waiting.remove(&channel) {
@@ -40,7 +40,7 @@ impl Openings {
         opened
     }
 
-    /// For a channel that the client opens.
+    /// Creates the state for a channel. Used directly for client-initiated channels.
     pub(crate) fn anew(&self) -> Opened {
         Opened {
             input: Arc::new(Input::new(self.memory.clone())),

@@ -1,4 +1,5 @@
-//! A session channel with a program behind it: the client's input to the daemon, its output back, its exit reported.
+//! Runs a program on a session channel: relays its input and output through the daemon, and reports its exit
+//! status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub(crate) struct ClientEnd {
 }
 
 impl ClientEnd {
-    /// Says that input has reached the far side, and lets the client send as much again.
+    /// Records that input was delivered upstream, and replenishes the client's window.
     pub(crate) fn consumed(&self, bytes: usize) {
         if let Some(grant) = self.input.consumed(bytes) {
             // It fails only when the session has ended, which cancels this task too.
@@ -36,8 +37,8 @@ impl ClientEnd {
     }
 }
 
-/// Runs one program to its end. What goes wrong before its exit is told on standard error and exits with 255.
-/// Cancelled by the caller when the client closes the channel.
+/// Runs a program to completion. Gateway errors are written to stderr and reported as exit status 255. The
+/// caller cancels this when the client closes the channel.
 pub(crate) async fn run(
     access: Arc<Access>,
     mut open: ChannelOpen,
@@ -47,7 +48,7 @@ pub(crate) async fn run(
     if let Some(agent) = agent {
         match agent.path(&access, &client.session).await {
             Ok(path) => drop(open.env.insert(AGENT_VARIABLE.to_owned(), path)),
-            // As with sshd: the program runs all the same.
+            // As with sshd, the program runs even if agent forwarding fails.
             Err(refusal) => {
                 let text = Bytes::from(format!("No agent forwarding: {refusal}\r\n"));
                 let _ = client.output.extended_data_bytes(STDERR, text).await;
@@ -63,7 +64,7 @@ pub(crate) async fn run(
     }
 }
 
-/// For what has neither environment nor terminal.
+/// Opens a daemon channel without an environment or a terminal.
 pub(crate) async fn connect(
     access: &Access,
     program: ChannelProgram,
@@ -82,12 +83,12 @@ async fn serve(reader: FrameReader, writer: FrameWriter, client: &ClientEnd) -> 
     tokio::pin!(output);
     tokio::select! {
         exit = &mut output => exit,
-        // The daemon takes no more input; its last output and exit may still be under way.
+        // The daemon stopped accepting input, but its remaining output and exit status may still arrive.
         _lost = pump_input(writer, client) => output.await,
     }
 }
 
-/// Ends only when the daemon no longer takes input: after the end of file there may still come signals and sizes.
+/// Forwards input until a write fails. It continues after EOF, because signals and resizes may follow.
 pub(crate) async fn pump_input(mut writer: FrameWriter, client: &ClientEnd) -> Refusal {
     loop {
         let event = client.input.next(FRAME_BYTES_MAX).await;
@@ -96,7 +97,7 @@ pub(crate) async fn pump_input(mut writer: FrameWriter, client: &ClientEnd) -> R
             InputEvent::Eof => writer.write(FrameKind::StdinEof, &[]).await,
             InputEvent::Signal(name) => writer.write(FrameKind::Signal, name.as_bytes()).await,
             InputEvent::Resize(size) => {
-                let size = serde_json::to_vec(size).expect("two numbers are JSON");
+                let size = serde_json::to_vec(size).expect("a terminal size serializes to JSON");
                 writer.write(FrameKind::Resize, &size).await
             }
         };
@@ -129,7 +130,7 @@ async fn pump_output(mut reader: FrameReader, client: &ClientEnd) -> Result<Chan
 
 async fn report(outcome: Result<ChannelExit, Refusal>, client: &ClientEnd) -> anyhow::Result<()> {
     match outcome {
-        // Exit codes are 0 to 255 wherever SSH is spoken; a negative one keeps its bits.
+        // Exit codes are 0 to 255 in practice. A negative code keeps its bit pattern.
         Ok(ChannelExit::Code(code)) => client.output.exit_status(code.cast_unsigned()).await?,
         Ok(ChannelExit::Signal(name)) => {
             let signal = signal_of(&name);
@@ -172,7 +173,7 @@ fn signal_of(name: &str) -> Sig {
     }
 }
 
-/// The name without `SIG`, as the daemon wants it. `None` for a name that no system has.
+/// Returns the signal name without `SIG`, as the daemon expects, or `None` if the name is invalid.
 pub(crate) fn signal_name(signal: Sig) -> Option<String> {
     let name = match signal {
         Sig::ABRT => "ABRT",

@@ -1,11 +1,11 @@
-//! Every reason to refuse, in the client's words: what is wrong and what to do. The only file of this crate that does so.
+//! The client-facing error messages. Each says what went wrong and what to do.
 
 use atoll_api::access::Denied;
 use atoll_mesh::dial::{DialError, DirectoryError};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    /// Malformed and unknown read the same, so that a guess teaches nothing.
+    /// Malformed and unknown tokens get the same message, so that guessing reveals nothing.
     #[error(
         "Wrong, expired or revoked SSH token. The user name must be the token that POST /api/sandbox/{{id}}/ssh-access returned; ask for a new one there."
     )]
@@ -26,7 +26,7 @@ pub(crate) enum Refusal {
     DirectoryUnreachable(String),
     #[error("Cannot reach the sandbox: {0}")]
     Dial(DialError),
-    /// The daemon said so.
+    /// The daemon rejected the request.
     #[error("The sandbox refused: {0}")]
     Daemon(String),
     #[error("The sandbox did not respond as expected: {0}")]
@@ -54,7 +54,7 @@ pub(crate) const FORWARD_BROKEN: &str = "The sandbox no longer listens for your 
 pub(crate) const SHUTTING_DOWN: &str =
     "This node is shutting down. Connect again: any other node serves the same token.";
 
-/// What OpenSSH's client itself returns when the connection, not the command, failed.
+/// The exit status that the OpenSSH client uses for connection failures.
 pub(crate) const EXIT_NOT_RUN: u32 = 255;
 
 impl From<DirectoryError> for Refusal {

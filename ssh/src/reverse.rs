@@ -1,8 +1,8 @@
-//! The ways from the sandbox to the client: ports and sockets that it forwards (`-R`), and its agent (`-A`).
+//! Remote forwarding (`-R`) of ports and sockets, and agent forwarding (`-A`).
 //!
 //! ```text
-//! a program ──▶ port or socket ──▶ daemon ── Arrived ──▶ Listener ──▶ a channel that we open at the client
-//!                                     └───────── Take, a connection of its own ──────────┘
+//! a program ──▶ port or socket ──▶ daemon ── Arrived ──▶ Listener ──▶ a server-initiated channel
+//!                                     └───────── Take, on a separate connection ─────────┘
 //! ```
 
 use std::collections::HashMap;
@@ -25,22 +25,22 @@ use crate::openings::Openings;
 use crate::program::{self, ClientEnd};
 use crate::refusal::Refusal;
 
-/// Where programs in the sandbox find their agent.
+/// The environment variable that holds the agent's socket path.
 pub(crate) const AGENT_VARIABLE: &str = "SSH_AUTH_SOCK";
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-/// What a connection has, as far as the ways back to its client need it.
+/// The per-connection state that remote forwarding needs.
 pub(crate) struct Connection {
     pub(crate) openings: Openings,
-    /// For channels, whoever opens them.
+    /// Limits open channels, regardless of which side opened them.
     pub(crate) places: Arc<Semaphore>,
     pub(crate) tasks: TaskTracker,
     pub(crate) ended: CancellationToken,
-    /// Cancelled when a forwarded port or socket is no longer there although the client has not let it go.
+    /// Cancelled when a remote forward's listener closes although the client did not cancel it.
     pub(crate) broken: CancellationToken,
 }
 
-/// What is forwarded, as the client wrote it: so it finds out by itself where a channel leads.
+/// A remote forward as the client specified it. The client matches incoming channels against these values.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Forwarded {
     Port { address: String, port: u32 },
@@ -64,27 +64,27 @@ impl Forwarded {
         match self {
             Forwarded::Port { address, port } => ListenAt::Tcp {
                 host: address.clone(),
-                port: u16::try_from(*port).expect("it was made from a port"),
+                port: u16::try_from(*port).expect("the port was validated"),
             },
             Forwarded::Socket { path } => ListenAt::Unix { path: path.clone() },
         }
     }
 }
 
-/// A path that a socket may have inside a sandbox.
+/// Validates a Unix socket path inside a sandbox.
 pub(crate) fn socket_path(path: &str) -> Result<String, Refusal> {
     let fits = path.starts_with('/') && path.len() <= SOCKET_PATH_BYTES_MAX && !path.contains('\0');
     if fits { Ok(path.to_owned()) } else { Err(Refusal::BadSocketPath) }
 }
 
-/// The ports and sockets of one connection.
+/// The remote forwards of one connection.
 #[derive(Default)]
 pub(crate) struct Forwards {
     open: HashMap<Forwarded, CancellationToken>,
 }
 
 impl Forwards {
-    /// Resolves when the sandbox listens, or does not. Returns the port that was taken, for a port.
+    /// Starts listening in the sandbox. Returns the bound port, or 0 for a socket.
     pub(crate) async fn open(
         &mut self,
         forwarded: Forwarded,
@@ -121,13 +121,13 @@ impl Forwards {
         Ok(port)
     }
 
-    /// Whether there was such a one. Connections that were made through it go on.
+    /// Stops a forward and returns whether it existed. Established connections stay open.
     pub(crate) fn cancel(&mut self, forwarded: &Forwarded) -> bool {
         self.open.remove(forwarded).inspect(CancellationToken::cancel).is_some()
     }
 }
 
-/// The client's agent, as programs in the sandbox see it: one socket for all channels of a connection.
+/// The forwarded agent. All channels of a connection share one socket.
 pub(crate) struct Agent {
     connection: Arc<Connection>,
     socket: Mutex<Option<(String, CancellationToken)>>,
@@ -138,7 +138,7 @@ impl Agent {
         Agent { connection, socket: Mutex::new(None) }
     }
 
-    /// The socket's path. It is made when the first program needs it, and anew if its sandbox has restarted.
+    /// Returns the socket's path. The socket is created on first use, and again after the sandbox restarts.
     pub(crate) async fn path(&self, access: &Arc<Access>, session: &Handle) -> Result<String, Refusal> {
         let mut socket = self.socket.lock().await;
         if let Some((path, _)) = socket.as_ref().filter(|(_, gone)| !gone.is_cancelled()) {
@@ -167,7 +167,7 @@ impl Agent {
 
 struct Listener {
     reader: FrameReader,
-    /// The daemon listens for as long as it is open.
+    /// The daemon keeps listening while this writer is open.
     _writer: FrameWriter,
     listening: Listening,
 }
@@ -180,21 +180,21 @@ impl Listener {
         Ok(Listener { reader, _writer: writer, listening })
     }
 
-    /// Until the daemon no longer listens.
+    /// Forwards incoming connections until the daemon stops listening.
     async fn serve(mut self, client: Client) {
         let connection = client.connection.clone();
         let client = Arc::new(client);
         while let Ok(Some((FrameKind::Arrived, arrival))) = self.reader.next().await {
             let arrival = match serde_json::from_slice::<Arrival>(&arrival) {
                 Ok(arrival) => arrival,
-                Err(error) => return debug!(%error, "not an arrival"),
+                Err(error) => return debug!(%error, "malformed Arrived frame"),
             };
             let Ok(place) = connection.places.clone().acquire_owned().await else { return };
             let (client, ended) = (client.clone(), connection.ended.clone());
             let carrying = async move {
                 let _place = place;
                 if let Some(Err(error)) = ended.run_until_cancelled(client.carry(arrival)).await {
-                    debug!(%error, "no way to the client");
+                    debug!(%error, "cannot forward a connection to the client");
                 }
             };
             connection.tasks.spawn(carrying.in_current_span());
@@ -202,7 +202,7 @@ impl Listener {
     }
 }
 
-/// What a listener's connections lead to.
+/// The client side of a listener's connections.
 struct Client {
     way: Way,
     access: Arc<Access>,
@@ -218,13 +218,14 @@ enum Way {
 impl Client {
     async fn carry(&self, arrival: Arrival) -> anyhow::Result<()> {
         let from = arrival.from;
-        // Before the client is asked: if it refuses, the program sees its connection end.
+        // Take the connection before opening the channel, so that it is closed if the client rejects the
+        // channel.
         let take = ChannelProgram::Take { ticket: arrival.ticket };
         let (reader, writer, _) = program::connect(&self.access, take).await?;
         let channel = self.open_channel(from).await?;
         let opened = self.connection.openings.meet(channel.id());
         let _done = opened.ended.clone().drop_guard();
-        // The half that is dropped is russh's own queue: input comes by the session.
+        // Drop the read half, which is russh's own queue. Input arrives through the session handler.
         let output = channel.split().1;
         let client = ClientEnd { input: opened.input, output, session: self.session.clone() };
         let carried = async {

@@ -1,11 +1,7 @@
-//! Listens, admits, and holds each connection from its first byte to its last: login deadline, revocation, shutdown.
+//! Accepts SSH connections and manages their lifecycle: limits, the login deadline, revocation and shutdown.
 //!
-//! ```text
-//! accept ─▶ version and keys ─▶ login ─▶ open ─▶ closed by the client
-//!    │full          │deadline     │wrong    ├─ token ended ──▶ told why, then cut
-//!    ▼              ▼             ▼         └─ shutting down ─▶ told why, then cut
-//!  turned away     cut       told why
-//! ```
+//! A client that misses the login deadline is disconnected without a message. A client is sent the reason if
+//! it exceeds a connection limit, if its token is invalid or revoked, or if the server shuts down.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -37,7 +33,7 @@ use crate::session::Session;
 
 pub struct SshServer;
 
-/// A running server. Dropping it ends all connections at once; [`SshHandle::shutdown`] is kinder.
+/// A running server. Dropping it aborts all connections; use [`SshHandle::shutdown`] for a graceful shutdown.
 pub struct SshHandle {
     local_addr: SocketAddr,
     host_key: HostKey,
@@ -46,9 +42,9 @@ pub struct SshHandle {
     tasks: TaskTracker,
 }
 
-/// How long a client has to take the words that end its connection.
+/// How long a client has to receive the disconnect message.
 const FAREWELL_DEADLINE: Duration = Duration::from_secs(2);
-/// After an accept that failed for want of resources.
+/// The pause after a failed accept, which usually means resource exhaustion.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl SshServer {
@@ -62,7 +58,7 @@ impl SshServer {
         let listener = TcpListener::bind(config.listen)
             .await
             .with_context(|| format!("listen for SSH on {}", config.listen))?;
-        let local_addr = listener.local_addr().context("ask for the SSH address")?;
+        let local_addr = listener.local_addr().context("read the SSH listen address")?;
         let (closing, cut, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
         let door = Arc::new(Gateway {
             host_key: host_key.clone(),
@@ -86,13 +82,14 @@ impl SshHandle {
         &self.host_key
     }
 
-    /// Stops listening, tells every client to connect elsewhere, and returns when all are gone or, after `deadline`, cut.
+    /// Stops listening, asks all clients to reconnect elsewhere, and waits for them to disconnect. Aborts the
+    /// remaining connections after `deadline`.
     pub async fn shutdown(&self, deadline: Duration) {
         self.closing.cancel();
         self.tasks.close();
         if timeout(deadline, self.tasks.wait()).await.is_err() {
             self.cut.cancel();
-            // A cut stream answers its session at once, so this is a wait for the scheduler only.
+            // Aborted streams fail immediately, so this only waits for the tasks to be scheduled.
             let _ = timeout(FAREWELL_DEADLINE, self.tasks.wait()).await;
         }
     }
@@ -108,12 +105,12 @@ impl Drop for SshHandle {
 struct Gateway {
     host_key: HostKey,
     limits: SshLimits,
-    /// For the unread input of all connections.
+    /// The input budget shared by all connections.
     memory: Arc<Memory>,
     seams: Seams,
-    /// No new connections, and a farewell for the old ones.
+    /// Stops accepting and gracefully disconnects existing clients.
     closing: CancellationToken,
-    /// No connections.
+    /// Aborts all connections.
     cut: CancellationToken,
 }
 
@@ -136,7 +133,7 @@ async fn accept(listener: TcpListener, door: Arc<Gateway>, tasks: TaskTracker) {
             Ok(place) => {
                 let door = door.clone();
                 let span = info_span!("ssh", %client, sandbox_id = Empty);
-                // For the operator's collector: the whole connection, whatever its channels are used for.
+                // The exported span covers the whole connection, not individual channels.
                 let traced =
                     info_span!(target: SPANS, "SSH", "otel.kind" = "server", "atoll.sandbox.id" = Empty);
                 let connection = async move {
@@ -150,9 +147,10 @@ async fn accept(listener: TcpListener, door: Arc<Gateway>, tasks: TaskTracker) {
     }
 }
 
-/// Lines before the version are allowed (RFC 4253, 4.2). A fresh socket has room for one, so nothing waits.
+/// Sends the reason as a line before the version string (RFC 4253, 4.2). It fits in a new socket's send
+/// buffer, so the write does not block.
 fn turn_away(tcp: &TcpStream, full: Full) {
-    debug!(%full, "connection turned away");
+    debug!(%full, "connection rejected");
     let _ = tcp.try_write(format!("{full}\r\n").as_bytes());
 }
 
@@ -162,7 +160,7 @@ impl Gateway {
             debug!(%error, "cannot set TCP_NODELAY");
         }
         let ended = self.cut.child_token();
-        // Whatever way this function ends: the session's stream and the channels' tasks end with it.
+        // Stop the stream and all channel tasks on every exit path.
         let _ended_with_us = ended.clone().drop_guard();
         let connection = Arc::new(Connection {
             openings: Openings::new(
@@ -187,7 +185,7 @@ impl Gateway {
                 () = self.closing.cancelled() => Some(SHUTTING_DOWN),
             };
             if let Some(words) = farewell {
-                debug!(words, "connection cut");
+                debug!(words, "disconnecting the client");
                 say_farewell(&mut session, words).await;
             }
         }
@@ -196,7 +194,7 @@ impl Gateway {
         connection.tasks.wait().await;
     }
 
-    /// Everything up to a valid token, within one deadline.
+    /// Runs the key exchange and authentication within the login deadline.
     async fn log_in(
         &self,
         tcp: TcpStream,
@@ -222,7 +220,7 @@ impl Gateway {
         };
         tokio::select! {
             logged_in = timeout_at(deadline, attempt) => logged_in.unwrap_or_else(|_| {
-                debug!("no login in time");
+                debug!("login timed out");
                 None
             }),
             () = self.closing.cancelled() => None,
@@ -234,7 +232,7 @@ async fn say_farewell(session: &mut RunningSession<Session>, words: &str) {
     let handle = session.handle();
     let farewell = async {
         if handle.disconnect(Disconnect::ByApplication, words.into(), String::new()).await.is_ok() {
-            // It ends when the client has closed its side.
+            // The session ends when the client closes its side.
             let _ = session.await;
         }
     };

@@ -1,5 +1,5 @@
-//! What one SSH connection asks for: russh's handler. It runs on the connection's own task, so it only notes and starts
-//! things; whatever may wait is done by a task per channel. The exceptions are the login, before which nothing else happens, and
+//! The russh handler for one connection. It runs on the connection's task, so it must not block and leaves
+//! slow work to a task per channel. The exceptions are authentication, which precedes all channels, and
 //! [`Session::forward`].
 
 use std::collections::hash_map::Entry;
@@ -33,7 +33,7 @@ const ENV_NAMES_MAX: usize = 64;
 const ENV_BYTES_MAX: usize = 16 * 1024;
 const KEY_ID_CHARS_LOGGED: usize = 100;
 const TERM_BYTES_MAX: usize = 64;
-/// The last bytes of a connection that its client has closed.
+/// How long to keep delivering buffered input after the client closes a forwarded channel.
 const DELIVERED_WITHIN: Duration = Duration::from_secs(30);
 
 pub(crate) struct Session {
@@ -41,9 +41,9 @@ pub(crate) struct Session {
     refusal_delay: Duration,
     forwards_max: usize,
     login: Login,
-    /// Told once, when the login has succeeded.
+    /// Notified once authentication succeeds.
     logged_in: Option<oneshot::Sender<Arc<Access>>>,
-    /// Text for the client whose login has just been refused.
+    /// The message for a client whose login was just rejected.
     refusal: Option<String>,
     channels: HashMap<ChannelId, ChannelSlot>,
     forwards: Forwards,
@@ -53,7 +53,7 @@ pub(crate) struct Session {
 
 enum Login {
     Nobody,
-    /// This user name opens a sandbox.
+    /// The user name grants access to a sandbox.
     Known {
         user: String,
         access: Arc<Access>,
@@ -63,14 +63,15 @@ enum Login {
 struct ChannelSlot {
     input: Arc<Input>,
     stage: Stage,
-    /// Cancelled by the client's close, and by the channel's task when it is done.
+    /// Cancelled when the client closes the channel or the channel's task finishes.
     ended: CancellationToken,
-    /// Absent where the task has it.
+    /// `None` if the channel's task holds the permit.
     place: Option<OwnedSemaphorePermit>,
 }
 
 impl ChannelSlot {
-    /// The task has the channel's place until it is done, which may be a while after the client's close.
+    /// Spawns the channel's task. It holds the permit until it finishes, which may be after the client closes
+    /// the channel.
     fn spawn(&mut self, tasks: &TaskTracker, work: impl Future<Output = ()> + Send + 'static) {
         let (ended, place) = (self.ended.clone(), self.place.take());
         let done = ended.clone().drop_guard();
@@ -83,7 +84,7 @@ impl ChannelSlot {
 }
 
 enum Stage {
-    /// A session channel that has not said yet what to run.
+    /// A session channel that has not requested a program yet.
     Preparing(Preparation),
     Running,
 }
@@ -117,7 +118,8 @@ impl Session {
         }
     }
 
-    /// Every method of authentication comes here. A token as the user name is the whole credential; a sandbox's id needs a certificate.
+    /// Handles all authentication methods. A token as the user name is a complete credential, while a sandbox
+    /// ID requires a certificate.
     async fn judge(&mut self, name: &str, certificate: Option<&Certificate>) -> Auth {
         let asked_at = Instant::now();
         let judged = match (name.parse::<SandboxId>(), certificate) {
@@ -133,7 +135,7 @@ impl Session {
                 self.login = Login::Known { user: name.to_owned(), access: Arc::new(access) };
                 Auth::Accept
             }
-            // The client goes on to its next key.
+            // Let the client try its next key.
             Err(Refusal::WrongCertificate) => {
                 let keys_only = MethodSet::from(&[MethodKind::PublicKey][..]);
                 Auth::Reject { proceed_with_methods: Some(keys_only), partial_success: false }
@@ -155,7 +157,7 @@ impl Session {
         }
     }
 
-    /// Makes room for one more channel.
+    /// Registers a channel, or returns `None` at the channel limit.
     fn slot(&mut self, channel: ChannelId, stage: Stage) -> Option<&mut ChannelSlot> {
         self.forget_finished();
         let place = self.connection.places.clone().try_acquire_owned().ok()?;
@@ -164,7 +166,7 @@ impl Session {
         Some(self.channels.entry(channel).insert_entry(slot).into_mut())
     }
 
-    /// Of a channel that we have closed first, russh does not say that the client has closed it, too.
+    /// Removes finished channels. russh does not report the client's close if the server closed first.
     fn forget_finished(&mut self) {
         self.channels.retain(|_, slot| !slot.ended.is_cancelled());
     }
@@ -199,8 +201,8 @@ impl Session {
         Ok(())
     }
 
-    /// The port that the sandbox listens on. The client's other channels wait meanwhile: the answer to such a request has the port, and
-    /// answers come in the order of the requests.
+    /// Starts a remote forward and returns its port. This blocks the connection's other channels, because the
+    /// reply contains the port and replies must be sent in order.
     async fn forward(
         &mut self,
         forwarded: Result<Forwarded, Refusal>,
@@ -215,7 +217,7 @@ impl Session {
         match ended.run_until_cancelled(opening).await {
             Some(Ok(port)) => Ok(Some(port)),
             Some(Err(refusal)) => {
-                // The protocol has no words for it.
+                // The protocol cannot convey a reason, so log it.
                 info!(%refusal, "forwarding refused");
                 Ok(None)
             }
@@ -268,7 +270,7 @@ impl server::Handler for Session {
         user: &str,
         _offer: PublicKeyOffer<'_>,
     ) -> Result<Auth, Error> {
-        // This only asks the client to sign. What it shows is judged then.
+        // This only asks the client for a signature. The certificate is validated afterwards.
         if user.parse::<SandboxId>().is_ok() {
             return Ok(Auth::Accept);
         }
@@ -306,7 +308,7 @@ impl server::Handler for Session {
         let access = self.access()?;
         info!(sandbox_id = %access.sandbox_id(), "logged in");
         if let Some(logged_in) = self.logged_in.take() {
-            // Nobody hears it only when the connection is being cut.
+            // The receiver is dropped only if the connection is closing.
             let _ = logged_in.send(access);
         }
         Ok(())
@@ -319,7 +321,8 @@ impl server::Handler for Session {
         _session: &mut server::Session,
     ) -> Result<(), Error> {
         let id = channel.id();
-        // Input comes by `data`: russh's own queue counts messages, not bytes, and would stop the connection when full.
+        // Input arrives through `data`. russh's own queue counts messages, not bytes, and would block the
+        // connection when full.
         let (_queue, output) = channel.split();
         let preparation =
             Preparation { output, env: BTreeMap::new(), env_bytes: 0, pty: None, wants_agent: false };
@@ -362,7 +365,7 @@ impl server::Handler for Session {
         _session: &mut server::Session,
     ) -> Result<(), Error> {
         self.forget_finished();
-        // One that the client has opened, or accepted already, is not ours to meet.
+        // Ignore confirmations for client-initiated or already confirmed channels.
         if let Entry::Vacant(slot) = self.channels.entry(channel) {
             let Opened { input, ended } = self.connection.openings.meet(channel);
             slot.insert(ChannelSlot { input, stage: Stage::Running, ended, place: None });
@@ -444,7 +447,7 @@ impl server::Handler for Session {
     ) -> Result<(), Error> {
         let Some(ChannelSlot { input, ended, .. }) = self.channels.remove(&channel) else { return Ok(()) };
         if input.is_answered() {
-            // An orderly end: only what the client has sent last may still be on its way.
+            // This is a graceful close, so finish delivering the client's remaining input.
             input.push_eof();
             self.connection.tasks.spawn(async move {
                 let _ = timeout(DELIVERED_WITHIN, ended.cancelled()).await;
@@ -565,7 +568,7 @@ impl server::Handler for Session {
         Ok(())
     }
 
-    /// Not offered: nothing in a sandbox can open windows on the client's screen.
+    /// Rejects X11 forwarding, so that a sandbox cannot open windows on the client's display.
     async fn x11_request(
         &mut self,
         channel: ChannelId,
@@ -579,7 +582,7 @@ impl server::Handler for Session {
     }
 }
 
-/// RFC 4254 counts in 32 bits, terminals in 16; zero means unknown in both.
+/// Clamps RFC 4254's 32-bit dimensions to a terminal's 16 bits. Zero means unknown in both.
 fn pty_size(cols: u32, rows: u32) -> PtySize {
     let clamp = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
     PtySize { cols: clamp(cols), rows: clamp(rows) }

@@ -1,4 +1,4 @@
-//! The daemon's side of `atoll_api::channel`, with real processes and terminals of this machine.
+//! A fake daemon that implements `atoll_api::channel` with local processes and terminals.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,12 +30,12 @@ type Sink = Box<dyn AsyncWrite + Send + Unpin>;
 trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
-/// By ticket.
+/// Accepted connections, keyed by ticket.
 static ARRIVED: Mutex<BTreeMap<String, Box<dyn Connection>>> = Mutex::const_new(BTreeMap::new());
 
 pub const SFTP_SERVER: &str = "/usr/lib/openssh/sftp-server";
 
-/// A name that only this fake's own network knows.
+/// A hostname that resolves only inside the fake sandbox.
 pub const INNER_HOST: &str = "inner.test";
 
 pub async fn serve(stream: DuplexStream) {
@@ -62,7 +62,7 @@ pub async fn serve(stream: DuplexStream) {
         },
         ChannelProgram::Shell => run(open, &["sh"], reader, writer).await,
         ChannelProgram::Exec { command } => run(open, &["sh", "-c", &command], reader, writer).await,
-        ChannelProgram::Run(_) => panic!("SSH asks for no build's step"),
+        ChannelProgram::Run(_) => panic!("the SSH gateway never runs build steps"),
         ChannelProgram::Sftp => run(open, &[SFTP_SERVER], reader, writer).await,
     }
 }
@@ -71,7 +71,7 @@ fn boxed(stream: impl Connection + 'static) -> Box<dyn Connection> {
     Box::new(stream)
 }
 
-/// Until both directions have ended.
+/// Relays data until both directions reach EOF.
 async fn carry(connected: io::Result<Box<dyn Connection>>, mut reader: Reader, writer: Writer) {
     let stream = match connected {
         Ok(stream) => stream,
@@ -191,7 +191,7 @@ async fn run(open: ChannelOpen, program: &[&str], mut reader: Reader, writer: Wr
             };
             write_exit(&writer, exit).await;
         }
-        // The door has hung up.
+        // The gateway closed the channel.
         () = feed(&mut reader, sink, terminal.as_ref(), group) => {
             if let Some(group) = group {
                 let _ = kill_process_group(group, Signal::KILL);
@@ -215,7 +215,7 @@ fn resize(terminal: &OwnedFd, size: PtySize) {
         .unwrap();
 }
 
-/// Input frames to the program, until the door closes.
+/// Forwards input frames to the program until the gateway closes the channel.
 async fn feed(reader: &mut Reader, sink: Sink, terminal: Option<&OwnedFd>, group: Option<Pid>) {
     let mut sink = Some(sink);
     while let Some((kind, payload)) = read_frame(reader).await {
@@ -253,7 +253,7 @@ async fn feed(reader: &mut Reader, sink: Sink, terminal: Option<&OwnedFd>, group
 
 async fn pump(mut source: Source, kind: FrameKind, writer: &Writer) {
     let mut buffer = vec![0; FRAME_BYTES_MAX];
-    // A terminal whose last program has gone reads as an error.
+    // Reading a PTY master fails once its last process has exited.
     while let Ok(count @ 1..) = source.read(&mut buffer).await {
         write_frame(writer, kind, &buffer[..count]).await;
     }

@@ -1,4 +1,4 @@
-//! Clients that are no clients: garbage, silence, crowds.
+//! Tests for misbehaving clients: malformed input, stalled handshakes and too many connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use tokio::net::TcpStream;
 
 use crate::world::{World, run, text, within_patience};
 
-/// Everything until the server closes.
+/// Reads until the server closes the connection.
 async fn read_to_the_end(tcp: &mut TcpStream) -> Vec<u8> {
     let mut received = Vec::new();
-    // A reset is a close too.
+    // Treat a reset as a close.
     let _ = within_patience(tcp.read_to_end(&mut received)).await;
     received
 }

@@ -1,4 +1,5 @@
-//! The SSH door between stock OpenSSH clients and a daemon that runs real processes. Cluster and sandbox are fakes.
+//! Integration tests of the SSH gateway, with stock OpenSSH clients, a fake cluster, and a fake daemon that
+//! runs real processes.
 
 mod fake_daemon;
 mod hostile;

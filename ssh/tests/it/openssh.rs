@@ -1,4 +1,4 @@
-//! What users do, with the client that they have.
+//! Tests with the stock OpenSSH client tools.
 
 use std::fs::File;
 use std::process::Stdio;
@@ -189,7 +189,7 @@ async fn a_remote_forward_leads_from_the_sandbox_to_the_client() {
     assert!(received == sent, "{} bytes came back", received.len());
 }
 
-/// Whatever keeps the connection up would not notice otherwise.
+/// Without a disconnect, a supervisor that keeps the tunnel up would not notice the lost forward.
 #[tokio::test]
 async fn a_client_whose_port_is_gone_with_the_sandbox_is_told_to_connect_again() {
     let world = World::new().await;
@@ -282,7 +282,7 @@ async fn forwards_are_bounded_and_the_rest_goes_on() {
     assert_eq!(told.matches("remote port forwarding failed").count(), 2, "{told}");
 }
 
-/// As clients of the second interface are told to.
+/// API v2 clients use the `SANDBOX_ID#TOKEN` form.
 #[tokio::test]
 async fn a_token_may_come_with_its_sandbox_and_with_no_other() {
     let mut world = World::new().await;
@@ -346,7 +346,7 @@ async fn a_shutdown_tells_clients_to_go_elsewhere() {
 
     let output = within_patience(ssh.wait_with_output()).await.unwrap();
     assert!(text(&output.stderr).contains("any other node"), "{}", text(&output.stderr));
-    // A child of another test has a copy of the listener until its exec.
+    // A child forked by another test holds a copy of the listener until it calls exec.
     within_patience(async {
         while TcpStream::connect(world.server.local_addr()).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(10)).await;

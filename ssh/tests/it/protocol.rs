@@ -1,4 +1,5 @@
-//! What stock clients do only with a person at the keyboard: resizes, signals, several channels of one connection.
+//! Tests with a russh client for features that are hard to script with OpenSSH: resizes, signals and multiple
+//! channels.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ impl client::Handler for AnyHost {
         Ok(true)
     }
 
-    /// Refuses it.
+    /// Rejects the channel by dropping the reply handle.
     async fn server_channel_open_forwarded_tcpip(
         &mut self,
         _channel: russh::Channel<client::Msg>,
@@ -149,7 +150,7 @@ async fn a_channel_whose_input_nobody_reads_does_not_stop_its_neighbours() {
     let session = log_in(&world).await;
     let stuck = session.channel_open_session().await.unwrap();
     stuck.exec(true, "exec sleep 1000").await.unwrap();
-    // All that the window allows, which is far more than pipes and frames on the way hold.
+    // Fill the whole window, which is far larger than the pipe and frame buffers.
     let filler = tokio::spawn(async move {
         let _ = stuck.data(&vec![0; 16 * 1024 * 1024][..]).await;
         stuck
@@ -161,7 +162,7 @@ async fn a_channel_whose_input_nobody_reads_does_not_stop_its_neighbours() {
         assert!(matches!(read_exit(&mut other).await, ChannelMsg::ExitStatus { exit_status: 4 }));
     }
 
-    assert!(!filler.is_finished(), "a client must not be allowed to send what nobody reads");
+    assert!(!filler.is_finished(), "unread input must apply backpressure");
     filler.abort();
 }
 
@@ -180,7 +181,7 @@ async fn one_channel_runs_one_program() {
     let mut failures = 0;
     let exit_status = within_patience(async {
         loop {
-            match channel.wait().await.expect("it exits") {
+            match channel.wait().await.expect("the program exits") {
                 ChannelMsg::Failure => failures += 1,
                 ChannelMsg::ExitStatus { exit_status } => return exit_status,
                 ChannelMsg::Data { data } => panic!("{data:?}"),
@@ -223,7 +224,7 @@ async fn the_place_of_a_finished_program_is_there_for_a_forwarded_port() {
 
     let mut tcp = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
 
-    // It is offered to the client, who refuses it. Without a place it would wait.
+    // The channel is offered to the client, which rejects it. Without a free permit, the read would hang.
     let read = within_patience(tcp.read(&mut [0])).await;
     assert!(read.is_err() || read.is_ok_and(|count| count == 0));
 }
@@ -234,7 +235,7 @@ async fn closing_a_channel_hangs_up_its_program() {
     let session = log_in(&world).await;
     let mut channel = session.channel_open_session().await.unwrap();
     let marker = world.path("alive");
-    // While the program lives it makes the marker again.
+    // The program keeps recreating the marker while it runs.
     let program = format!("echo ready; while :; do touch {}; sleep 0.02; done", marker.display());
     channel.exec(true, program).await.unwrap();
     read_until(&mut channel, "ready").await;

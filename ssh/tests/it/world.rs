@@ -1,4 +1,4 @@
-//! One server with a directory that knows one sandbox and one token, and the commands that talk to it.
+//! The test harness: a server with one sandbox and one token, and helpers for running clients.
 
 use std::net::SocketAddr;
 use std::process::{Output, Stdio};
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fake_daemon;
 
-/// No test waits longer than this for anything.
+/// The time limit for every wait in these tests.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 pub struct World {
@@ -36,12 +36,12 @@ pub struct FakeDirectory {
     pub ended: CancellationToken,
 }
 
-/// Dials into processes of this machine.
+/// A dialer that connects to local processes.
 #[derive(Default)]
 pub struct FakeSandbox {
     pub not_running: Mutex<Option<String>>,
     pub dialled: Mutex<Vec<Target>>,
-    /// Cuts what was dialled to its daemon.
+    /// Closes all connections to the fake daemon.
     pub stopped: CancellationToken,
 }
 
@@ -82,12 +82,13 @@ impl World {
         self.home.path().join(name)
     }
 
-    /// An OpenSSH tool that checks the host key and reads nobody's configuration. Add options, then the destination.
+    /// Returns a command for an OpenSSH tool that verifies the host key and ignores config files. Add
+    /// options, then the destination.
     pub fn tool(&self, tool: &str) -> Command {
         self.tool_with_agent(tool, "none")
     }
 
-    /// `agent` is a socket.
+    /// Like `tool`, with `agent` as the path of the agent socket.
     pub fn tool_with_agent(&self, tool: &str, agent: &str) -> Command {
         let mut command = Command::new(tool);
         command
@@ -115,7 +116,7 @@ impl World {
 }
 
 pub async fn within_patience<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, work).await.expect("it takes longer than anything here should")
+    tokio::time::timeout(PATIENCE, work).await.expect("timed out")
 }
 
 pub async fn run(mut command: Command) -> Output {
