@@ -1,4 +1,4 @@
-//! The policies that stand outside the log: where a sandbox goes, and what a leader proposes on its tick.
+//! Benchmarks the policies that run outside the state machine: placement and the leader's periodic planning.
 
 mod world;
 
@@ -54,7 +54,7 @@ fn plan_one(c: &mut Criterion) {
             bencher.iter(|| plan(black_box(&region), &liveness, &Cordoned::new(), &barred, NOW_MS, &CONFIG));
         });
 
-        // The node dies with its share of the running, which are Lost, and a burst of creates that nobody has begun.
+        // Fail a node that has running sandboxes, which become `Lost`, and a burst of pending creates.
         for number in size..size + 1_000 {
             accept(&mut region, create(number));
         }

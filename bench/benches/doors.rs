@@ -1,4 +1,4 @@
-//! What every request pays at a door, and every entry on the wire: grammar, access, encoding.
+//! Benchmarks per-request overhead: host parsing, authorization and wire encoding.
 
 mod world;
 

@@ -1,4 +1,4 @@
-//! What one command costs a region's state, small and large: it should be the same.
+//! Benchmarks applying a command to a small and a large region. The cost should not depend on the size.
 
 mod world;
 
@@ -11,7 +11,7 @@ use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 
 use world::{NOW_MS, SIZES, accept, create, placement, region_of, report, sandbox_id};
 
-/// Creates that are timed together, before they are undone untimed, so that the region keeps its size.
+/// Creates per timed batch. Each batch is undone outside the timing to keep the region's size constant.
 const CREATES: u64 = 256;
 
 fn apply(c: &mut Criterion) {

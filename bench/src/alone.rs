@@ -1,4 +1,4 @@
-//! The embedded runtime in this program, without a node: what it is measured by alone.
+//! Runs the embedded runtime in-process, so that it can be measured without a node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,30 +17,30 @@ use bytes::Bytes;
 use ipnet::Ipv4Net;
 use tokio::sync::mpsc;
 
-/// How this program is told to be a runtime's zygote.
+/// The subcommand that runs this binary as the runtime's zygote.
 pub const ZYGOTE: &str = "zygote";
 
 pub const CPU: u32 = 1;
 pub const MEMORY_GIB: u32 = 1;
 const DISK_GIB: u32 = 3;
-/// More than the one image has.
+/// Layer cache budget. Exceeds the size of the only image used.
 const LAYERS_BYTES: u64 = 64 << 30;
 const PIDS_MAX: u32 = 2048;
 const SLOTS_MAX: u16 = 64;
-/// Not where `atoll dev` and the runner's tests have theirs.
+/// Avoids the UID ranges of `atoll dev` and the runner's tests.
 const FIRST_UID: u32 = 3 << 30;
 const NETWORKS: [[u8; 4]; 2] = [[10, 126, 0, 0], [10, 126, 16, 0]];
 const NETWORK_BITS: u8 = 20;
-/// The first start unpacks the image.
+/// Allows for unpacking the image on the first start.
 const REPORT_DEADLINE: Duration = Duration::from_secs(120);
 const REPORTS_MAX: usize = 64;
 
-/// What the runtimes are made of.
+/// Configuration of a standalone runtime.
 #[derive(Debug, Clone)]
 pub struct Parts {
-    /// The static binary of the daemon.
+    /// Path to the statically linked daemon binary.
     pub daemon: PathBuf,
-    /// An OCI layout, and the image in it.
+    /// The OCI layout that contains `image`.
     pub seed: PathBuf,
     pub image: String,
     pub work_dir: PathBuf,
@@ -52,12 +52,12 @@ pub struct Alone {
     runner: RunnerHandle,
     reports: mpsc::Receiver<atoll_reconciler::Report>,
     spec: Arc<SandboxSpec>,
-    /// Last, so that it goes when nothing is mounted in it any more.
+    /// Declared last, so that it is deleted after everything in it is unmounted.
     _dir: tempfile::TempDir,
 }
 
 impl Alone {
-    /// Two of them beside each other have different numbers, 0 and 1.
+    /// Starts a runtime. Concurrent runtimes need distinct values of `index` (0 or 1).
     pub async fn start(parts: &Parts, index: u8, parked: usize) -> Result<Alone> {
         let dir = tempfile::Builder::new().prefix("starts-").tempdir_in(&parts.work_dir)?;
         let node_id = NodeId((u64::from(index) << 60) | (u64::from(std::process::id()) << 32));
@@ -90,7 +90,7 @@ impl Alone {
             seeds: vec![parts.seed.clone()],
             ..StoreConfig::default()
         };
-        let store = Arc::new(Store::open(store).context("open a store of images")?);
+        let store = Arc::new(Store::open(store).context("open the image store")?);
         let runtime = Arc::new(EmbeddedRuntime::open(config).context("open the embedded runtime")?);
         let (sender, reports) = mpsc::channel(REPORTS_MAX);
         let runner = RunnerConfig::new(dir.path().join("data"), daemon);
@@ -115,12 +115,12 @@ impl Alone {
         Ok(Alone { runtime, runner, reports, spec: Arc::new(spec), _dir: dir })
     }
 
-    /// Ends when the sandbox's daemon has said hello.
+    /// Starts a sandbox and waits for its daemon's handshake.
     pub async fn bring_up(&mut self, number: usize) -> Result<Assignment> {
         let mut random = [0; 14];
         random[..8].copy_from_slice(&u64::try_from(number)?.to_be_bytes());
         let mut sandbox = Assignment {
-            sandbox_id: SandboxId::new(RegionOrdinal::new(0).context("there is a first region")?, random),
+            sandbox_id: SandboxId::new(RegionOrdinal::new(0).context("0 is a valid region ordinal")?, random),
             generation: Generation(1),
             spec: self.spec.clone(),
             desired: Desired::Running,
@@ -136,7 +136,7 @@ impl Alone {
         };
         self.runner.set_wanted(vec![Arc::new(sandbox.clone())]);
         self.until(&sandbox, |kind| match kind {
-            ReportKind::Phase(Phase::Failed { reason }) => Some(Err(anyhow::anyhow!("it failed: {reason}"))),
+            ReportKind::Phase(Phase::Failed { reason }) => Some(Err(anyhow::anyhow!("the sandbox failed: {reason}"))),
             kind => (*kind == ReportKind::Phase(Phase::Running)).then_some(Ok(())),
         })
         .await?;
@@ -144,7 +144,7 @@ impl Alone {
         Ok(sandbox)
     }
 
-    /// Ends when nothing of it is left.
+    /// Deletes the sandbox and waits for cleanup to finish.
     pub async fn take_down(&mut self, mut sandbox: Assignment) -> Result<()> {
         sandbox.desired = Desired::Deleted;
         sandbox.desired_version += 1;
@@ -154,7 +154,7 @@ impl Alone {
         Ok(())
     }
 
-    /// A connection to its daemon, as a node would have it.
+    /// Connects to the sandbox's daemon the way a node would.
     pub async fn dial(&self, sandbox: &Assignment) -> Result<ByteStream> {
         Ok(self.runner.dial(sandbox.sandbox_id, sandbox.generation, Target::Daemon).await?)
     }
@@ -172,12 +172,12 @@ impl Alone {
                     return judged;
                 }
             }
-            anyhow::bail!("the runner has ended")
+            anyhow::bail!("the runner exited")
         };
-        tokio::time::timeout(REPORT_DEADLINE, judged).await.context("the runner reports nothing")?
+        tokio::time::timeout(REPORT_DEADLINE, judged).await.context("timed out waiting for a runner report")?
     }
 
     pub async fn end(self) -> Result<()> {
-        self.runner.destroy_all().await.context("remove what the runtime made")
+        self.runner.destroy_all().await.context("clean up the runtime")
     }
 }

@@ -1,4 +1,5 @@
-//! A reference's server, as long as the value lives: ended with SIGTERM, so that it ends its own workers, and waited for.
+//! Runs a baseline server in the background. On drop, the server gets SIGTERM, so that it stops its own
+//! workers, and is then reaped.
 
 use std::fs::File;
 use std::path::Path;
@@ -24,7 +25,8 @@ impl Background {
         Process::of(self.child.id().try_into()?)
     }
 
-    /// `package`: where Debian has the program. What it says goes to the log.
+    /// Spawns `command` with its output redirected to `log`. `package` is the Debian package that provides
+    /// it.
     pub fn start(mut command: Command, package: &str, log: &Path) -> Result<Background> {
         let program = command.get_program().to_string_lossy().into_owned();
         let log = File::create(log).with_context(|| format!("create {}", log.display()))?;

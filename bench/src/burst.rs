@@ -1,4 +1,4 @@
-//! A hundred creates at the same moment, spread over the nodes: how many succeed, and how long each and all of them take.
+//! Measures the success rate, latency and total time of 100 concurrent creates spread across the nodes.
 
 use std::time::{Duration, Instant};
 
@@ -46,7 +46,7 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
     ));
     let latencies = Samples::of_latencies(latencies);
     let latencies =
-        latencies.with_context(|| first_failure.unwrap_or_else(|| "no create was asked for".into()))?;
+        latencies.with_context(|| first_failure.unwrap_or_else(|| "no creates were attempted".into()))?;
     report.figure(&format!("{at_once} creates at once, each"), &latencies, "median ≤ 700 ms on 2 cores");
     report.figure(&format!("{at_once} creates at once, all"), &Samples::of_latencies(walls)?, "–");
     Ok(())

@@ -1,4 +1,5 @@
-//! What checkpoints cost: creates, commands and idle sandboxes with them and without, and how long a program stands still for one.
+//! Measures the overhead of checkpoints on creates, commands and idle sandboxes, and how long a checkpoint
+//! stalls a process.
 
 use std::time::{Duration, Instant};
 
@@ -14,14 +15,14 @@ use crate::report::Report;
 
 const PAIRS: usize = 100;
 const IDLE: usize = 200;
-/// Windows in which idle sandboxes are watched, half of them without checkpoints.
+/// Number of idle measurement windows. Half of them run without checkpoints.
 const WINDOWS: usize = 8;
 const WINDOW: Duration = Duration::from_secs(30);
-/// For the checkpoints that follow a create, and for those that a change of the label brings.
+/// Time for the checkpoints triggered by a create or a label change to finish.
 const SETTLE: Duration = Duration::from_secs(70);
 const PAUSES: usize = 10;
 const SIZES_MB: [u32; 2] = [10, 300];
-/// A program that notes the longest time for which it did not run.
+/// A script that prints its longest stall in microseconds.
 const WATCH: &str = "python3 -c \"
 import time
 end = time.monotonic() + 6
@@ -48,7 +49,7 @@ async fn create(cluster: &Cluster, node: usize, interval: &str) -> Result<Sandbo
 async fn latencies(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
     let (mut creates, mut execs) = ([vec![], vec![]], [vec![], vec![]]);
     for round in 0..effort.samples(PAIRS) {
-        // Each is first in every other round.
+        // Alternate which variant runs first.
         for turn in 0..2 {
             let which = (round + turn) % 2;
             let (took, sandbox) =
@@ -67,7 +68,7 @@ async fn latencies(cluster: &Cluster, effort: Effort, report: &mut Report) -> Re
     Ok(())
 }
 
-/// While a checkpoint is taken of what was written just before.
+/// Measures stalls during a checkpoint of freshly written data.
 async fn pauses(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
     let sandbox = create(cluster, 0, WITHOUT).await?;
     let path = format!("/sandbox/{}/backup", sandbox.id);
@@ -93,7 +94,7 @@ async fn pauses(cluster: &Cluster, effort: Effort, report: &mut Report) -> Resul
 }
 
 fn microseconds(text: &str) -> Result<Duration> {
-    Ok(Duration::from_micros(text.trim().parse().context("the program says how long")?))
+    Ok(Duration::from_micros(text.trim().parse().context("parse the stall duration")?))
 }
 
 async fn idle(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {

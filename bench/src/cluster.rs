@@ -1,4 +1,5 @@
-//! The cluster as its users see it: the ready file, the REST API, the toolbox. Every call says through which node it goes.
+//! A client for the cluster's REST and toolbox APIs, configured from the ready file. Each call selects the
+//! node to send the request to.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,10 +12,10 @@ use serde_json::{Value, json};
 use crate::traces::Traces;
 
 const REQUEST_DEADLINE: Duration = Duration::from_secs(60);
-/// More than any node promises, so that the refusal says what each of them has left.
+/// Exceeds every node's capacity, so the create fails with an error that lists each node's free memory.
 const TOO_MUCH_GIB: u64 = 4_096;
 
-/// What of the ready file is needed here.
+/// The fields of the ready file that the benchmarks use.
 #[derive(Debug, Deserialize)]
 struct Ready {
     api_key: String,
@@ -40,21 +41,21 @@ pub struct Node {
 }
 
 impl Node {
-    /// The runner's own folder, where `atoll dev` has it.
+    /// Returns the runner's state directory, as laid out by `atoll dev`.
     pub fn state_dir(&self) -> PathBuf {
         let mut name = self.data_dir.clone().into_os_string();
         name.push(".runner");
         name.into()
     }
 
-    /// The binary that the node puts into its sandboxes.
+    /// Returns the path of the daemon binary that the node runs in its sandboxes.
     pub fn daemon(&self) -> Result<PathBuf> {
         let dir = self.data_dir.join("runner/daemon");
         let entry = std::fs::read_dir(&dir).with_context(|| format!("list {}", dir.display()))?.next();
         Ok(entry.with_context(|| format!("no daemon in {}", dir.display()))??.path())
     }
 
-    /// The embedded runtime's, if that is what the node runs sandboxes with.
+    /// Returns the embedded runtime's directory, if the node uses that runtime.
     pub fn embedded_dir(&self) -> Option<PathBuf> {
         Some(self.state_dir().join("embedded")).filter(|dir| dir.is_dir())
     }
@@ -65,7 +66,7 @@ pub struct Sandbox {
     pub id: String,
     /// Index of the owner's node.
     pub owner: usize,
-    /// What it was promised, for a container that is to have the same.
+    /// The sandbox's allocation, used to give a baseline container the same limits.
     pub cpu: u32,
     pub memory_gib: u32,
 }
@@ -75,22 +76,22 @@ pub struct Cluster {
     ready: Ready,
 }
 
-/// One connection per client is kept open, and no proxy of the environment stands between.
+/// Returns a keep-alive client that ignores proxy environment variables.
 pub fn http_client() -> Result<reqwest::Client> {
     reqwest::Client::builder()
         .timeout(REQUEST_DEADLINE)
         .no_proxy()
         .tcp_nodelay(true)
         .build()
-        .context("make an HTTP client")
+        .context("build an HTTP client")
 }
 
-/// The answer's body, if it is a good one.
+/// Sends the request and returns the response body. Fails unless the status is 2xx.
 pub async fn good(request: RequestBuilder) -> Result<String> {
     let answer = request.send().await?;
     let (status, url) = (answer.status(), answer.url().clone());
     let body = answer.text().await?;
-    ensure!(status.is_success(), "{url} answered {status}: {body}");
+    ensure!(status.is_success(), "{url} returned {status}: {body}");
     Ok(body)
 }
 
@@ -101,10 +102,10 @@ impl Cluster {
         let ready: Ready = serde_json::from_str(&text).context("parse the ready file")?;
         ensure!(
             ready.nodes.len() >= 2,
-            "at least two nodes are needed, to go through another than the owner"
+            "at least two nodes are required to measure forwarding"
         );
         let first = &ready.nodes[0].region;
-        ensure!(ready.nodes.iter().all(|node| node.region == *first), "all nodes must be of one region");
+        ensure!(ready.nodes.iter().all(|node| node.region == *first), "all nodes must be in the same region");
         Ok(Cluster { http: http_client()?, ready })
     }
 
@@ -128,10 +129,10 @@ impl Cluster {
         &self.ready.default_snapshot
     }
 
-    /// A folder on the disk of the nodes' logs.
+    /// Returns a directory on the same disk as the nodes' Raft logs.
     pub fn disk_dir(&self) -> Result<PathBuf> {
         let node_dir = &self.ready.nodes[0].data_dir;
-        Ok(node_dir.parent().context("a node's data folder has a parent")?.to_owned())
+        Ok(node_dir.parent().context("the node's data directory has no parent")?.to_owned())
     }
 
     pub fn another_than(&self, node: usize) -> usize {
@@ -146,10 +147,10 @@ impl Cluster {
         self.authorized(method, format!("{}/toolbox/{sandbox_id}{path}", self.ready.nodes[node].http))
     }
 
-    /// Where a node takes HTTP, as `host:port`, and the key that it wants to see.
+    /// Returns the node's HTTP address (`host:port`) and the API key.
     pub fn door(&self, node: usize) -> Result<(&str, &str)> {
         let http = &self.ready.nodes[node].http;
-        let address = http.strip_prefix("http://").context("a node's address is no plain HTTP")?;
+        let address = http.strip_prefix("http://").context("the node's address is not an http:// URL")?;
         Ok((address, &self.ready.api_key))
     }
 
@@ -161,35 +162,35 @@ impl Cluster {
         self.create_as(node, json!({})).await
     }
 
-    /// With more fields of a create's body.
+    /// Creates a sandbox with additional fields in the request body.
     pub async fn create_as(&self, node: usize, mut wish: Value) -> Result<Sandbox> {
         wish["autoStopInterval"] = json!(0);
         let made: Value =
             serde_json::from_str(&good(self.api(node, Method::POST, "/sandbox").json(&wish)).await?)?;
         ensure!(made["state"] == "started", "the sandbox did not start: {made}");
-        let owner = made["runnerId"].as_str().context("the answer names no runner")?;
+        let owner = made["runnerId"].as_str().context("the response has no runnerId")?;
         let owner = self.ready.nodes.iter().position(|node| node.id == owner);
         let number = |field: &str| made[field].as_u64().and_then(|number| u32::try_from(number).ok());
         Ok(Sandbox {
-            id: made["id"].as_str().context("the answer has no id")?.to_owned(),
-            owner: owner.context("the owner is none of the nodes")?,
-            cpu: number("cpu").context("the answer names no CPUs")?,
-            memory_gib: number("memory").context("the answer names no memory")?,
+            id: made["id"].as_str().context("the response has no id")?.to_owned(),
+            owner: owner.context("the owner is not a known node")?,
+            cpu: number("cpu").context("the response has no cpu field")?,
+            memory_gib: number("memory").context("the response has no memory field")?,
         })
     }
 
-    /// A sandbox on this node that is promised all that the node has left, so that further creates through it are placed on
-    /// others: a node prefers itself as long as it can.
+    /// Creates a sandbox that reserves all of the node's free memory. Nodes prefer local placement, so this
+    /// is needed to force later creates onto other nodes.
     pub async fn fill(&self, node: usize) -> Result<Sandbox> {
         let wish = json!({ "memory": TOO_MUCH_GIB });
         let answer = self.api(node, Method::POST, "/sandbox").json(&wish).send().await?;
         let refusal = answer.text().await?;
         let left = memory_left(&refusal, &self.ready.nodes[node].name);
-        let left = left.with_context(|| format!("no word of what the node has left: {refusal}"))?;
+        let left = left.with_context(|| format!("the error does not report the node's free memory: {refusal}"))?;
         let filler = self.create_as(node, json!({ "memory": left })).await?;
         if filler.owner != node {
             remove(self, &filler).await?;
-            bail!("what was to fill node {node} was placed on node {}", filler.owner);
+            bail!("the filler sandbox for node {node} was placed on node {}", filler.owner);
         }
         Ok(filler)
     }
@@ -198,7 +199,7 @@ impl Cluster {
         good(self.api(sandbox.owner, Method::DELETE, &format!("/sandbox/{}", sandbox.id))).await.map(drop)
     }
 
-    /// Runs a command to its end. An exit code other than 0 is an error.
+    /// Runs a command to completion. A nonzero exit code is an error.
     pub async fn exec(&self, node: usize, sandbox_id: &str, command: &str) -> Result<String> {
         let request = self.toolbox(node, sandbox_id, Method::POST, "/process/execute");
         let answer: Value = serde_json::from_str(&good(request.json(&json!({ "command": command }))).await?)?;
@@ -206,7 +207,7 @@ impl Cluster {
         Ok(answer["result"].as_str().unwrap_or_default().to_owned())
     }
 
-    /// The node that leads the region's group.
+    /// Returns the index of the region's Raft leader.
     pub async fn region_leader(&self) -> Result<usize> {
         let status: Value = serde_json::from_str(&good(self.api(0, Method::GET, "/cluster")).await?)?;
         let name = format!("region/{}", self.ready.nodes[0].region);
@@ -215,18 +216,18 @@ impl Cluster {
         let leader = group.with_context(|| format!("no group {name}"))?["leader"].as_str();
         let leader = leader.with_context(|| format!("{name} has no leader"))?;
         let node = self.ready.nodes.iter().position(|node| node.id == leader);
-        node.context("the leader is none of the nodes")
+        node.context("the leader is not a known node")
     }
 }
 
-/// Deletes are answered before everything of the sandbox is gone; what follows must not be measured beside its removal.
+/// Deletes a sandbox and waits for its asynchronous cleanup, which would otherwise skew the next measurement.
 pub async fn remove(cluster: &Cluster, sandbox: &Sandbox) -> Result<()> {
     let traces = Traces::of(cluster, sandbox).await?;
     cluster.delete(sandbox).await?;
     traces.until_gone().await.map(drop)
 }
 
-/// From `n1: 3 of 92 GiB memory free; n2: …`.
+/// Parses a node's free memory from an error such as `n1: 3 of 92 GiB memory free; n2: …`.
 fn memory_left(refusal: &str, node: &str) -> Option<u64> {
     let (_, rest) = refusal.split_once(&format!("{node}: "))?;
     let (left, of) = rest.split_once(" of ")?;

@@ -1,4 +1,5 @@
-//! Raft commits through the API against etcd: latency of one client, throughput of many. Same disk, same client, same size.
+//! Compares Raft commits through the API with etcd: single-client latency and concurrent throughput. Both use
+//! the same disk, HTTP client and value size.
 
 use std::fs::File;
 use std::io::Write;
@@ -22,7 +23,7 @@ const ROUNDS: usize = 2_000;
 const WARM_UPS: usize = 20;
 const CLIENTS: usize = 64;
 const SLICES: usize = 4;
-/// Four of them make the ten seconds of each side.
+/// Four slices give each system ten seconds in total.
 const SLICE: Duration = Duration::from_millis(2_500);
 const WARM_UP: Duration = Duration::from_secs(1);
 const SYNC_BYTES: usize = 4096;
@@ -63,7 +64,7 @@ async fn latency(
 ) -> Result<()> {
     let leader = cluster.region_leader().await?;
     let follower = cluster.another_than(leader);
-    let mut file = tempfile::tempfile_in(work_dir).context("make a file to sync")?;
+    let mut file = tempfile::tempfile_in(work_dir).context("create a file to fsync")?;
     let [mut atoll_leader, mut etcd_leader, mut atoll_follower, mut etcd_follower] =
         [const { Load::new() }; 4];
     let mut syncs = Load::new();
@@ -114,7 +115,7 @@ async fn latency(
     Ok(())
 }
 
-/// Whom the clients ask.
+/// The nodes that clients send requests to.
 #[derive(Clone, Copy)]
 enum Spread {
     Leader,
@@ -184,7 +185,7 @@ async fn throughput(
 #[derive(Default)]
 struct Side {
     rates: Vec<f64>,
-    /// KiB a commit.
+    /// KiB written per commit.
     written: Vec<f64>,
     latencies: Vec<Duration>,
     failed: usize,
@@ -213,12 +214,12 @@ pub async fn put_labels(cluster: &Cluster, node: usize, sandbox: &Sandbox, value
     good(labels_request(cluster, node, sandbox).json(&body)).await.map(drop)
 }
 
-/// What etcd stores: the same text that Atoll is sent.
+/// Returns the value to store in etcd, which equals the request body sent to Atoll.
 fn labels(value: &str) -> String {
     json!({ "labels": { "bench": value } }).to_string()
 }
 
-/// 40 characters, another each time, so that every commit changes something.
+/// Returns a unique 40-character value, so that no commit is a no-op.
 pub fn value_of(client: usize, number: usize) -> String {
     format!("{client:08}{number:032}")
 }

@@ -1,4 +1,4 @@
-//! What connections to a preview cost their node while nothing is said on them.
+//! Measures node memory per idle preview connection.
 
 use anyhow::{Context, Result, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,10 +19,10 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
     let (nodes, host) = (cluster.nodes(), host_of(cluster, &sandbox));
     let resident =
         || nodes.iter().map(|node| Ok(Process::of(node.pid)?.memory()?.resident)).sum::<Result<f64>>();
-    // All stay open, or the second kind would use the memory of the first.
+    // Keep all connections open, or the second case would reuse the memory freed by the first.
     let mut open = Vec::new();
     for (what, count, doors, path, headers, status) in [
-        // Over all nodes: one that may open 20,000 files takes some 4,400.
+        // Spread across all nodes, since a node limited to 20,000 open files accepts about 4,400 connections.
         ("kept-alive connections", 10_000, 0..nodes.len(), "/", "", "200"),
         ("WebSockets", 1_000, sandbox.owner..sandbox.owner + 1, "/socket", UPGRADE, "101"),
     ] {
@@ -33,7 +33,7 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
                 .write_all(format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n").as_bytes())
                 .await?;
             let mut line = [0; 12];
-            stream.read_exact(&mut line).await.context("read an answer")?;
+            stream.read_exact(&mut line).await.context("read the response")?;
             ensure!(line.ends_with(status.as_bytes()), "{path}: {}", String::from_utf8_lossy(&line));
             open.push(stream);
         }

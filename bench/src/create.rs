@@ -1,5 +1,5 @@
-//! From "I want a sandbox" to the first command's answer: through a node that has no room, so that another one becomes the owner,
-//! and through one that keeps it, against Docker with the same image and limits.
+//! Measures the time from a create request to the first exec response, for both local and remote placement.
+//! The baseline is Docker with the same image and limits.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use crate::measure::{Samples, timed};
 use crate::report::Report;
 
 const ROUNDS: usize = 200;
-/// Docker is so much slower that its every second round must do.
+/// Docker is much slower, so it runs only in every second round.
 const REFERENCE_EVERY: usize = 2;
-/// Not counted: the first of everything opens connections and fills caches.
+/// Unmeasured rounds that open connections and warm caches.
 const WARM_UPS: usize = 4;
-/// The node whose room is taken.
+/// The node that is filled to force remote placement.
 const FULL_NODE: usize = 0;
 
-/// Those of one way to create, each with the part that the create itself took.
+/// Latencies for one kind of placement: in total, and for the create request alone.
 #[derive(Default)]
 struct Creates {
     whole: Vec<Duration>,
@@ -53,7 +53,7 @@ async fn compare(
             let (took, (sandbox, created)) = timed(create_and_exec(cluster, asked)).await?;
             remove(cluster, &sandbox).await?;
             let creates = if sandbox.owner == asked { &mut here } else { &mut elsewhere };
-            // The other node may be too busy at times, and give its own away.
+            // The second node may also place a sandbox remotely when it is busy.
             if counts {
                 creates.whole.push(took);
                 creates.create.push(created);
@@ -67,7 +67,7 @@ async fn compare(
             }
         }
     }
-    ensure!(!here.whole.is_empty(), "no node kept a sandbox that it was asked for");
+    ensure!(!here.whole.is_empty(), "no sandbox was placed locally");
     let (elsewhere, elsewhere_create) = elsewhere.samples()?;
     let (here, here_create) = here.samples()?;
     let (by_command, by_api) = (Samples::of_latencies(by_command)?, Samples::of_latencies(by_api)?);

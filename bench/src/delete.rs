@@ -1,4 +1,4 @@
-//! How soon a delete is answered, and how soon nothing of the sandbox is left on the host, against `docker rm --force`.
+//! Measures delete latency and the time until cleanup finishes. The baseline is `docker rm --force`.
 
 use anyhow::Result;
 

@@ -1,5 +1,5 @@
-//! Docker as a reference: by its command, as people use it, and by the engine's API over its Unix socket, which spares the
-//! start of a client process and is the least that any product on top of Docker pays.
+//! The Docker baseline, driven through the CLI or the Engine API. The API avoids starting a client process,
+//! so it is the lower bound for any product built on Docker.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -16,12 +16,12 @@ const SOCKET: &str = "/var/run/docker.sock";
 const DEADLINE: Duration = Duration::from_secs(60);
 const SANDBOX_LABEL: &str = "atoll.sandbox";
 
-/// What the nodes give every sandbox, beside what a create asks for.
+/// Fixed limits that nodes apply to every sandbox.
 const PIDS: u32 = 2048;
 const SHARED_MEMORY_BYTES: u64 = 256 << 20;
 const GIB: u64 = 1 << 30;
 
-/// What a container needs to be like a sandbox: the same image and the same limits.
+/// The image and limits of a container that is equivalent to a sandbox.
 #[derive(Debug, Clone)]
 pub struct Like {
     image: String,
@@ -30,7 +30,7 @@ pub struct Like {
 
 #[derive(Debug, Clone, Copy)]
 struct Limits {
-    /// With swap, of which there is none beside.
+    /// Also the memory-plus-swap limit, which disables swap.
     memory_bytes: u64,
     cpus: u32,
 }
@@ -41,19 +41,19 @@ impl Like {
     }
 
     pub fn promised(image: &str, cpus: u32, memory_gib: u32) -> Like {
-        // No node gives more CPUs than the host has, and Docker refuses them.
+        // Nodes cap CPUs at the host's core count, and Docker rejects higher values.
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32);
         let limits = Limits { memory_bytes: u64::from(memory_gib) * GIB, cpus: cpus.clamp(1, cores) };
         Like { image: image.to_owned(), limits }
     }
 }
 
-/// Of a container of ours.
+/// Returns a container name that is unique to this process.
 pub fn name(what: &str) -> String {
     format!("atoll-bench-{}-{what}", std::process::id())
 }
 
-/// The container that runs a sandbox, by Atoll's label.
+/// Finds a sandbox's container by its Atoll label.
 pub async fn container_of(sandbox_id: &str) -> Result<Option<String>> {
     let filter = format!("label={SANDBOX_LABEL}={sandbox_id}");
     let names = docker(&["ps", "--all", "--filter", &filter, "--format", "{{.Names}}"]).await?;
@@ -65,7 +65,7 @@ pub async fn exists(container: &str) -> Result<bool> {
     Ok(!docker(&["ps", "--all", "--filter", &filter, "--format", "{{.Names}}"]).await?.trim().is_empty())
 }
 
-/// Its pid, as the host numbers it.
+/// Returns the host PID of the container's init process.
 pub async fn first_process(container: &str) -> Result<i32> {
     let pid = docker(&["inspect", "--format", "{{.State.Pid}}", container]).await?;
     pid.trim().parse().context("parse a container's pid")
@@ -77,7 +77,7 @@ pub async fn run_detached(name: &str, like: &Like) -> Result<()> {
 
 pub const ON_RUNSC: [&str; 2] = ["--runtime", "runsc"];
 
-/// Whether `dockerd` was told of gVisor.
+/// Returns whether `dockerd` has the gVisor runtime configured.
 pub async fn has_runsc() -> Result<bool> {
     Ok(docker(&["info", "--format", "{{json .Runtimes}}"]).await?.contains("\"runsc\""))
 }
@@ -86,7 +86,7 @@ pub async fn run_on_runsc(name: &str, like: &Like) -> Result<()> {
     run(name, like, &ON_RUNSC, &["sleep", "infinity"]).await
 }
 
-/// This very program's server in a container like the sandbox's. Answers its address on Docker's own bridge.
+/// Runs this binary's HTTP server in a container and returns its address on Docker's default bridge.
 pub async fn run_server(name: &str, like: &Like, options: &[&str], port: u16) -> Result<String> {
     let program = std::env::current_exe().context("find this program")?;
     let mount = format!("type=bind,source={},target=/atoll-bench,readonly", program.display());
@@ -127,7 +127,7 @@ async fn docker(arguments: &[&str]) -> Result<String> {
     let mut command = Command::new("docker");
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
     let output = tokio::time::timeout(DEADLINE, command.output());
-    let output = output.await.with_context(|| format!("docker {} hangs", arguments[0]))?;
+    let output = output.await.with_context(|| format!("docker {} timed out", arguments[0]))?;
     let output = output.context("run docker")?;
     let complaint = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "docker {}: {}", arguments.join(" "), complaint.trim());
@@ -156,7 +156,7 @@ impl Limits {
     }
 }
 
-/// The engine without the `docker` command before it.
+/// A direct client for the Docker Engine API.
 pub struct Engine {
     http: reqwest::Client,
 }
@@ -164,7 +164,7 @@ pub struct Engine {
 impl Engine {
     pub fn open() -> Result<Engine> {
         let http = reqwest::Client::builder().unix_socket(SOCKET).timeout(DEADLINE).no_proxy();
-        Ok(Engine { http: http.build().context("make an HTTP client")? })
+        Ok(Engine { http: http.build().context("build an HTTP client")? })
     }
 
     pub async fn run_detached(&self, name: &str, like: &Like) -> Result<()> {
@@ -178,12 +178,12 @@ impl Engine {
         self.ask(Method::POST, &format!("/containers/{name}/start"), None).await.map(drop)
     }
 
-    /// `true`, to its end and with its exit code, as a product has to do it: three calls.
+    /// Runs `true` to completion and checks its exit code, which takes three API calls.
     pub async fn exec(&self, name: &str) -> Result<()> {
         let body = json!({ "AttachStdout": true, "AttachStderr": true, "Cmd": ["true"] });
         let made = self.ask(Method::POST, &format!("/containers/{name}/exec"), Some(body)).await?;
         let made: Value = serde_json::from_str(&made)?;
-        let exec_id = made["Id"].as_str().context("the engine named no exec")?;
+        let exec_id = made["Id"].as_str().context("the response has no exec ID")?;
         let body = json!({ "Detach": false, "Tty": false });
         self.ask(Method::POST, &format!("/exec/{exec_id}/start"), Some(body)).await?;
         let ended: Value =

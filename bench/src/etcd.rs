@@ -1,5 +1,5 @@
-//! Three etcd members on this machine, as a reference for commits. Its HTTP/JSON gateway, so that both sides are driven by the
-//! same client. The members and their data are gone when the value is dropped.
+//! A local three-member etcd cluster, used as the commit baseline. Requests go through its HTTP/JSON gateway,
+//! so that both systems use the same client. Dropping the cluster stops the members and deletes their data.
 
 use std::path::Path;
 use std::process::Command;
@@ -24,14 +24,14 @@ pub struct Etcd {
     http: reqwest::Client,
     urls: Vec<String>,
     pub leader: usize,
-    /// Before the folder, so that they end before it goes.
+    /// Declared before `_dir`, so that the members stop before their data is deleted.
     members: Vec<Background>,
     _dir: tempfile::TempDir,
 }
 
 impl Etcd {
     pub async fn start(work_dir: &Path) -> Result<Etcd> {
-        let dir = tempfile::Builder::new().prefix("etcd-").tempdir_in(work_dir).context("make a folder")?;
+        let dir = tempfile::Builder::new().prefix("etcd-").tempdir_in(work_dir).context("create a directory")?;
         let ports: [u16; MEMBERS * 2] = ports::free()?;
         let (client_ports, peer_ports) = ports.split_at(MEMBERS);
         let peer_url = |member: usize| format!("http://127.0.0.1:{}", peer_ports[member]);
@@ -75,7 +75,7 @@ impl Etcd {
         good(self.http.post(url).json(&body)).await.map(drop)
     }
 
-    /// All members know the leader.
+    /// Waits until all members agree on a leader and returns its index.
     async fn until_led(&self) -> Result<usize> {
         let deadline = Instant::now() + READY_DEADLINE;
         loop {

@@ -1,5 +1,5 @@
-//! One command in a running sandbox: by its daemon alone, through its owner, through another node, and by Docker in a container like
-//! it.
+//! Measures exec latency directly at the daemon, through the owner and through another node. The baseline is
+//! an equivalent Docker container.
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use crate::measure::{Samples, timed};
 use crate::report::Report;
 
 const ROUNDS: usize = 60;
-/// Atoll's are so much shorter that each round has room for several.
+/// Atoll samples per Docker sample. Atoll's execs are much faster, so each round runs several.
 const PER_ROUND: usize = 4;
 const WARM_UPS: usize = 3;
 
@@ -37,7 +37,7 @@ pub async fn measure(cluster: &Cluster, parts: &Parts, effort: Effort, report: &
     measured
 }
 
-/// The daemon of a sandbox that no node knows, by one connection that stays, as a node keeps one.
+/// A client for a standalone sandbox's daemon. Like a node, it keeps its connection open.
 struct Daemon {
     requests: SendRequest<Full<Bytes>>,
 }
@@ -58,7 +58,7 @@ impl Daemon {
             .header("content-type", "application/json")
             .body(Full::new(wish.into()))?;
         let answer = self.requests.send_request(request).await?;
-        ensure!(answer.status() == 200, "the daemon answers {}", answer.status());
+        ensure!(answer.status() == 200, "the daemon returned {}", answer.status());
         let answer: Value = serde_json::from_slice(&answer.into_body().collect().await?.to_bytes())?;
         ensure!(answer["exitCode"] == 0, "the command failed: {answer}");
         Ok(())

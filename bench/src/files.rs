@@ -1,5 +1,5 @@
-//! Files into a sandbox and out of it, through a node that does not own it, beside `docker cp` with a container like it: one of
-//! 200 MB, and 2,000 small ones in one request.
+//! Compares file transfers through a non-owner node with `docker cp`, for one 200 MB file and for 2,000 small
+//! files in a single request.
 
 use std::path::Path;
 
@@ -52,7 +52,7 @@ async fn compare(
 ) -> Result<()> {
     let node = cluster.another_than(sandbox.owner);
     let big = dir.join("big");
-    // Nothing on the way may make it smaller.
+    // Use incompressible data.
     std::fs::write(&big, noise(BIG_BYTES)).context("write a file of 200 MB")?;
     let small = dir.join("small");
     std::fs::create_dir(&small)?;
@@ -134,7 +134,7 @@ async fn download_many(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Res
     Ok(())
 }
 
-/// Bytes that no compression makes fewer, the same every time.
+/// Returns deterministic, incompressible bytes.
 fn noise(bytes: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut noise = Vec::with_capacity(bytes + 8);

@@ -1,4 +1,4 @@
-//! Sandboxes with a kernel of their own, beside those on the shared one and beside Docker with the same `runsc`.
+//! Compares gVisor sandboxes with shared-kernel sandboxes and with Docker on the same `runsc`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -115,7 +115,7 @@ async fn density(cluster: &Cluster, like: &Like, count: usize, report: &mut Repo
     measured
 }
 
-/// What a paused sandbox had in memory, as it is on its owner's disk.
+/// Returns the size of a paused sandbox's memory image on its owner's disk.
 fn mebibytes_on_disk(cluster: &Cluster, sandbox: &Sandbox) -> Result<f64> {
     let runtime =
         cluster.nodes()[sandbox.owner].embedded_dir().context("gVisor runs in the embedded runtime")?;

@@ -1,4 +1,4 @@
-//! Clients that try to fill a node: what they cost it, and how a neighbour is served meanwhile.
+//! Measures a node's memory use and another sandbox's latency under resource exhaustion attacks.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::report::Report;
 mod http2;
 
 const WATCHED_FOR: Duration = Duration::from_secs(15);
-/// Until a node has given back what it has freed.
+/// Time for a node to return freed memory to the OS.
 const RECOVERY: Duration = Duration::from_secs(15);
 
 pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
@@ -53,7 +53,7 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
         let (mut open, mut most) = (Vec::new(), 0.0_f64);
         for _ in 0..count {
             let mut stream = connect(address, tls).await?;
-            // The node may have cut it.
+            // The node may already have closed the connection.
             let _ = stream.write_all(&sent).await;
             let _ = stream.flush().await;
             open.push(stream);
@@ -62,7 +62,7 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
         let (end, mut latencies) = (Instant::now() + WATCHED_FOR, Vec::new());
         while Instant::now() < end {
             let served = timed(cluster.exec(door, &neighbour.id, "true")).await;
-            latencies.push(served.with_context(|| format!("serve a neighbour beside {what}"))?.0);
+            latencies.push(served.with_context(|| format!("exec in another sandbox during {what}"))?.0);
             most = most.max(node.memory()?.anonymous - before);
             sleep(Duration::from_millis(50)).await;
         }
@@ -88,13 +88,13 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
     remove(cluster, &neighbour).await
 }
 
-/// With little room of its own for what it is sent.
+/// Connects with a small receive buffer.
 async fn connect(address: &str, tls: Option<&TlsConnector>) -> Result<Box<dyn AsyncWrite + Unpin>> {
     let socket = TcpSocket::new_v4()?;
     socket.set_recv_buffer_size(4096)?;
     let tcp = socket.connect(address.parse()?).await.context("connect")?;
     Ok(match tls {
-        Some(tls) => Box::new(tls.connect("localhost".try_into()?, tcp).await.context("shake hands")?),
+        Some(tls) => Box::new(tls.connect("localhost".try_into()?, tcp).await.context("TLS handshake")?),
         None => Box::new(tcp),
     })
 }

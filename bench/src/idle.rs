@@ -1,4 +1,4 @@
-//! Many sandboxes that do nothing: the memory that each costs, and whether the last create is slower than the first.
+//! Measures memory per idle sandbox, and whether creates slow down as sandboxes accumulate.
 
 use std::time::Duration;
 
@@ -11,11 +11,12 @@ use crate::process::{Process, memory_available};
 use crate::report::Report;
 use crate::traces::Traces;
 
-/// Not counted, and removed before: the first of everything fills caches.
+/// Unmeasured sandboxes that warm the caches and are deleted before the run.
 const WARM_UPS: usize = 6;
-/// Until what a create or a delete leaves to do is done.
+/// Time for background work to finish after a create or delete.
 const SETTLE: Duration = Duration::from_secs(3);
-/// Until new sandboxes have had their first checkpoints, and are idle. The first tenth is made before any is due.
+/// Time for new sandboxes to take their first checkpoint and become idle. The first decile of creates
+/// finishes before any checkpoint is due.
 const AT_REST: Duration = Duration::from_secs(20);
 
 pub async fn measure(cluster: &Cluster, many: usize, effort: Effort, report: &mut Report) -> Result<()> {
@@ -59,8 +60,8 @@ async fn fill(
         resident.push(memory.resident);
         proportional.push(memory.proportional);
     }
-    let last = sandboxes.last().context("no sandbox was made")?;
-    cluster.exec(cluster.another_than(last.owner), &last.id, "true").await.context("exec in the last one")?;
+    let last = sandboxes.last().context("no sandbox was created")?;
+    cluster.exec(cluster.another_than(last.owner), &last.id, "true").await.context("exec in the last sandbox")?;
 
     let share = (ours_after - ours_before) / many as f64;
     let one = |mebibytes: f64| Samples::of_mebibytes(vec![mebibytes]);
@@ -96,12 +97,12 @@ async fn fill(
     Ok(())
 }
 
-/// In MiB, shared pages divided.
+/// Returns the total PSS of the supervisor processes in MiB.
 fn held(cluster: &Cluster) -> Result<f64> {
     supervisors(cluster)?.into_iter().map(|process| Ok(process.memory()?.proportional)).sum()
 }
 
-/// The processes that are ours, and no sandbox's.
+/// Returns every node, runner and zygote process.
 pub fn supervisors(cluster: &Cluster) -> Result<Vec<Process>> {
     let mut all = Vec::new();
     for node in cluster.nodes() {

@@ -1,4 +1,4 @@
-//! How long a deleted API key still opens some node.
+//! Measures how long an API key revocation takes to reach every node.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +38,7 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
             while ask.try_clone().context("a request without a body")?.send().await?.status()
                 != StatusCode::UNAUTHORIZED
             {
-                ensure!(began.elapsed() < PATIENCE, "a deleted key still opens a node");
+                ensure!(began.elapsed() < PATIENCE, "a node still accepts the deleted key");
             }
         }
         latencies.push(began.elapsed());

@@ -1,5 +1,4 @@
-//! What is said while it happens, through a node that does not own the sandbox: a command's log that is followed, and the echo
-//! of a terminal.
+//! Measures streaming through a non-owner node: log throughput and terminal echo latency.
 
 use std::time::{Duration, Instant};
 
@@ -53,14 +52,14 @@ async fn follow(cluster: &Cluster, sandbox: &Sandbox, effort: Effort, report: &m
         let path = format!("/process/session/bench/command/{id}/logs?follow=true");
         let mut socket = connect(cluster, node, sandbox, &path).await?;
         let mut bytes = 0;
-        while let Some(message) = timeout(PATIENCE, socket.next()).await.context("the log stands still")? {
+        while let Some(message) = timeout(PATIENCE, socket.next()).await.context("the log stream stalled")? {
             match message? {
                 Message::Binary(piece) => bytes += piece.len(),
                 Message::Close(_) => break,
                 _ => {}
             }
         }
-        ensure!(bytes >= LOG_BYTES, "{bytes} bytes of the log came");
+        ensure!(bytes >= LOG_BYTES, "received only {bytes} bytes of the log");
         rates.push(LOG_BYTES as f64 / MEGABYTE / began.elapsed().as_secs_f64());
     }
     report.figure("a log of 100 MB, followed, in MB", &Samples::of_rates(rates)?, "–");
@@ -97,13 +96,13 @@ async fn echo(cluster: &Cluster, sandbox: &Sandbox, effort: Effort, report: &mut
 async fn until(socket: &mut Socket, wanted: &[u8]) -> Result<()> {
     let mut heard = Vec::new();
     loop {
-        match timeout(PATIENCE, socket.next()).await.context("the terminal is silent")? {
+        match timeout(PATIENCE, socket.next()).await.context("timed out waiting for terminal output")? {
             Some(message) => {
                 if let Message::Binary(output) = message? {
                     heard.extend_from_slice(&output);
                 }
             }
-            None => bail!("the terminal has ended"),
+            None => bail!("the terminal closed"),
         }
         if heard.windows(wanted.len()).any(|window| window == wanted) {
             return Ok(());

@@ -1,5 +1,5 @@
-//! How soon a sandbox answers elsewhere when its node is killed, how long a planned move interrupts it, and how soon the next write is
-//! acknowledged when the region's leader is killed.
+//! Measures sandbox failover time, the downtime of a planned move, and how soon writes resume after the
+//! region's leader is killed.
 
 use std::time::Duration;
 
@@ -46,9 +46,9 @@ async fn losses(
         save(cluster, through, &sandbox).await?;
 
         let killed_at = processes.kill(sandbox.owner).await?;
-        // Each waits for the sandbox for as long as the node lets it.
+        // Each attempt blocks until the sandbox is back or the node times out the request.
         while cluster.exec(through, &sandbox.id, "sh -c 'grep kept ~/file'").await.is_err() {
-            ensure!(killed_at.elapsed() < SERVES_WITHIN, "the sandbox does not come back");
+            ensure!(killed_at.elapsed() < SERVES_WITHIN, "the sandbox did not recover");
         }
         answered.push(killed_at.elapsed());
         processes.restart(sandbox.owner).await?;
@@ -66,7 +66,7 @@ async fn losses(
 async fn save(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<()> {
     let path = format!("/sandbox/{}/backup", sandbox.id);
     let shown: Value = serde_json::from_str(&good(cluster.api(node, Method::POST, &path)).await?)?;
-    ensure!(shown["backupCopies"].as_u64() >= Some(2), "it has no copy: {shown}");
+    ensure!(shown["backupCopies"].as_u64() >= Some(2), "the checkpoint has no replica: {shown}");
     Ok(())
 }
 
@@ -81,8 +81,8 @@ async fn moves(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result
         good(cluster.api(through, Method::PUT, &format!("{node}/cordon"))).await?;
         let drain = cluster.api(through, Method::POST, &format!("{node}/drain")).json(&json!({}));
         let step: Value = serde_json::from_str(&good(drain).await?)?;
-        ensure!(step["moved"]["id"] == sandbox.id.as_str(), "another one was moved: {step}");
-        let took_ms = step["moved"]["interruptionMs"].as_u64().context("how long it stood still")?;
+        ensure!(step["moved"]["id"] == sandbox.id.as_str(), "a different sandbox was moved: {step}");
+        let took_ms = step["moved"]["interruptionMs"].as_u64().context("the response has no interruptionMs")?;
         interrupted.push(Duration::from_millis(took_ms));
         good(cluster.api(through, Method::DELETE, &format!("{node}/cordon"))).await?;
         cluster.delete(&sandbox).await?;
@@ -96,7 +96,7 @@ async fn moves(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result
     Ok(())
 }
 
-/// While others write, so that one follower may have more than the other when the leader dies.
+/// Measures elections under write load, so that the followers' logs may differ when the leader dies.
 async fn elections(
     cluster: &Cluster,
     processes: &mut Processes<'_>,

@@ -1,5 +1,5 @@
-//! Atoll's figures beside their references. Drives a cluster from outside, by the ready file of `atoll dev`; a figure and its
-//! reference are taken in turn, in the same run, on the same machine.
+//! End-to-end benchmarks. They drive a cluster as an external client, using the ready file of `atoll dev`.
+//! Samples of Atoll and its baseline are interleaved in the same run on the same machine.
 
 mod cluster;
 mod measure;
@@ -174,20 +174,20 @@ impl Effort {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     if let Command::Zygote { state_dir } = &cli.command {
-        // Before there is a second thread: it makes processes by copying itself.
-        return exit_code(atoll_runtime::embedded::zygote::run(state_dir).context("make inits"));
+        // The zygote forks, so it must run before any other thread starts.
+        return exit_code(atoll_runtime::embedded::zygote::run(state_dir).context("run the zygote"));
     }
     rustls::crypto::ring::default_provider()
         .install_default()
         .expect("nothing else has installed a provider");
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    exit_code(runtime.context("start the threads").and_then(|runtime| {
+    exit_code(runtime.context("start the Tokio runtime").and_then(|runtime| {
         runtime.block_on(async {
             match cli.command {
                 Command::Run(args) => run(args).await,
                 Command::Starts(args) => starts_alone(args).await,
                 Command::Serve { port } => serve::serve(port).await,
-                Command::Zygote { .. } => unreachable!("has had its turn"),
+                Command::Zygote { .. } => unreachable!("the zygote command is handled above"),
             }
         })
     }))
@@ -276,7 +276,7 @@ async fn run(args: RunArgs) -> Result<()> {
             }
         };
         report.end();
-        // The others are worth having all the same.
+        // Continue with the remaining benchmarks.
         if let Err(error) = measured {
             eprintln!("   failed: {error:#}");
             report.note(format!("{measurement:?} was not measured to its end: {error:#}"));
@@ -284,11 +284,11 @@ async fn run(args: RunArgs) -> Result<()> {
         }
     }
     print!("{report}");
-    ensure!(failed.is_empty(), "not measured to the end: {failed:?}");
+    ensure!(failed.is_empty(), "benchmarks failed: {failed:?}");
     Ok(())
 }
 
-/// With the daemon that the nodes put into their sandboxes.
+/// Builds a standalone runtime configuration that uses the same daemon binary as the nodes.
 fn parts_of(cluster: &Cluster, base: &BaseArgs, work_dir: &Path) -> Result<Parts> {
     let (image, seed, work_dir) = (base.image.clone(), base.seed.clone(), work_dir.to_owned());
     Ok(Parts { daemon: cluster.nodes()[0].daemon()?, seed, image, work_dir })

@@ -1,4 +1,4 @@
-//! Samples and what is said of them: medians, 99th percentiles, ratios. And the one way to drive a load.
+//! Sample statistics (medians, percentiles and ratios) and a load generator.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use tokio::task::JoinSet;
 
-/// What was measured on one side of a comparison. Never empty.
+/// A non-empty set of measurements.
 #[derive(Debug, Clone)]
 pub struct Samples {
     sorted: Vec<f64>,
@@ -15,14 +15,14 @@ pub struct Samples {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
-    /// Less is better.
+    /// Lower is better.
     Milliseconds,
-    /// More is better.
+    /// Higher is better.
     PerSecond,
-    /// Of memory. Less is better.
+    /// Memory use. Lower is better.
     Mebibytes,
     Kibibytes,
-    /// Of processor time.
+    /// CPU time.
     Microseconds,
 }
 
@@ -62,12 +62,12 @@ impl Samples {
         }
     }
 
-    /// Below 100 samples that is the greatest one.
+    /// Returns the 99th percentile, which is the maximum if there are fewer than 100 samples.
     pub fn p99(&self) -> f64 {
         self.percentile(99)
     }
 
-    /// The least sample that at least so many of 100 don't exceed.
+    /// Returns the nearest-rank percentile.
     pub fn percentile(&self, percent: usize) -> f64 {
         let rank = (self.sorted.len() * percent).div_ceil(100);
         self.sorted[rank.max(1) - 1]
@@ -84,10 +84,10 @@ pub async fn timed<T>(work: impl Future<Output = Result<T>>) -> Result<(Duration
     Ok((began.elapsed(), done))
 }
 
-/// One client's requests: client number, request number.
+/// Sends one request, given the client index and the request index.
 pub type Request = dyn Fn(usize, usize) -> futures_util::future::BoxFuture<'static, Result<()>> + Send + Sync;
 
-/// What many requests came to. Those that failed have no latency.
+/// The results of a load run. Failed requests are excluded from the latencies.
 #[derive(Debug, Default)]
 pub struct Load {
     pub latencies: Vec<Duration>,
@@ -115,7 +115,7 @@ impl Load {
         self.latencies.len() as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// A load of which more than one in a hundred fails measures something else.
+    /// Fails if the error rate exceeds 1%, which would invalidate the measurement.
     pub fn sound(&self) -> Result<()> {
         let total = self.latencies.len() + self.failed;
         let cause = self.first_failure.as_deref().unwrap_or("no request was made");
@@ -128,7 +128,7 @@ impl Load {
     }
 }
 
-/// Clients that each ask, wait for the answer and ask again, for so long, and once at least.
+/// Runs closed-loop clients for `duration`. Each client sends at least one request.
 pub async fn drive(clients: usize, lasting: Duration, request: Arc<Request>) -> Result<Load> {
     let mut tasks = JoinSet::new();
     let began = Instant::now();
@@ -196,7 +196,7 @@ mod tests {
         let request: Arc<Request> = Arc::new(|client, number| {
             Box::pin(async move {
                 tokio::task::yield_now().await;
-                ensure!(client == 0 || number > 0, "the second client's first");
+                ensure!(client == 0 || number > 0, "injected failure");
                 Ok(())
             })
         });

@@ -1,4 +1,5 @@
-//! What agents do, at the pace of a busy day in an hour: how much memory a node has after that hour, and whether it grows after it.
+//! A soak test that compresses a busy day of agent activity into an hour. Measures node memory after that
+//! hour, and whether it keeps growing.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -17,11 +18,11 @@ use crate::process::Process;
 use crate::report::{Breakdown, Report};
 use crate::ssh::{Login, token_for};
 
-/// The first six are the hour.
+/// The first six periods make up the hour.
 const PERIODS: u32 = 8;
 const PERIOD_S: usize = 600;
 const AGENTS: u32 = 12;
-/// Of one sandbox: long enough for a checkpoint.
+/// Long enough for a checkpoint to be taken.
 const LIFE: Duration = Duration::from_secs(9);
 const EXECS: u32 = 5;
 const PREVIEWS_PER_EXEC: usize = 20;

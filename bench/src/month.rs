@@ -1,4 +1,4 @@
-//! The writes of a busy month, as fast as they go: whether a node's disk and memory level off.
+//! Replays a busy month of writes at full speed to check that node disk and memory use level off.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::measure::Samples;
 use crate::process::Process;
 use crate::report::{Breakdown, Report};
 
-/// 5,000 sandboxes a day, of seven commands each.
+/// 5,000 sandboxes a day, with seven Raft commands each.
 const WRITES_A_WEEK: usize = 245_000;
 const WEEKS: usize = 4;
 const CLIENTS: usize = 64;
@@ -42,7 +42,7 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
     remove(cluster, sandbox).await
 }
 
-/// Files may come and go meanwhile.
+/// Returns the directory's disk usage. Tolerates files that are created or deleted concurrently.
 fn mebibytes(dir: &Path) -> Result<f64> {
     let of = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => mebibytes(&entry.path()),

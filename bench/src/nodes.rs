@@ -1,4 +1,4 @@
-//! The nodes' processes, which are killed, stopped and started again.
+//! Kills, stops and restarts node processes.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -35,13 +35,13 @@ impl<'c> Processes<'c> {
         Ok(Instant::now())
     }
 
-    /// In order, and waits until it has ended.
+    /// Stops the node gracefully and waits for it to exit.
     pub async fn stop(&self, node: usize) -> Result<()> {
         let process = self.process(node)?;
         self.signal(node, "-TERM").await?;
         let began = Instant::now();
         while process.is_there() {
-            ensure!(began.elapsed() < STOPS_WITHIN, "node {node} does not stop");
+            ensure!(began.elapsed() < STOPS_WITHIN, "node {node} did not stop");
             tokio::time::sleep(LOOK_EVERY).await;
         }
         Ok(())
@@ -49,15 +49,15 @@ impl<'c> Processes<'c> {
 
     async fn signal(&self, node: usize, signal: &str) -> Result<()> {
         let signalled = Command::new("kill").args([signal, &self.pids[node].to_string()]).status().await?;
-        ensure!(signalled.success(), "node {node} got no {signal}");
+        ensure!(signalled.success(), "cannot send {signal} to node {node}");
         Ok(())
     }
 
     pub async fn restart(&mut self, node: usize) -> Result<()> {
-        // A process that was killed holds its folder until its last thread has ended.
+        // A killed process holds the data directory lock until its last thread exits.
         let lock = self.cluster.nodes()[node].data_dir.join("node.lock");
         let free = Command::new("flock").args(["--wait", "60"]).arg(lock).arg("true").status().await?;
-        ensure!(free.success(), "node {node} does not end");
+        ensure!(free.success(), "node {node} did not exit");
         self.start(node)?;
         self.until_ready(node, SERVES_WITHIN).await
     }
@@ -80,7 +80,7 @@ impl<'c> Processes<'c> {
     pub async fn until_ready(&self, node: usize, within: Duration) -> Result<()> {
         let began = Instant::now();
         while good(self.cluster.api(node, Method::GET, "/health/ready")).await.is_err() {
-            ensure!(began.elapsed() < within, "node {node} does not come back");
+            ensure!(began.elapsed() < within, "node {node} did not become ready");
             tokio::time::sleep(LOOK_EVERY).await;
         }
         Ok(())

@@ -1,10 +1,10 @@
-//! Free TCP ports of the loopback for the references.
+//! Finds free loopback TCP ports for baseline servers.
 
 use std::net::TcpListener;
 
 use anyhow::{Context, Result};
 
-/// Different ones, free a moment ago.
+/// Returns distinct ports that were free at the time of the call.
 pub fn free<const COUNT: usize>() -> Result<[u16; COUNT]> {
     let held: Vec<TcpListener> = (0..COUNT)
         .map(|_| TcpListener::bind(("127.0.0.1", 0)).context("find a free port"))

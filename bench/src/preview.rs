@@ -1,5 +1,6 @@
-//! Requests per second through a preview host, by the owner and by another node, against nginx leading to the same server in a
-//! container like the sandbox's. wrk drives both: no client of ours is on the scales.
+//! Measures preview throughput through the owner and through another node. The baseline is nginx proxying to
+//! the same server in an equivalent container. `wrk` generates the load for both, so our own client does not
+//! affect the result.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -80,7 +81,7 @@ async fn compare(
     Ok(())
 }
 
-/// Of each way: requests a second, and processor time for one.
+/// Returns the requests per second and the CPU time per request of each route.
 pub async fn in_turn(ways: &[Way], path: &str, effort: Effort) -> Result<Vec<(Samples, Samples)>> {
     let mut all = vec![(Vec::new(), Vec::new()); ways.len()];
     for slice in 0..=effort.samples(SLICES) {
@@ -103,7 +104,7 @@ pub fn host_of(cluster: &Cluster, sandbox: &Sandbox) -> String {
     format!("{SERVER_PORT}-{}.{}", sandbox.id, cluster.preview_domain())
 }
 
-/// Puts this very program into the sandbox, as a server for everybody.
+/// Makes the sandbox public and runs this binary's HTTP server in it.
 pub async fn serve_in(cluster: &Cluster, sandbox: &Sandbox) -> Result<()> {
     good(cluster.api(sandbox.owner, Method::POST, &format!("/sandbox/{}/public/true", sandbox.id))).await?;
     let program = std::env::current_exe().context("find this program")?;
@@ -133,7 +134,7 @@ pub async fn serve_in(cluster: &Cluster, sandbox: &Sandbox) -> Result<()> {
 pub struct Way {
     url: String,
     host: String,
-    /// Of the proxy.
+    /// The proxy's processes, for CPU accounting.
     processes: Vec<Process>,
 }
 
@@ -146,7 +147,8 @@ impl Way {
         })
     }
 
-    /// To the same server in a new container, which the caller removes. The way lasts as long as its nginx.
+    /// Starts the server in a new container behind nginx. The caller must remove the container, and keep the
+    /// returned `Nginx` alive while using the route.
     pub async fn by_nginx(
         container: &str,
         like: &Like,
@@ -179,28 +181,28 @@ impl Way {
     }
 }
 
-/// wrk counts answers of any status; those that are no success it names in a line of their own.
+/// Parses the request rate. `wrk` includes failed responses in it, so any reported failure is an error.
 fn parse_wrk(said: &str) -> Result<f64> {
     ensure!(
         !said.contains("Non-2xx") && !said.contains("Socket errors"),
-        "not every request was answered well"
+        "some requests failed"
     );
     let rate = said.lines().find_map(|line| line.trim().strip_prefix("Requests/sec:"));
-    let rate: f64 = rate.context("wrk names no rate")?.trim().parse().context("parse wrk's rate")?;
-    ensure!(rate > 0.0, "nothing was answered");
+    let rate: f64 = rate.context("wrk reported no rate")?.trim().parse().context("parse wrk's rate")?;
+    ensure!(rate > 0.0, "no request completed");
     Ok(rate)
 }
 
 pub struct Nginx {
     url: String,
-    /// Before the folder, so that it ends before that goes.
+    /// Declared before `_dir`, so that nginx stops before its directory is deleted.
     server: Background,
     _dir: tempfile::TempDir,
 }
 
 impl Nginx {
     async fn start(work_dir: &Path, upstream: &str) -> Result<Nginx> {
-        let dir = tempfile::Builder::new().prefix("nginx-").tempdir_in(work_dir).context("make a folder")?;
+        let dir = tempfile::Builder::new().prefix("nginx-").tempdir_in(work_dir).context("create a directory")?;
         let [port] = ports::free()?;
         let config = dir.path().join("nginx.conf");
         std::fs::write(&config, nginx_config(dir.path(), port, upstream)).context("write nginx's config")?;

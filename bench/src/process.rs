@@ -1,28 +1,28 @@
-//! Processes of this host and the memory they hold, as /proc has it.
+//! Reads process and memory statistics from `/proc`.
 
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-/// `USER_HZ`, the same on every machine that Linux runs on here.
+/// `USER_HZ`, which is the same on all supported architectures.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// One process for ever: a pid alone may be somebody else's a moment later.
+/// A process, identified by PID and start time to guard against PID reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
     pub pid: i32,
     started_at: u64,
 }
 
-/// In MiB.
+/// Memory use in MiB.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Memory {
-    /// Pages that it sees, also those that it shares with others.
+    /// Resident set size (RSS), including shared pages.
     pub resident: f64,
-    /// Each shared page divided by those who share it: adds up over processes.
+    /// Proportional set size (PSS), which can be summed across processes.
     pub proportional: f64,
-    /// Those that are of no file: the host cannot drop them.
+    /// Anonymous pages, which the kernel cannot drop.
     pub anonymous: f64,
 }
 
@@ -42,17 +42,17 @@ impl Process {
         parse_rollup(&text).with_context(|| format!("parse {path}"))
     }
 
-    /// Since it began.
+    /// Returns the cumulative user and system CPU time.
     pub fn cpu_time(self) -> Result<Duration> {
         let ticks = stat_field(self.pid, 11).zip(stat_field(self.pid, 12));
         let (user, system) = ticks.with_context(|| format!("no process {}", self.pid))?;
         Ok(Duration::from_millis((user + system) * 1_000 / TICKS_PER_SECOND))
     }
 
-    /// What it has had written to disks since it began.
+    /// Returns the cumulative bytes written to storage.
     pub fn written_bytes(self) -> Result<u64> {
         let text = fs::read_to_string(format!("/proc/{}/io", self.pid))
-            .context("read what a process has written")?;
+            .context("read the process's I/O counters")?;
         Ok(text
             .lines()
             .find_map(|line| line.strip_prefix("write_bytes: "))
@@ -60,7 +60,7 @@ impl Process {
             .parse()?)
     }
 
-    /// Those of which this is the parent, and whose command line has that word.
+    /// Returns the child processes that have `arg` on their command line.
     pub fn children_with(self, word: &str) -> Result<Vec<Process>> {
         let mut found = Vec::new();
         for entry in fs::read_dir("/proc").context("list processes")? {
@@ -78,10 +78,10 @@ impl Process {
     }
 }
 
-/// In MiB: what new programs may have before the kernel must take from others.
+/// Returns `MemAvailable` in MiB.
 pub fn memory_available() -> Result<f64> {
     let text = fs::read_to_string("/proc/meminfo").context("read /proc/meminfo")?;
-    kib(&text, "MemAvailable:").map(|kib| kib / 1024.0).context("the kernel names no available memory")
+    kib(&text, "MemAvailable:").map(|kib| kib / 1024.0).context("/proc/meminfo has no MemAvailable")
 }
 
 fn parse_rollup(text: &str) -> Option<Memory> {
@@ -94,15 +94,15 @@ fn kib(text: &str, name: &str) -> Option<f64> {
     line.trim().strip_suffix("kB")?.trim().parse().ok()
 }
 
-/// In clock ticks after boot. `None` also for one that has ended and was not reaped yet.
+/// Returns the start time in clock ticks since boot, or `None` for a missing or zombie process.
 fn started_at(pid: i32) -> Option<u64> {
     stat_field(pid, 19)
 }
 
-/// Counted after the process's name, its state being the first.
+/// Returns a field of `/proc/PID/stat`. Index 0 is the state, which follows the process name.
 fn stat_field(pid: i32, number: usize) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name may hold anything, also brackets and spaces.
+    // The name may contain parentheses and spaces.
     let (_, rest) = stat.rsplit_once(')')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
     if matches!(fields.first(), None | Some(&"Z") | Some(&"X")) {
@@ -121,10 +121,10 @@ mod tests {
         let process = Process::of(i32::try_from(child.id()).unwrap()).unwrap();
         let this = Process::of(i32::try_from(std::process::id()).unwrap()).unwrap();
         assert!(process.is_there());
-        // The parent goes on in the middle of the child's exec, a moment before the kernel shows the new arguments.
+        // `spawn` returns during the child's exec, just before the kernel exposes the new arguments.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while !this.children_with("60").unwrap().contains(&process) {
-            assert!(std::time::Instant::now() < deadline, "its arguments never come");
+            assert!(std::time::Instant::now() < deadline, "the child's arguments never appeared");
             std::thread::yield_now();
         }
 

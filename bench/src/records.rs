@@ -1,7 +1,7 @@
-//! A region with many records: how long lists take, what the records cost each node, and whether the next create is slower.
+//! Measures list latency, per-node overhead and create latency in a region with many records.
 //!
-//! The records are of archived sandboxes, which no node runs. They get into the region's log by ordinary commands while its nodes are
-//! stopped, and go through the log and snapshots from there like all others.
+//! The records are archived sandboxes, so no node runs them. They are appended to the region's log as
+//! ordinary commands while the nodes are stopped, and are then replicated and snapshotted as usual.
 
 #[path = "../benches/world/mod.rs"]
 mod world;
@@ -39,14 +39,13 @@ const CREATES: usize = 120;
 const LISTS: usize = 100;
 const RESTARTS: usize = 9;
 const SAVES: usize = 5;
-/// Not counted.
 const WARM_UPS: usize = 3;
-/// Until nodes have nothing more to do because of what was before.
+/// Time for background work from the previous step to finish.
 const SETTLE: Duration = Duration::from_secs(5);
-/// After all of them were stopped, with many records to read.
+/// Allows for loading many records after a full cluster restart.
 const RETURNS_WITHIN: Duration = Duration::from_secs(600);
 
-/// It promises room while nobody is there who could use it, and is gone before the nodes start.
+/// A fake node that provides capacity for the records. It is withdrawn before the real nodes start.
 const NOBODY: NodeId = NodeId(1);
 const LISTS_OF: [(&str, &str); 3] = [
     ("the first page of a list", "/sandbox?limit=100"),
@@ -54,7 +53,7 @@ const LISTS_OF: [(&str, &str); 3] = [
     ("… of those with a label that none has", "/sandbox?limit=100&labels=%7B%22none%22%3A%22has%22%7D"),
 ];
 
-/// What a region of some size costs.
+/// Measurements at one region size.
 struct Cost {
     creates: Samples,
     restarts: Samples,
@@ -125,7 +124,7 @@ impl Cost {
     }
 }
 
-/// For events, as an SDK does with its first sandbox.
+/// Subscribes to events, as an SDK does when it creates its first sandbox.
 async fn listen(cluster: &Cluster, node: usize) -> Result<AbortOnDropHandle<()>> {
     let (address, key) = cluster.door(node)?;
     let url = format!("ws://{address}/api/socket.io/?EIO=4&transport=websocket");
@@ -163,7 +162,8 @@ async fn lists(cluster: &Cluster, count: usize, effort: Effort, report: &mut Rep
     Ok(())
 }
 
-/// Of the region's state, as a node does it every few thousand entries, and reads it when it starts.
+/// Measures writing and reading a Raft snapshot of the region. A node writes one every few thousand entries
+/// and reads it at startup.
 fn saves(
     region: RegionState,
     work_dir: &Path,
@@ -175,7 +175,7 @@ fn saves(
     let (mut writes, mut reads) = (Vec::new(), Vec::new());
     for _ in 0..effort.samples(SAVES) {
         let dir =
-            tempfile::Builder::new().prefix("records-").tempdir_in(work_dir).context("make a folder")?;
+            tempfile::Builder::new().prefix("records-").tempdir_in(work_dir).context("create a directory")?;
         let (offline, group) = (Offline::open(dir.path())?, GroupName::Region("bench".parse()?));
         let state = region.clone();
         let began = Instant::now();
@@ -184,7 +184,7 @@ fn saves(
         let began = Instant::now();
         let read = offline.remains::<RegionState>(&group).context("read a snapshot")?;
         reads.push(began.elapsed());
-        ensure!(read.is_some_and(|read| read.state == region), "the snapshot has something else");
+        ensure!(read.is_some_and(|read| read.state == region), "the snapshot differs from the original state");
     }
     let mebibytes = Samples::of_mebibytes(vec![bytes as f64 / f64::from(1 << 20)])?;
     report.figure(&format!("snapshot of {count} sandboxes"), &mebibytes, "–");
@@ -193,7 +193,8 @@ fn saves(
     Ok(())
 }
 
-/// Stops all nodes, adds the records with these numbers to the log of the one that knows most, and starts them again. Returns what it has then.
+/// Stops all nodes, appends the given records to the most up-to-date log, and restarts the nodes. Returns the
+/// resulting state.
 async fn fill(
     cluster: &Cluster,
     processes: &mut Processes<'_>,
@@ -216,7 +217,7 @@ async fn fill(
         }
         own_again(&dir)?;
     }
-    let (first, _, mut state) = newest.context("there is a node")?;
+    let (first, _, mut state) = newest.context("the cluster has no nodes")?;
     let organization_id = OrganizationId(cluster.organization_id().parse()?);
     let me: NodeId = nodes[first].id.parse()?;
     let commands = commands(&mut state, organization_id, me, numbers)?;
@@ -224,8 +225,8 @@ async fn fill(
     Offline::open(&dir)?.go_on_alone::<RegionState>(&group, me, &commands)?;
     own_again(&dir)?;
 
-    // The others know of a region of three voters. Two of them would go on without the first one, so the last one starts when another has
-    // followed it.
+    // The other nodes still have the three-voter membership, and two of them could form a quorum without the
+    // first node. Start them one at a time, so that each follows the first node.
     let others: Vec<usize> = (0..nodes.len()).filter(|node| *node != first).collect();
     processes.start(first)?;
     for node in others {
@@ -236,7 +237,7 @@ async fn fill(
     Ok(state)
 }
 
-/// Files that were made here belong to the node's user.
+/// Recursively changes the owner of the files in `dir` back to the node's user.
 fn own_again(dir: &Path) -> Result<()> {
     let owner = std::fs::metadata(dir)?;
     for entry in std::fs::read_dir(dir)? {
@@ -249,14 +250,14 @@ fn own_again(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// They were applied to the state, too.
+/// Generates the commands that create the records, and applies them to `state`.
 fn commands(
     state: &mut RegionState,
     organization_id: OrganizationId,
     holder: NodeId,
     numbers: std::ops::Range<usize>,
 ) -> Result<Vec<RegionCommand>> {
-    let ordinal = state.ordinal.context("the region was founded")?;
+    let ordinal = state.ordinal.context("the region is not bootstrapped")?;
     let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis() as u64;
     let mut all = Vec::new();
     let mut say = |command: RegionCommand| -> Result<()> {
@@ -276,11 +277,11 @@ fn commands(
     })?;
     for number in numbers {
         let RegionCommand::CreateSandbox { mut sandbox, .. } = world::create(number as u64) else {
-            unreachable!("it creates one");
+            unreachable!("world::create returns CreateSandbox");
         };
         (sandbox.organization_id, sandbox.node_id) = (organization_id, NOBODY);
         let mut random = [0; 14];
-        // Spread like random ones.
+        // Distribute the IDs like random ones.
         random[..8].copy_from_slice(&(number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
         random[8..].copy_from_slice(&(number as u64).to_be_bytes()[2..]);
         let sandbox_id = SandboxId::new(ordinal, random);

@@ -1,4 +1,4 @@
-//! The table that is printed at the end: each figure beside its reference, both with the number of samples.
+//! The final Markdown report, which shows each result with its baseline and sample counts.
 
 use std::fmt;
 
@@ -20,18 +20,18 @@ struct Row {
     reference: Samples,
 }
 
-/// One that stands beside what it is to be, and no reference.
+/// A result that is compared with a target instead of a baseline.
 struct Figure {
     what: String,
     samples: Samples,
     target: String,
 }
 
-/// The parts of something, each in several ways that it can go.
+/// A table that splits a measurement into rows, with one column per variant.
 pub struct Breakdown {
     pub what: String,
     pub ways: Vec<String>,
-    /// A part and its samples in each way.
+    /// Each row's label and its samples for each column.
     pub parts: Vec<(String, Vec<Samples>)>,
 }
 
@@ -80,7 +80,7 @@ impl Report {
         self.breakdowns.push(breakdown);
     }
 
-    /// What a reader must know to judge the rows.
+    /// Adds a note on methodology.
     pub fn note(&mut self, text: impl Into<String>) {
         self.notes.push(text.into());
     }
@@ -139,7 +139,8 @@ impl fmt::Display for Breakdown {
 fn cells(samples: &Samples) -> String {
     let p99 = match samples.unit() {
         Unit::Milliseconds | Unit::Mebibytes if samples.len() > 1 => value(samples.p99(), samples.unit()),
-        // Each rate is a slice of the run, and there are few: a percentile would say nothing. Nor of a single one.
+        // A percentile is meaningless for a single sample, or for rates, which come from only a few time
+        // slices.
         _ => "–".to_owned(),
     };
     format!("{} | {p99} | {}", value(samples.median(), samples.unit()), samples.len())

@@ -1,5 +1,5 @@
-//! A request to the host of a secret, through the proxy that puts the value in, beside the same request straight to the host. The proxy is in
-//! this program, as a node has it in its own; what the kernel does to bring a sandbox's connection there is not part of it.
+//! Compares requests through the secret injection proxy with direct requests. The proxy runs in-process, as
+//! it does in a node. The kernel's redirection of sandbox connections is not measured.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -31,7 +31,7 @@ use crate::report::Report;
 const HOST: &str = "api.example.org";
 const PLACEHOLDER: &str = "dtn_secret_0123456789abcdef";
 const VALUE: &str = "sk-live-0123456789abcdef";
-/// The host, and where the proxy stands in for it at the same port.
+/// Addresses of the upstream host and the proxy, which use the same port.
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 1), Ipv4Addr::new(127, 0, 0, 2)];
 const ANSWER: &[u8] = &[b'a'; 1024];
 
@@ -54,9 +54,9 @@ impl Guest for Sandbox {
     }
 }
 
-/// How a program reaches the host, and what it says to be let in.
+/// The address and credentials that a client uses to reach the upstream host.
 struct Way {
-    /// Trusted by the program.
+    /// The CA that the client trusts.
     authority: reqwest::Certificate,
     address: SocketAddr,
     key: &'static str,
@@ -66,7 +66,7 @@ impl Way {
     fn client(&self) -> Result<reqwest::Client> {
         let client = reqwest::Client::builder().no_proxy().http1_only().tcp_nodelay(true);
         let client = client.timeout(Duration::from_secs(60)).resolve(HOST, self.address);
-        client.tls_certs_only([self.authority.clone()]).build().context("make an HTTP client")
+        client.tls_certs_only([self.authority.clone()]).build().context("build an HTTP client")
     }
 
     async fn ask(&self, client: &reqwest::Client) -> Result<()> {
@@ -118,7 +118,7 @@ pub async fn measure(effort: Effort, report: &mut Report) -> Result<()> {
     }
     for round in 0..WARM_UPS + effort.samples(CONNECTIONS) {
         for (way, latencies) in ways.iter().zip(&mut new) {
-            // Without a session that it could take up again.
+            // Use a new client to prevent TLS session resumption.
             let client = way.client()?;
             let (took, ()) = timed(way.ask(&client)).await?;
             if round >= WARM_UPS {
@@ -151,7 +151,7 @@ fn serve_host(listener: TcpListener, ca: &ClusterCa) -> Result<AbortOnDropHandle
         while let Ok((stream, _)) = listener.accept().await {
             let acceptor = acceptor.clone();
             let _ = stream.set_nodelay(true);
-            // Ends with its client's connection.
+            // The task exits when the connection closes.
             tokio::spawn(async move {
                 let Ok(stream) = acceptor.accept(stream).await else { return };
                 let served = hyper::server::conn::http1::Builder::new();
@@ -180,7 +180,7 @@ fn serve_proxy(
     AbortOnDropHandle::new(tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let (proxy, sandbox) = (proxy.clone(), sandbox.clone());
-            // Ends with its client's connection.
+            // The task exits when the connection closes.
             tokio::spawn(async move { proxy.serve(sandbox, host, stream).await });
         }
     }))

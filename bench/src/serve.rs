@@ -1,5 +1,4 @@
-//! The smallest web server there is: what both proxies of the preview measurement lead to. As little of the time as possible
-//! shall be its own.
+//! A minimal HTTP server, used as the upstream in the preview benchmark so that proxy overhead dominates.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -17,29 +16,29 @@ const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-L
     0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef\
     0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcde\n";
 
-/// Of `/large`.
+/// The response to `/large`.
 static LARGE: LazyLock<String> =
     LazyLock::new(|| format!("HTTP/1.1 200 OK\r\nContent-Length: 65536\r\n\r\n{}", "x".repeat(65_536)));
-/// Of `/socket`, on which nothing is said then.
+/// The response to `/socket`. The connection then stays idle.
 const UPGRADED: &[u8] =
     b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
 
-/// On every address, as a proxy outside of the sandbox comes by its bridge. Ends with its sandbox.
+/// Serves until killed. Listens on all addresses, because an external proxy connects over the bridge.
 pub async fn serve(port: u16) -> Result<()> {
     let listener = TcpListener::bind(("0.0.0.0", port)).await.with_context(|| format!("listen on {port}"))?;
     let room = std::sync::Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let place = room.clone().acquire_owned().await.context("find room")?;
+        let place = room.clone().acquire_owned().await.context("acquire a connection permit")?;
         let (stream, _) = listener.accept().await.context("accept")?;
         tokio::spawn(async move {
-            // Whoever breaks a connection has had what it wanted.
+            // Client disconnects are expected.
             let _ = tokio::time::timeout(IDLE_DEADLINE, answer_all(stream)).await;
             drop(place);
         });
     }
 }
 
-/// Requests have no body, one follows the other's answer.
+/// Serves one connection. Request bodies and pipelining are not supported.
 async fn answer_all(mut stream: TcpStream) -> Result<()> {
     stream.set_nodelay(true)?;
     let mut head = Vec::with_capacity(REQUEST_BYTES_MAX);

@@ -1,4 +1,5 @@
-//! `ssh … true`, connect to exit: into a sandbox by the owner and by another node, against OpenSSH's own server on this host.
+//! Measures `ssh … true` from connect to exit, through the owner and through another node. The baseline is
+//! OpenSSH's `sshd` on the host.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -72,11 +73,11 @@ pub async fn measure(cluster: &Cluster, work_dir: &Path, effort: Effort, report:
     Ok(())
 }
 
-/// It replaces the one before.
+/// Creates an SSH token, which replaces the previous one.
 pub async fn token_for(cluster: &Cluster, node: usize, sandbox: &Sandbox) -> Result<String> {
     let issue = cluster.api(node, Method::POST, &format!("/sandbox/{}/ssh-access", sandbox.id));
     let access: Value = serde_json::from_str(&good(issue).await?)?;
-    Ok(access["token"].as_str().context("the answer has no token")?.to_owned())
+    Ok(access["token"].as_str().context("the response has no token")?.to_owned())
 }
 
 pub struct Login {
@@ -111,7 +112,7 @@ impl Login {
         let output =
             tokio::time::timeout(ANSWER_DEADLINE, command.spawn().context("start ssh")?.wait_with_output())
                 .await
-                .context("ssh hangs")?;
+                .context("ssh timed out")?;
         let output = output.context("run ssh")?;
         let complaint = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "ssh on port {}: {}", self.port, complaint.trim());
@@ -121,14 +122,14 @@ impl Login {
 
 struct Sshd {
     login: Login,
-    /// Before the folder, so that it ends before that goes.
+    /// Declared before `_dir`, so that `sshd` stops before its directory is deleted.
     _server: Background,
     _dir: tempfile::TempDir,
 }
 
 impl Sshd {
     async fn start(work_dir: &Path) -> Result<Sshd> {
-        let dir = tempfile::Builder::new().prefix("sshd-").tempdir_in(work_dir).context("make a folder")?;
+        let dir = tempfile::Builder::new().prefix("sshd-").tempdir_in(work_dir).context("create a directory")?;
         let path = |name: &str| dir.path().join(name).display().to_string();
         let (host_key, user_key) = (path("host_key"), path("user_key"));
         for key in [&host_key, &user_key] {
@@ -137,14 +138,15 @@ impl Sshd {
         }
         let [port] = ports::free()?;
         let config = path("sshd_config");
-        // Debian's bash reads ~/.bashrc in outermost SSH sessions; whatever is in there is no part of the comparison.
+        // Debian's bash sources ~/.bashrc in top-level SSH sessions. Setting SHLVL keeps that out of the
+        // measurement.
         let text = format!(
             "SetEnv SHLVL=2\nListenAddress 127.0.0.1:{port}\nHostKey {host_key}\nAuthorizedKeysFile {user_key}.pub\nPidFile none\n\
              UsePAM no\nStrictModes no\nPasswordAuthentication no\nKbdInteractiveAuthentication no\n\
              PermitRootLogin prohibit-password\nMaxStartups 100\n"
         );
         std::fs::write(&config, text).context("write sshd's config")?;
-        // Where sshd drops its privileges; Debian makes it when the service starts.
+        // sshd's privilege separation directory, which Debian normally creates when the service starts.
         std::fs::create_dir_all("/run/sshd").context("make /run/sshd")?;
         let mut command = std::process::Command::new("/usr/sbin/sshd");
         command.args(["-D", "-e", "-f", &config]);

@@ -1,5 +1,5 @@
-//! The embedded runtime without a node: from the specification in hand to the daemon's hello, and where that time goes. Two
-//! runtimes take turns: one with inits parked ahead, as nodes have it, and one that makes everything when it is asked.
+//! Measures sandbox startup in a standalone runtime, up to the daemon's handshake, with a breakdown by step.
+//! Alternates between a runtime with parked inits, as on a node, and one that creates everything on demand.
 
 use std::time::{Duration, Instant};
 
@@ -15,17 +15,17 @@ use crate::report::{Breakdown, Report};
 const ROUNDS: usize = 300;
 const WARM_UPS: usize = 5;
 const REFERENCE_EVERY: usize = 5;
-/// As nodes have it by default.
+/// The node default.
 const PARKED: usize = 16;
-/// Until what was parked is replaced and what was deleted has gone, so that neither is measured beside a start.
+/// Time for the pools to refill and cleanup to finish, so that neither overlaps a measured start.
 const PAUSE: Duration = Duration::from_millis(60);
-/// What one start took.
+/// Timings of one start.
 struct Start {
     hello: Duration,
     timings: StartTimings,
 }
 
-/// With an engine, Docker's starts are taken in turn.
+/// Runs the benchmark. If `engine` is set, interleaves Docker starts as a baseline.
 pub async fn measure(
     parts: &Parts,
     engine: Option<&Engine>,
@@ -128,20 +128,20 @@ fn breakdown(ahead: &[Start], all: &[Start]) -> Result<Breakdown> {
     Ok(Breakdown { what: "step of a start".to_owned(), ways, parts })
 }
 
-/// Whose time a step takes.
+/// When a step runs.
 #[derive(Clone, Copy)]
 enum Spent {
     InStart,
-    /// Before the start, where inits are parked.
+    /// While the init is created, which is before the start if inits are parked.
     WithInit,
 }
 
-/// A sandbox from its specification to its hello, and then to nothing.
+/// Starts a sandbox, records its timings and deletes it.
 async fn start_once(alone: &mut Alone, number: usize) -> Result<Start> {
     let began = Instant::now();
     let sandbox = alone.bring_up(number).await?;
     let hello = began.elapsed();
-    let timings = *alone.runtime.start_timings().last().context("the runtime has timed no start")?;
+    let timings = *alone.runtime.start_timings().last().context("the runtime recorded no start timings")?;
     alone.take_down(sandbox).await?;
     ensure!(timings.create_us > 0, "the create was not timed");
     Ok(Start { hello, timings })

@@ -1,5 +1,5 @@
-//! What a sandbox is on this host, found before it is deleted and looked for afterwards. By identity and not by name: the
-//! next sandbox gets the same names at once.
+//! Records a sandbox's host resources before a delete, and waits for their release. Resources are tracked by
+//! identity, because the next sandbox reuses their names immediately.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -15,9 +15,9 @@ use crate::docker;
 use crate::process::Process;
 
 const GONE_DEADLINE: Duration = Duration::from_secs(30);
-/// Fine enough for what takes some milliseconds, and no load beside it.
+/// Gives millisecond resolution with negligible load.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
-/// Each look is a start of the `docker` command.
+/// Each poll spawns the `docker` CLI.
 const ASK_DOCKER_EVERY: Duration = Duration::from_millis(50);
 
 pub enum Traces {
@@ -26,26 +26,26 @@ pub enum Traces {
     Docker(String),
 }
 
-/// Of the embedded runtime.
+/// Resources of a sandbox in the embedded runtime.
 pub struct Embedded {
-    /// The daemon first.
+    /// The first entry is the daemon.
     processes: Vec<Process>,
-    /// Groups, devices, folders: what is there under a name, and whether it is still the same.
+    /// cgroups, network devices and directories.
     nodes: Vec<Node>,
-    /// Ids and where they are mounted.
+    /// Mount IDs and mount points.
     mounts: Vec<(String, String)>,
-    /// Where what is removed a little later lies, and is mounted meanwhile.
+    /// Holds directories, and their mounts, that await asynchronous deletion.
     trash: PathBuf,
 }
 
-/// Something with a number of its own.
+/// A path and its inode number or interface index.
 #[derive(Debug, PartialEq, Eq)]
 struct Node {
     path: PathBuf,
     number: u64,
 }
 
-/// What the runtime has noted about a sandbox.
+/// The relevant part of the runtime's `record.json`.
 #[derive(Deserialize)]
 struct Record {
     run: Option<Run>,
@@ -74,12 +74,13 @@ impl Traces {
 
     pub async fn daemon(&self) -> Result<Process> {
         match self {
-            Traces::Embedded(traces) => traces.processes.first().copied().context("it does not run"),
+            Traces::Embedded(traces) => traces.processes.first().copied().context("the sandbox is not running"),
             Traces::Docker(container) => Process::of(docker::first_process(container).await?),
         }
     }
 
-    /// How long it took from now on. Answers what was left last, if that does not go.
+    /// Waits for all resources to be released and returns the elapsed time. On timeout, the error lists the
+    /// remaining resources.
     pub async fn until_gone(&self) -> Result<Duration> {
         let began = Instant::now();
         loop {
@@ -104,13 +105,13 @@ impl Traces {
 impl Embedded {
     fn of(state: &Path, data_dir: &Path, sandbox_id: &str) -> Result<Embedded> {
         let dir = dir_of(&state.join("sandboxes"), sandbox_id)?;
-        let record = fs::read(dir.join("record.json")).context("read its record")?;
-        let record: Record = serde_json::from_slice(&record).context("parse its record")?;
-        let run = record.run.context("it does not run")?;
+        let record = fs::read(dir.join("record.json")).context("read the sandbox record")?;
+        let record: Record = serde_json::from_slice(&record).context("parse the sandbox record")?;
+        let run = record.run.context("the sandbox is not running")?;
         let groups = control_groups(run.pid)?;
         let node = groups.first().and_then(|group| group.parent()?.file_name()?.to_str());
         let node_id = node.and_then(|name| name.strip_prefix("atoll-")?.parse().ok());
-        let layout = Layout::new(node_id.context("its control groups name no node")?, default_range())?;
+        let layout = Layout::new(node_id.context("the cgroup path contains no node ID")?, default_range())?;
         let cable = PathBuf::from("/sys/class/net").join(layout.device(run.slot)).join("ifindex");
         let cable_number = fs::read_to_string(&cable).with_context(|| format!("read {}", cable.display()))?;
 
@@ -125,10 +126,10 @@ impl Embedded {
         let first = processes.first().copied();
         processes.retain(|process| Some(*process) == first || process.pid != run.pid);
         let mut nodes = vec![Node { path: cable, number: cable_number.trim().parse()? }];
-        // `data_dir` is the node's: there the daemon's configuration is mounted from.
+        // The daemon's configuration is mounted from the node's `data_dir`.
         let folders = [dir.clone(), data_dir.join("runner/sandboxes").join(sandbox_id)];
         for path in groups.into_iter().chain(folders) {
-            let number = fs::metadata(&path).with_context(|| format!("look at {}", path.display()))?.ino();
+            let number = fs::metadata(&path).with_context(|| format!("stat {}", path.display()))?.ino();
             nodes.push(Node { path, number });
         }
         let mounts = mounts()?.into_iter().filter(|(_, place)| Path::new(place).starts_with(&dir)).collect();
@@ -142,7 +143,7 @@ impl Embedded {
         left.extend(
             self.nodes.iter().filter(|node| node.is_there()).map(|node| node.path.display().to_string()),
         );
-        // A mount's id goes to the next one. It keeps its own place, or goes to the trash with its folder.
+        // Mount IDs are reused, so also check that the mount is at its original path or in the trash.
         let was_ours = |id: &str, place: &str| {
             let same = |(our_id, our_place): &(String, String)| {
                 our_id == id && (our_place == place || Path::new(place).starts_with(&self.trash))
@@ -150,8 +151,8 @@ impl Embedded {
             self.mounts.iter().any(same)
         };
         left.extend(mounts()?.into_iter().filter(|(id, place)| was_ours(id, place)).map(|(_, place)| place));
-        // One sandbox is deleted at a time.
-        for entry in fs::read_dir(&self.trash).context("look into the trash")? {
+        // Only one sandbox is deleted at a time, so everything in the trash belongs to it.
+        for entry in fs::read_dir(&self.trash).context("list the trash directory")? {
             left.push(entry?.path().display().to_string());
         }
         Ok(left)
@@ -168,7 +169,7 @@ impl Node {
     }
 }
 
-/// `<id>-g<generation>`.
+/// Finds the sandbox's `<id>-g<generation>` directory.
 fn dir_of(sandboxes: &Path, sandbox_id: &str) -> Result<PathBuf> {
     let prefix = format!("{sandbox_id}-g");
     for entry in fs::read_dir(sandboxes).with_context(|| format!("list {}", sandboxes.display()))? {
@@ -177,10 +178,10 @@ fn dir_of(sandboxes: &Path, sandbox_id: &str) -> Result<PathBuf> {
             return Ok(entry.path());
         }
     }
-    bail!("nothing of it in {}", sandboxes.display())
+    bail!("no directory for the sandbox in {}", sandboxes.display())
 }
 
-/// Those that a node has made for the sandbox with this process, of every hierarchy.
+/// Returns the process's sandbox cgroups in all hierarchies.
 fn control_groups(pid: i32) -> Result<Vec<PathBuf>> {
     let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).context("read its control groups")?;
     let mut found: Vec<PathBuf> = text.lines().filter_map(control_group).collect();
@@ -189,7 +190,7 @@ fn control_groups(pid: i32) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// `5:cpu,cpuacct:/atoll-…/s3` of version 1, `0::/…/atoll-…/s3` of version 2.
+/// Parses a line such as `5:cpu,cpuacct:/atoll-…/s3` (cgroup v1) or `0::/…/atoll-…/s3` (cgroup v2).
 fn control_group(line: &str) -> Option<PathBuf> {
     let mut parts = line.splitn(3, ':').skip(1);
     let (controllers, path) = (parts.next()?, parts.next()?);
@@ -200,7 +201,7 @@ fn control_group(line: &str) -> Option<PathBuf> {
     roots.into_iter().map(|root| root.join(path)).find(|dir| dir.is_dir())
 }
 
-/// Ids and places.
+/// Returns all mount IDs and mount points.
 fn mounts() -> Result<Vec<(String, String)>> {
     let text = fs::read_to_string("/proc/self/mountinfo").context("list mounts")?;
     let mount = |line: &str| {

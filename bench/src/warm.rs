@@ -1,4 +1,5 @@
-//! A create that a warm pool answers, with `env` and `user` set, to the answer and to the first command's.
+//! Measures a warm pool create with `env` and `user` set, up to the create response and the first exec
+//! response.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ const WARM_UPS: usize = 2;
 const MEMBERS: f64 = 4.0;
 const FULL_DEADLINE: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Prints both of what was asked for: a member that was started before can have them by the claim only.
+/// Prints the user and the variable, to verify that the claim applied both to an already running sandbox.
 const PROOF: &str = "echo \"$(id -un) $ATOLL_BENCH\"";
 
 pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> Result<()> {
@@ -28,7 +29,7 @@ pub async fn measure(cluster: &Cluster, effort: Effort, report: &mut Report) -> 
         return Ok(());
     }
     let (status, body) = (made.status(), made.text().await?);
-    ensure!(status.is_success(), "making a warm pool was answered {status}: {body}");
+    ensure!(status.is_success(), "creating a warm pool returned {status}: {body}");
     let pool: Value = serde_json::from_str(&body).context("parse the warm pool")?;
     let pool_id = pool["id"].as_str().context("the warm pool has no id")?;
     let measured = claims(cluster, pool_id, effort, report).await;

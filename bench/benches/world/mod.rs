@@ -1,4 +1,4 @@
-//! A region of any size, made by the same commands that a cluster would apply.
+//! Builds a region of any size from the same commands that a cluster would apply.
 #![allow(dead_code, reason = "each benchmark uses its own part")]
 
 use atoll_api::ids::{Generation, NodeId, OrganizationId, RegionOrdinal, SandboxId};
@@ -11,14 +11,14 @@ pub const NODES: u64 = 10;
 pub const SIZES: [u64; 2] = [1_000, 50_000];
 
 const SMALL: Resources = Resources { cpu: 1, memory_gib: 1, disk_gib: 3 };
-/// Room for every sandbox of the greatest region, so that placement never says no.
+/// Large enough that placement never fails, even in the largest region.
 const ROOM: Resources = Resources { cpu: 100_000, memory_gib: 100_000, disk_gib: 300_000 };
 
 pub fn ordinal() -> RegionOrdinal {
     RegionOrdinal::new(0).expect("0 is an ordinal")
 }
 
-/// Spread like the random ids of a real region.
+/// Returns a deterministic ID that is distributed like the random IDs of a real region.
 pub fn sandbox_id(number: u64) -> SandboxId {
     let mut bytes = [0; 14];
     bytes[..8].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
@@ -111,7 +111,7 @@ pub fn empty_region(nodes: u64) -> RegionState {
     state
 }
 
-/// So many running sandboxes on ten nodes.
+/// Returns a region with the given number of running sandboxes on ten nodes.
 pub fn region_of(sandboxes: u64) -> RegionState {
     let mut state = empty_region(NODES);
     for number in 0..sandboxes {

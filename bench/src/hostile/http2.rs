@@ -1,4 +1,4 @@
-//! What hostile clients of HTTP/2 send, frame by frame: no library would.
+//! Builds abusive HTTP/2 traffic frame by frame, since client libraries do not generate it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,25 +16,26 @@ const WINDOW_UPDATE: u8 = 8;
 const CONTINUATION: u8 = 9;
 const END_STREAM_AND_HEADERS: u8 = 5;
 const CANCEL: u32 = 8;
-/// As many as a node allows.
+/// The node's limit on concurrent streams.
 const STREAMS: u32 = 256;
-/// Places in HPACK's static table.
+/// Indices in the HPACK static table.
 const AUTHORITY: usize = 1;
 const PATH: usize = 4;
 const AUTHORIZATION: usize = 23;
 const USER_AGENT: usize = 58;
-/// The field that was last put into its dynamic table.
+/// References the newest entry in the HPACK dynamic table.
 const LAST_INDEXED: u8 = 0xbe;
 
 pub fn connector(ca_cert: &Path) -> Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(ca_cert).context("read the cluster's authority")?)?;
+    roots.add(CertificateDer::from_pem_file(ca_cert).context("read the cluster CA certificate")?)?;
     let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config).into())
 }
 
-/// Without a credential, and without a window for the refusals. Each head unpacks to 56 kB.
+/// Builds unauthenticated requests whose headers decompress to 56 kB each. A zero flow-control window blocks
+/// the error responses.
 pub fn packed_heads() -> Vec<u8> {
     let large = [number(0x40, 6, USER_AGENT), text(&"a".repeat(4_000))].concat();
     let requests = streams(STREAMS).map(|stream| {
@@ -58,7 +59,7 @@ pub fn rapid_resets() -> Vec<u8> {
     connection(0, streams(2_000).map(taken_back))
 }
 
-/// It stays just below the limit of a head.
+/// Builds an unterminated header block just below the size limit.
 pub fn endless_head() -> Vec<u8> {
     let more = frame(CONTINUATION, 0, 1, &field(USER_AGENT, &"a".repeat(15_000)));
     connection(0, [frame(HEADERS, 0, 1, &get("/")), more.repeat(4)].into_iter())
@@ -94,7 +95,7 @@ fn text(value: &str) -> Vec<u8> {
     [&number(0, 7, value.len()), value.as_bytes()].concat()
 }
 
-/// RFC 7541, 5.1.
+/// Encodes an HPACK integer (RFC 7541, section 5.1).
 fn number(flags: u8, bits: u32, value: usize) -> Vec<u8> {
     let first_max = (1 << bits) - 1;
     let mut bytes = vec![flags | value.min(first_max) as u8];
